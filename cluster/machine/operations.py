@@ -28,7 +28,7 @@ from pubsub.arguments import is_count
 from pubsub.events import Meta, compress
 from pubsub.rejection import Rejection
 
-VERSION: Final = 9
+VERSION: Final = 10
 """The newest entry version that this release knows. A leader writes a newer one only once every
 member knows it; a node that finds one that it does not know stops, because it would drift."""
 VERSION_MIN: Final = 3
