@@ -43,7 +43,15 @@ HEADERS: Final = {"X-Content-Type-Options": "nosniff", "Cache-Control": "no-stor
 class Receiver:
     """Takes the webhooks of one path."""
 
-    def __init__(self, incoming: Incoming, service: Service) -> None:
+    def __init__(
+        self,
+        incoming: Incoming,
+        service: Service,
+        wall_s: Callable[[], float] = time,
+        monotonic_s: Callable[[], float] = monotonic,
+    ) -> None:
+        self._wall_s = wall_s
+        self._monotonic_s = monotonic_s
         self._incoming = incoming
         self._sender = SENDERS[incoming.sender]
         self._service = service
@@ -66,7 +74,7 @@ class Receiver:
 
     async def _take(self, headers: Headers, body: bytes) -> Response:
         secrets = self._lines(self._incoming.secret_file, self._sender.problem)
-        if not is_from(self._sender, secrets, headers, body, int(time())):
+        if not is_from(self._sender, secrets, headers, body, int(self._wall_s())):
             return problems.problem(HTTPStatus.UNAUTHORIZED, "refused")
         if self._incoming.sender == STANDARD and signing.CHALLENGE in headers:
             newest = signing.keys_of(secrets)[-1]
@@ -86,12 +94,12 @@ class Receiver:
         self, client: AsyncioClient, headers: Headers, body: bytes, patience_ms: int
     ) -> Response:
         """Publish it as a request, and tell the sender the reply."""
-        until = monotonic() + (patience_ms + LATE_MS) / 1000
+        until = self._monotonic_s() + (patience_ms + LATE_MS) / 1000
         make = partial(emit, reply_within_ms=patience_ms)
         published = await self._publish(client, headers, body, make, timeout_ms=patience_ms)
         payload = published.reply
         if payload is None:
-            left_ms = max(1, int((until - monotonic()) * 1000))
+            left_ms = max(1, int((until - self._monotonic_s()) * 1000))
             try:
                 reply = await client.reply(published.revision, timeout_ms=left_ms)
             except Timeout:
