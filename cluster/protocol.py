@@ -24,6 +24,7 @@ from cluster.errors import (
     VersionMismatch,
     from_wire,
 )
+from cluster.requests import REQUESTS
 from cluster.security.tls import ALERT, SPEAKS_TLS
 from pubsub.traceparent import validate_traceparent
 
@@ -41,7 +42,7 @@ RESULTS: Final = 5
 
 # Requests of one kind that a client makes in one go: one request in place of many (ADR 0013).
 SERIES: Final = "series"
-SERIES_NAMES: Final = ("publish", "put")
+SERIES_NAMES: Final = tuple(sorted(name for name, row in REQUESTS.items() if row.in_series))
 
 # A message with this id wants no answer; a response with it is about the connection as a whole.
 NO_REQUEST: Final = 0

@@ -268,7 +268,7 @@ def _effects(effects: Any, connection: apsw.Connection) -> Needs:
 def _operation(name: Any, args: Args, connection: apsw.Connection) -> Needs:
     """Of what is done inside of another request."""
     row = REQUESTS.get(_text(name))
-    if row is None or not (row.effect or name in ("get", "range")):
+    if row is None or not (row.effect or row.in_txn):
         return (Need(ADMIN),)  # the state machine refuses it; nobody learns why by trying
     return _rule(name)(args, connection)
 

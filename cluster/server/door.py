@@ -79,13 +79,14 @@ def guard(server: Server, name: str, args: list[Any]) -> None:
     """Refuse a mutation with too many items, and what would take events away from a handler: its
     group and the members of that are the nodes' own. What an operator may do to its place (pause,
     seek, skip ...) is open."""
-    what = REQUESTS[name].guard
-    if what == "items":
+    row = REQUESTS[name]
+    what = row.guard
+    if row.nests and row.effect:
         items_max = server.limits.batch_operations_max
         for arg in args:
             if isinstance(arg, list) and len(arg) > items_max:
                 raise LimitExceeded("batch_operations_max", len(arg), items_max)
-    elif args and type(args[0]) is str:
+    elif what and args and type(args[0]) is str:
         groups = [args[0]]
         if what == "member":
             found = membership.groups_of(server.node.machine.connection, args[0])

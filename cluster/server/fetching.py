@@ -22,6 +22,7 @@ import trio
 
 from cluster.errors import NoLeader, Stopping, TremulaError
 from cluster.machine.operations import pack as pack_operation
+from cluster.requests import REQUESTS
 from cluster.server.node import ServedNode
 from pubsub.consumer_groups import competing
 from pubsub.consumer_groups.addressing import ADDRESSED, concerns, resolve
@@ -44,10 +45,7 @@ READ_GAP_MAX: Final = 16
 """Events nearer to each other than this are read in one go, with those between them."""
 
 # After one of these a group may have something to hand out that no new event speaks of.
-_UNSPOKEN: Final = (
-    "group.settle", "group.seek", "group.resume", "group.leave", "group.expire", "lease.expire",
-    "job.due", "job.retry", "job.change", "job.move", "job.cancel", "queue.define", "dlq.redrive",
-)  # fmt: skip
+_UNSPOKEN: Final = tuple(name for name, row in REQUESTS.items() if row.wakes_fetches)
 
 
 class Fetching(Protocol):

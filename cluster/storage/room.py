@@ -23,9 +23,11 @@ from cluster.findings import Finding
 from cluster.logs import NodeLog
 from cluster.machine.operations import EACH, unpack, unwrapped
 from cluster.machine.state import LOOSE_SHARE
+from cluster.nesting import walk
 from cluster.raft.core import Core
 from cluster.raft.membership import Membership
 from cluster.raft.transport import Transport
+from cluster.requests import Growth
 from pubsub.rejection import Rejection
 
 SHARE_MAX: Final = 8
@@ -37,10 +39,12 @@ FILLS_BYTES_PER_S: Final = 256 << 20
 COUNTS_S: Final = 5.0  # a node that is short says so every second
 WARNED_TIMES: Final = 4  # the reserve: below that `doctor` warns
 
-_GROW: Final = frozenset(
-    ("put", "publish", "publish_batch", "publish_later", "emit", "hook.trigger")
-)
-_GROW_INSIDE: Final = frozenset(("put", "publish", "emit"))
+OPERATION_SHARE_MAX: Final = 64
+"""While writes are refused, no operation may be larger than this part of the reserve: even one
+that changes nothing is written to the Raft log."""
+SMALL_BYTES: Final = 64 << 10  # allowed however small the reserve is
+SMALL_RESULT_BYTES: Final = 256
+"""A job may still complete with a result of this size, which is about that of its own row."""
 
 
 class Disk(NamedTuple):
@@ -84,7 +88,10 @@ class Room:
 
     def refusal(self, operation: bytes) -> DiskFull | None:
         """Why a packed operation is refused now, if it is."""
-        return DiskFull(list(self.full)) if self.full and grows(operation) else None
+        if not self.full:
+            return None
+        is_large = len(operation) > max(self.reserve_bytes // OPERATION_SHARE_MAX, SMALL_BYTES)
+        return DiskFull(list(self.full)) if is_large or grows(operation) else None
 
     def heard(self, name: str, is_short: bool) -> None:
         """Another node says whether its disk is short."""
@@ -184,22 +191,22 @@ def grows(operation: bytes) -> bool:
     if isinstance(unpacked, Rejection):
         return False  # the state machine says what is wrong with it
     name, args = unwrapped(*unpacked[2:4])
-    if name == EACH:
-        return bool(args) and args[0] in _GROW
-    if name in ("batch", "txn"):
-        lists = args if name == "batch" else args[1:]
-        return any(_name_of(item) in _GROW_INSIDE for items in lists for item in _items(items))
-    if name in ("group.checkpoint", "group.settle"):
-        return len(args) > 3 and bool(args[3])  # effects
-    return name in _GROW
+    if name == EACH and args:
+        name, args = args[0], []
+    return any(
+        row.growth is Growth.GROWS or (row.nests == "effects" and _has_large_result(arguments))
+        for row, arguments in walk(name, args)
+    )
 
 
-def _items(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else []
-
-
-def _name_of(item: Any) -> str | None:
-    return item[0] if isinstance(item, list) and item and isinstance(item[0], str) else None
+def _has_large_result(args: list[Any]) -> bool:
+    """Check the answers of a `group.settle`: `[revision, token, verdict, result or error]`."""
+    answers = args[2] if len(args) > 2 and isinstance(args[2], list) else []
+    for answer in answers:
+        match answer:
+            case [_, _, "ack", str(result) | bytes(result)] if len(result) > SMALL_RESULT_BYTES:
+                return True
+    return False
 
 
 def _mib(size: int) -> str:

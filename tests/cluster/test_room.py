@@ -55,6 +55,7 @@ async def test_a_majority_without_room_refuses_what_adds(autojump_clock: MockClo
     assert fixture.judged(RESERVE - 1) == ["a", "b"]
     assert isinstance(fixture.room.refusal(PUT), DiskFull)
     assert fixture.room.refusal(DELETE) is None
+    assert fixture.room.refusal(pack(0, 0, "delete", ["k" * (1 << 20)])), "it would fill the log"
     fixture.room.heard("b", False)
     assert fixture.judged(RESERVE - 1) == []
 
@@ -118,6 +119,21 @@ async def test_doctor_is_told_ahead(free: int, level: str, words: str) -> None:
         ("txn", [[], [["get", "k"]], [["publish", "t", None, b""]]], True),
         ("group.checkpoint", ["g", "m", [], []], False),
         ("group.checkpoint", ["g", "m", [], [[0, 1, [["put", ["k", b"v"]]]]]], True),
+        ("group.settle", ["g", "m", [[1, 1, "ack", None]], [[1, [["delete", ["k"]]]]]], False),
+        ("group.settle", ["g", "m", [[1, 1, "ack", b"ok"]], []], False),
+        ("group.settle", ["g", "m", [[1, 1, "ack", b"x" * 1000]], []], True),
+        ("group.settle", ["g", "m", [], [[1, [["batch", [[["put", "k", b""]]]]]]]], True),
+        ("job.submit", ["q", "send", b""], True),
+        ("txn", [[], [["job.submit", "q", "send", b""]]], True),
+        ("respond", [1, b""], True),
+        ("dlq.edit", ["g", 1, b""], True),
+        ("schedule.fire", [[]], True),
+        ("publish_batch", [[["t", None, b""]]], True),
+        ("veto.override", ["why", "job.submit", ["q", "send", b""]], True),
+        ("veto.judged", [1, [], [], "each", ["put", [["k", b""]]]], True),
+        ("veto.override", ["why", "delete", ["k"]], False),
+        ("group.settle", ["g", "m", 7, [[1], [], 7, [1, [[]]]]], False),
+        ("each", [["put"]], False),
         ("retention.cap", [1], False),
         ("batch", [7], False),
         ("txn", [], False),
