@@ -246,6 +246,8 @@ class AsyncioTokens(Facade[Tokens]):
     roles = _awaited(Tokens.roles)
     set_role = _awaited(Tokens.set_role)
     remove_role = _awaited(Tokens.remove_role)
+    certificate_role = _awaited(Tokens.certificate_role)
+    set_certificate_role = _awaited(Tokens.set_certificate_role)
 
 
 class AsyncioJob(JobFacade):

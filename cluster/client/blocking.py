@@ -240,6 +240,8 @@ class BlockingTokens(Facade[Tokens]):
     roles = _blocking(Tokens.roles)
     set_role = _blocking(Tokens.set_role)
     remove_role = _blocking(Tokens.remove_role)
+    certificate_role = _blocking(Tokens.certificate_role)
+    set_certificate_role = _blocking(Tokens.set_certificate_role)
 
 
 class BlockingJob(JobFacade):

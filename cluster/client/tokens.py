@@ -100,6 +100,16 @@ class Tokens:
         """Remove a role that nobody has."""
         await self._requesting.request("role.remove", [name], **wait)
 
+    async def certificate_role(self, **wait: Unpack[Waiting]) -> Facts:
+        """Return the `role` of certificates that have no entry of their own, and whether it makes
+        them admins (`is_admin`)."""
+        return dict(await self._requesting.request("certificate_role.show", **wait))
+
+    async def set_certificate_role(self, role: str, **wait: Unpack[Waiting]) -> bool:
+        """Set that role, and return whether it changed. With "none" such certificates need a
+        token."""
+        return bool(await self._requesting.request("certificate_role.set", [role], **wait))
+
 
 def _lifetime_ms(expires: str | None) -> int | None:
     """0 is for ever, so nobody means it by a time."""

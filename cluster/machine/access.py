@@ -6,7 +6,7 @@ a grant means (cluster/access/grants.py): a text that this release does not know
 The end of a token is on the steady clock, and comes with an entry of its own: all nodes know then.
 Who was revoked stays so: neither another secret nor more time bring a token back. Its row goes
 after a while, for then nobody asks any more; that of a certificate stays, for without one the
-certificate would have all rights.
+certificate would have the default role for certificates.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from cluster.access.grants import Grant, parse
+from cluster.access.grants import ADMIN, Grant, parse
 from cluster.errors import Malformed
 from cluster.limits import (
     GRANTS_BYTES_MAX,
@@ -67,7 +67,13 @@ CREATE TABLE IF NOT EXISTS access_roles(
     name TEXT PRIMARY KEY,
     grants BLOB NOT NULL             -- msgpack [text, ...]
 ) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS access_certificate_role(
+    id INTEGER PRIMARY KEY CHECK (id = 0),
+    role TEXT NOT NULL               -- of certificates without an entry; no row means admin
+) STRICT;
 """
+NO_ROLE: Final = "none"
+"""The certificate role that grants nothing, even if a role has this name."""
 HASH_BYTES: Final = 32
 IDENTITY_LENGTH_MAX: Final = 64
 OVERLAP_MS_MAX: Final = 30 * 86_400_000
@@ -157,9 +163,10 @@ class Standing(NamedTuple):
 
     changes: int  # as `changes` gave it then
     tokens: Mapping[str, Holder]  # by the id in their text
-    certificates: Mapping[str, Holder]  # by their name; one that is missing has all rights
+    certificates: Mapping[str, Holder]  # by their name
     roles: Mapping[str, tuple[Grant, ...]]
     is_on: bool  # whether a token was ever made; before that everybody may do everything
+    certificate_role: str  # of certificates that are not in `certificates`
 
 
 def changes(connection: apsw.Connection) -> int:
@@ -176,12 +183,24 @@ def standing(connection: apsw.Connection) -> Standing:
             certificates[row.name] = Holder(row, roles)
         else:
             tokens[row.identity] = Holder(row, roles)
-    return Standing(changes(connection), tokens, certificates, roles, is_on(connection))
+    default = certificate_role(connection)
+    return Standing(changes(connection), tokens, certificates, roles, is_on(connection), default)
 
 
 def is_on(connection: apsw.Connection) -> bool:
     """As in `Standing`."""
     return bool(connection.execute("SELECT is_on FROM access_state").get)
+
+
+def certificate_role(connection: apsw.Connection) -> str:
+    """Return the role of certificates that have no entry of their own, or NO_ROLE."""
+    return str(connection.execute("SELECT role FROM access_certificate_role").get or ADMIN)
+
+
+def describe_certificate_role(connection: apsw.Connection) -> dict[str, Any]:
+    """Return that role, and whether it includes the grant `admin`."""
+    role = certificate_role(connection)
+    return {"role": role, "is_admin": role != NO_ROLE and ADMIN in roles_of(connection)[role]}
 
 
 def rows(connection: apsw.Connection) -> list[Row]:
@@ -408,7 +427,25 @@ def remove_role(apply: Apply, name: Any) -> bool | Rejection:
     if users := [row.name for row in rows(connection) if row.over_ms is None and name in row.roles]:
         more = f" and {len(users) - 3} more" if len(users) > 3 else ""
         return Rejection("role_in_use", f'{", ".join(users[:3])}{more}: have the role "{name}"')
+    if name != NO_ROLE and name == certificate_role(connection):
+        detail = f'"{name}" is the default role of certificates: choose another one first'
+        return Rejection("role_in_use", detail)
     connection.execute("DELETE FROM access_roles WHERE name = ?", (name,))
+    _count_up(connection)
+    return True
+
+
+def set_certificate_role(apply: Apply, role: Any) -> bool | Rejection:
+    """`certificate_role.set [role]` -> whether it changed. Set the role of certificates that have
+    no entry of their own."""
+    connection = apply.connection
+    if problem := validate_name(role, "role"):
+        return malformed(problem)
+    if role != NO_ROLE and (refused := _unknown_role(connection, role)):
+        return refused
+    if role == certificate_role(connection):
+        return False
+    connection.execute("INSERT OR REPLACE INTO access_certificate_role VALUES(0, ?)", (role,))
     _count_up(connection)
     return True
 

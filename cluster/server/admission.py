@@ -1,7 +1,8 @@
 """Who a client is, and whether a request of it is let in.
 
 Until somebody makes the first token, everybody may do everything. From then on a client needs a
-token or a certificate; a certificate without a row of its own keeps all rights.
+token or a certificate; a certificate without a row of its own has the cluster's default role for
+certificates.
 
 A change of rights closes the connections that it concerns: their clients come back by themselves,
 and are let in as what they are now. So no stream outlives what allowed it.
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from cluster.access.foreign_tokens import Provider
     from cluster.server.connection import Connection
     from cluster.server.node import ServedNode
+    from cluster.server.server import Server
 
 ANONYMOUS: Final = "anonymous"
 _OURS: Final = "token:"
@@ -61,6 +63,11 @@ def whoami(connection: Connection) -> dict[str, Any]:
     held = (Grant(ADMIN),) if rights.grants is None else rights.grants
     grants = dict.fromkeys(str(each) for grant in held for each in grant.all)
     return {"principal": rights.principal, "grants": [*grants]}
+
+
+def certificate_role(server: Server) -> dict[str, Any]:
+    """`certificate_role.show`: return the role of certificates without an entry of their own."""
+    return access.describe_certificate_role(server.node.machine.connection)
 
 
 class Admission:
@@ -101,7 +108,10 @@ class Admission:
             return Rights(ANONYMOUS, None) if is_open else None
         holder = standing.certificates.get(name)
         if holder is None:
-            return Rights(_principal(name), None)
+            role = standing.certificate_role
+            if role == access.NO_ROLE:
+                return None
+            return Rights(_principal(name), None if role == ADMIN else standing.roles[role])
         is_valid = holder.is_valid(self._node.machine.steady_ms)
         return Rights(_principal(name), holder.grants if is_valid else ())
 
@@ -120,6 +130,10 @@ class Admission:
             self._node.tell_refused(shown.certificate or ANONYMOUS, None)
         if shown.token is not None:
             return Unauthorized("the token is unknown, has ended or was revoked")
+        if shown.certificate is not None and not shown.for_others:
+            return Unauthorized(
+                f'the certificate "{shown.certificate}" has no rights of its own: add a token'
+            )
         if self._certificate_required:
             return Unauthorized("a certificate is needed, or a token")
         return Unauthorized("a token is needed")

@@ -75,6 +75,7 @@ TABLES = (
     "access_state",
     "access_tokens",
     "access_roles",
+    "access_certificate_role",
     "endpoints",
     "deliveries",
 )
