@@ -15,6 +15,7 @@ from typing import Any, Final, Never, Protocol, TypeVar
 
 import trio
 
+from hooks.callables import validate_callable
 from hooks.configuration.sections import RegisteredFunction
 from hooks.delivery import Delivery, event_id
 from hooks.execution.attempt import DRY_RUN_TOKEN, Exchange, Function
@@ -351,6 +352,8 @@ class Registry:
         if handler_id in self.functions:
             other = self._found[handler_id].where
             raise ValueError(f'{where} and {other} both register a handler "{handler_id}"')
+        if problem := validate_callable(function):
+            raise ValueError(f"{where} {problem}")
         if not _takes_a_context(function):
             raise ValueError(f"{where} takes no event: a handler has one argument, the context")
         self.functions[handler_id] = function

@@ -44,12 +44,12 @@ from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
 from cluster.client.job_in_hand import Job
 from cluster.client.jobs import Function, JobHandle, Queue, Working
-from cluster.client.portal import in_trio
 from cluster.client.requesting import Waiting
 from cluster.client.schedules import Schedules
 from cluster.client.stop_signals import HEAR_EVERY_S
 from cluster.client.tokens import Tokens
 from cluster.client.webhooks import Webhooks
+from hooks.callables import in_trio
 from hooks.effects import Effect
 
 P = ParamSpec("P")

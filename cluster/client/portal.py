@@ -225,17 +225,6 @@ def _tell(future: Future[Any], *, result: Any = None, error: Exception | None = 
         future.set_result(result)
 
 
-async def in_trio(future: Future[T]) -> T:
-    """Wait for a future under trio; one that nobody waits for any more is cancelled."""
-    over, token = trio.Event(), trio.lowlevel.current_trio_token()
-    future.add_done_callback(lambda _: token.run_sync_soon(over.set))
-    try:
-        await over.wait()
-    finally:
-        future.cancel()
-    return future.result()
-
-
 class Source(Protocol[T_co]):
     """What is iterated in the portal's thread."""
 

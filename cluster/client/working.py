@@ -32,6 +32,7 @@ from cluster.client.jobs import Function, Queueing, Working
 from cluster.client.requesting import in_ms
 from cluster.client.stop_signals import told_to_stop
 from cluster.errors import Fenced, Malformed, TremulaError, sole
+from hooks.callables import NotRun, call_blocking, is_async, leaves, resolve, validate_callable
 from hooks.effects import Effect
 from hooks.registry import GiveUp, Snooze
 from pubsub.consumer_groups.lease import EventsLease
@@ -57,6 +58,7 @@ TIMEOUT: Final = "timeout"
 CANCELLED: Final = "cancelled"
 LOST: Final = "lost"
 STOPPED: Final = "stopped"
+_BLOCKING_METHODS: Final = [name for name in vars(BlockingJob) if not name.startswith("_")]
 
 
 class Stopped(BaseException):
@@ -127,12 +129,13 @@ class Work:
         try:
             with attempt.scope:
                 function = self._function_of(job)
-                if inspect.iscoroutinefunction(function):
-                    returned = await self._call(function, job)
+                if is_async(function):
+                    returned = await self._await(function, job)
                 else:
                     thread = self._idle.pop() if self._idle else _Thread()
+                    in_thread = _JobInThread(job)
                     try:
-                        returned = await thread.run(function, job)
+                        returned = await thread.run(partial(call_blocking, function, in_thread))
                     finally:
                         keeps_place = thread.is_running
                         if keeps_place:
@@ -142,6 +145,8 @@ class Work:
                             thread.end()
                         else:
                             self._idle.append(thread)
+                    if inspect.isawaitable(returned):
+                        returned = await self._await(partial(in_thread.resume, returned), job)
                 await self._complete(job, returned)
             if attempt.scope.cancelled_caught:
                 self._end(attempt)
@@ -162,6 +167,10 @@ class Work:
             if not keeps_place:
                 self._places.release()
 
+    async def _await(self, function: Function, job: Job) -> object:
+        """Call `function` on the program's event loop, and await whatever it returns."""
+        return await self._call(lambda async_job: resolve(function(async_job)), job)
+
     def _function_of(self, job: Job) -> Function:
         if not isinstance(self._functions, Mapping):
             return self._functions
@@ -176,13 +185,22 @@ class Work:
             return
         effects = [returned] if isinstance(returned, Effect) else returned
         if isinstance(effects, list | tuple) and effects and isinstance(effects[0], Effect):
-            await _told(job.complete(effects=effects), job)
+            try:
+                await job.complete(effects=effects)
+            except TremulaError as error:
+                log.error("%r: %s", job, error)
+                job.end_nowait(error)  # fails the attempt if the effects could not even be sent
             return
         try:
             job.complete_nowait(returned)
         except Fenced:
             log.warning("%r was lost: another worker has it", job)
         except TremulaError as error:  # the work is done: to do it again would not help
+            if any(isinstance(value, Effect) for value in leaves(returned)):
+                raise NotRun(
+                    "effects inside a result are not applied: return only effects, or call"
+                    " job.complete(result, effects)"
+                ) from None
             log.warning("%r is done, its result is not kept: %s", job, error)
             await _told(job.progress(None, f"the result is not kept: {error}"), job)
             job.end_nowait()
@@ -242,12 +260,12 @@ class _Thread:
         self._thread = threading.Thread(target=self._run, name="tremula-job", daemon=True)
         self._thread.start()
 
-    async def run(self, function: Function, job: Job) -> object:
+    async def run(self, function: Callable[[], object]) -> object:
         """What the function returns."""
         self.is_running = True
         self._over = trio.Event()
         self._result = self._error = None
-        self._work.put(partial(function, _JobInThread(self._token, job)))
+        self._work.put(function)
         try:
             await self._over.wait()
         except trio.Cancelled:
@@ -290,9 +308,32 @@ class _Thread:
 class _JobInThread(BlockingJob):
     """A job for a function in a thread; its calls are made where the client runs."""
 
-    def __init__(self, token: trio.lowlevel.TrioToken, job: Job) -> None:
-        self._token = token
+    _async_job: Any = None
+
+    def __init__(self, job: Job) -> None:
+        self._token = trio.lowlevel.current_trio_token()
         self._target = job
+
+    def resume(self, awaitable: Awaitable[object], async_job: Any) -> Awaitable[object]:
+        """Take over the attributes of `async_job`, and return `awaitable`.
+
+        A sync wrapper such as `lambda job: send(job, 1)` has passed this object to async code,
+        which is about to start and will await the job's methods.
+        """
+        self._async_job = async_job
+        vars(self).update({name: getattr(async_job, name) for name in _BLOCKING_METHODS})
+        return awaitable
+
+    def __getattr__(self, name: str) -> Any:
+        if self._async_job is None:
+            raise AttributeError(f"a job in a sync function has no attribute {name!r}")
+        return getattr(self._async_job, name)
+
+    async def __aenter__(self) -> Any:
+        return await self._async_job.__aenter__()
+
+    async def __aexit__(self, *error: object) -> Any:
+        return await self._async_job.__aexit__(*error)
 
     def _begin(
         self,
@@ -321,6 +362,9 @@ async def work(
     each = functions.values() if isinstance(functions, Mapping) else [functions]
     if not each or not all(map(callable, each)):
         raise Malformed("work: a function is needed, or a dictionary of them by names of jobs")
+    for function in each:
+        if problem := validate_callable(function):
+            raise Malformed(f"work: {function!r} {problem}")
     concurrency = how.get("concurrency", 1)
     grace_ms = in_ms("grace", how.get("grace", GRACE), None) or 0
     jobs = client.jobs(queue, how.get("worker"), concurrency=concurrency)

@@ -44,6 +44,7 @@ class Failed:
     pause_ms: int | None = None  # at least so long before the next attempt
     holds_ms: int | None = None  # so long nothing of the handler starts; 0: as its breaker says
     exchange: Exchange | None = None  # of a webhook
+    did_not_run: bool = False  # the function returned its work instead of doing it
 
 
 @dataclass(frozen=True, slots=True)

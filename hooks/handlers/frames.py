@@ -9,7 +9,7 @@
                     [[name, text, suggestion], ...], files]                or
                    [REFUSED, text]                                         the modules do not load
                    [DONE, id, effects, result, exchange]
-                   [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange]
+                   [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange, did_not_run]
                    [STUCK, id]     a sync handler is past its timeout: only a kill stops it
                    [NOT_YET, id, delay_ms]
                    [LOG, level, message, fields, id]
@@ -30,7 +30,7 @@ from typing import Any, Final
 
 import msgpack
 
-VERSION: Final = 7
+VERSION: Final = 8
 
 START: Final = 1
 RUN: Final = 2

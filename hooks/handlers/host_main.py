@@ -15,20 +15,21 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pkgutil import resolve_name
 from typing import Any
 
 import trio
 
+from hooks.callables import is_async
 from hooks.configuration.discovery import load_code
 from hooks.configuration.namesakes import join_namesakes
 from hooks.configuration.sections import CodeSources
 from hooks.delivery import Delivery
 from hooks.execution.attempt import Exchange, Function, NotYet, Outcome, Succeeded, bounded
 from hooks.handlers import frames
-from hooks.handlers.inprocess import call_async, call_sync, failed, is_async, no_function
+from hooks.handlers.inprocess import call_async, call_sync, failed, no_function, resumed
 from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
 from hooks.ports import Clients, Origin
@@ -246,6 +247,7 @@ class _Server:
         self._scopes: dict[int, trio.CancelScope] = {}  # of those that are being made
         self._lines: dict[int, _JobLine] = {}  # of attempts at jobs
         self._threads = Threads(partial(pipes.send, frames.STUCK))
+        self._start_task: Callable[[Callable[[], Awaitable[None]]], None]  # set by `serve`
 
     async def serve(self, reader: frames.FrameReader) -> None:
         async with trio.open_nursery() as nursery:
@@ -254,6 +256,7 @@ class _Server:
                 factory, arguments = self._client
                 self._clients = _HostClients(factory, arguments, nursery)
             token = trio.lowlevel.current_trio_token()
+            self._start_task = lambda task: token.run_sync_soon(nursery.start_soon, task)
             self._answers.begin(nursery)
             on_loop = partial(self._on_messages, nursery)
 
@@ -312,20 +315,45 @@ class _Server:
             function, (_, identifier, _, name, *facts) = self._starting.popleft()
             self._have_task(nursery)
             due = trio.current_time() + facts[4] / 1000
-            self._scopes[identifier] = scope = trio.CancelScope(deadline=due)
-            context = self._context(identifier, name, scope, facts)
-            outcome = await call_async(function, context, facts[4], self._limits)
-            del self._scopes[identifier]
-            self._lines.pop(identifier, None)
-            self._answers.add(self._packed(identifier, outcome, context.exchange))
+            context = self._context(identifier, name, trio.CancelScope(deadline=due), facts)
+            await self._run_async(function, identifier, context, facts[4])
+
+    async def _run_async(
+        self, function: Function, identifier: int, context: HookContext, timeout_ms: int
+    ) -> None:
+        self._scopes[identifier] = context.cancel_scope
+        outcome = await call_async(function, context, timeout_ms, self._limits)
+        del self._scopes[identifier]
+        self._lines.pop(identifier, None)
+        self._answers.add(self._packed(identifier, outcome, context.exchange))
 
     def _run_sync(
         self, function: Function, identifier: int, handler_id: str, name: str, *facts: Any
     ) -> None:
-        outcome = call_sync(function, self._context(identifier, name, None, facts), self._limits)
-        self._lines.pop(identifier, None)
-        if self._threads.end(identifier):
+        context, started = self._context(identifier, name, None, facts), time.monotonic()
+        outcome = call_sync(function, context, self._limits)
+        if not self._threads.end(identifier):
+            self._lines.pop(identifier, None)
+        elif isinstance(outcome, Outcome):
+            self._lines.pop(identifier, None)
             self._pipes.write_together(self._packed(identifier, outcome))
+        else:
+            self._start_task(partial(self._resume, outcome, identifier, context, facts[4], started))
+
+    async def _resume(
+        self,
+        awaitable: Awaitable[object],
+        identifier: int,
+        context: HookContext,
+        timeout_ms: int,
+        started: float,
+    ) -> None:
+        """Await what a sync handler returned, for the rest of its timeout."""
+        left_s = timeout_ms / 1000 - (time.monotonic() - started)
+        scope = trio.CancelScope(deadline=trio.current_time() + left_s)
+        if context.cancelled:
+            scope.cancel()
+        await self._run_async(resumed(awaitable, context, scope), identifier, context, timeout_ms)
 
     def _context(
         self, identifier: int, name: str, scope: trio.CancelScope | None, facts: Sequence[Any]
@@ -358,7 +386,7 @@ class _Server:
             return frames.pack(frames.NOT_YET, identifier, outcome.delay_ms)
         facts = (outcome.kind.value, outcome.error, outcome.final)
         pauses = (outcome.pause_ms, outcome.holds_ms)
-        return frames.pack(frames.FAILED, identifier, *facts, *pauses, last)
+        return frames.pack(frames.FAILED, identifier, *facts, *pauses, last, outcome.did_not_run)
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ sync handler blocks the loop that it is called in.
 
 import inspect
 import traceback
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextvars import copy_context
 from functools import partial
 from types import coroutine
@@ -15,7 +15,9 @@ from typing import Any, Final
 
 import trio
 
-from hooks import effects
+from hooks import callables, effects
+from hooks.callables import NotRun, call_blocking, resolve
+from hooks.callables import is_async as is_async
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
 from hooks.execution.attempt import (
@@ -41,6 +43,7 @@ from pubsub.limits import RESULT_BYTES_MAX
 
 _CTRL_C: Final = (KeyboardInterrupt,)  # where handlers run in the process that a person started
 _FRAMES_SHOWN: Final = 3
+_OWN_FILES: Final = (__file__, callables.__file__)  # left out of a handler's traceback
 _ERRORS_SHOWN: Final = 5  # of a group
 
 
@@ -88,15 +91,17 @@ class InlineRunner(Runner):
             clients=self._clients,
             job=None if attempt.note is None else _Line(attempt.note, attempt.asked_to_end),
         )
-        if awaited:
-            # the scope that the handler is given is its own to move; this one is not
-            with trio.move_on_at(due):
-                async with asking(attempt, context.cancel_scope.cancel):
-                    return await call_async(function, context, timeout_ms, self._limits, _CTRL_C)
-            return timed_out(timeout_ms)
-        outcome = call_sync(function, context, self._limits, _CTRL_C)
-        await trio.lowlevel.cancel_shielded_checkpoint()  # what was done is not to be forgotten
-        return outcome
+        if not awaited:
+            outcome = call_sync(function, context, self._limits, _CTRL_C)
+            if isinstance(outcome, Outcome):
+                await trio.lowlevel.cancel_shielded_checkpoint()  # what was done must be reported
+                return outcome
+            function = resumed(outcome, context, trio.CancelScope(deadline=due))
+        # the scope that the handler is given is its own to move; this one is not
+        with trio.move_on_at(due):
+            async with asking(attempt, context.cancel_scope.cancel):
+                return await call_async(function, context, timeout_ms, self._limits, _CTRL_C)
+        return timed_out(timeout_ms)
 
 
 class _Line:
@@ -114,12 +119,6 @@ class _Line:
         self._note(text, percent)
 
 
-def is_async(function: object) -> bool:
-    """Whether calling the function gives something to await: also for objects with __call__."""
-    call = getattr(function, "__call__", None)  # noqa: B004
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)
-
-
 async def call_async(
     function: Callable[..., Any],
     context: HookContext,
@@ -133,7 +132,7 @@ async def call_async(
     due = scope.deadline  # the handler may move it
     with scope:
         try:
-            return _checked(await _in_own_context(function(context)), context, limits)
+            return _checked(await _in_own_context(resolve(function(context))), context, limits)
         except trio.Cancelled:
             raise
         except for_process:
@@ -170,14 +169,29 @@ def call_sync(
     context: HookContext,
     limits: HookLimits,
     for_process: tuple[type[BaseException], ...] = (),
-) -> Outcome:
-    """Call a sync handler in this thread; what it raises is as with `call_async`. HOT."""
+) -> Outcome | Awaitable[object]:
+    """Call a sync handler in this thread; what it raises is as with `call_async`. If it returns an
+    awaitable, the attempt is not over: see `resumed`. HOT."""
     try:
-        return _checked(function(context), context, limits)
+        returned = call_blocking(function, context)
+        if returned is not None and inspect.isawaitable(returned):
+            return returned
+        return _checked(returned, context, limits)
     except for_process:
         raise
     except BaseException as error:
         return _raised(error, context, limits)
+
+
+def resumed(
+    awaitable: Awaitable[object], context: HookContext, scope: trio.CancelScope
+) -> Function:
+    """Return the rest of a sync handler's attempt as a function for `call_async`.
+
+    The awaitable already holds `context`, so that is changed in place into an async handler's.
+    """
+    object.__setattr__(context, "scope", scope)
+    return lambda _: awaitable
 
 
 def timed_out(timeout_ms: int) -> Failed:
@@ -210,6 +224,9 @@ def failed(error: BaseException, limits: HookLimits) -> Failed:
     if isinstance(errors[0], Veto):
         reason = bounded(str(errors[0]), limits.error_bytes_max)
         return Failed(FailureKind.ERROR, reason, final=True)
+    if isinstance(errors[0], NotRun):
+        reason = bounded(str(errors[0]), limits.error_bytes_max)
+        return Failed(FailureKind.ERROR, reason, did_not_run=True)
     text = "; ".join(_described(each) for each in errors[:_ERRORS_SHOWN])
     final = all(isinstance(each, GiveUp) for each in errors)
     return Failed(FailureKind.ERROR, bounded(text, limits.error_bytes_max), final=final)
@@ -238,7 +255,7 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 def _described(error: BaseException) -> str:
     if isinstance(error, Refused | GiveUp) and str(error):
         return str(error)  # a sentence of the handler's own, for people
-    frames = [f for f in traceback.extract_tb(error.__traceback__) if f.filename != __file__]
+    frames = [f for f in traceback.extract_tb(error.__traceback__) if f.filename not in _OWN_FILES]
     shown = frames[-_FRAMES_SHOWN:][::-1]
     where = " < ".join(f"{frame.filename}:{frame.lineno} {frame.name}" for frame in shown)
     return f"{''.join(traceback.format_exception_only(error)).strip()} [{where}]"

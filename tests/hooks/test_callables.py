@@ -1,0 +1,61 @@
+"""A handler succeeds only if its code ran, in the handler host and in process."""
+
+import os
+from collections.abc import AsyncIterator
+from functools import partial
+
+import pytest
+import trio
+
+from hooks.effects import put
+from hooks.execution.attempt import Failed, FailureKind, Outcome, Succeeded
+from hooks.execution.runner import Runner
+from hooks.handlers.host import Host
+from hooks.handlers.inprocess import InlineRunner
+from hooks.registry import Registry, hook
+from tests.hooks import callable_kinds
+from tests.hooks.callable_kinds import NOT_RUN, REFUSED, RUNNABLE
+from tests.hooks.workbench import ListLog, attempt, definition, write_event
+
+
+@pytest.fixture(params=["inline", "host"])
+async def runner(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIterator[Runner]:
+    """Provide each runner, with the handlers of `callable_kinds`."""
+    if request.param == "inline":
+        yield InlineRunner(Registry().collect([callable_kinds]), ListLog())
+    else:
+        host = Host([callable_kinds.__name__], ListLog(), environment=os.environ)
+        await nursery.start(host.run)
+        yield host
+
+
+async def _run(runner: Runner, name: str, value: bytes = b"", timeout_ms: int = 30_000) -> Outcome:
+    handler = definition(name=name, timeout_ms=timeout_ms)
+    return await runner.execute(attempt(handler, write_event(value=value)))
+
+
+async def test_the_outcome_is_that_of_the_wrapped_work(runner: Runner) -> None:
+    """Effects and exceptions pass through every wrapper, and deferred work fails the attempt."""
+    for name in RUNNABLE:
+        assert await _run(runner, name) == Succeeded((put("ran", "yes"),)), name
+        outcome = await _run(runner, name, b"raise")
+        assert isinstance(outcome, Failed), name
+        assert ("ValueError: it ran" in outcome.error, outcome.did_not_run) == (True, False)
+    for name in NOT_RUN:
+        outcome = await _run(runner, name)
+        assert isinstance(outcome, Failed), name
+        assert ("has not run" in outcome.error, outcome.did_not_run) == (True, True), name
+
+
+async def test_a_returned_coroutine_is_cancelled_at_the_timeout(runner: Runner) -> None:
+    """It gets the rest of the attempt's time."""
+    outcome = await _run(runner, "lambda", b"hang", timeout_ms=200)
+    assert isinstance(outcome, Failed)
+    assert outcome.kind is FailureKind.TIMEOUT
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_callable_that_can_never_run_is_refused_at_registration(name: str) -> None:
+    """The message says what to change."""
+    with pytest.raises(ValueError, match=r"instead of yield|pass an instance"):
+        Registry().add(hook(name=name)(partial(REFUSED[name])))
