@@ -65,7 +65,7 @@ class Invariants:
         self._written: dict[tuple[int, int], tuple[bytes, int]] = {}
         """(index, term) -> command, and the term of the entry before it."""
         self._ends: dict[str, tuple[object, Entry]] = {}  # node -> its log, how far it was read
-        self._applied: dict[int, tuple[int, bytes]] = {}  # index -> (term, command)
+        self.applied: dict[int, tuple[int, bytes]] = {}  # index -> (term, command)
         self._committed: dict[int, int] = {}  # index -> its term, once a leader has told it
         self._committed_in: dict[int, int] = {}  # index -> the term of that leader
         self.committed_index = 1
@@ -122,7 +122,7 @@ class Invariants:
         """A leader says that `index` is committed: it is on the disks of a majority (§5.3)."""
         core = _living(node)
         entry = core.log.get(index)
-        term = entry.term if entry is not None else self._applied[index][0]
+        term = entry.term if entry is not None else self.applied[index][0]
         if self._committed.setdefault(index, term) != term:
             raise Violation(
                 f"{node.name} commits {index} of term {term}, it was of {self._committed[index]}"
@@ -194,7 +194,7 @@ class Invariants:
     def applies(self, node: Observed, entry: Entry) -> None:
         """Only what is committed is applied, and it is the same everywhere (§5.4.3)."""
         applied = (entry.term, entry.command)
-        if self._applied.setdefault(entry.index, applied) != applied:
+        if self.applied.setdefault(entry.index, applied) != applied:
             raise Violation(f"{node.name} applied another entry {entry.index} (term {entry.term})")
         if entry.index > self.committed_index:
             if _living(node).is_leader:
