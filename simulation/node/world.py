@@ -96,19 +96,8 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "webhooks": Webhooks,
 }
 """What a run may have beside the registers."""
-DRAWN_APART = {
-    "schedules": 0.2,
-    "jobs": 0.2,
-    "event_jobs": 0.1,
-    "schedule_files": 0.1,
-    "tokens": 0.1,
-    "webhooks": 0.1,
-    "vetoes": 0.1,
-    "forwards": 0.1,
-    "requests": 0.1,
-    "deliveries": 0.1,
-}
-"""Workloads that came later, and how often: without them a seed goes on meaning the same run."""
+ROUND_SEEDS = 6
+"""Every workload runs in each round of this many consecutive seeds."""
 
 
 class World(Hosts):
@@ -231,6 +220,10 @@ class World(Hosts):
         for workload in self.workloads:
             name = type(workload).__name__
             await self._until(workload.is_done, f"{name} are done")
+        # a workload that finished late may have made new work for one that finished early
+        await self._until(
+            lambda: all(workload.is_done() for workload in self.workloads), "all workloads are done"
+        )
         await self._until(self._knows_the_time, "the cluster's clock is right")
         await self._until(
             lambda: agree(self.members()), "all nodes are at one applied index under a leader"
@@ -336,9 +329,17 @@ class World(Hosts):
 
 
 def _draw_options(random: Random, seed: int, nodes: int) -> Options:
-    names = [name for name in WORKLOADS if name not in DRAWN_APART]
-    options = Options.draw_node(random, nodes, NodeFaults.KINDS, names)
-    more = [
-        name for name, share in DRAWN_APART.items() if Random(f"{name}/{seed}").random() < share
-    ]
-    return replace(options, workloads=(*options.workloads, *more))
+    # The sample of workloads is replaced. It is taken from a list of fixed length, so that a new
+    # workload changes nothing else that a seed draws, and seeds pinned in tests stay valid.
+    options = Options.draw_node(random, nodes, NodeFaults.KINDS, [""] * 13)
+    return replace(options, workloads=_choose_workloads(seed, nodes))
+
+
+def _choose_workloads(seed: int, nodes: int) -> tuple[str, ...]:
+    """Give each workload to one random seed of every round, so that the combinations vary."""
+    round_number, position = divmod(seed, ROUND_SEEDS)
+    return tuple(
+        name
+        for name in WORKLOADS
+        if Random(f"{name}/{round_number}/{nodes}").randrange(ROUND_SEEDS) == position
+    )

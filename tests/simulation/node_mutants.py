@@ -480,6 +480,7 @@ SET = {"faults": {"put_right": 1.0, "sleep": 1.0}, "fault_rate": 1.0, "membershi
 LATE_CLOCKS = {**TTL, **SET, "clocks_off_ms": -28_800_000}
 EARLY_CLOCKS = {**TTL, **SET, "clocks_off_ms": 3_000}
 CUT = {"compact_entries": 20}
+BUSY_CUT = {**CUT, "workloads": ("retained", "ring", "partitioned")}
 COMPETING = {"workloads": ("competing",)}
 PARTITIONED = {"workloads": ("partitioned",)}
 RELOADS = {**HANDLERS, "faults": {"reload": 1.0}, "membership_rate": 0.0}
@@ -489,7 +490,7 @@ LATER = {"workloads": ("later",)}
 SCHEDULES = {"workloads": ("schedules",)}
 RETAINED = {"workloads": ("retained",), "think_s": 0.05}
 AGAIN = {"workloads": ("again",)}
-MOVES = {"workloads": (), "faults": {"move": 1.0}, "membership_rate": 0.0}
+MOVES = {"faults": {"move": 1.0}, "membership_rate": 0.0}
 
 MUTANTS = [
     # acknowledge before the fsync
@@ -498,15 +499,15 @@ MUTANTS = [
     Mutant(a_sync_does_nothing, f"{FOUND_LATER}|starts w|ended by itself", begin=4),
     # truncate entries that match; forget the vote; count the own copy early. An answer of an old
     # term ends with its session, which a silent node loses: test_core_mutants.py plants that one
-    Mutant(core(core_mutants.NoTrimming), "drops the committed entry", pinned=CUT, begin=3),
+    Mutant(core(core_mutants.NoTrimming), "drops the committed entry", pinned=CUT, begin=7),
     Mutant(votes_are_forgotten, "is not on its disk|votes for|starts "),
     # a copy that counts too early shows where no other one is needed
     Mutant(core(core_mutants.OwnCopyAtOnce), "it is on the disks of", nodes=1),
-    Mutant(core(core_mutants.CommitsOldTerms), "commits .* of term"),
-    Mutant(core(core_mutants.AnybodysVote), "votes for|both lead"),
+    Mutant(core(core_mutants.CommitsOldTerms), "commits .* of term", begin=6),
+    Mutant(core(core_mutants.AnybodysVote), "votes for|both lead", begin=2),
     # serve a read too early
-    Mutant(core(core_mutants.ReadsWithoutRounds), STALE, pinned={"workloads": ()}, begin=4),
-    Mutant(core(core_mutants.ServesBeforeItsTerm), STALE, begin=1),
+    Mutant(core(core_mutants.ReadsWithoutRounds), STALE, begin=4),
+    Mutant(core(core_mutants.ServesBeforeItsTerm), STALE),
     Mutant(core(core_mutants.ReadsBeforeApplied), STALE, begin=1),
     Mutant(reads_ask_nobody, STALE),
     # addresses
@@ -514,7 +515,7 @@ MUTANTS = [
     # the state: events, retries, restarts
     Mutant(events_follow_the_change, FOUND_LATER),
     Mutant(retries_are_forgotten, "the log has a write twice|and is in the log at", begin=1),
-    Mutant(a_snapshot_forgets_retries, STATES, pinned=CUT, begin=1),
+    Mutant(a_snapshot_forgets_retries, STATES, pinned=BUSY_CUT, begin=1),
     Mutant(an_entry_is_applied_again_after_a_restart, f"{STATES}| applied .* then "),
     # time
     Mutant(keys_expire_by_the_leaders_clock, "ms were asked", pinned=LATE_CLOCKS, begin=19),

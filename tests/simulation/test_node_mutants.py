@@ -46,7 +46,7 @@ def test_a_planted_bug_is_caught(name: str) -> None:
 
 def complaint(mutant: Mutant, seed: int) -> str:
     """What a run has to say against the mutant; a plant that does not even run raises."""
-    drawn = World(seed, mutant.nodes).options
+    drawn = replace(World(seed, mutant.nodes).options, workloads=())  # unless they are pinned
     world = World(seed, mutant.nodes, options=replace(drawn, **mutant.pinned))
     try:
         world.run()
