@@ -1,4 +1,4 @@
-"""`cluster certs init | issue`: an authority for the cluster, certificates for nodes and people."""
+"""`cluster certs ...`: create a certificate authority, issue certificates, set their role."""
 
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, finish
+from cluster.cli.session import AsJson, Cli, finish, online
 from cluster.config import parse_address
 from cluster.security.certs import LEAF_DAYS_DEFAULT, Issued, create_authority, issue
 from cluster.security.holder import Kind
@@ -21,6 +21,7 @@ def register(app: typer.Typer) -> None:
     certs = typer.Typer(no_args_is_help=True, help="Certificates for nodes and clients.")
     certs.command("init")(_init)
     certs.command("issue")(_issue)
+    online(certs, "default-role")(_default_role)
     app.add_typer(certs, name="certs")
 
 
@@ -65,8 +66,38 @@ def _issue(
         now = datetime.now(UTC)
         hosts = tuple(_hosts(host or ()))
         _show(out, issue(directory, name, kind=kind, hosts=hosts, days=days, now=now))
+        if client:
+            out.note(
+                "This certificate alone makes its holder an admin, unless the cluster has another"
+                " default role.\n`cluster certs default-role` shows that role, and `cluster certs"
+                " default-role none` turns it off.",
+                style="yellow",
+            )
 
     finish(out, run)
+
+
+async def _default_role(
+    cli: Cli,
+    role: Annotated[
+        str | None, typer.Argument(help='A role, or "none" to require a token as well.')
+    ] = None,
+) -> None:
+    """Show or set the role of certificates that have no entry of their own."""
+    async with cli.client() as client:
+        if role is None:
+            found = await client.tokens.certificate_role()
+            cli.out.say(found["role"], found)
+            return
+        is_changed = await client.tokens.set_certificate_role(role)
+    word = "changed" if is_changed else "unchanged"
+    cli.out.say(f"{word}: {role}", {"role": role, "changed": is_changed})
+    if is_changed and role != "admin" and cli.token is None:
+        cli.out.note(
+            "This applies to your certificate too, unless it has its own entry. If you are locked"
+            " out, use --token-file DATA_DIR/operator-token on the machine of a node.",
+            style="yellow",
+        )
 
 
 def _hosts(given: Iterable[str]) -> Iterator[str]:

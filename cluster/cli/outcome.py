@@ -160,6 +160,6 @@ _REJECTED = {
     "unknown_token": "`cluster token list` shows all.",
     "unknown_role": "`cluster role list` shows all.",
     "token_exists": "`cluster token change` gives it other rights, `rotate` another secret.",
-    "role_in_use": "`cluster token change NAME --role ...` gives them others.",
+    "role_in_use": "Assign another with `cluster token change` or `cluster certs default-role`.",
     "session_expired": "The session was idle too long; run the command again.",
 }

@@ -15,8 +15,9 @@ from cluster.access.grants import parse
 from cluster.cli.output import Brief
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, Wide, online
+from cluster.client import Client
 from cluster.client.tokens import NEVER
-from cluster.errors import Malformed
+from cluster.errors import Malformed, UnknownRequest
 from pubsub.durations import parse_duration
 
 COLUMNS = ("name", "state", "expires", "may", "kind", "creator", "created")
@@ -104,9 +105,23 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
     """List tokens and certificates with a row, and what they may do."""
     async with cli.client() as client:
         found = await client.tokens.list()
+        must_warn = cli.tls is not None and await _are_certificates_admins(client)
     cli.out.show({"tokens": found}, lambda: cli.out.table(COLUMNS, map(_row, found), wide=wide))
     if not found:
         cli.out.note("there are none: `cluster token create` makes one")
+    if must_warn:
+        cli.out.note(
+            "Every client certificate that is not listed here is an admin."
+            " `cluster certs default-role none` turns that off.",
+            style="yellow",
+        )
+
+
+async def _are_certificates_admins(client: Client) -> bool:
+    try:
+        return bool((await client.tokens.certificate_role())["is_admin"])
+    except UnknownRequest:
+        return True  # always, on a node of an older release
 
 
 async def _show(cli: Cli, name: NameArgument) -> None:

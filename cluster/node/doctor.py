@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from cluster.errors import Overloaded
 from cluster.machine import state
 from cluster.machine.corruption import RECOVERY, CorruptState
+from cluster.node.tokenfindings import certificate_role_finding
 from cluster.raft.log import StorageFailed
 
 if TYPE_CHECKING:
@@ -17,7 +18,10 @@ if TYPE_CHECKING:
 
 def findings(node: Node) -> list[dict[str, Any]]:
     """`doctor.node`: everything that the node's checks find now."""
-    return [asdict(finding) for check in node.checks for finding in check()]
+    found = [finding for check in node.checks for finding in check()]
+    if node.config.tls.enabled:
+        found.append(certificate_role_finding(node.machine))
+    return [asdict(finding) for finding in found]
 
 
 async def scan(node: Node, principal: str) -> dict[str, Any]:

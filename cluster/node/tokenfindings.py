@@ -1,5 +1,6 @@
 """What `cluster doctor` should say of tokens: which of them end soon, while there is time to rotate
-them. The leader says it, so that it is said once."""
+them. The leader says it, so that it is said once. Each node with TLS also reports the default role
+of certificates."""
 
 from __future__ import annotations
 
@@ -12,6 +13,16 @@ from cluster.machine.machine import Machine
 SOON_MS = 7 * 86_400_000
 SOON_SHARE = 10
 """A token that lives for days only is near its end when this part of its life is left."""
+
+
+def certificate_role_finding(machine: Machine) -> Finding:
+    """Warn if a client certificate alone makes its holder an admin."""
+    found = access.describe_certificate_role(machine.connection)
+    subject = "client certificates without an entry of their own"
+    if found["is_admin"]:
+        remedy = "Give your admins tokens, then run: cluster certs default-role none"
+        return Finding("access", "warning", f"{subject} are admins", remedy)
+    return Finding("access", "ok", f"{subject} have the role {found['role']}")
 
 
 class TokenFindings:
