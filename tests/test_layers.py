@@ -128,6 +128,7 @@ RAFT_KNOWS = (
     "cluster.machine.operations",
     "cluster.security.tls",
     "cluster.net.silence",
+    "cluster.private_files",
 )
 
 # Who may look at the environment: the entry points, which hand it on.

@@ -6,12 +6,12 @@ directory; an operator may copy one to all nodes of a cluster, as `cluster dev` 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from cluster.access.secrets import take_apart
+from cluster.private_files import open_private
 
 FILE: Final = "operator-token"
 
@@ -38,5 +38,5 @@ def write(directory: Path, token: str) -> None:
     """Write the file, for its owner alone."""
     path = directory / FILE
     path.unlink(missing_ok=True)
-    with open(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as file:
+    with open(path, "x", opener=open_private) as file:
         file.write(f"{token}\n")

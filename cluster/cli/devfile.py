@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from cluster.private_files import make_private_directory, write_private
+
 
 class DevCluster(NamedTuple):
     """A running `cluster dev`."""
@@ -43,9 +45,9 @@ def note_path(environment: Mapping[str, str]) -> Path:
 
 def write_note(path: Path, cluster: DevCluster) -> None:
     """Replace the note as a whole; raises OSError."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_private_directory(path.parent)
     new = path.with_suffix(f".{cluster.pid}")
-    new.write_text(json.dumps(cluster._asdict(), indent=2) + "\n")
+    write_private(new, json.dumps(cluster._asdict(), indent=2) + "\n")
     new.replace(path)
 
 

@@ -19,6 +19,7 @@ import trio
 from cluster.access import operator_token, secrets
 from cluster.cli.outcome import Exit, Failure
 from cluster.config import Address, NodeConfig, load
+from cluster.private_files import make_private_directory, open_private, write_private
 from cluster.security.certs import LEAF_DAYS_DEFAULT, create_authority, issue
 from cluster.security.holder import Kind
 
@@ -69,7 +70,7 @@ class DevNode:
 
     async def start(self) -> None:
         """Start the node's process; its output goes to its log file."""
-        with self.log.open("ab") as log:
+        with open(self.log, "ab", opener=open_private) as log:  # noqa: ASYNC230 - a local file
             self.process = await trio.lowlevel.open_process(
                 [*COMMAND, "node", "start", "--until-eof", "--config", str(self.file)],
                 # Nothing is ever sent; it ends with this process, however that ends.
@@ -170,13 +171,13 @@ def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -
     if fresh:
         _delete(data)
     if not data.exists():
-        data.mkdir(parents=True)
+        make_private_directory(data)
         # The default lies in somebody's project: what it holds is not for its repository.
-        (data / ".gitignore").write_text("*\n")
+        write_private(data / ".gitignore", "*\n")
     if is_new and tls:
         _make_certificates(data / "certs")
     for node in nodes:
-        node.file.write_text(texts[node.name])
+        write_private(node.file, texts[node.name])
     _share_token([node.config.node.data_dir for node in nodes])
     for node in nodes:
         listen = node.config.listen
@@ -194,7 +195,7 @@ def _share_token(directories: list[Path]) -> None:
     found = (operator_token.token_of(directory) for directory in directories)
     token = next(filter(None, found), None) or secrets.make(os.urandom)
     for directory in directories:
-        directory.mkdir(exist_ok=True)
+        make_private_directory(directory)
         if operator_token.token_of(directory) != token:
             operator_token.write(directory, token)
 

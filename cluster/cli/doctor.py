@@ -21,6 +21,7 @@ from cluster.diagnosis import agreement, handlers, own_findings
 from cluster.errors import TremulaError, UnknownRequest
 from cluster.findings import Finding
 from cluster.node.installation import conflicts
+from cluster.private_files import permission_findings
 from cluster.security.certs import facts
 from cluster.security.credentials import lasting
 from cluster.security.holder import CertificateError
@@ -38,7 +39,7 @@ async def _doctor(
     ] = False,
 ) -> None:
     """Check this installation, the nodes, and that they agree."""
-    findings = [*installation(), *_certificate(cli)]
+    findings = [*installation(), *_certificate(cli), *permission_findings(cli.secret_files)]
     nodes = await probe_all(cli)
     findings += agreement(nodes)
     for node, answer in zip(nodes, await ask_all(cli, "doctor.node"), strict=True):

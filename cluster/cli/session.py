@@ -77,9 +77,11 @@ class Cli:
         certificate: Path | None,
         timeout_s: float,
         token: str | None = None,
+        secret_files: Sequence[Path | None] = (),
     ) -> None:
         self.out = out
         self.token = token
+        self.secret_files = secret_files
         self._endpoints = endpoints
         self.tls = tls
         self.certificate = certificate
@@ -193,7 +195,7 @@ def _connect_options(
         token = dev.token
     return Cli(
         out, endpoints=addresses, tls=tls, certificate=tls_certificate, timeout_s=timeout_s,
-        token=token or None,
+        token=token or None, secret_files=(tls_key, token_file),
     )  # fmt: skip
 
 

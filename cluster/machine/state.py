@@ -23,6 +23,7 @@ import msgpack
 from cluster.machine import access, kv, sessions
 from cluster.machine.corruption import CorruptState, UnsupportedState, explained, storage_error
 from cluster.machine.operations import VERSION_MIN
+from cluster.private_files import create_private_database
 from hooks.replicated import (
     capture,
     deliveries,
@@ -148,6 +149,7 @@ def connect(path: str | Path, *, vfs: str | None = None) -> apsw.Connection:
     in_memory = str(path) == MEMORY
     if not in_memory:
         register_checksums()
+        create_private_database(path)
     connection = apsw.Connection(
         str(path), vfs=None if in_memory else vfs or CHECKSUMS, statementcachesize=_STATEMENTS
     )
@@ -267,6 +269,7 @@ class Backup:
 
     def __init__(self, connection: apsw.Connection, path: str | Path) -> None:
         self._source = connection
+        create_private_database(path)
         self._target = apsw.Connection(str(path), vfs=register_checksums())
         try:
             # A first page that says so makes the VFS add checksums to all that follow.
@@ -314,6 +317,7 @@ def backup(connection: apsw.Connection, path: str | Path) -> None:
     dense = Path(f"{path}-dense")
     try:
         with explained(dense):
+            create_private_database(dense)
             connection.execute("VACUUM INTO ?", (str(dense),))
             source = apsw.Connection(str(dense), flags=apsw.SQLITE_OPEN_READONLY)
             try:

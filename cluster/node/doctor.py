@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ from cluster.errors import Overloaded
 from cluster.machine import state
 from cluster.machine.corruption import RECOVERY, CorruptState
 from cluster.node.tokenfindings import certificate_role_finding
+from cluster.private_files import permission_findings
 from cluster.raft.log import StorageFailed
 
 if TYPE_CHECKING:
@@ -19,9 +21,23 @@ if TYPE_CHECKING:
 def findings(node: Node) -> list[dict[str, Any]]:
     """`doctor.node`: everything that the node's checks find now."""
     found = [finding for check in node.checks for finding in check()]
+    found += permission_findings(_private_paths(node))
     if node.config.tls.enabled:
         found.append(certificate_role_finding(node.machine))
     return [asdict(finding) for finding in found]
+
+
+def _private_paths(node: Node) -> Iterator[Path | None]:
+    """Yield the data directory and the configured files that hold keys or secrets."""
+    config, service = node.config, node.hooks.runtime.service
+    yield from (node.directory.path, config.tls.key)
+    if config.gateway is not None:
+        yield config.gateway.key
+    for webhook in config.webhooks.incoming:
+        yield from (webhook.secret_file, webhook.token_file)
+    for handler in service.handlers if service else ():
+        if handler.settings is not None:
+            yield from map(Path, handler.settings.secret_paths())
 
 
 async def scan(node: Node, principal: str) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from typing import Any
 import apsw
 import msgpack
 
+from cluster.private_files import create_private_database
 from cluster.raft.log import LOCKED, CorruptLog, Entry, Fact, LogStore, StorageFailed
 from cluster.raft.wal_tail import check_tail
 
@@ -252,6 +253,7 @@ def _facts_check(facts: dict[str, Fact]) -> int:
 
 
 def _connect(path: Path) -> apsw.Connection:
+    create_private_database(path)
     connection = apsw.Connection(str(path))
     connection.set_busy_timeout(BUSY_MS)
     # until it is trusted: a log that is refused must be refused by the next start as well

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cluster.config.address import check_host, ip_address
+from cluster.private_files import make_private_directory
 from cluster.security.holder import CertificateError, Kind, host_in_certificate
 
 CA_DAYS = 3650
@@ -50,7 +51,7 @@ class Facts:
 
 def create_authority(directory: Path, cluster: str, now: datetime.datetime) -> Issued:
     """Make `ca.crt` and `ca.key` in `directory` (created when missing)."""
-    directory.mkdir(parents=True, exist_ok=True)
+    make_private_directory(directory)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{cluster} certificate authority")])
     builder = (

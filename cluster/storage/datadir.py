@@ -27,6 +27,7 @@ import apsw
 
 from cluster.machine import state
 from cluster.machine.corruption import RECOVERY, CorruptState
+from cluster.private_files import make_private_directory, open_private
 from cluster.raft.log import CorruptLog
 from cluster.raft.sqlite_log import SqliteLog
 
@@ -166,7 +167,7 @@ class Marker:
         if (term, index) != self._known:
             self._known = (term, index)
             if self._file is None:
-                self._file = os.open(self._path, os.O_CREAT | os.O_WRONLY, 0o600)
+                self._file = open_private(self._path, os.O_CREAT | os.O_WRONLY)
             record = self._FORM.format(term, index)
             os.pwrite(self._file, f"{record} {zlib.crc32(record.encode()):08x}\n".encode(), 0)
 
@@ -201,8 +202,8 @@ def sync_directory(path: Path) -> None:
 
 def _lock(path: Path) -> int:
     try:
-        path.mkdir(parents=True, exist_ok=True)
-        lock = os.open(path / LOCK, os.O_CREAT | os.O_RDWR, 0o600)
+        make_private_directory(path)
+        lock = open_private(path / LOCK, os.O_CREAT | os.O_RDWR)
     except OSError as error:
         raise WrongDirectory(f"cannot use the data directory {path}: {error.strerror}") from error
     try:
@@ -285,7 +286,7 @@ def _read_identity(path: Path) -> Identity | None:
 
 def _write_identity(path: Path, identity: Identity) -> None:
     temporary = path / f"{IDENTITY}.tmp"
-    with temporary.open("w") as file:
+    with open(temporary, "w", opener=open_private) as file:
         file.write(json.dumps({"format": FORMAT, **identity._asdict()}))
         file.flush()
         os.fsync(file.fileno())
@@ -302,7 +303,7 @@ def _move_aside(path: Path) -> None:
     number = 1
     while (aside := path / f"forgotten-{number}").exists():
         number += 1
-    aside.mkdir()
+    make_private_directory(aside)
     for name in (*_FILES, IDENTITY):
         if (path / name).exists():
             shutil.move(path / name, aside / name)

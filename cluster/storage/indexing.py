@@ -28,6 +28,7 @@ from cluster.blocking import Blocking
 from cluster.logs import NodeLog
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState, storage_error
+from cluster.private_files import create_private_database
 from cluster.storage.storage import Storage
 from pubsub import log
 from pubsub.apply import Terms
@@ -409,9 +410,9 @@ class EventIndex:
 
 def _connect(path: Path, *, readonly: bool = False) -> apsw.Connection:
     state.register_checksums()
-    flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE
-    if readonly:
-        flags = apsw.SQLITE_OPEN_READONLY
+    if not readonly:
+        create_private_database(path)
+    flags = apsw.SQLITE_OPEN_READONLY if readonly else apsw.SQLITE_OPEN_READWRITE
     connection = apsw.Connection(str(path), flags=flags, vfs=state.CHECKSUMS)
     connection.set_busy_timeout(_BUSY_MS)
     connection.pragma("synchronous", "NORMAL")

@@ -12,6 +12,7 @@ import apsw
 
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState, UnsupportedState
+from cluster.private_files import open_private
 from cluster.raft.log import CorruptLog, StorageFailed
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import LOCK, LOG, STATE, DataDirError
@@ -19,7 +20,7 @@ from cluster.storage.datadir import LOCK, LOG, STATE, DataDirError
 
 def scan_stopped(directory: Path) -> tuple[str, list[str]]:
     """What is sound, in words, and what is wrong. Blocks; DataDirError while the node runs."""
-    with (directory / LOCK).open("ab") as lock:
+    with open(directory / LOCK, "ab", opener=open_private) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:

@@ -25,6 +25,7 @@ from cluster.machine.corruption import CorruptState, explained
 from cluster.machine.machine import Applied, Machine
 from cluster.machine.operations import VERSION
 from cluster.net import descriptors
+from cluster.private_files import open_private
 from cluster.raft.log import StorageFailed
 from cluster.raft.membership import Membership
 from cluster.raft.snapshot import SnapshotSink, SnapshotSource
@@ -249,7 +250,7 @@ class _FileSink:
         self._path = path
         self.adopt = adopt
         with self._writing():
-            self._file = path.open("wb")
+            self._file = open(path, "wb", opener=open_private)  # noqa: SIM115 - until sealed
 
     @contextmanager
     def _writing(self) -> Iterator[None]:

@@ -53,10 +53,10 @@ class ForwardSettings(TypeSettings):
     target_cluster: str | None = setting(text, None)  # HOST:PORT,... of its nodes
     target_topic: str | None = setting(_topic, None)  # None: the same as here
     keys: str | None = setting(_keys, None)  # in place of events: the keys below this prefix
-    target_token_file: str | None = setting(text, None, is_path=True)
+    target_token_file: str | None = setting(text, None, is_path=True, is_secret=True)
     target_ca: str | None = setting(text, None, is_path=True)  # turns TLS on
     target_certificate: str | None = setting(text, None, is_path=True)
-    target_key: str | None = setting(text, None, is_path=True)
+    target_key: str | None = setting(text, None, is_path=True, is_secret=True)
 
     @classmethod
     def complete(cls, values: dict[str, Any]) -> None:

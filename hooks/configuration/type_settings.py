@@ -19,9 +19,10 @@ KEYS_PATTERN: Final = "hooks.kv.*"
 _PREFIX_BYTES_MAX: Final = 1_024  # as of any key
 
 
-def setting(parser: Parser, default: T, *, is_path: bool = False) -> T:
+def setting(parser: Parser, default: T, *, is_path: bool = False, is_secret: bool = False) -> T:
     """The field of a key; a relative path counts from the folder of the file that it stands in."""
-    return field(default=default, metadata={"parser": parser, "is_path": is_path})
+    metadata = {"parser": parser, "is_path": is_path, "is_secret": is_secret}
+    return field(default=default, metadata=metadata)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +65,11 @@ class TypeSettings:
             for each in fields(self)
             if each.metadata.get("is_path") and (path := getattr(self, each.name))
         }
+
+    def secret_paths(self) -> list[str]:
+        """Return the paths of the files that hold the handler's secrets."""
+        secret = {each.name for each in fields(self) if each.metadata.get("is_secret")}
+        return [path for key, path in self.paths().items() if key in secret]
 
     def at_folder(self, folder: str) -> Self:
         """The settings with their relative paths counted from `folder`."""

@@ -131,9 +131,9 @@ class WebhookSettings(TypeSettings):
     needed: ClassVar = "url"
 
     url: str | None = setting(_url, None)
-    secret_file: str | None = setting(text, None, is_path=True)  # a secret on each line
-    token_file: str | None = setting(text, None, is_path=True)  # for `Authorization: Bearer`
-    basic_auth_file: str | None = setting(text, None, is_path=True)  # NAME:PASSWORD
+    secret_file: str | None = setting(text, None, is_path=True, is_secret=True)  # one per line
+    token_file: str | None = setting(text, None, is_path=True, is_secret=True)  # a bearer token
+    basic_auth_file: str | None = setting(text, None, is_path=True, is_secret=True)  # NAME:PASSWORD
     headers: tuple[tuple[str, str], ...] = setting(_headers, ())
     form: Form = setting(choice(tuple(Form), Form), Form.STANDARD)  # noqa: RUF009 - as others
     template: Template | None = setting(choice(tuple(Template), Template), None)  # noqa: RUF009
