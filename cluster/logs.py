@@ -11,6 +11,8 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import TextIO
 
+from cluster.terminal import escape_line
+
 LEVELS = ("debug", "info", "warning", "error")
 FIELD_CHARACTERS_MAX = 2_000  # a log line is for reading; what is longer is cut and says so
 
@@ -58,7 +60,8 @@ class NodeLog:
         else:
             facts_text = "".join(f" {name}={_text(value)}" for name, value in fields.items())
             line = f"{at} {level:<7} {self._node} t{self.term} {message}{facts_text}"
-        self._stream.write(line + "\n")
+        # Also in files and pipes, because people read those in terminals.
+        self._stream.write(escape_line(line) + "\n")
         self._stream.flush()
 
 

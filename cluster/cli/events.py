@@ -2,6 +2,7 @@
 
 from cluster.cli.output import Output, cell
 from cluster.cli.times import show_time
+from cluster.terminal import escape_line
 from hooks.events.publisher import cloud_event, payload
 from hooks.replicated.capture import FULL
 from pubsub.events import Event
@@ -34,4 +35,5 @@ def event_line(event: Event) -> str:
     )
     key = f"  {cell(event.key)}" if event.key is not None else ""
     by = f"  by {event.actor}" if event.actor and event.actor != "anonymous" else ""
-    return f"{event.revision:>8}  {show_time(event.wall_ms)}  {event.topic}{key}  {shown}{by}"
+    line = f"{event.revision:>8}  {show_time(event.wall_ms)}  {event.topic}{key}  {shown}{by}"
+    return escape_line(line)

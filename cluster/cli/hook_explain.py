@@ -12,6 +12,7 @@ from cluster.cli.members import ask_all
 from cluster.cli.publish import json_value
 from cluster.cli.session import Cli, online
 from cluster.errors import Rejected, TremulaError
+from cluster.terminal import escape_line
 from hooks.control.stage import Stage, merge
 from hooks.routing import Verdict
 
@@ -72,7 +73,7 @@ def _show_explained(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
     marks = [mark for mark in ("triggered", "replayed") if event[mark]]
     number = "made up" if event["revision"] is None else f"event {event['revision']}"
     parts = [f"{number}: {event['topic']}", *([f"key {event['key']}"] if event["key"] else [])]
-    cli.out.line("  ".join([*parts, *marks]))
+    cli.out.line(escape_line("  ".join([*parts, *marks])))
     if not rows:
         cli.out.note("the cluster has no handlers")
         return

@@ -3,6 +3,9 @@
 Results go to standard output, everything else to standard error. With `--json` a result is one JSON
 value, a stream one value on each line. A table that does not go to a terminal is tab-separated and
 nothing in it is cut: a pipe gets whole keys, values and errors.
+
+cluster/terminal.py escapes everything that goes to a terminal. Only this module writes past that
+filter, to add colours and progress displays.
 """
 
 import base64
@@ -13,12 +16,16 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import IO, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, TextIO
 
 import typer
 
 from cluster.cli.table import aligned, columns_that_fit
+from cluster.terminal import escape, escape_line, unfiltered
 from pubsub import exact_json
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 BRIEF_CHARACTERS_MAX: Final = 100
 
@@ -47,14 +54,14 @@ class Output:
 
     def say(self, sentence: object, value: object) -> None:
         """A result that is one sentence for people."""
-        self.show(value, lambda: self.line(str(sentence)))
+        self.show(value, lambda: _write_line(sys.stdout, str(sentence)))
 
     def line(self, text: str) -> None:
-        sys.stdout.write(text + "\n")
-        sys.stdout.flush()
+        """Print text for people. It is escaped for pipes too, which often end at a terminal."""
+        _write_line(sys.stdout, escape(text))
 
     def json_line(self, value: object) -> None:
-        self.line(exact_json.dumps(value, ensure_ascii=False, default=_plain))
+        _write_line(sys.stdout, exact_json.dumps(value, ensure_ascii=False, default=_plain))
 
     def raw(self, data: bytes) -> None:
         stream: IO[bytes] = sys.stdout.buffer
@@ -75,10 +82,10 @@ class Output:
         texts = [list(columns), *([cell(v, whole=not self.people) for v in row] for row in listed)]
         if not self.people:
             for row in texts:
-                self.line("\t".join(text.replace("\t", " ") for text in row))
+                _write_line(sys.stdout, "\t".join(text.replace("\t", " ") for text in row))
             return
         order = sorted(range(len(columns)), key=lambda n: [*first, columns[n]].index(columns[n]))
-        texts = [[row[number] for number in order] for row in texts]
+        texts = [[escape_line(row[number]) for number in order] for row in texts]
         briefs = {
             i for i, n in enumerate(order) if any(isinstance(row[n], Brief) for row in listed)
         }
@@ -86,7 +93,7 @@ class Output:
         shown = len(columns) if wide else columns_that_fit(texts, briefs, room)
         briefs = {number for number in briefs if number < shown}
         titles, *lines = aligned([row[:shown] for row in texts], briefs, room)
-        self.line(_styled(titles, "bold"))
+        _write_line(unfiltered(sys.stdout), _styled(titles, "bold"))
         for line in lines:
             self.line(line)
         if shown < len(columns):
@@ -94,11 +101,13 @@ class Output:
 
     def coloured(self, head: str, style: str, rest: str) -> None:
         """A line whose first word has a colour on a terminal."""
-        self.line((_styled(head, style) if self.people else head) + rest)
+        _write_line(
+            unfiltered(sys.stdout), _styled(head, style if self.people else "") + escape(rest)
+        )
 
     def facts(self, pairs: Iterable[tuple[str, object]]) -> None:
         """Names and values, one pair on each line."""
-        known = [(name, cell(value, whole=not self.people)) for name, value in pairs]
+        known = [(escape_line(name), cell(value, whole=not self.people)) for name, value in pairs]
         width = max(len(name) for name, _ in known)
         for name, text in known:
             self.line(f"{name:<{width}}  {text}")
@@ -106,7 +115,8 @@ class Output:
     def note(self, text: str, style: str = "dim") -> None:
         """Something beside the result, for people at a terminal and in logs of scripts."""
         shown = "\n".join(cell(line) for line in text.split("\n"))
-        typer.echo(_styled(shown, style), err=True)  # without colours where nobody sees them
+        # `echo` removes colours where nobody sees them
+        typer.echo(_styled(shown, style), file=unfiltered(sys.stderr))
 
     @contextmanager
     def under_way(self, what: str) -> Iterator[Callable[[str], None]]:
@@ -115,18 +125,35 @@ class Output:
         if self.as_json or not sys.stderr.isatty():
             yield lambda reached: None
             return
-        from rich.console import Console  # slow to load, and few commands take long
+        from rich.live import Live  # slow to load, and few commands take long
+        from rich.spinner import Spinner
+        from rich.text import Text  # unlike a string, never read as markup
 
-        with Console(stderr=True).status(f"{what} ...") as status:
-            yield lambda reached: status.update(f"{what}: {reached}")
+        spinner = Spinner("dots", Text(escape_line(f"{what} ...")), style="green")
+        with Live(spinner, console=progress_console(), transient=True, redirect_stdout=False):
+            yield lambda reached: spinner.update(text=Text(escape_line(f"{what}: {reached}")))
 
     def json_note(self, value: object) -> None:
         """The same for programs: one JSON value on standard error."""
-        sys.stderr.write(json.dumps(value, ensure_ascii=False, default=_plain) + "\n")
-        sys.stderr.flush()
+        _write_line(sys.stderr, json.dumps(value, ensure_ascii=False, default=_plain))
+
+
+def progress_console() -> "Console":
+    """Return a console on standard error for a progress display. It escapes nothing, so do not let
+    the display redirect standard output to it."""
+    from rich.console import Console
+
+    return Console(file=unfiltered(sys.stderr), markup=False)
+
+
+def _write_line(stream: TextIO, text: str) -> None:
+    stream.write(text + "\n")
+    stream.flush()
 
 
 def _styled(text: str, style: str) -> str:
+    """Escape the text, and add the escape sequences of a style."""
+    text = escape(text)
     if not style or "NO_COLOR" in os.environ:
         return text
     chosen: dict[str, Any] = {style: True} if style in ("bold", "dim") else {"fg": style}

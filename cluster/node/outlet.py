@@ -21,6 +21,7 @@ from typing import Final, TextIO
 import trio
 
 from cluster.findings import Finding
+from cluster.terminal import protect_streams
 
 WAITING_BYTES_MAX: Final = 1 << 20
 RETRY_S: Final = 0.1
@@ -114,6 +115,7 @@ class Outlets:
                 continue  # somebody in this process reads it
             self._all.append(Outlet(descriptor))
             setattr(sys, name, _text(self._all[-1]))
+        protect_streams()
         atexit.register(self.end)
 
     @property
