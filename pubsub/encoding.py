@@ -8,7 +8,7 @@ encoding can name it.
 import codecs
 import json
 from collections.abc import Iterator
-from typing import Final, Protocol
+from typing import BinaryIO, Final, Protocol
 
 PIECE_BYTES: Final = 1 << 20
 _MARKED: Final = {"utf-8-sig", "utf-16", "utf-32"}  # what `json` calls those with a byte-order mark
@@ -28,11 +28,23 @@ class NotText(ValueError):
         return f"line {self.line} {self.detail}"
 
 
+class TooLarge(ValueError):
+    """An input that is larger than its limit."""
+
+
 class Source(Protocol):
     """A file that is open for reading bytes."""
 
     def read1(self, size: int, /) -> bytes:
         """Some bytes, as soon as there are any; none at the end."""
+
+
+def read_whole(file: BinaryIO, bytes_max: int) -> bytes:
+    """Read a buffered, blocking file to its end. Raises TooLarge instead of returning a part."""
+    data = file.read(bytes_max + 1)
+    if len(data) > bytes_max:
+        raise TooLarge(f"is larger than {bytes_max} bytes")
+    return data
 
 
 def decode(data: bytes) -> str:

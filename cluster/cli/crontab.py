@@ -4,29 +4,39 @@ from __future__ import annotations
 
 import os
 import pwd
-from collections.abc import Mapping
+import shutil
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.files import STDIN, opened, written
+from cluster.cli.files import STDIN, read_file, written
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.quantities import count_of, duration_option
 from cluster.cli.session import Cli
 from cluster.cli.zones import check_zone, local_zone
 from cluster.client import Client
-from cluster.errors import Rejected
-from hooks import effects
-from hooks.schedules.crontab import QUEUE, Crontab, Entry, read_crontab
-from hooks.schedules.crontab_handlers import handlers_text
-from pubsub.encoding import NotText, decode
+from cluster.errors import Forbidden, Rejected
+from hooks.schedules.crontab import QUEUE, Crontab, read_crontab
+from hooks.schedules.crontab_handlers import handlers_text, is_handler_of
+from hooks.schedules.crontab_import import (
+    Imported,
+    Plan,
+    Step,
+    imported,
+    is_imported_job,
+    plan_import,
+    submission,
+)
+from pubsub.encoding import decode
 from pubsub.limits import LEASE_MS_MAX
 from pubsub.topics import validate_topic
 
 COLUMNS = ("line", "schedule", "when", "zone", "result", "command")
-FILE_BYTES_MAX = 1 << 20
+FILE_BYTES_MAX = 1 << 20  # a larger file is not a crontab
 _WITH_USERS = ("/etc/crontab", "/etc/cron.d/")
 
 
@@ -58,59 +68,131 @@ async def import_crontab(
     if handlers is not None and handlers != STDIN and handlers.exists():
         raise Failure(f"{handlers} exists already", hint="Delete it first, or name another one.")
     found = _read(file, check_zone(zone or local_zone(os.environ)), queue, users)
-    results: dict[int, str] = {entry.line: "would be made" for entry in found.entries}
-    gone: list[str] = []
-    if not dry_run:
+    source = _source(file)
+    if dry_run:
+        _show(cli, found, {entry.line: "would be made" for entry in found.entries}, [])
+    else:
         async with cli.client() as client:
-            known = {each["name"]: each["definition"] for each in await client.schedules.list()}
-            for entry in found.entries:
-                results[entry.line] = await _add(client, entry, known.get(entry.name))
-        names = {entry.name for entry in found.entries}
-        gone = [name for name in known if name.startswith(f"{queue}.") and name not in names]
+            try:
+                plan = plan_import(found.entries, await client.schedules.list(), queue, source)
+            except ValueError as problem:
+                hint = "Use another --queue for a second crontab, or remove that schedule first."
+                raise Failure(str(problem), hint=hint, code=Exit.USAGE) from None
+            found = replace(found, entries=tuple(step.entry for step in plan.steps))
+            removed = await _remove(cli, client, plan.gone)
+            results = {
+                step.entry.line: await _add(client, step, source, handlers is not None)
+                for step in plan.steps
+            }
+            await _cancel_outdated_jobs(cli, client, queue)
         if handlers is not None:
             with written(None if handlers == STDIN else handlers) as stream:
                 stream.write(handlers_text(found.entries, timeout or LEASE_MS_MAX))
-    if handlers != STDIN or dry_run:
-        _show(cli, found, results)
-    _advise(cli, found, handlers, gone)
+        if handlers != STDIN:
+            _show(cli, found, results, removed)
+        _note_leftovers(cli, plan)
+    _advise(cli, found, handlers)
 
 
 def _read(file: Path, zone: str, queue: str, users: bool | None) -> Crontab:
-    with opened(file) as stream:
-        data = stream.read(FILE_BYTES_MAX)
-    try:
-        text = decode(data)
-    except NotText as error:
-        raise Failure(f"{file}: {error}", code=Exit.USAGE) from None
     if users is None and str(file.absolute()).startswith(_WITH_USERS):
         users = True
-    return read_crontab(text, zone=zone, queue=queue, has_users=users, is_user=_is_user)
+    try:
+        return read_crontab(
+            decode(read_file(file, FILE_BYTES_MAX)),
+            zone=zone,
+            queue=queue,
+            has_users=users,
+            is_user=_is_user,
+            is_program=lambda name: shutil.which(name) is not None,
+        )
+    except ValueError as error:
+        raise Failure(f"{file}: {error}", code=Exit.USAGE) from None
 
 
-async def _add(client: Client, entry: Entry, known: Mapping[str, Any] | None) -> str:
-    """Make the schedule; what became of it."""
-    # as with cron a run that failed is not repeated; while one is at work there is no other
-    effect = effects.submit(
-        entry.queue, entry.job, entry.payload, unique_key=entry.job, max_attempts=1
-    )
-    timing = entry.timing
-    if known is not None:
-        is_ours = [each[1][:2] for each in known["effects"]] == [[entry.queue, entry.job]]
-        if not is_ours:
-            return "left out: another schedule has this name; use --queue"
-        if known["timing"] == timing.to_wire() and known["effects"] == [effect.to_wire()]:
-            return "as it was"
+def _source(file: Path) -> str:
+    """Return the name by which the next import recognizes this crontab."""
+    if file == STDIN or not file.is_file() or file.parts[:2] == ("/", "dev"):
+        return str(STDIN)
+    return os.fsencode(os.path.abspath(file)).decode(errors="backslashreplace")
+
+
+async def _remove(cli: Cli, client: Client, gone: Iterable[Imported]) -> list[str]:
+    """Remove the schedules of deleted lines, and return their names."""
+    removed = []
+    for schedule in gone:
+        await client.schedules.remove(schedule.name)
+        removed.append(schedule.name)
+        line = f"{schedule.timing.get('cron')} {schedule.payload['command']}"
+        cli.out.note(f"not in this file: {schedule.name} was removed ({line})", style="yellow")
+    return removed
+
+
+async def _add(client: Client, step: Step, source: str, writes_handlers: bool) -> str:
+    """Create or update the schedule of a line, and return the result to show."""
+    entry, previous, timing = step.entry, step.previous, step.entry.timing
+    if step.is_name_taken:
+        return "left out: another schedule has this name; use --queue"
+    job = entry.job
+    if not writes_handlers and await _has_verified_old_handler(client, step):
+        job = entry.label
+    is_same = previous is not None and (previous.job, previous.timing) == (job, timing.to_wire())
+    if previous is not None and is_same and previous.source == source:
+        return "as it was"
     assert timing.cron is not None, "it is of a crontab"
+    effect = submission(entry.queue, job, entry.payload, source)
     try:
         is_new = await client.schedules.add(
             entry.name, timing.cron, effect, zone=timing.zone, jitter_ms=timing.jitter_ms
         )
     except Rejected as error:
+        if previous is not None and not is_same:
+            await client.schedules.remove(entry.name)  # it would keep running the old line
         return f"left out: {error.message()}"
-    return "made" if is_new else "changed"
+    return "made" if is_new else "as it was" if is_same else "changed"
 
 
-def _show(cli: Cli, found: Crontab, results: Mapping[int, str]) -> None:
+async def _has_verified_old_handler(client: Client, step: Step) -> bool:
+    """Return whether a job name without a digest, from an earlier release, is safe to keep.
+
+    It is if the node's handler for it runs this very line. An unchanged crontab then keeps running
+    without new handlers.
+    """
+    entry, previous = step.entry, step.previous
+    if previous is None or (previous.job, previous.payload) != (entry.label, entry.payload):
+        return False
+    try:
+        definition = (await client.hooks.info(entry.name))["definition"]
+    except (Rejected, Forbidden):  # no such handler, or no grant to see it
+        return False
+    return definition["job"] == entry.label and is_handler_of(entry, definition)
+
+
+async def _cancel_outdated_jobs(cli: Cli, client: Client, queue: str) -> None:
+    """Cancel the waiting jobs of changed and deleted lines: an old handler would still run them.
+
+    They are found in the queue, so this also completes an import that was interrupted.
+    """
+    current = {each.job for each in imported(await client.schedules.list(), queue)}
+    cancelled = 0
+    try:
+        for state in ("scheduled", "held", "ready"):
+            async for page in client.queue(queue).every_job(state=state):
+                for row in page:
+                    if row["name"] == row["unique_key"] and row["name"] not in current:
+                        job = client.job(queue, row["id"])
+                        if is_imported_job(await job.info()):
+                            cancelled += await job.cancel()
+    except Forbidden as error:
+        cli.out.note(f"waiting jobs of old lines were not cancelled: {error}", style="yellow")
+    except Rejected as error:
+        if error.code != "unknown_queue":
+            raise
+    if cancelled:
+        cli.out.note(f"{count_of(cancelled, 'waiting job')} of old lines cancelled")
+
+
+def _show(cli: Cli, found: Crontab, results: Mapping[int, str], removed: list[str]) -> None:
     rows: dict[int, dict[str, Any]] = {
         remark.line: {"line": remark.line, "result": remark.text} for remark in found.remarks
     }
@@ -127,23 +209,34 @@ def _show(cli: Cli, found: Crontab, results: Mapping[int, str]) -> None:
     cells = [
         [Brief(row.get(n)) if n == "command" else row.get(n) for n in COLUMNS] for row in listed
     ]
-    cli.out.show({"lines": listed}, lambda: cli.out.table(COLUMNS, cells))
+    cli.out.show({"lines": listed, "removed": removed}, lambda: cli.out.table(COLUMNS, cells))
 
 
-def _advise(cli: Cli, found: Crontab, handlers: Path | None, gone: list[str]) -> None:
+def _note_leftovers(cli: Cli, plan: Plan) -> None:
+    """Name what the import leaves as it is, although the crontab says otherwise."""
+    for step in plan.steps:
+        if step.previous is not None and step.previous.is_paused:
+            cli.out.note(f"{step.entry.name} stays paused", style="yellow")
+    for other in plan.others:
+        cli.out.note(
+            f"not in this file: {other.name}, imported from {other.source};"
+            " `cluster schedule remove NAME`",
+            style="yellow",
+        )
+
+
+def _advise(cli: Cli, found: Crontab, handlers: Path | None) -> None:
     """What to do next, and what is not as with cron."""
     note = cli.out.note
     if left_out := sum(remark.is_problem for remark in found.remarks):
         note(f"{count_of(left_out, 'line')} left out", style="yellow")
-    if gone:
-        note(f"not in this file: {', '.join(gone)}; `cluster schedule remove NAME`", style="yellow")
     if not found.entries:
         note("No line of it is a schedule.", style="yellow")
         return
     if found.has_users:
         note("Commands run as the user of the node, whatever the column of users says.")
     if handlers is None:
-        note("Nothing runs the commands yet: --handlers FILE writes handlers for the nodes.")
+        note("Nothing runs new or changed commands yet: --handlers FILE writes their handlers.")
         return
     if handlers != STDIN:
         note(f"Give {handlers} to the nodes: `cluster dev --hooks`, or in their [hooks] directory.")

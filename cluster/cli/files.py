@@ -1,27 +1,46 @@
 """Files that commands read and write, and how far they are in them."""
 
+import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from io import UnsupportedOperation
 from pathlib import Path
 from typing import IO, BinaryIO, Final
 
-from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
-
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
+from pubsub.encoding import TooLarge, read_whole
 
 STDIN: Final = Path("-")
 
 Advance = Callable[[int, int], None]  # how far, and how many
 
 
+def standard_input() -> BinaryIO:
+    """Return standard input in blocking mode.
+
+    A parent process may leave it non-blocking. A pause of the writer then looks like the end.
+    """
+    with suppress(UnsupportedOperation):  # an in-memory stream
+        os.set_blocking(sys.stdin.fileno(), True)
+    return sys.stdin.buffer
+
+
+def read_file(file: Path, bytes_max: int) -> bytes:
+    """Read all of a file or of standard input, or fail if it is larger than `bytes_max`."""
+    try:
+        with opened(file) as stream:
+            return read_whole(stream, bytes_max)
+    except TooLarge as error:
+        raise Failure(f"{file} {error}", code=Exit.USAGE) from None
+
+
 @contextmanager
 def opened(file: Path) -> Iterator[BinaryIO]:
     """A file to import, or standard input."""
     if file == STDIN:
-        yield sys.stdin.buffer
+        yield standard_input()
         return
     try:
         stream = file.open("rb")
@@ -51,17 +70,20 @@ def written(file: Path | None) -> Iterator[IO[str]]:
 @contextmanager
 def bar(cli: Cli, total: int | None) -> Iterator[Advance]:
     """A progress bar on a terminal."""
+    from rich import progress as bars  # slow to import, and most commands draw no bar
+    from rich.console import Console
+
     console = Console(stderr=True)
     if not console.is_terminal or cli.out.as_json:
         yield lambda position, number: None
         return
     columns = (
-        TextColumn("{task.fields[number]} records"),
-        BarColumn(),
-        TextColumn("{task.percentage:>3.0f}%"),
-        TimeElapsedColumn(),
-        TimeRemainingColumn(),
+        bars.TextColumn("{task.fields[number]} records"),
+        bars.BarColumn(),
+        bars.TextColumn("{task.percentage:>3.0f}%"),
+        bars.TimeElapsedColumn(),
+        bars.TimeRemainingColumn(),
     )
-    with Progress(*columns, console=console) as progress:
+    with bars.Progress(*columns, console=console) as progress:
         task = progress.add_task("", total=total, number=0)
         yield lambda position, number: progress.update(task, completed=position, number=number)

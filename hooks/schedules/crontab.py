@@ -7,17 +7,25 @@ here: the cluster runs none of them (`hooks.schedules.crontab_handlers` writes h
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from hashlib import sha256
 from pathlib import PurePosixPath
 from typing import Final
 
+from hooks.limits import SCHEDULES_MAX
 from hooks.schedules.timing import ALIASES, Timing, parse
+from pubsub.topics import is_reserved
 
 QUEUE: Final = "cron"
-_ENVIRONMENT: Final = re.compile(r"""\s*(["']?)([^\s"'=]+)\1\s*=\s*(.*?)\s*""")
-_PART: Final = re.compile(r"(?:\\.|[^%\\])*", re.DOTALL)  # up to a % without a backslash
+LINE_CHARS_MAX: Final = 65_536  # Debian's cron takes commands of 1,000 characters
+ENVIRONMENT_CHARS_MAX: Final = 16_384  # of all variables: each line's handler repeats them
+_DIGEST_CHARS: Final = 12  # 48 bits keep the commands of one program apart
+_ENVIRONMENT: Final = re.compile(r"""(["']?)([^\s"'=]+)\1\s*=\s*(.*)""")  # of a stripped line
+_MINUTES: Final = re.compile(r"[0-9]{1,9}")
+_PART: Final = re.compile(r"(?:\\.?|[^%\\])*", re.DOTALL)  # up to a % without a backslash
 _STEPS: Final = re.compile(r"[;|&(){}\n]+")
 _PRELUDES: Final = frozenset(
     ("cd", "test", "[", "[[", "command", "if", "then", "else", "fi", "!", "sleep", "export",
@@ -41,7 +49,7 @@ class Entry:
 
     line: int
     queue: str
-    job: str  # its name in the queue
+    label: str  # after its program, and unique in the queue
     timing: Timing
     command: str
     input: str | None = None  # for the command, after the first %
@@ -51,7 +59,19 @@ class Entry:
     @property
     def name(self) -> str:
         """Of the schedule, and of the handler."""
-        return f"{self.queue}.{self.job}"
+        return f"{self.queue}.{self.label}"
+
+    @property
+    def digest(self) -> str:
+        """A hash of everything that decides what the line runs."""
+        run = [self.command, self.input, self.user, sorted(self.environment.items())]
+        return sha256(json.dumps(run).encode()).hexdigest()[:_DIGEST_CHARS]
+
+    @property
+    def job(self) -> str:
+        """The name of its jobs. Nodes choose a handler by this name and may have an outdated
+        handlers file, so the name changes whenever the command does."""
+        return f"{self.label}.{self.digest}"
 
     @property
     def payload(self) -> dict[str, str]:
@@ -78,6 +98,24 @@ class Crontab:
     has_users: bool
 
 
+class Labels:
+    """Gives out unique labels: `tidy`, `tidy-2`, `tidy-3`."""
+
+    def __init__(self, taken: Iterable[str] = ()) -> None:
+        self._taken = set(taken)
+        self._counts: dict[str, int] = {}
+
+    def take(self, program: str) -> str:
+        """Return the first free label for a program."""
+        label, count = program, self._counts.get(program, 1)
+        while label in self._taken:
+            count += 1
+            label = f"{program}-{count}"
+        self._counts[program] = count
+        self._taken.add(label)
+        return label
+
+
 class _Reader:
     """Goes over the lines once; what stands above holds below."""
 
@@ -88,8 +126,9 @@ class _Reader:
         self._queue = queue
         self._has_users = has_users
         self._environment: dict[str, str] = {}
+        self._environment_chars = 0
         self._jitter_ms = 0
-        self._names: set[str] = set()
+        self._labels = Labels()
 
     def read(self, number: int, text: str) -> None:
         """One line that is neither empty nor a comment."""
@@ -106,11 +145,16 @@ class _Reader:
         if name == "CRON_TZ":
             self._zone = value
             return f"the lines below are in the time of {value}"
-        if name == "RANDOM_DELAY" and value.isdigit():
+        if name == "RANDOM_DELAY" and _MINUTES.fullmatch(value):
             self._jitter_ms = int(value) * 60_000
             return f"the lines below fire up to {value} minutes later"
         if name == "MAILTO":
             return "no mail: `cluster job show` has what a command printed"
+        self._environment_chars += len(name) + len(value) + 1
+        if name in self._environment:
+            self._environment_chars -= len(name) + len(self._environment[name]) + 1
+        if self._environment_chars > ENVIRONMENT_CHARS_MAX:
+            raise ValueError(f"its variables have more than {ENVIRONMENT_CHARS_MAX} characters")
         self._environment = {**self._environment, name: value}
         return f"{name}: for the commands below"
 
@@ -121,28 +165,20 @@ class _Reader:
             user, _, rest = _words(rest, 1)
         if not rest:
             raise ValueError("there is no command")
+        if "\0" in rest:
+            raise ValueError("the command contains a NUL character")
         command, given = _command(rest)
         fields = {"cron": when, "zone": self._zone, "jitter_ms": self._jitter_ms}
         return Entry(
             line=number,
             timing=parse(fields),
             queue=self._queue,
-            job=self._name(command),
+            label=self._labels.take(program_of(command)),
             command=command,
             input=given,
             user=user,
             environment=self._environment,
         )
-
-    def _name(self, command: str) -> str:
-        """After its program: the same one when the file is imported again."""
-        base = program_of(command)
-        name, count = base, 1
-        while name in self._names:
-            count += 1
-            name = f"{base}-{count}"
-        self._names.add(name)
-        return name
 
 
 def read_crontab(
@@ -152,15 +188,24 @@ def read_crontab(
     queue: str = QUEUE,
     has_users: bool | None = None,
     is_user: Callable[[str], bool] = lambda name: name == "root",
+    is_program: Callable[[str], bool] = lambda name: False,
 ) -> Crontab:
     """The schedules of a crontab. Without `has_users` there is a column of users if each line has
-    a name there that `is_user` knows."""
+    a name there that `is_user` knows.
+
+    Raises ValueError if the text exceeds a limit, or if that column is ambiguous.
+    """
     # line ends of Windows and old Macs, and the spaces of web pages, which no shell takes for some
     text = text.replace("\r\n", "\n").replace("\r", "\n").replace("\xa0", " ")
     lines = [(number, line.strip()) for number, line in enumerate(text.split("\n"), 1)]
     lines = [(number, line) for number, line in lines if line and not line.startswith("#")]
+    if len(lines) > SCHEDULES_MAX:
+        raise ValueError(f"it has more than {SCHEDULES_MAX} lines that are not comments")
+    for number, line in lines:
+        if len(line) > LINE_CHARS_MAX:
+            raise ValueError(f"line {number} has more than {LINE_CHARS_MAX} characters")
     if has_users is None:
-        has_users = _has_users([line for _, line in lines], is_user)
+        has_users = _has_users(lines, is_user, is_program)
     reader = _Reader(zone, queue, has_users)
     for number, line in lines:
         reader.read(number, line)
@@ -181,22 +226,37 @@ def program_of(command: str) -> str:
             if "-e" in words[:3] or "-c" in words[:3]:
                 named = ""
         name = _SCRIPT.sub("", PurePosixPath(named).name)
-        if name := re.sub(r"[^A-Za-z0-9_]+", "-", name).strip("-")[:64]:
+        name = re.sub(r"[^A-Za-z0-9_]+", "-", name).strip("-")[:64]
+        if name and not is_reserved(name):
             return name
     return "line"
 
 
-def _has_users(lines: list[str], is_user: Callable[[str], bool]) -> bool:
-    found = []
-    for line in lines:
+def _has_users(
+    lines: list[tuple[int, str]], is_user: Callable[[str], bool], is_program: Callable[[str], bool]
+) -> bool:
+    """Detect a column of users. A wrong guess would run other commands, so refuse when unsure."""
+    users: list[str] = []
+    other_line = None
+    for number, line in lines:
         if _ENVIRONMENT.fullmatch(line):
             continue
         try:
-            user, _, rest = _words(_split(line)[1], 1)
+            word, _, rest = _words(_split(line)[1], 1)
         except ValueError:
             continue
-        found.append(bool(rest and _USER.fullmatch(user) and is_user(user)))
-    return bool(found) and all(found)
+        if rest and _USER.fullmatch(word) and is_user(word):
+            users.append(word)
+        elif word not in ("", "root"):  # a line without a command decides nothing
+            other_line = other_line or number
+    advice = "pass --users or --no-users"
+    if other_line is not None and "root" in users:
+        raise ValueError(f"some lines name the user root, but line {other_line} no user: {advice}")
+    if other_line is not None or not users:
+        return False
+    if all(map(is_program, users)):
+        raise ValueError(f'"{users[0]}" may be a user or a program: {advice}')
+    return True
 
 
 def _split(text: str) -> tuple[str, str]:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
 
 from hooks.configuration.sections import SHELL_PROGRAM
 from hooks.schedules.crontab import Entry
@@ -48,12 +48,19 @@ def _handler(entry: Entry, timeout_ms: int) -> Iterator[str]:
     yield f'timeout = "{show_duration(timeout_ms)}"'
 
 
+def is_handler_of(entry: Entry, definition: Mapping[str, Any]) -> bool:
+    """Return whether a handler definition of `hooks.info` runs exactly the command of `entry`."""
+    shell, text = _shell(entry), script(entry)
+    command = [text] if shell is None else [shell, "-c", text]
+    return list(definition.get("command") or ()) == command
+
+
 def script(entry: Entry) -> str:
     """The command in the surroundings that cron gives it."""
     lines = [
         f"export {name}={shlex.quote(value)}"
         for name, value in entry.environment.items()
-        if name != "SHELL" and name.isidentifier()
+        if name != "SHELL" and name.isascii() and name.isidentifier()
     ]
     lines.append(f'cd "${{{_HOME}:-/}}" || exit')
     if entry.input is None:

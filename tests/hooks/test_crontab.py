@@ -138,3 +138,15 @@ def test_handlers_run_commands_as_cron_does(tmp_path: Path) -> None:
         ran = subprocess.run(arguments, input="event", capture_output=True, text=True, check=True)
         printed.append(ran.stdout)
     assert printed == [f"|it''s|{tmp_path}|one\nEND\ntwo", "x", "bash"]
+
+
+def test_a_user_that_is_also_a_program_is_not_guessed() -> None:
+    """Debian has users called mail, backup and sync."""
+    with pytest.raises(ValueError, match="--users or --no-users"):
+        read_crontab("@daily mail -s hi", is_user=lambda _: True, is_program=lambda _: True)
+
+
+def test_a_command_keeps_its_last_backslash() -> None:
+    """It is not mistaken for the start of the input."""
+    (entry,) = read("@daily echo \\").entries
+    assert (entry.command, entry.input) == ("echo \\", None)

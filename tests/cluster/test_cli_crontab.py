@@ -1,0 +1,89 @@
+"""Importing a crontab again, against a real node whose handlers may be out of date."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cluster.cli.crontab import FILE_BYTES_MAX
+from cluster.client.blocking import BlockingClient, open_client
+from hooks.schedules.crontab import read_crontab
+from hooks.schedules.crontab_handlers import handlers_text
+from hooks.schedules.crontab_import import submission
+from tests.cluster.cli_node import Ran, run, running_node
+
+
+def _import(address: str, text: str, *options: str) -> Ran:
+    arguments = "schedule", "import", "-", "--zone", "UTC", "--endpoints", address
+    ran = run(*arguments, *options, stdin=text)
+    assert ran.code == 0, ran.err
+    return ran
+
+
+def _jobs(client: BlockingClient) -> dict[str, str]:
+    return {row["name"]: row["definition"]["effects"][0][1][1] for row in client.schedules.list()}
+
+
+def _run(client: BlockingClient, name: str) -> int:
+    client.schedules.run(name)
+    return int(client.queue("cron").list()[-1]["id"])
+
+
+def test_deleting_a_line_removes_its_schedule_and_its_waiting_job(tmp_path: Path) -> None:
+    """The other line keeps its schedule, its job and its handler."""
+    purge, mail = "0 3 1 1 * php artisan purge\n", "5 3 1 1 * php artisan mail\n"
+    with running_node(tmp_path) as address, open_client(address) as client:
+        _import(address, purge + mail)
+        before = _jobs(client)
+        waiting = [_run(client, name) for name in before]
+        by_hand = client.submit("cron", "mine", {"command": "x"}, unique_key="mine").id
+        again = _import(address, mail, "--json").json
+        assert (again["removed"], again["lines"][0]["result"]) == (["cron.artisan"], "as it was")
+        assert _jobs(client) == {"cron.artisan-2": before["cron.artisan-2"]}
+        states = [client.job("cron", each).info()["state"] for each in (*waiting, by_hand)]
+        assert states == ["cancelled", "ready", "ready"]
+
+
+def test_an_old_job_name_is_kept_only_if_its_handler_runs_the_line(tmp_path: Path) -> None:
+    """Earlier releases named jobs by position, and the node still has those handlers."""
+    crontab = f"0 3 1 1 * touch {tmp_path}/a\nWHO=ann\n0 4 1 1 * touch {tmp_path}/$WHO\n"
+    entries = read_crontab(crontab).entries
+    handlers = handlers_text(entries, 30_000)
+    for entry in entries:
+        handlers = handlers.replace(entry.job, entry.label)
+    with running_node(tmp_path, handlers) as address, open_client(address) as client:
+        for entry in entries:
+            effect = submission("cron", entry.label, entry.payload, None)
+            client.schedules.add(entry.name, str(entry.timing.cron), effect)
+        changed = crontab.replace("WHO=ann", "WHO=bob")
+        results = [line["result"] for line in _import(address, changed, "--json").json["lines"]]
+        assert results[::2] == ["as it was", "changed"]
+        assert _jobs(client) == {"cron.touch": "touch", "cron.touch-2": _job_of(changed, 1)}
+        client.job("cron", _run(client, "cron.touch")).wait(timeout="60s")
+        assert (tmp_path / "a").exists()
+        written = _import(address, changed, "--handlers", "-").out
+        assert all(f'job = "{job}"' in written for job in _jobs(client).values())
+        assert _jobs(client)["cron.touch"] == _job_of(changed, 0)
+
+
+def _job_of(crontab: str, number: int) -> str:
+    return read_crontab(crontab).entries[number].job
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("#" * (FILE_BYTES_MAX - 20) + "\n@daily rm -r /srv/shop/tmp", "larger than 1048576 bytes"),
+        ("@daily " + "x" * 70_000, "line 1 has more than 65536 characters"),
+        ("@daily x\n" * 10_001, "more than 10000 lines"),
+        ("".join(f"V{n}=1\n" for n in range(5_000)), "variables have more than 16384"),
+        ("@daily root tidy\n@daily no-such-user tidy", "--users or --no-users"),
+    ],
+    ids=["file", "line", "lines", "variables", "users"],
+)
+def test_a_crontab_is_read_whole_or_refused(text: str, message: str) -> None:
+    """The exit code is not 0, and the message names the cause."""
+    refused = run("schedule", "import", "-", "--zone", "UTC", "--dry-run", stdin=text)
+    assert (refused.code, refused.out) == (2, "")
+    assert message in refused.err

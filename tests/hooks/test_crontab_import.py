@@ -1,0 +1,103 @@
+"""Whatever is edited between imports, a schedule runs the command of its own line or nothing."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import tomli
+from hypothesis import given, seed
+from hypothesis import strategies as st
+
+from hooks import effects
+from hooks.schedules.crontab import Entry, read_crontab
+from hooks.schedules.crontab_handlers import handlers_text, script
+from hooks.schedules.crontab_import import Plan, plan_import, submission
+
+PURGE = "0 3 * * * cd /srv/shop && php artisan purge"
+MAIL = "*/5 * * * * cd /srv/shop && php artisan mail"
+LINES = [
+    PURGE, MAIL, "0 4 * * * cd /srv/shop && php artisan purge", "0 3 * * * artisan-2",
+    "@daily tidy%a", "@daily tidy%b", "A=1", "A=2", "SHELL=/bin/bash", "CRON_TZ=Europe/Riga",
+    "61 * * * * tidy",
+]  # fmt: skip
+Schedules = dict[str, dict[str, Any]]
+
+
+def _row(name: str, entry: Entry, effect: effects.Effect) -> dict[str, Any]:
+    definition = {"timing": entry.timing.to_wire(), "effects": [effect.to_wire()]}
+    return {"name": name, "definition": definition, "is_paused": False}
+
+
+def _import(schedules: Schedules, *lines: str, source: str = "/crontab") -> Plan:
+    entries = read_crontab("\n".join(lines)).entries
+    plan = plan_import(entries, list(schedules.values()), "cron", source)
+    for old in plan.gone:
+        del schedules[old.name]
+    for entry in (step.entry for step in plan.steps if not step.is_name_taken):
+        effect = submission("cron", entry.job, entry.payload, source)
+        schedules[entry.name] = _row(entry.name, entry, effect)
+    return plan
+
+
+@seed(30)
+@given(st.lists(st.lists(st.sampled_from(LINES), max_size=7), min_size=2, max_size=5))
+def test_no_handlers_file_runs_another_command(versions: list[list[str]]) -> None:
+    """The first version is imported under positional job names, as earlier releases did."""
+    schedules: Schedules = {}
+    commands: dict[str, set[str]] = {}  # by job name, in every handlers file ever written
+    for entry in read_crontab("\n".join(versions[0])).entries:
+        effect = submission("cron", entry.label, entry.payload, None)
+        schedules[entry.name] = _row(entry.name, entry, effect)
+        commands[entry.label] = {"old"}
+    for lines in versions[1:]:
+        entries = [step.entry for step in _import(schedules, *lines).steps]
+        assert sorted(schedules) == sorted(entry.name for entry in entries)
+        handlers = tomli.loads(handlers_text(entries, 1000)).get("hooks", {}).get("handlers", [])
+        for entry, handler in zip(entries, handlers, strict=True):
+            assert script(entry) in (handler["command"], handler["command"][-1])
+            commands.setdefault(handler["job"], set()).add(repr(handler["command"]))
+            assert commands[entry.job] == {repr(handler["command"])}
+        before = dict(schedules)
+        _import(schedules, *lines)
+        assert schedules == before
+
+
+def test_a_line_keeps_its_schedule_wherever_it_moves() -> None:
+    """Its paused state and its counters stay with it."""
+    schedules: Schedules = {}
+    _import(schedules, PURGE, MAIL)
+    plan = _import(schedules, "@daily php artisan new", "A=1", MAIL, PURGE.replace("3", "5"))
+    names = [step.entry.name for step in plan.steps]
+    assert names == ["cron.artisan-3", "cron.artisan-2", "cron.artisan"]
+    assert [old.name for old in _import(schedules, MAIL).gone] == ["cron.artisan", "cron.artisan-3"]
+
+
+def test_two_crontabs_in_one_queue() -> None:
+    """A second file leaves the first alone, a renamed file replaces it, and doubt is refused."""
+    schedules: Schedules = {}
+    _import(schedules, PURGE, "@daily backup", source="/a")
+    assert _import(schedules, "@daily tidy", source="/b").gone == []
+    with pytest.raises(ValueError, match=r"would replace cron\.artisan, imported from /a"):
+        _import(schedules, MAIL, source="/c")
+    _import(schedules, "@hourly backup", source="/renamed")
+    assert sorted(schedules) == ["cron.backup", "cron.tidy"]
+
+
+@pytest.mark.parametrize(
+    "effect",
+    [
+        effects.put("k", "v"),
+        effects.submit("cron", "tidy"),
+        effects.submit("cron", "tidy", {"command": "tidy"}),
+        submission("other", "tidy", {"command": "tidy"}, None),
+    ],
+)
+def test_a_hand_made_schedule_is_neither_changed_nor_removed(effect: effects.Effect) -> None:
+    """Not even if it submits a job of the same name to the same queue."""
+    (entry,) = read_crontab("@daily tidy").entries
+    row = _row("cron.tidy", entry, effect)
+    schedules = {"cron.tidy": row}
+    assert _import(schedules, "@daily tidy").steps[0].is_name_taken
+    _import(schedules)
+    assert schedules == {"cron.tidy": row}
