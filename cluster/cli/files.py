@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import IO, BinaryIO, Final
 
 from cluster.cli.outcome import Exit, Failure
+from cluster.cli.output import progress_console
 from cluster.cli.session import Cli
+from cluster.private_files import open_private
 from pubsub.encoding import TooLarge, read_whole
 
 STDIN: Final = Path("-")
@@ -57,7 +59,7 @@ def written(file: Path | None) -> Iterator[IO[str]]:
         yield sys.stdout
         return
     try:
-        stream = file.open("x", encoding="utf-8")
+        stream = open(file, "x", encoding="utf-8", opener=open_private)  # noqa: SIM115 - below
     except FileExistsError:
         hint = "Delete it first, name another one, or write to the output: > FILE"
         raise Failure(f"{file} exists already", hint=hint, code=Exit.USAGE) from None
@@ -71,9 +73,8 @@ def written(file: Path | None) -> Iterator[IO[str]]:
 def bar(cli: Cli, total: int | None) -> Iterator[Advance]:
     """A progress bar on a terminal."""
     from rich import progress as bars  # slow to import, and most commands draw no bar
-    from rich.console import Console
 
-    console = Console(stderr=True)
+    console = progress_console()
     if not console.is_terminal or cli.out.as_json:
         yield lambda position, number: None
         return
@@ -84,6 +85,6 @@ def bar(cli: Cli, total: int | None) -> Iterator[Advance]:
         bars.TimeElapsedColumn(),
         bars.TimeRemainingColumn(),
     )
-    with bars.Progress(*columns, console=console) as progress:
+    with bars.Progress(*columns, console=console, redirect_stdout=False) as progress:
         task = progress.add_task("", total=total, number=0)
         yield lambda position, number: progress.update(task, completed=position, number=number)

@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from cluster.private_files import open_private
+
 FORMAT: Final = 1
 
 
@@ -75,7 +77,7 @@ def save(file: Path, progress: Progress) -> None:
     """Replace the state file as a whole, on disk before it counts."""
     path = progress_path(file)
     new = path.with_suffix(path.suffix + ".new")
-    with new.open("w") as stream:
+    with open(new, "w", opener=open_private) as stream:
         stream.write(json.dumps({"format": FORMAT, **asdict(progress)}) + "\n")
         stream.flush()
         os.fsync(stream.fileno())
