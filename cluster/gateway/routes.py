@@ -308,6 +308,12 @@ ROUTES: Final = (
           result="is_new", errors="409"),
     Route("DELETE", "/roles/{name}", "role.remove", "Remove a role.",
           "-X DELETE $api/roles/support", result="removed", errors="404 409"),
+    Route("GET", "/certificates/default-role", "certificate_role.show", "The role of certificates "
+          "that have no entry of their own.", "$api/certificates/default-role"),
+    Route("PUT", "/certificates/default-role", "certificate_role.set", "Set that role. With `none` "
+          "such certificates need a token.",
+          '-X PUT -d \'{"role": "admin"}\' $api/certificates/default-role', result="changed",
+          errors="404"),
 
     Route("GET", "/health", nodes.health, "Every node, and what `cluster doctor` finds.",
           "$api/health", asks="status"),
