@@ -22,6 +22,7 @@ UNKNOWN = 1
 # Rejections that stand for errors of another kind.
 VETOED = "vetoed"
 VETOES_UNASKED = ("veto_unjudged", "veto_outdated")
+RIGHTS_CHANGED = "rights_changed"
 
 
 class TremulaError(Exception):
@@ -140,6 +141,9 @@ class Rejected(DefiniteError):
         if code in VETOES_UNASKED:
             # Rules that this node has just heard of. Whoever asks again finds them known.
             return Overloaded("requests that wait for new veto rules")
+        if code == RIGHTS_CHANGED:
+            # The node has caught up by now, and checks the repeated request against the new rights.
+            return Overloaded("requests that wait for a change of access rights")
         return cls(code, detail)
 
     @property
@@ -315,7 +319,7 @@ class JobFailed(DefiniteError):
 
 @dataclass(eq=False)
 class NodeFault(DefiniteError):
-    """The node made a mistake of its own over a question; nothing was to be changed."""
+    """The request hit a bug in the node; nothing was changed."""
 
     kind = "node_fault"
     request: str
@@ -323,6 +327,20 @@ class NodeFault(DefiniteError):
     def message(self) -> str:
         return (
             f"{self.request} met a fault of the node, whose log has the details: please report it"
+        )
+
+
+@dataclass(eq=False)
+class ActionFault(OutcomeUnknown):
+    """The request hit a bug in the node, possibly after it changed something."""
+
+    kind = "action_fault"
+    request: str
+
+    def message(self) -> str:
+        return (
+            f"{self.request} hit a bug in the node and may have taken effect; the node's log has "
+            "the details: please report it"
         )
 
 
@@ -401,7 +419,7 @@ REGISTRY: dict[str, type[TremulaError]] = {
         NotLeader, NoLeader, NoMajority, Overloaded, DiskFull, Rejected, Vetoed, LimitExceeded,
         Malformed, UnknownRequest, Compacted, Unauthorized, Forbidden, Stopping, VersionMismatch,
         Unreachable, Closed, Fenced, JobFailed, NodeFault, Timeout, LeaderChanged, ConnectionLost,
-        RetryRefused, OtherDefinite, OtherUnknown,
+        RetryRefused, ActionFault, OtherDefinite, OtherUnknown,
     )
 }  # fmt: skip
 

@@ -10,7 +10,7 @@ all of them on seeing the header, once per level of nesting).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from itertools import islice
 from typing import Any, Final
 
@@ -59,6 +59,13 @@ GREETING_ITEMS_MAX: Final = 64
 # A frame may claim this many items per array or map: more than the operations of the largest batch
 # (10,000, docs/limits.md), and 128 KiB of pointers reserved for each level of nesting.
 REQUEST_ITEMS_MAX: Final = 16_384
+# The items of all arrays and maps of a request, for each operation that a batch may have (and at
+# least 1,000 of those). A publish with all its headers has some 50; each costs every node 50 ns.
+REQUEST_VALUES_PER_OPERATION: Final = 200
+# Arrays and maps within each other. An effect in a transaction has 8 levels; a schema has more.
+REQUEST_DEPTH_MAX: Final = 128
+# Characters of an argument that is a name, a key, a pattern or a reason.
+REQUEST_TEXT_MAX: Final = 16_384
 # The largest answer: a page of rows or events (a few MiB), or a transaction's results.
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 TRACE_TEXT_MAX: Final = 256  # characters of an id; a W3C traceparent has 55
@@ -77,12 +84,20 @@ class ProtocolViolation(Exception):
 class Reader:
     """Decodes a stream of msgpack values within bounds. HOT."""
 
-    __slots__ = ("_bytes_max", "_values")
+    __slots__ = ("_bytes", "_bytes_max", "_count", "_count_max", "_values")
 
-    def __init__(self, bytes_max: int, items_max: int = 0) -> None:
-        """`items_max` 0 = as many as the bytes allow, for a peer that is trusted to be sane."""
-        self._bytes_max = bytes_max
-        limits = {"max_array_len": items_max, "max_map_len": items_max} if items_max else {}
+    def __init__(self, bytes_max: int, items_max: int = 0, values_max: int = 0) -> None:
+        """`items_max` bounds each array or map, and `values_max` the items of all those in one
+        message. 0 = as many as the bytes allow, for a peer that is trusted to be sane."""
+        self._bytes_max, self._count_max = bytes_max, values_max
+        # Since the last complete message. msgpack's own bound is for one string only: it drops
+        # from its buffer what it has decoded of an incomplete array.
+        self._bytes = self._count = 0
+        limits: dict[str, object] = {}
+        if items_max:
+            limits |= {"max_array_len": items_max, "max_map_len": items_max}
+        if values_max:
+            limits |= {"list_hook": self._counted, "object_hook": self._counted}
         self._values = msgpack.Unpacker(
             raw=False,
             strict_map_key=False,
@@ -97,20 +112,35 @@ class Reader:
         try:
             self._values.feed(chunk)
         except msgpack.BufferFull:
-            error = LimitExceeded("message_bytes", self._bytes_max + 1, self._bytes_max)
-            raise ProtocolViolation(error) from None
+            raise _too_large("message_bytes", self._bytes_max) from None
+        self._bytes += len(chunk)
 
     def take(self, values_max: int) -> list[Any]:
         """The next complete values, at most `values_max`; fewer when more bytes are needed."""
         try:
-            return list(islice(self._values, values_max))
+            taken = list(islice(self._values, values_max))
         except (ValueError, TypeError, msgpack.UnpackException) as error:
             detail = f"not a msgpack value within bounds ({type(error).__name__}: {error})"
             raise ProtocolViolation(Malformed(detail)) from None
+        if taken:
+            self._bytes = self._count = 0
+        elif self._bytes > self._bytes_max:
+            raise _too_large("message_bytes", self._bytes_max)
+        elif self._count > self._count_max:
+            raise _too_large("message_values", self._count_max)
+        return taken
+
+    def _counted(self, container: Sized) -> Sized:
+        self._count += len(container)
+        return container
 
     def rest(self) -> bytes:
         """The bytes that follow the values taken."""
         return bytes(self._values.read_bytes(self._bytes_max + CHUNK_BYTES_MAX))
+
+
+def _too_large(limit: str, maximum: int) -> ProtocolViolation:
+    return ProtocolViolation(LimitExceeded(limit, maximum + 1, maximum))
 
 
 def prefix_range(text: str) -> tuple[str, str]:

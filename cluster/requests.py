@@ -123,6 +123,11 @@ class Request(_Fields):
         return self.permission.partition(" ")[0] in _ADMINISTRATION
 
     @property
+    def changes_state(self) -> bool:
+        """Whether it may have taken effect when it fails midway."""
+        return self.is_operation or self.kind is Kind.DEED
+
+    @property
     def is_operation(self) -> bool:
         """Whether entries of the log have it."""
         return self.kind in (Kind.MUTATION, Kind.PARKED, Kind.OWN)
@@ -549,6 +554,14 @@ PROPOSED: Final = frozenset(row.name for row in _ROWS if row.kind is MUTATION)
 """What becomes an operation as soon as a client asks."""
 GUARDED: Final = frozenset(row.name for row in _ROWS if row.guard or row.nests)
 """Those of them that the port looks into first."""
+CHECKED_ON_CURRENT_STATE: Final = frozenset(
+    row.name
+    for row in _ROWS
+    if row.kind is MUTATION and row.permission.endswith("()") and not (row.effect or row.nests)
+)
+"""Those whose required grants depend on the state, so that a node must catch up to check them."""
+ACTIONS: Final = frozenset(row.name for row in _ROWS if row.kind is DEED and not row.is_local)
+"""Those that a node carries out in its own name, so that apply cannot check the caller's rights."""
 MUTATIONS: Final = PROPOSED | {row.name for row in _ROWS if row.kind is PARKED}
 """What a client may repeat under its number: the cluster remembers the answer."""
 READS: Final = frozenset(

@@ -13,6 +13,7 @@ from enum import Enum
 from typing import Any
 
 from cluster.errors import (
+    ActionFault,
     DiskFull,
     NoLeader,
     NotLeader,
@@ -101,7 +102,8 @@ _KINDS |= {SESSION_OPEN: READ, SESSION_CLOSE: READ}
 def after_error(call: Call, error: TremulaError) -> tuple[Next, TremulaError]:
     """What to do after an attempt was answered with `error`, and the error to finish with."""
     if isinstance(error, OutcomeUnknown):
-        return (Next.FINISH if call.kind is OTHER else Next.RETRY), error
+        is_final = call.kind is OTHER or isinstance(error, ActionFault)
+        return (Next.FINISH if is_final else Next.RETRY), error
     if isinstance(error, (NoLeader, NotLeader, Overloaded, Stopping)):
         return Next.RETRY, error
     if call.kind is not MUTATION:

@@ -24,6 +24,7 @@ from cluster.limits import DIGESTS_MAX, EACH_CALLS_MAX, INTEGER_MAX, KEY_BYTES_M
 from cluster.machine import kv, state, vetoes
 from cluster.machine.corruption import storage_error
 from cluster.machine.entry import Entry
+from cluster.machine.fingerprints import Fingerprints
 from cluster.machine.operations import (
     EACH,
     MEMBERSHIP,
@@ -100,6 +101,7 @@ class Machine:
         self.entry_version = state.entry_version(connection)
         # Which topics of the cluster reach subscribers; None: all of them.
         self.is_published = routing.published(settings.publish_topics(connection))
+        self.fingerprints = Fingerprints(connection)  # another object after each change of access
         self.digests = {self.applied_index: self.digest}  # those after the last entries
         self.duplicates = 0  # requests answered from the retry window, since start
         self._leader = meta.leader
@@ -293,7 +295,7 @@ class Machine:
         results: list[Any] = []
         answer = results.append
         for payload in payloads:
-            operation = unpack(payload)
+            operation = unpack(payload, self.fingerprints)
             if isinstance(operation, Rejection):
                 answer(operation)
                 continue
@@ -373,7 +375,7 @@ class Machine:
             if name in self._registries[VERSION]:
                 detail += " until no member of the cluster is of an older release"
             return Rejection("unknown_operation", detail)
-        function, least, most, _, revocable, _, told_as = operation
+        function, least, most, _, revocable, _, told_as, changes_access = operation
         written = self.connection.total_changes() if told_as else 0
         if not least <= len(args) <= most:
             result: Any = malformed(f"{name}: from {least} to {most} arguments are needed")
@@ -383,6 +385,8 @@ class Machine:
             result = function(self._apply, *args)
         if told_as and self.connection.total_changes() != written:
             self._tell(told_as, args[0], result)
+        if changes_access:
+            self.fingerprints = Fingerprints(self.connection)
         counts = self.operations[name]
         counts[result.__class__ is Rejection] += 1
         return result

@@ -1,7 +1,9 @@
 """Packed operations, and the entries of the Raft log that carry them.
 
 An operation is the msgpack array `[client_id, request_seq, name, args, actor, meta]`: client_id 0
-means no deduplication, meta is nil or `[correlation_id, causation_id, hops, traceparent]`.
+means no deduplication, meta is nil or `[correlation_id, causation_id, hops, traceparent]`. An
+operation of a client has the fingerprint of its rights (fingerprints.py) as a fifth item of meta,
+or in the place of a meta that would be nil.
 
 A command of the log is one kind byte and a body, a msgpack array that starts with the entry version
 and the two clocks:
@@ -18,11 +20,12 @@ Requests of one kind that a client sends together travel as one operation, `each
 requests of their own, applied or refused for themselves, and only what surrounds them is shared.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgpack
 
+from cluster.errors import RIGHTS_CHANGED
 from cluster.limits import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRACE_TEXT_BYTES_MAX
 from pubsub.arguments import is_count
 from pubsub.events import Meta, compress
@@ -86,7 +89,7 @@ def pack(
     name: str,
     args: Sequence[Any],
     actor: str | None = None,
-    meta: Sequence[Any] | None = None,
+    meta: Sequence[Any] | int | None = None,
 ) -> bytes:
     """An operation as bytes. HOT."""
     return _pack((client_id, request_seq, name, args, actor, meta))
@@ -109,8 +112,8 @@ def unwrapped(name: str, args: list[Any]) -> tuple[str, list[Any]]:
     return inner, arguments
 
 
-def unpack(payload: bytes) -> Operation | Rejection:
-    """The operation in `payload`, whatever it holds. HOT."""
+def unpack(payload: bytes, fingerprints: Mapping[Any, int] | None = None) -> Operation | Rejection:
+    """Decode `payload`, whatever it holds, and verify its fingerprint if it has one. HOT."""
     try:
         client_id, request_seq, name, args, actor, meta = _unpack(payload)
     except UNPACK_ERRORS:
@@ -123,6 +126,17 @@ def unpack(payload: bytes) -> Operation | Rejection:
         and name.__class__ is str
         and args.__class__ is list
     ):
+        fingerprint = None
+        if meta.__class__ is int:
+            fingerprint, meta = meta, None
+        elif meta.__class__ is list and len(meta) == 5 and meta[4].__class__ is int:
+            fingerprint = meta.pop()
+        if (
+            fingerprint is not None
+            and fingerprints is not None
+            and (actor.__class__ is not str or fingerprints[actor] != fingerprint)
+        ):
+            return Rejection(RIGHTS_CHANGED, "the caller's rights changed after they were checked")
         if meta is None:  # the usual case, without a call
             if actor is None:
                 return client_id, request_seq, name, args, None

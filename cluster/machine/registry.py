@@ -16,6 +16,7 @@ from cluster.requests import REQUESTS, Request
 
 OF_MACHINE: Final = "cluster.machine.machine:Machine."
 """Functions that need more than the state are methods of the machine."""
+OF_ACCESS: Final = "cluster.machine.access:"
 
 
 class Operation(NamedTuple):
@@ -28,13 +29,17 @@ class Operation(NamedTuple):
     revocable: bool = False  # may be refused after it began to write: runs under a savepoint
     since: int = VERSION_MIN  # the entry version that introduced it
     told_as: str = ""  # by `hooks.audit.changed`
+    changes_access: bool = False  # may change tokens, roles or the rights of certificates
 
     @classmethod
     def of(cls, row: Request, function: Callable[..., Any]) -> Operation:
         """From its row."""
         least = sum(not argument.is_optional for argument in row.logged)
         arguments = least, len(row.logged)
-        return cls(function, *arguments, row.effect, row.revocable, row.since, row.told_as)
+        is_access = row.function.startswith(OF_ACCESS)
+        return cls(
+            function, *arguments, row.effect, row.revocable, row.since, row.told_as, is_access
+        )
 
 
 OPERATIONS: Final[dict[str, Operation]] = {

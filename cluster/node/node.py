@@ -120,6 +120,7 @@ class Node:
             self.name, config.node.data_dir, ports.disk, config.node.disk_reserve_bytes, log
         )
         self.checks.append(self.room.findings)
+        self.disk_refusal = self.room.growth_refusal
         self.storage: Storage | None = None
         self.engine: Engine | None = None
         self.server: Server | None = None

@@ -15,7 +15,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from cluster.access import secrets
-from cluster.access.grants import ADMIN, Grant, missing
+from cluster.access.grants import ADMIN, Grant, Need, missing
 from cluster.access.needs import needs_of
 from cluster.errors import Forbidden, Unauthorized
 from cluster.machine import access
@@ -81,6 +81,7 @@ class Admission:
         self._provider = provider
         self._own: dict[secrets.Presented, tuple[str | None, bool]] = {}
         self._standing: access.Standing | None = None
+        self._reviewed: object = None  # the machine's fingerprints when connections were reviewed
 
     def trust(self, token: str, principal: str | None = None, of_hooks: bool = False) -> None:
         """Let in with all rights who shows this token, which no other node knows. Without a
@@ -138,20 +139,26 @@ class Admission:
             return Unauthorized("a certificate is needed, or a token")
         return Unauthorized("a token is needed")
 
+    def allows(self, rights: Rights, name: str, args: list[Any]) -> bool:
+        """Check a request without refusing or auditing it."""
+        return self._missing(rights, name, args) is None
+
     def check(self, rights: Rights, name: str, args: list[Any]) -> None:
         """Refuse a request that needs more than what is granted; raises Forbidden."""
-        row = REQUESTS.get(name)
-        if row is None or rights.grants is None:
-            return  # who asks for what there is not is told so
-        need = missing(rights.grants, needs_of(row, args, self._node.machine.connection))
-        if need is not None:
+        if (need := self._missing(rights, name, args)) is not None:
             self._node.tell_refused(rights.principal, str(need))
             raise Forbidden(rights.principal, str(need))
 
+    def _missing(self, rights: Rights, name: str, args: list[Any]) -> Need | None:
+        row = REQUESTS.get(name)
+        if row is None or rights.grants is None:
+            return None  # who asks for what there is not is told so
+        return missing(rights.grants, needs_of(row, args, self._node.machine.connection))
+
     def changed(self, connections: Iterable[Connection]) -> list[Connection]:
         """Entries were applied: those whose rights they changed. Who has not greeted has none."""
-        known = self._standing
-        if known is None or access.changes(self._node.machine.connection) == known.changes:
+        reviewed, self._reviewed = self._reviewed, self._node.machine.fingerprints
+        if reviewed is self._reviewed:
             return []
         greeted = (each for each in connections if each.rights is not None)
         return [each for each in greeted if each.rights != self.rights(each.shown)]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Any, Final
 
-from cluster.errors import Malformed
-from cluster.protocol import LINEARIZABLE, LOCAL
+from cluster.errors import LimitExceeded, Malformed
+from cluster.protocol import LINEARIZABLE, LOCAL, REQUEST_DEPTH_MAX, REQUEST_TEXT_MAX
 from cluster.requests import Argument
 from pubsub.topics import did_you_mean, validate_pattern
 
@@ -14,6 +15,27 @@ _TEXTS: Final = ("pattern", "key", "actor")
 _IDENTIFIERS: Final = ("correlation_id", "causation_id")
 _COUNTS: Final = ("from_revision", "to_revision", "from_ms", "to_ms")
 FILTER_FIELDS: Final = (*_TEXTS, *_IDENTIFIERS, *_COUNTS)
+
+
+SCALARS: Final = frozenset((str, bytes, int, float, bool, type(None)))
+_KEYS: Final = frozenset((str, bytes))
+
+
+def check_structure(args: list[Any]) -> None:
+    """Refuse nesting that could exhaust the stack, and map keys that the log cannot decode."""
+    level = args
+    for _ in range(REQUEST_DEPTH_MAX):
+        types = set(map(type, level))
+        if types <= SCALARS:
+            return
+        if not types - SCALARS <= {list, dict}:
+            raise Malformed("msgpack extension types are not supported")
+        maps = [each for each in level if type(each) is dict] if dict in types else []
+        if not _KEYS.issuperset(map(type, chain.from_iterable(maps))):
+            raise Malformed("the keys of a map must be strings")
+        lists = [each for each in level if type(each) is list]
+        level = list(chain(*lists, *map(dict.values, maps)))
+    raise LimitExceeded("nesting_depth", REQUEST_DEPTH_MAX + 1, REQUEST_DEPTH_MAX)
 
 
 def checked(arguments: Sequence[Argument], given: list[Any]) -> list[Any]:
@@ -25,6 +47,8 @@ def checked(arguments: Sequence[Argument], given: list[Any]) -> list[Any]:
         if item is None and argument.is_optional:
             continue
         check = _CHECKS[argument.type]
+        if check is not anything and type(item) is str and len(item) > REQUEST_TEXT_MAX:
+            raise LimitExceeded("argument_characters", len(item), REQUEST_TEXT_MAX)
         if not check(item):
             raise Malformed(f"argument {position} must be {check.__name__}")
     return found

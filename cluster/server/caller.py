@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from cluster.requests import Kind
+from cluster.requests import Request
 
 if TYPE_CHECKING:
+    from cluster.server.authorizer import Authorizer
     from cluster.server.streams import Stream
 
 
@@ -16,12 +17,13 @@ class Read(NamedTuple):
 
     request_id: int
     run: Callable[..., object]  # of a search: with a connection of its own
-    kind: Kind  # READ, PAGE or SEARCH
+    row: Request  # of the kind READ, PAGE or SEARCH
 
 
 class Caller(Protocol):
     """All that the code of requests needs of it."""
 
+    authorizer: Authorizer
     streams: dict[int, Stream]
     draining: bool
     """Somebody waits for it to take what was sent."""

@@ -17,9 +17,7 @@ import msgpack
 import trio
 
 from cluster import protocol
-from cluster.answer import answer_of
 from cluster.errors import (
-    DefiniteError,
     Malformed,
     Overloaded,
     Rejected,
@@ -37,18 +35,21 @@ from cluster.protocol import (
     OK,
     RESULTS,
     SERIES,
+    Meta,
     ProtocolViolation,
     Reader,
     decode_meta,
 )
-from cluster.requests import GUARDED, PROPOSED, Kind
+from cluster.requests import ACTIONS, GUARDED, PROPOSED, REQUESTS, Kind
 from cluster.server.admission import Credentials, Rights
-from cluster.server.arguments import is_linearizable
+from cluster.server.arguments import SCALARS, check_structure, is_linearizable
+from cluster.server.authorizer import Authorizer, LoggedMeta
 from cluster.server.caller import Read
 from cluster.server.door import guard, start, start_one_way
+from cluster.server.handshake import DISMISS_S, dismiss, greet
 from cluster.server.keys import get
 from cluster.server.series import Series
-from cluster.server.turns import LARGE_BYTES
+from cluster.server.turns import LARGE_BYTES, Submit
 from pubsub.limits import EFFECT_HOPS_MAX
 from pubsub.rejection import Rejection
 
@@ -61,10 +62,9 @@ READS_PER_WRITE = 32
 sixth quicker. Answers to writes leave together: what the client would do with the first half is to
 send a smaller next entry."""
 LARGE_ANSWER_BYTES = 4_096
-# A peer that is dismissed may send this long, and is closed when it says nothing for so long.
-DISMISS_S = 1.0
-DISMISS_QUIET_S = 0.05
 GET = "get"
+
+Unconfirmed = tuple[int, str, list[Any], Meta]
 
 pack = msgpack.Packer(autoreset=True).pack
 
@@ -73,15 +73,33 @@ class Connection:
     """A `Caller`: the requests under way of one client, and its answers that have not left yet."""
 
     __slots__ = (
-        "_answers", "_last_id", "_next_deadline", "_pending", "_pending_bytes", "_reads",
-        "_room", "_server", "_settled_bytes", "draining", "gets", "is_leaving", "principal",
-        "rights", "session", "shown", "streams",
+        "_answers",
+        "_held",
+        "_last_id",
+        "_next_deadline",
+        "_pending",
+        "_pending_bytes",
+        "_reads",
+        "_room",
+        "_server",
+        "_settled_bytes",
+        "_unconfirmed",
+        "authorizer",
+        "draining",
+        "gets",
+        "is_leaving",
+        "principal",
+        "rights",
+        "session",
+        "shown",
+        "streams",
     )  # fmt: skip
 
     def __init__(self, server: Server, session: Session) -> None:
         self.session = session
         self.shown = Credentials(session.peer.name)
         self.rights: Rights | None = None  # until it has greeted
+        self.authorizer: Authorizer  # likewise
         self.principal = ""
         self.is_leaving = False  # nothing more is begun for it
         self.streams: dict[int, Stream] = {}
@@ -95,6 +113,8 @@ class Connection:
         self._reads: list[Read] = []  # Linearizable reads of this chunk: one barrier serves all.
         # The hot kind of them, (request id, key), without an object each.
         self.gets: list[tuple[int, str]] = []
+        self._unconfirmed: list[Unconfirmed] = []  # These wait for the same barrier.
+        self._held: dict[int, tuple[str, list[Any], int]] = {}  # id -> (name, args, bytes counted)
         self._answers: list[bytes] = []
         self._room: trio.Event | None = None  # Set while the reader waits for room.
 
@@ -102,12 +122,16 @@ class Connection:
         """Greet, then serve until either side has had enough."""
         try:
             reader = protocol.greeting_reader()
-            refusal = await self._greet(reader)
-            if refusal is None:
-                with trio.move_on_after(self._left_s()):
-                    await self._serve(reader.rest())
-            else:
-                await self._dismiss(protocol.server_refusal(refusal))
+            try:
+                self.shown, self.rights = await greet(self._server, self.session, reader)
+            except Exception as raised:
+                refusal = self._server.contain("greeting", raised)
+                await dismiss(self.session, protocol.server_refusal(refusal))
+                return
+            self.principal = self.rights.principal
+            self.authorizer = Authorizer(self._server, self.shown, self.rights)
+            with trio.move_on_after(self._left_s()):
+                await self._serve(reader.rest())
         except ProtocolViolation as violation:
             self._server.count("violations")
             self._server.count_limit(violation.error)
@@ -116,9 +140,12 @@ class Connection:
             # The id of what was wrong may not have been read. This tells which one it is, and that
             # nothing that was sent behind it happened.
             error[3]["last_id"] = self._last_id
-            await self._dismiss(pack((NO_REQUEST, ERROR, error)))
+            await dismiss(self.session, pack((NO_REQUEST, ERROR, error)))
         finally:
             self._pending.clear()  # Answers still to come have no reader any more.
+            for request_id in list(self._held):
+                self._release(request_id, None)
+            self._settle()
             for stream in list(self.streams.values()):
                 stream.end()
 
@@ -127,7 +154,7 @@ class Connection:
         self._server.count_limit(reason)
         with trio.move_on_after(DISMISS_S):
             await self.session.receive()
-        await self._dismiss(protocol.server_refusal(reason))
+        await dismiss(self.session, protocol.server_refusal(reason))
 
     def leave(self) -> None:
         """End its streams, and begin nothing more: it has to come again."""
@@ -147,6 +174,8 @@ class Connection:
     def answer(self, request_id: int, result: object, name: str = "") -> None:
         """Answer a request that is under way; a late answer, after its deadline, is none. `name`:
         of a mutation. HOT."""
+        if request_id in self._held:
+            result = self._release(request_id, result)
         if self._pending.pop(request_id, None) is None:
             self._settle()  # The client may be gone, and then nobody flushes.
             self._make_room()
@@ -160,7 +189,11 @@ class Connection:
         answers = self._answers
         if not answers:
             self._server.unflushed.append(self)
-        answers.append(pack((request_id, status, result)))
+        try:
+            answers.append(pack((request_id, status, result)))
+        except Exception as raised:
+            fault = self._server.contain(name or "a response", raised)
+            answers.append(pack((request_id, ERROR, fault.to_wire())))
         if self._room is not None:
             self._make_room()
 
@@ -199,6 +232,8 @@ class Connection:
 
     def detach(self, request_id: int) -> None:
         self._pending.pop(request_id, None)
+        if request_id in self._held:
+            self._release(request_id, None)
 
     def read(self, read: Read, linearizable: bool) -> None:
         """Start a read: at once, or behind the barrier that all reads of this chunk share."""
@@ -218,65 +253,16 @@ class Connection:
             self._next_deadline = min((deadline for deadline, _ in pending.values()), default=inf)
         return self._next_deadline
 
-    async def _greet(self, reader: Reader) -> TremulaError | None:
-        """Exchange greetings; returns why this client will not be served."""
-        server = self._server
-        greetings: list[Any] = []
-        with trio.move_on_after(server.limits.greeting_s):
-            while not greetings and (chunk := await self.session.receive()):
-                try:
-                    reader.feed(chunk)
-                    greetings = reader.take(1)
-                except ProtocolViolation as violation:
-                    server.count("stranger_bytes")
-                    return violation.error
-        if not greetings:
-            server.count("stranger_silent")
-            return Malformed("no greeting")
-        try:
-            version = protocol.choose_version(greetings[0])
-        except ProtocolViolation as violation:
-            server.count("stranger_greeting")
-            return violation.error
-        self.shown = Credentials.of(self.session.peer.name, protocol.facts_of(greetings[0]))
-        rights = await self._find_rights()
-        if rights is None:
-            server.count("stranger_certificate" if self.shown.token is None else "stranger_token")
-            return server.admission.refusal(self.shown)
-        self.rights, self.principal = rights, rights.principal
-        self.session.send_nowait(protocol.server_greeting(version, server.facts()))
-        return None
-
     def _left_s(self) -> float:
         """So long will it be who it says it is."""
         assert self.rights is not None, "it has greeted"
         return max(0.0, self.rights.until_s - self._server.node.wall_ms() / 1000)
 
-    async def _find_rights(self) -> Rights | None:
-        """What it may do. A token that this node does not know may be a moment old."""
-        server = self._server
-        rights = server.admission.rights(self.shown)
-        if rights is None and self.shown.token is not None:
-            with trio.move_on_after(server.limits.greeting_s):
-                await answer_of(server.node.read_index)
-            rights = server.admission.rights(self.shown)
-        return rights
-
-    async def _dismiss(self, last_words: bytes) -> None:
-        """Say why, and close once the peer is quiet: closing with its bytes unread would reset the
-        connection, and the reset can overtake the reason."""
-        self.session.send_nowait(last_words)
-        with trio.move_on_after(DISMISS_S):
-            chunk = b"."
-            while chunk:
-                chunk = b""
-                with trio.move_on_after(DISMISS_QUIET_S):
-                    chunk = await self.session.receive()
-
     async def _serve(self, chunk: bytes) -> None:
         """Serve requests; the first of them may have come with the greeting."""
-        server = self._server
-        reader = Reader(server.limits.request_bytes_max, protocol.REQUEST_ITEMS_MAX)
+        server, limits = self._server, self._server.limits
+        bounds = limits.request_bytes_max, protocol.REQUEST_ITEMS_MAX, limits.request_values_max
+        reader = Reader(*bounds)
         while chunk or (chunk := await self.session.receive()):
             reader.feed(chunk)
             chunk = b""
@@ -320,11 +306,12 @@ class Connection:
     def _start(self, requests: list[Any], now: float) -> list[Any]:
         """Start each request; returns those that wait for room, as series may be too many. HOT."""
         server = self._server
-        principal, pending = self.principal, self._pending
+        pending = self._pending
         assert self.rights is not None, "it has greeted"
         submit = server.way_of(self.rights)
-        limited = None if self.rights.grants is None else self.rights
+        is_limited = self.rights.grants is not None
         is_stopping = server.stopping or self.is_leaving
+        untraced = self.authorizer.meta_of(None)
         timeout_ms: int | None = None
         due = self._due(now, None)
         following = iter(requests)
@@ -347,44 +334,101 @@ class Connection:
             self._last_id = request_id
             pending[request_id] = due
             try:
-                client_id, seq, wanted_ms, trace = decode_meta(raw_meta)
+                client_id, seq, wanted_ms, trace = meta = decode_meta(raw_meta)
                 if wanted_ms != timeout_ms:  # Neighbours mostly want the same.
                     timeout_ms, due = wanted_ms, self._due(now, wanted_ms)
                     pending[request_id] = due
                 if is_stopping:
                     raise Stopping
-                if limited is not None:
-                    server.admission.check(limited, name, args)
-                if name not in PROPOSED:
-                    if name != GET or not args or type(args[0]) is not str:
-                        meta = client_id, seq, wanted_ms, trace
-                        start(server, self, request_id, name, args, meta)
-                    elif is_linearizable(args, 1):  # the hot read, without an object for each
-                        self.gets.append((request_id, args[0]))
-                    else:
-                        self.read(self._read_of(request_id, args[0]), False)
-                    continue
-                if server.inflight_bytes > server.limits.inflight_bytes_max:
-                    raise Overloaded(
-                        "bytes of requests under way", server.limits.inflight_bytes_max
-                    )
-                if name in GUARDED:
-                    guard(server, name, args)
-                if trace is not None and (trace[META_HOPS - META_TRACE] or 0) > EFFECT_HOPS_MAX:
-                    chain = f"a chain of more than {EFFECT_HOPS_MAX} effects"
-                    raise Rejected("hops_exceeded", chain)
-                operation = pack_operation(client_id, seq, name, args, principal, trace)
-                size = len(operation)
-                self._pending_bytes += size
-                done = partial(self._mutated, request_id, size, name)
-                if size > LARGE_BYTES:
-                    server.turns.submit(self, request_id, operation, done, submit)
+                is_get = name == GET and args and type(args[0]) is str
+                if not is_get and not SCALARS.issuperset(map(type, args)):
+                    check_structure(args)
+                if is_limited and not self.authorizer.may_start(name, args):
+                    self._confirm(request_id, name, args, meta)
+                elif is_get and is_linearizable(args, 1):  # the hot read, without an object each
+                    self.gets.append((request_id, args[0]))
+                elif name in PROPOSED:
+                    logged = untraced if trace is None else self.authorizer.meta_of(trace)
+                    self._propose(request_id, name, args, client_id, seq, logged, submit)
+                elif is_get:
+                    self.read(self._read_of(request_id, args[0]), False)
+                elif name in ACTIONS:
+                    self._confirm(request_id, name, args, meta)
                 else:
-                    submit(operation, done)
-            except DefiniteError as error:
-                self.answer(request_id, error)
+                    self._hold(request_id, name, args)
+                    start(server, self, request_id, name, args, meta)
+            except Exception as error:
+                self.answer(request_id, server.contain(name, error))
         self._settle()
         return []
+
+    def _propose(
+        self,
+        request_id: int,
+        name: str,
+        args: list[Any],
+        client_id: int,
+        seq: int,
+        meta: LoggedMeta,
+        submit: Submit,
+    ) -> None:
+        """Hand a mutation to the cluster. HOT."""
+        server = self._server
+        if server.inflight_bytes > server.limits.inflight_bytes_max:
+            raise Overloaded("bytes of requests under way", server.limits.inflight_bytes_max)
+        if name in GUARDED:
+            guard(server, name, args)
+        if type(meta) is list and (meta[META_HOPS - META_TRACE] or 0) > EFFECT_HOPS_MAX:
+            raise Rejected("hops_exceeded", f"a chain of more than {EFFECT_HOPS_MAX} effects")
+        operation = pack_operation(client_id, seq, name, args, self.principal, meta)
+        size = len(operation)
+        self._pending_bytes += size
+        done = partial(self._mutated, request_id, size, name)
+        if size > LARGE_BYTES:
+            server.turns.submit(self, request_id, operation, done, submit)
+        else:
+            submit(operation, done)
+
+    def _confirm(self, request_id: int, name: str, args: list[Any], meta: Meta) -> None:
+        """Start or refuse a request behind a read barrier, by the rights that hold then."""
+        self._hold(request_id, name, args)
+        self._unconfirmed.append((request_id, name, args, meta))
+
+    def _start_confirmed(self, request_id: int, name: str, args: list[Any], meta: Meta) -> None:
+        if request_id not in self._pending:
+            return
+        server = self._server
+        try:
+            rights = self.authorizer.check(name, args)
+            if server.stopping or rights is not self.rights:
+                raise Stopping  # the connection is about to close, and the client comes again
+            if name in PROPOSED:
+                client_id, seq, _, trace = meta
+                logged, submit = self.authorizer.meta_of(trace), server.way_of(rights)
+                self._propose(request_id, name, args, client_id, seq, logged, submit)
+            else:
+                start(server, self, request_id, name, args, meta)
+        except Exception as error:
+            self.answer(request_id, server.contain(name, error))
+
+    def _hold(self, request_id: int, name: str, args: list[Any]) -> None:
+        """Keep a request until it is answered, and count a large one as memory in use."""
+        size = len(pack(args))
+        size = size if size > LARGE_ANSWER_BYTES else 0
+        self._pending_bytes += size
+        self._held[request_id] = name, args, size
+
+    def _release(self, request_id: int, result: object) -> object:
+        """Stop holding a request. Returns its result, or a refusal if the caller may not see it any
+        more: the state that answers can be newer than the one that admitted the request."""
+        name, args, size = self._held.pop(request_id)
+        self._pending_bytes -= size
+        row = REQUESTS.get(name)
+        if row is None or row.kind in (Kind.MUTATION, Kind.DEED) or request_id not in self._pending:
+            return result
+        if isinstance(result, TremulaError) and not isinstance(result, Rejected):
+            return result  # it says nothing about the state
+        return self.authorizer.refusal(name, args) or result
 
     def _start_series(self, first_id: int, args: list[Any], raw_meta: Any, now: float) -> None:
         """Start requests that came as one, as one operation if that is possible. HOT."""
@@ -404,23 +448,26 @@ class Connection:
         self._last_id = series.ids[-1]
         self._pending.update(dict.fromkeys(series.ids, self._due(now, series.timeout_ms)))
         assert self.rights is not None, "it has greeted"
-        submit = server.way_of(self.rights)
+        submit, meta = server.way_of(self.rights), self.authorizer.meta_of(None)
         for part in series.parts(server.gate.calls_max):
-            operation = part.operation(self.principal)
+            operation = part.operation(self.principal, meta)
             size = len(operation)
             self._pending_bytes += size
-            submit(operation, partial(self._all_mutated, part, size))
+            done = partial(self._all_mutated, part, size, meta)
+            try:
+                submit(operation, done)
+            except Exception as error:
+                done(server.contain(series.name, error))
 
     def _may_all(self, series: Series) -> bool:
-        assert self.rights is not None, "it has greeted"
-        if self.rights.grants is None:
-            return True
+        authorizer = self.authorizer
         try:
-            for call in series.calls:
-                self._server.admission.check(self.rights, series.name, call)
-        except DefiniteError:
+            check_structure(series.calls)
+            return authorizer.admitted.grants is None or all(
+                authorizer.may_start(series.name, call) for call in series.calls
+            )
+        except Exception:  # raised again, and reported, when each request is started by itself
             return False
-        return True
 
     def _due(self, now: float, timeout_ms: int | None) -> tuple[float, int]:
         """The deadline that a timeout means, and the timeout in force."""
@@ -439,11 +486,13 @@ class Connection:
             raise ProtocolViolation(Malformed("request ids must rise"))
         try:
             start_one_way(self, name, args)
-        except DefiniteError as error:
-            raise ProtocolViolation(error) from None  # There is no id to answer to.
+        except Exception as error:  # There is no id to answer to.
+            raise ProtocolViolation(self._server.contain(name, error)) from None
 
     def _read_of(self, request_id: int, key: str) -> Read:
-        return Read(request_id, partial(get, self._server, key), Kind.READ)
+        if self.is_slow or self.authorizer.current_rights() is not self.rights:
+            self._hold(request_id, GET, [key])
+        return Read(request_id, partial(get, self._server, key), REQUESTS[GET])
 
     def _settle(self) -> None:
         """Bring the node's sum of bytes under way up to date (per chunk, not per request)."""
@@ -453,20 +502,30 @@ class Connection:
             self._settled_bytes = self._pending_bytes
 
     def _start_reads(self) -> None:
-        reads, gets = self._reads, self.gets
-        if reads or gets:
-            self._reads, self.gets = [], []
+        reads, gets, unconfirmed = self._reads, self.gets, self._unconfirmed
+        if reads or gets or unconfirmed:
+            self._reads, self.gets, self._unconfirmed = [], [], []
             self._server.count("reads_linearizable", len(gets))
-            self._server.node.read_index(partial(self._serve_reads, reads, gets))
+            self._server.node.read_index(partial(self._serve_reads, reads, gets, unconfirmed))
 
     def _serve_reads(
-        self, reads: list[Read], gets: list[tuple[int, str]], error: TremulaError | None
+        self,
+        reads: list[Read],
+        gets: list[tuple[int, str]],
+        unconfirmed: list[Unconfirmed],
+        error: TremulaError | None,
     ) -> None:
         if error is not None:
-            for request_id in [read.request_id for read in reads] + [read[0] for read in gets]:
-                self.answer(request_id, error)
+            for waiting in (reads, gets, unconfirmed):
+                for request in waiting:
+                    self.answer(request[0], error)
             return
         self._serve_gets(gets)
+        if unconfirmed:
+            for request in unconfirmed:
+                self._start_confirmed(*request)
+            self._settle()
+            self._start_reads()
         for read in reads:
             self._server.run_read(self, read)
             # A large answer leaves at once, so that `is_slow` sees it before the next read.
@@ -476,8 +535,9 @@ class Connection:
     def _serve_gets(self, gets: list[tuple[int, str]]) -> None:
         """Answer from the applied state while the client takes its answers. HOT."""
         get, answer, is_slow = self._server.node.machine.get, self.answer, self.is_slow
+        has_other_rights = self.authorizer.current_rights() is not self.rights
         for request_id, key in gets:
-            if is_slow:
+            if is_slow or has_other_rights:
                 self._server.run_read(self, self._read_of(request_id, key))
                 continue
             row = get(key)
@@ -492,23 +552,22 @@ class Connection:
         self._pending_bytes -= size
         self.answer(request_id, result, name)
 
-    def _all_mutated(self, series: Series, size: int, results: object) -> None:
+    def _all_mutated(self, series: Series, size: int, meta: LoggedMeta, results: object) -> None:
         """Each of them has a result, or all the same error. HOT."""
         self._pending_bytes -= size
         if isinstance(results, list):
             self._answer_all(series, results)
         elif isinstance(results, Rejection):
-            # None of them happened: veto rules refuse one, or have not been asked. Or a leader of
-            # the first release has written an entry of version 1, which does not have it
-            # (cluster/machine/first_entries.py).
+            # None of them happened: veto rules refuse one or have not been asked, or the caller's
+            # rights have changed. Or a leader of the first release has written an entry of version
+            # 1, which does not have it (cluster/machine/first_entries.py).
             assert self.rights is not None, "it has greeted"
             submit = self._server.way_of(self.rights)
             for request_id, name, call, (client_id, seq, _) in series.requests():
-                operation = pack_operation(client_id, seq, name, call, self.principal)
-                size = len(operation)
-                self._pending_bytes += size
-                done = partial(self._mutated, request_id, size, name)
-                submit(operation, done)
+                try:
+                    self._propose(request_id, name, call, client_id, seq, meta, submit)
+                except Exception as error:
+                    self.answer(request_id, self._server.contain(name, error))
         else:
             for request_id in series.ids:
                 self.answer(request_id, results)

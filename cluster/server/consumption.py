@@ -36,6 +36,7 @@ COMPETING = "competing"
 class GroupStream(Stream):
     """One member's stream of one group."""
 
+    REQUEST = "group.consume"
     __slots__ = ("consumption",)
 
     def __init__(
@@ -63,6 +64,12 @@ class GroupStream(Stream):
     def pump(self, node: ServedNode, events_max: int) -> bool:
         """See `Stream`."""
         sent = self.consumption.pump(node, node.machine.connection, events_max)
+        # The group may have another pattern by now, or the caller other rights.
+        if (sent.changes or sent.events) and (
+            refusal := self.caller.authorizer.refusal(self.REQUEST, [self.consumption.group])
+        ):
+            self.finish(refusal)
+            return False
         for change in sent.changes:
             self.caller.send(self.request_id, CHANGE, change)
         if sent.events:

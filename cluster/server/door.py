@@ -12,34 +12,23 @@ from functools import cache, partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import apsw
-
 from cluster.errors import (
     LimitExceeded,
     Malformed,
-    NodeFault,
     Rejected,
-    TremulaError,
     UnknownRequest,
-    sole,
 )
 from cluster.protocol import Meta
-from cluster.requests import REQUESTS, Kind, Request
+from cluster.requests import REQUESTS, Growth, Kind, Request
 from cluster.server.arguments import checked, is_linearizable
 from cluster.server.caller import Caller, Read
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub.consumer_groups import membership
+from pubsub.limits import NAME_BYTES_MAX
 from pubsub.topics import closest
 
 if TYPE_CHECKING:
     from cluster.server.server import Server
-
-
-MISTAKES: Final = (
-    ArithmeticError, AssertionError, AttributeError, LookupError, RecursionError, TypeError,
-    ValueError, apsw.SQLError,
-)  # fmt: skip
-"""What our own code raises where it is wrong. What a disk or a corrupt file raises is not here."""
 
 
 class Asked(NamedTuple):
@@ -63,7 +52,7 @@ def start(
     row = REQUESTS.get(name)
     begin = None if row is None else _BEGIN.get(row.kind)
     if row is None or begin is None:
-        raise UnknownRequest(name, closest(name, offered()))
+        raise UnknownRequest(name[:NAME_BYTES_MAX], closest(name[:NAME_BYTES_MAX], offered()))
     begin(server, Asked(caller, request_id, row, args, meta))
 
 
@@ -116,35 +105,18 @@ def function_of(row: Request) -> Callable[..., Any]:
 
 
 def _fact(server: Server, asked: Asked) -> None:
-    result = _look(server, asked.row, server.node, *asked.checked())
-    asked.caller.answer(asked.id, result)
+    asked.caller.answer(asked.id, function_of(asked.row)(server.node, *asked.checked()))
 
 
 def _self(server: Server, asked: Asked) -> None:
-    result = _look(server, asked.row, asked.caller, *asked.checked())
-    asked.caller.answer(asked.id, result)
+    asked.caller.answer(asked.id, function_of(asked.row)(asked.caller, *asked.checked()))
 
 
 def _read(server: Server, asked: Asked) -> None:
     row = asked.row
-    run = partial(_look, server, row, server, *asked.checked())
+    run = partial(function_of(row), server, *asked.checked())
     linearizable = is_linearizable(asked.args, len(row.arguments))
-    asked.caller.read(Read(asked.id, run, row.kind), linearizable)
-
-
-def _look(server: Server, row: Request, *args: Any) -> object:
-    try:
-        return function_of(row)(*args)
-    except MISTAKES as mistake:
-        raise _fault(server, row, mistake) from mistake
-
-
-def _fault(server: Server, row: Request, mistake: Exception) -> NodeFault:
-    """What becomes of our own mistake over a question. The node goes on: nothing was changed, and
-    whoever repeated the question elsewhere would end one node after the other."""
-    server.count("faults")
-    server.node.tell_fault(row.name, mistake)
-    return NodeFault(row.name)
+    asked.caller.read(Read(asked.id, run, row), linearizable)
 
 
 def _stream(server: Server, asked: Asked) -> None:
@@ -158,8 +130,9 @@ def _park(server: Server, asked: Asked) -> None:
         timeout_ms = server.limits.timeout_ms_default
     # answered with nothing while the caller still listens
     wait_ms = min(wait_ms or 0, timeout_ms * 9 // 10)
+    meta = asked.caller.authorizer.meta_of(trace)
     server.fetches.start(
-        asked.caller, asked.id, [*args, wait_ms, tells_lease], (client_id, seq), trace
+        asked.caller, asked.id, [*args, wait_ms, tells_lease], (client_id, seq), meta
     )
 
 
@@ -167,19 +140,16 @@ def _task(server: Server, asked: Asked) -> None:
     found = asked.checked()
     if asked.row.kind is Kind.DEED:
         found.insert(0, asked.caller.principal)
+    if asked.row.growth is Growth.GROWS and (refusal := server.node.disk_refusal()):
+        raise refusal
     server.begin_task(_answer, server, asked, found)
 
 
 async def _answer(server: Server, asked: Asked, found: list[Any]) -> None:
     try:
         result = await function_of(asked.row)(server.node, *found)
-    except TremulaError as error:
-        result = error
     except Exception as error:
-        mistake = sole(error)
-        if not (asked.row.kind is Kind.QUESTION and isinstance(mistake, MISTAKES)):
-            raise
-        result = _fault(server, asked.row, mistake)
+        result = server.contain(asked.row.name, error)
     asked.caller.answer(asked.id, result)
     server.flush()
 

@@ -23,6 +23,7 @@ import trio
 from cluster.errors import NoLeader, Stopping, TremulaError
 from cluster.machine.operations import pack as pack_operation
 from cluster.requests import REQUESTS
+from cluster.server.faults import Contain
 from cluster.server.node import ServedNode
 from pubsub.consumer_groups import competing
 from pubsub.consumer_groups.addressing import ADDRESSED, concerns, resolve
@@ -111,7 +112,8 @@ class _Group:
 class Fetches:
     """All fetches of a node's client port."""
 
-    def __init__(self, node: ServedNode, flush: Callable[[], None]) -> None:
+    def __init__(self, node: ServedNode, flush: Callable[[], None], contain: Contain) -> None:
+        self._contain = contain
         self._node = node
         self._flush = flush
         self._groups: dict[str, _Group] = {}
@@ -132,12 +134,12 @@ class Fetches:
         request_id: int,
         args: list[Any],
         identity: tuple[int, int],
-        trace: list[Any] | None,
+        meta: list[Any] | int | None,
     ) -> None:
         """Take a fetch: propose it now if something may be due, else park it."""
         name, member, events_max, bytes_max, wait_ms, tells_lease = args
         arguments = [name, member, events_max, bytes_max]
-        operation = pack_operation(*identity, FETCH, arguments, caller.principal, trace)
+        operation = pack_operation(*identity, FETCH, arguments, caller.principal, meta)
         until = trio.current_time() + wait_ms * 0.001
         fetch = _Fetch(caller, request_id, operation, max(1, events_max), until, tells_lease)
         group = self._groups.get(name)
@@ -281,17 +283,23 @@ class Fetches:
     def _fetched(self, group: _Group, fetch: _Fetch, waited_ms: int, result: Any) -> None:
         """The operation was applied here, or ended in an error."""
         group.under_way -= fetch.events_max
-        answer: object = result
         if not isinstance(result, (Rejection, TremulaError)):
-            token, deadline_ms, leased = result
-            if not leased:
-                group.retry_at = trio.current_time() + LOOK_EVERY_S
-            group.has_jobs = is_queue(self._node.machine.connection, group.name)
-            found = self._with_jobs(group, leased) if group.has_jobs else self._with_events(leased)
-            answer = [token, deadline_ms, found, waited_ms]
-            if fetch.tells_lease:
-                answer.append(max(0, deadline_ms - self._node.machine.elapsed_ms))
-        fetch.caller.answer(fetch.request_id, answer)
+            try:
+                result = self._response(group, fetch, waited_ms, result)
+            except Exception as error:
+                result = self._contain(FETCH, error)
+        fetch.caller.answer(fetch.request_id, result)
+
+    def _response(self, group: _Group, fetch: _Fetch, waited_ms: int, result: Any) -> list[Any]:
+        token, deadline_ms, leased = result
+        if not leased:
+            group.retry_at = trio.current_time() + LOOK_EVERY_S
+        group.has_jobs = is_queue(self._node.machine.connection, group.name)
+        found = self._with_jobs(group, leased) if group.has_jobs else self._with_events(leased)
+        answer = [token, deadline_ms, found, waited_ms]
+        if fetch.tells_lease:
+            answer.append(max(0, deadline_ms - self._node.machine.elapsed_ms))
+        return answer
 
     def _with_jobs(self, group: _Group, leased: list[list[int]]) -> list[list[object]]:
         """`[[attempt, job as an event], ...]`; the bare id of one that is gone by now."""

@@ -14,7 +14,7 @@ from cluster.limits import (
     RANGE_ROWS_MAX,
     REQUEST_BYTES_MAX,
 )
-from cluster.protocol import CHUNK_BYTES_MAX
+from cluster.protocol import CHUNK_BYTES_MAX, REQUEST_VALUES_PER_OPERATION
 
 MIB = 1024 * 1024
 
@@ -56,6 +56,11 @@ class ServerLimits:
     # Operations of one batch, compares or branches of a transaction, events of one batch publish:
     # applied without a pause. etcd: 128, Consul: 128 (64 once, and years of complaints).
     batch_operations_max: int = 1_000
+
+    @property
+    def request_values_max(self) -> int:
+        """Items of all arrays and maps in one request."""
+        return REQUEST_VALUES_PER_OPERATION * max(self.batch_operations_max, 1_000)
 
     def __post_init__(self) -> None:
         """The relations without which a legal request could never be served."""

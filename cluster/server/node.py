@@ -13,7 +13,7 @@ import apsw
 
 from cluster.answer import Done
 from cluster.blocking import Blocking
-from cluster.errors import TremulaError
+from cluster.errors import DiskFull, TremulaError
 from cluster.machine.machine import Machine
 from cluster.members.administration import Request
 from cluster.storage.indexing import Parts
@@ -54,6 +54,9 @@ class ServedNode(Protocol):
     def submit(self, operation: bytes, done: Done) -> None:
         """Replicate a packed operation and answer once it is applied here."""
 
+    def disk_refusal(self) -> DiskFull | None:
+        """Return the error for requests that grow the state, while the disks are nearly full."""
+
     def read_index(self, done: Callable[[TremulaError | None], None]) -> None:
         """Answer None once the applied state is as fresh as the cluster was at this call."""
 
@@ -81,7 +84,7 @@ class ServedNode(Protocol):
         because nobody knows who sends them."""
 
     def tell_fault(self, request: str, mistake: Exception) -> None:
-        """Write down that a question met a mistake of ours."""
+        """Log that a request hit a bug."""
 
     async def judge(self, items: Sequence[Item], principal: str) -> None:
         """Ask the veto rules about what is no operation of the log; raises Vetoed."""

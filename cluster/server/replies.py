@@ -100,7 +100,11 @@ async def _answer(
     """A node that knows no leader may never hear of the reply: the client goes to another one."""
     if server.node.leader is None:
         timeout_ms = min(timeout_ms, LEADERLESS_MS)
-    found = await server.replies.wait(identity, caller.principal, timeout_ms)
+    found: object
+    try:
+        found = await server.replies.wait(identity, caller.principal, timeout_ms)
+    except Exception as error:
+        found = server.contain("reply.wait", error)
     is_lost = found is None and server.node.leader is None
     caller.answer(request_id, NoLeader() if is_lost else found)
     server.flush()

@@ -66,9 +66,9 @@ class Series(NamedTuple):
                 is_whole=False,
             )
 
-    def operation(self, actor: str | None) -> bytes:
+    def operation(self, actor: str | None, meta: list[Any] | int | None = None) -> bytes:
         """All of them as one."""
-        return pack(self.client_id, self.first_seq, EACH, [self.name, self.calls], actor)
+        return pack(self.client_id, self.first_seq, EACH, [self.name, self.calls], actor, meta)
 
     def requests(self) -> list[list[Any]]:
         """Each as the client could have sent it alone."""

@@ -11,22 +11,24 @@ from __future__ import annotations
 import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from math import inf
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from cluster.answer import Done
-from cluster.errors import DefiniteError, LimitExceeded, Overloaded, TremulaError
+from cluster.errors import ActionFault, LimitExceeded, NodeFault, Overloaded, TremulaError, sole
 from cluster.net import descriptors
 from cluster.net.network import Listener, Network, Session
 from cluster.node.unusable import named_by
 from cluster.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES
-from cluster.requests import Kind
+from cluster.requests import REQUESTS, Kind
 from cluster.server import door
 from cluster.server.admission import Admission, Rights
 from cluster.server.caller import Caller, Read
 from cluster.server.connection import Connection
+from cluster.server.faults import is_storage_failure
 from cluster.server.fetching import Fetches
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
@@ -63,8 +65,8 @@ class Server:
         self.stopping = False
         self.inflight_bytes = 0
         self.unflushed: list[Connection] = []
-        self.streams = Streams(node, self.limits, self.flush)
-        self.fetches = Fetches(node, self.flush)
+        self.streams = Streams(node, self.limits, self.flush, self.contain)
+        self.fetches = Fetches(node, self.flush, self.contain)
         self.replies = Replies(node)
         self.turns = Turns(self.limits.large_bytes_max)
         self.gate = Gate(node, own_rules or OwnRules(), self.begin_task, self.flush)
@@ -91,10 +93,10 @@ class Server:
         """Serve until cancelled; raises OSError at once if the address cannot be bound."""
         node = self.node
         node.on_flush.append(self.flush)
+        node.on_applied.append(self._admit_anew)  # first: a revoked token gets no more events
         node.on_applied.append(self.streams.applied)
         node.on_applied.append(self.fetches.applied)
         node.on_applied.append(self.replies.applied)
-        node.on_applied.append(self._admit_anew)
         node.on_applied.append(self.gate.look)
         self.gate.look()
         try:
@@ -180,6 +182,19 @@ class Server:
         elif error.code == "limit_exceeded":
             self.count(LIMIT + name)
 
+    def contain(self, name: str, raised: Exception) -> TremulaError:
+        """Return the error to send for what the code of a request raised. A bug is logged and
+        counted; only a failure of the storage is raised again, and stops the node."""
+        error = sole(raised)
+        if isinstance(error, TremulaError):
+            return error
+        if is_storage_failure(error):
+            raise raised
+        self.count("faults")
+        self.node.tell_fault(name, error if isinstance(error, Exception) else raised)
+        row = REQUESTS.get(name)
+        return ActionFault(name) if row is not None and row.changes_state else NodeFault(name)
+
     def way_of(self, rights: Rights) -> Callable[[bytes, Done], None]:
         """By which way the operations of a client go to the cluster."""
         if not self.gate.is_on:
@@ -197,6 +212,7 @@ class Server:
             "response_bytes_max": RESPONSE_BYTES_MAX,
             "series": SERIES_NAMES,
             "watches_prefixes": True,
+            "request_values_max": self.limits.request_values_max,
         }
 
     def rows(self, limit: int | None) -> int:
@@ -213,7 +229,7 @@ class Server:
 
         A client that does not take its answers gets no more of them until it has.
         """
-        if read.kind is not Kind.READ or caller.is_slow:
+        if read.row.kind is not Kind.READ or caller.is_slow:
             self._reads.append((caller, read))
             self._reads_wait.set()
         else:
@@ -244,8 +260,8 @@ class Server:
     def _answer_read(self, caller: Caller, read: Read) -> None:
         try:
             result = read.run()
-        except DefiniteError as error:
-            result = error
+        except Exception as error:
+            result = self.contain(read.row.name, error)
         caller.answer(read.request_id, result)
 
     async def _run_reads(self) -> None:
@@ -256,7 +272,7 @@ class Server:
                 self._reads_wait = trio.Event()
                 while self._reads:
                     caller, read = self._reads.popleft()
-                    if not caller.is_slow and read.kind is Kind.SEARCH:
+                    if not caller.is_slow and read.row.kind is Kind.SEARCH:
                         nursery.start_soon(self._search, caller, read)
                     elif not caller.is_slow:
                         self._answer_read(caller, read)
@@ -273,18 +289,14 @@ class Server:
         self.node.machine.commit()  # here: in a thread it could tear the entry being applied
 
         def run() -> object:
-            try:
-                reader = self.node.open_reader()
-            except DefiniteError as error:
-                return error
-            try:
+            with closing(self.node.open_reader()) as reader:
                 return read.run(reader)
-            except DefiniteError as error:
-                return error
-            finally:
-                reader.close()
 
-        caller.answer(read.request_id, await self.node.blocking(run))
+        try:
+            result = await self.node.blocking(run)
+        except Exception as error:
+            result = self.contain(read.row.name, error)
+        caller.answer(read.request_id, result)
         self.flush()
 
     async def _unpark_when_drained(self, caller: Caller) -> None:

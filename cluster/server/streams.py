@@ -14,7 +14,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import trio
 
@@ -29,6 +29,7 @@ from cluster.errors import (
 from cluster.protocol import BOOKMARK, ERROR, EVENTS, OK
 from cluster.server.arguments import count
 from cluster.server.caller import Caller
+from cluster.server.faults import Contain
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
 from pubsub import log, retention
@@ -58,6 +59,7 @@ endpoint may have what it will never hear of. An election is over well before.""
 class Stream(ABC):
     """A request that is answered again and again: events in order, until one side ends it."""
 
+    REQUEST: ClassVar[str]  # the name of its row
     __slots__ = ("_streams", "caller", "is_silent", "leaderless", "request_id")
 
     def __init__(self, streams: Streams, caller: Caller, request_id: int) -> None:
@@ -123,6 +125,7 @@ class SubscriptionStream(Stream):
     """One subscription of one connection. A watch of keys gets every change of them; any other goes
     by what `publish_topics` says when it is served, also of what is older than the setting."""
 
+    REQUEST = "subscribe"
     __slots__ = ("is_following", "is_watch", "subscription")
 
     def __init__(
@@ -189,7 +192,10 @@ class SubscriptionStream(Stream):
 class Streams:
     """All subscriptions of a node's client port."""
 
-    def __init__(self, node: ServedNode, limits: ServerLimits, flush: Callable[[], None]) -> None:
+    def __init__(
+        self, node: ServedNode, limits: ServerLimits, flush: Callable[[], None], contain: Contain
+    ) -> None:
+        self._contain = contain
         self.active: dict[Stream, None] = {}
         self.interests: Interests[SubscriptionStream] = Interests()
         self.looked_at = node.machine.revision  # up to there no event concerns who rests
@@ -215,7 +221,10 @@ class Streams:
         """Start a stream."""
         stream.caller.streams[stream.request_id] = stream
         self.active[stream] = None
-        stream.begin(self._node)
+        try:
+            stream.begin(self._node)
+        except Exception as error:
+            stream.finish(self._contain(stream.REQUEST, error))
         self.wake(stream)
 
     def wake(self, stream: Stream) -> None:
@@ -269,7 +278,11 @@ class Streams:
 
     def _pump(self, stream: Stream, events_max: int) -> bool:
         """See `Stream.pump`; who has all that there is may rest."""
-        more = stream.pump(self._node, events_max)
+        try:
+            more = stream.pump(self._node, events_max)
+        except Exception as error:
+            stream.finish(self._contain(stream.REQUEST, error))
+            return False
         if not more and stream.can_rest(self.looked_at):
             self._awake.pop(stream, None)
         return more

@@ -91,7 +91,11 @@ class Room:
         if not self.full:
             return None
         is_large = len(operation) > max(self.reserve_bytes // OPERATION_SHARE_MAX, SMALL_BYTES)
-        return DiskFull(list(self.full)) if is_large or grows(operation) else None
+        return self.growth_refusal() if is_large or grows(operation) else None
+
+    def growth_refusal(self) -> DiskFull | None:
+        """Return the error for anything that grows the state, if that is refused now."""
+        return DiskFull(list(self.full)) if self.full else None
 
     def heard(self, name: str, is_short: bool) -> None:
         """Another node says whether its disk is short."""

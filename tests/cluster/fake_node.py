@@ -84,6 +84,9 @@ class FakeNode:
         self._submitted.append((operation, done))
         self._work.set()
 
+    def disk_refusal(self) -> None:
+        """See `ServedNode`; there is always space."""
+
     def read_index(self, done: Callable[[TremulaError | None], None]) -> None:
         """See `ServedNode`."""
         self.asked += 1

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster import protocol
-from cluster.errors import LimitExceeded, Malformed, Stopping, Unauthorized, VersionMismatch
+from cluster.errors import Malformed, Stopping, Unauthorized, VersionMismatch
 from cluster.protocol import ProtocolViolation, Reader
 from cluster.security.refusals import answer_in_plain
 
@@ -44,16 +44,26 @@ def test_take_leaves_the_rest() -> None:
     assert reader.take(2) == []
 
 
-def test_a_value_over_the_bound_is_refused_while_it_arrives() -> None:
+@pytest.mark.parametrize(
+    ("value", "limit"),
+    [
+        (bytes(1_000_000), "message_bytes"),
+        ([bytes(1_000)] * 1_000, "message_bytes"),
+        ([[[]] * 1_000] * 90, "message_values"),
+    ],
+    ids=["one string", "many strings", "many arrays"],
+)
+def test_a_value_over_the_bound_is_refused_while_it_arrives(value: object, limit: str) -> None:
     """The bytes of an endless value are not collected: the limit is named."""
-    reader = Reader(1_000)
-    reader.feed(msgpack.packb(bytes(1_000_000))[:50_000])
-    assert reader.take(10) == []
-    with pytest.raises(ProtocolViolation) as raised:
-        reader.feed(bytes(50_000))
-    error = raised.value.error
-    assert isinstance(error, LimitExceeded)
-    assert error.maximum == 1_000
+    reader, packed = Reader(100_000, 1_000, 20_000), msgpack.packb(value)
+
+    def receive() -> None:
+        for at in range(0, 200_000, 10_000):
+            reader.feed(packed[at : at + 10_000])
+            assert reader.take(10) == []
+
+    with pytest.raises(ProtocolViolation, match=limit):
+        receive()
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,79 @@
+"""Check the requests of one connection against its rights, as they are in the applied state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from cluster.errors import TremulaError
+from cluster.machine.fingerprints import FINGERPRINTS_SINCE
+from cluster.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind
+from cluster.server.admission import Credentials, Rights
+from cluster.server.arguments import is_linearizable
+
+if TYPE_CHECKING:
+    from cluster.server.server import Server
+
+LoggedMeta = list[Any] | int | None
+"""The meta of an operation: its trace, the fingerprint of the caller's rights, or both."""
+
+
+class Authorizer:
+    """`admitted` are the rights from the greeting. If they change, the connection is closed, but
+    requests that are under way by then are checked against the new ones."""
+
+    def __init__(self, server: Server, shown: Credentials, admitted: Rights) -> None:
+        self.shown = shown
+        self.admitted = admitted
+        self._server = server
+        self._rights: Rights | None = admitted
+        self._fingerprint = server.node.machine.fingerprints[admitted.principal]
+
+    def current_rights(self) -> Rights | None:
+        """Return `admitted` itself if nothing has changed, and None if access was revoked."""
+        fingerprint = self._server.node.machine.fingerprints[self.admitted.principal]
+        if fingerprint != self._fingerprint:
+            rights = self._server.admission.rights(self.shown)
+            self._fingerprint = fingerprint
+            self._rights = self.admitted if rights == self.admitted else rights
+        return self._rights
+
+    def check(self, name: str, args: list[Any]) -> Rights:
+        """Return the current rights if they allow a request; raises Unauthorized or Forbidden."""
+        admission, rights = self._server.admission, self.current_rights()
+        if rights is None:
+            raise admission.refusal(self.shown)
+        admission.check(rights, name, args)
+        return rights
+
+    def refusal(self, name: str, args: list[Any]) -> TremulaError | None:
+        """Return what `check` raises."""
+        try:
+            self.check(name, args)
+        except Exception as error:
+            return self._server.contain(name, error)
+        return None
+
+    def may_start(self, name: str, args: list[Any]) -> bool:
+        """Check a request that has just arrived. False: the node must catch up to decide, since it
+        may have missed a new grant, or a change of what the request is about. HOT."""
+        if self._server.admission.allows(self.admitted, name, args):
+            return name not in CHECKED_ON_CURRENT_STATE
+        if _is_local(name, args):
+            self.check(name, args)
+        return False
+
+    def meta_of(self, trace: list[Any] | None) -> LoggedMeta:
+        """Add the fingerprint by which apply verifies that the rights are still the same."""
+        machine = self._server.node.machine
+        if machine.entry_version < FINGERPRINTS_SINCE:
+            return trace
+        fingerprint = machine.fingerprints[self.admitted.principal]
+        return fingerprint if trace is None else [*trace, fingerprint]
+
+
+def _is_local(name: str, args: list[Any]) -> bool:
+    """Check whether a request is served from this node's state alone, even without a leader."""
+    row = REQUESTS[name]
+    if row.kind in (Kind.READ, Kind.PAGE, Kind.SEARCH):
+        return not is_linearizable(args, len(row.arguments))
+    return row.is_local or row.kind is Kind.FACT
