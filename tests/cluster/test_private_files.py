@@ -1,0 +1,130 @@
+"""Data, keys and exports are created for their owner only, whatever the umask."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.cli.devfile import DevCluster, write_note
+from cluster.cli.devnodes import prepare
+from cluster.machine import state
+from cluster.storage.datadir import DataDir
+from tests.cluster.cli_node import run, running_node
+from tests.cluster.test_storage import Home, loosen
+from tests.test_layers import ROOT
+
+WEBHOOK = """
+[[hooks.handlers]]
+name = "notify"
+type = "webhook"
+pattern = "never"
+url = "http://127.0.0.1:9/"
+token_file = "my token"
+"""
+
+
+@pytest.fixture(autouse=True)
+def open_umask() -> Iterator[None]:
+    """Let the umask hide nothing."""
+    previous = os.umask(0)
+    yield
+    assert os.umask(previous) == 0, "handlers inherit the umask"
+
+
+def exposed(directory: Path) -> list[str]:
+    """Return the names of everything below a directory that other users can access."""
+    return sorted(path.name for path in directory.rglob("*") if path.stat().st_mode & 0o077)
+
+
+def warnings(*arguments: str) -> list[dict[str, Any]]:
+    """Return what `cluster doctor` finds about permissions, which never makes it fail."""
+    ran = run("doctor", "--json", *arguments)
+    assert ran.code == 0, ran.out
+    return [each for each in ran.json["findings"] if each["check"] == "permissions"]
+
+
+def test_a_node_creates_nothing_for_other_users(tmp_path: Path) -> None:
+    """That includes SQLite's own files, exports, and what `verify` and `recover` create."""
+    data = tmp_path / "data"
+    with running_node(tmp_path) as endpoint:
+        run("kv", "put", "k", "v", "-e", endpoint)
+        files = {path.name for path in data.iterdir()}
+        assert files >= {"state.db-wal", "state.db-shm", "raft.db-wal", "index.db-wal"}
+        assert exposed(tmp_path) == ["node.toml"]
+        assert warnings("-e", endpoint) == []
+        for command in ("kv export --file", "event export --file", "kv import"):
+            file = tmp_path / f"{command.split()[0]}.ndjson"
+            assert run(*command.split(), str(file), "-e", endpoint).code == 0
+    (data / "lock").unlink()
+    for command in (["verify"], ["recover", "--yes"]):
+        assert run("node", *command, "-c", str(tmp_path / "node.toml")).code == 0
+    (data / "raft.db").unlink()
+    DataDir.open(data, "solo", lambda: "uid").close()
+    assert (data / "forgotten-1").is_dir()
+    assert exposed(tmp_path) == ["node.toml"]
+
+
+def test_snapshots_are_private_while_they_are_written(tmp_path: Path) -> None:
+    """The temporary file of a compacted copy is private too."""
+    home = Home(tmp_path / "missing" / "a")
+    loosen(home)
+    connection = home.storage.machine.connection
+    seen: dict[str, int] = {}
+
+    def check() -> bool:
+        seen.update({path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.glob("c*")})
+        return False
+
+    connection.set_progress_handler(check, 100)
+    state.backup(connection, tmp_path / "copy")
+    sink = home.storage.receive()
+    assert "copy-dense" in seen
+    assert {*seen.values()} == {0o600}
+    assert exposed(tmp_path) == []
+    sink.discard()
+    home.close()
+
+
+def test_the_files_of_cluster_dev_are_private_except_for_certificates(tmp_path: Path) -> None:
+    """Certificates are public, and lie in a private directory."""
+    prepare(tmp_path / ".tremula" / "dev", tls=True, hooks=None)
+    write_note(tmp_path / "state" / "dev.json", DevCluster(1, "", [], []))
+    assert exposed(tmp_path) == ["a.crt", "b.crt", "c.crt", "ca.crt", "dev.crt"]
+
+
+def test_doctor_reports_open_files_and_its_commands_fix_them(tmp_path: Path) -> None:
+    """The node changes no existing mode."""
+    (tmp_path / "data").mkdir(0o755)
+    (tmp_path / "my token").write_text("secret")
+    with running_node(tmp_path, WEBHOOK) as endpoint:
+        assert exposed(tmp_path) == ["data", "my token", "node.toml"]
+        token = tmp_path / "cli.token"
+        token.write_text((tmp_path / "data" / "operator-token").read_text())
+        arguments = ("-e", endpoint, "--token-file", str(token))
+        found = warnings(*arguments)
+        assert [each["level"] for each in found] == ["warning"] * 3
+        for each in found:
+            subprocess.run(["sh", "-c", each["remedy"]], check=True)
+        assert warnings(*arguments) == []
+        assert exposed(tmp_path) == ["node.toml"]
+
+
+def test_no_code_creates_files_with_the_default_mode() -> None:
+    """New code uses cluster/private_files.py."""
+    creates = re.compile(
+        r"""\.(mkdir|touch|write_text|write_bytes)\(|makedirs\(|umask\("""
+        r"""|\bopen\((?![^\n]*opener=)([^\n]*, )?"[wxa]b?\""""
+    )
+    found = {
+        path.relative_to(ROOT).as_posix()
+        for path in (ROOT / "cluster").rglob("*.py")
+        if creates.search(path.read_text())
+    }
+    assert found == {"cluster/private_files.py", "cluster/gateway/__main__.py"}  # /proc/self
