@@ -12,6 +12,7 @@ from cluster.cli.late import Group
 from cluster.cli.outcome import Exit, Failure, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import with_units
+from cluster.terminal import protect_streams
 from cluster.version import VERSION
 
 
@@ -51,6 +52,7 @@ class _Commands(Group):
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
         """Run one and leave."""
+        protect_streams()
         given = [*with_units(sys.argv[1:] if args is None else args)]
         own = given[: given.index("--")] if "--" in given else given
         if "--json" not in own:

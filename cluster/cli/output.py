@@ -101,9 +101,8 @@ class Output:
 
     def coloured(self, head: str, style: str, rest: str) -> None:
         """A line whose first word has a colour on a terminal."""
-        _write_line(
-            unfiltered(sys.stdout), _styled(head, style if self.people else "") + escape(rest)
-        )
+        text = _styled(head, style if self.people else "") + escape(rest)
+        _write_line(unfiltered(sys.stdout), text)
 
     def facts(self, pairs: Iterable[tuple[str, object]]) -> None:
         """Names and values, one pair on each line."""
