@@ -12,6 +12,7 @@ import io
 import json
 import re
 import sys
+import traceback
 from typing import Final, TextIO
 
 # C0 without tab and line feed, DEL, C1, line separators, bidirectional controls, surrogates
@@ -42,6 +43,8 @@ def protect_streams() -> None:
         stream = getattr(sys, name)
         if stream is not None and stream.isatty() and not isinstance(stream, _FilteredText):
             setattr(sys, name, _FilteredText(stream))
+            # From Python 3.13 the default hook adds colours, which the filter would spell out.
+            sys.excepthook = traceback.print_exception
 
 
 def unfiltered(stream: TextIO) -> TextIO:
