@@ -19,6 +19,7 @@ import trio
 from cluster import protocol
 from cluster.client.call import Call
 from cluster.client.series import Series
+from cluster.containers import containers_by_depth
 from cluster.errors import LimitExceeded, Malformed
 from cluster.limits import EACH_BYTES_MAX
 from cluster.net.network import Session
@@ -29,6 +30,7 @@ from cluster.protocol import (
     EVENTS,
     NO_REQUEST,
     OK,
+    REQUEST_ITEMS_MAX,
     RESULTS,
     ProtocolViolation,
     Reader,
@@ -37,6 +39,7 @@ from cluster.protocol import (
 LARGE_BYTES = EACH_BYTES_MAX
 """Of a request that is counted by its bytes; there may be a thousand smaller ones."""
 _FINAL = (OK, ERROR)
+_ENVELOPE_VALUES = 12  # at most, in [id, name, args, meta] and in meta
 
 _pack: Callable[[Any], bytes] = msgpack.Packer(autoreset=True).pack
 # What it raises for arguments that it cannot carry, such as an integer of more than 64 bits or a
@@ -94,6 +97,7 @@ class Link:
         self.refusing_since: float | None = None  # that will pass, and nothing refused was served
         self.pinged = False
         self.request_bytes_max = int(facts.get("request_bytes_max", 0)) or 2**31
+        self._values_max = int(facts.get("request_values_max", 0)) or 2**31
         self.large_bytes = 0  # of large requests without an answer
         self._large: dict[int, int] = {}  # the bytes of each
         self._owner = owner
@@ -115,8 +119,8 @@ class Link:
     def send(self, call: Call, timeout_ms: int) -> None:
         """Send a call, whose answer is of use for so long. HOT.
 
-        Raises Malformed for arguments that cannot be sent, and LimitExceeded for more bytes than
-        the node accepts; then nothing was sent.
+        Raises Malformed for arguments that cannot be sent, and LimitExceeded for more bytes or
+        items than the node accepts; then nothing was sent.
         """
         request_id = self._next_id
         is_first = not self._unsent and self._series is None
@@ -126,7 +130,7 @@ class Link:
             else:
                 meta = [call.client_id, call.seq, timeout_ms, *(call.trace or ())]
                 data = _pack((request_id, call.name, call.args, meta))
-                self._check_size(data)
+                self._check_size(data, call.args)
                 self._close_series()
                 self._unsent.append(data)
                 self._count(request_id, len(data))
@@ -143,14 +147,25 @@ class Link:
             return
         series = Series(request_id, call, timeout_ms, packed)
         if series.is_full:  # it may be too large for the node
-            self._check_size(series.encode())
+            self._check_size(series.encode(), call.args)
             self._count(request_id, len(packed))
         self._close_series()
         self._series = series
 
-    def _check_size(self, data: bytes) -> None:
+    def _check_size(self, data: bytes, args: list[Any]) -> None:
+        """Refuse a request that the node could not decode. It would close the connection, and the
+        retries would fail the other calls on it too."""
         if len(data) > self.request_bytes_max:
             raise LimitExceeded("request_bytes_max", len(data), self.request_bytes_max)
+        if len(data) <= REQUEST_ITEMS_MAX:  # an item takes at least one byte
+            return
+        values = _ENVELOPE_VALUES
+        for level in containers_by_depth(args):
+            if (items := max(map(len, level))) > REQUEST_ITEMS_MAX:
+                raise LimitExceeded("request_items_max", items, REQUEST_ITEMS_MAX)
+            values += sum(map(len, level))
+            if values > self._values_max:
+                raise LimitExceeded("request_values_max", values, self._values_max)
 
     def _count(self, request_id: int, size: int) -> None:
         if size > LARGE_BYTES:
@@ -178,8 +193,12 @@ class Link:
         request_id = self._take_id()
         try:
             data = _pack((request_id, name, args, None))
+            self._check_size(data, args)
         except _UNPACKABLE as error:
             sink.take_end(_malformed(error).to_wire())
+            return request_id
+        except LimitExceeded as error:
+            sink.take_end(error.to_wire())
             return request_id
         self.sinks[request_id] = sink
         self._queue(data)

@@ -198,6 +198,20 @@ async def test_an_oversized_request_does_not_leave() -> None:
         assert cluster.listeners[0].accepted == 1
 
 
+async def test_a_request_with_too_many_items_does_not_leave() -> None:
+    """The node would close the connection, and the client would retry until its deadline."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        with pytest.raises(LimitExceeded) as raised:
+            await client.request("txn", [[], [["delete", "k"]] * 20_000])
+        assert (raised.value.limit, raised.value.actual) == ("request_items_max", 20_000)
+        with pytest.raises(LimitExceeded):
+            await client.publish("t", b"", headers=dict.fromkeys(map(str, range(20_000)), ""))
+        with pytest.raises(LimitExceeded):
+            await anext(client.subscribe("x" * 5_000_000))
+        assert await client.put("k", b"1") == 1
+        assert cluster.listeners[0].accepted == 1
+
+
 @pytest.mark.parametrize("unsendable", ["half a pair: \ud800", 2**70, {1}])
 async def test_a_request_that_cannot_be_sent_ends_alone(unsendable: Any) -> None:
     """Before there is a link as well as after: whoever shares the client notices nothing."""
