@@ -6,6 +6,7 @@ equal names it forgets the first. Here a number that Python would write in anoth
 """
 
 import json
+from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final, NoReturn
@@ -81,8 +82,8 @@ def _constant(text: str) -> NoReturn:
 def _object(members: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(members)
     if len(found) < len(members):
-        names = [name for name, _ in members]
-        twice = next(name for name in names if names.count(name) > 1)
+        counts = Counter(name for name, _ in members)
+        twice = next(name for name, count in counts.items() if count > 1)
         raise ValueError(f'the name "{twice}" stands twice in one object')
     return found
 
