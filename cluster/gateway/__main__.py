@@ -2,7 +2,8 @@
 
     standard input     what it is to do, as one line of JSON; then lines with the other nodes, which
                        it asks where its own does not answer. It stops when there is nothing more
-    standard output    a line once it serves, or why it cannot; then a dot as long as it works
+    standard output    a line once it serves, or why it cannot; then a dot as long as it works, and
+                       an exclamation mark for each request that failed because of a bug
 
 May not: cost the node anything. It gives way to it where processors or memory are scarce.
 """
@@ -42,7 +43,7 @@ async def _run(told: dict[str, Any]) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_follow_input, nodes, own, stop)
         started = f"{json.dumps({'problem': None})}\n"
-        await serving.serve(settings, nodes, lambda: _tell(started), stop, lambda: _tell("."))
+        await serving.serve(settings, nodes, lambda: _tell(started), stop, _report_alive)
         nursery.cancel_scope.cancel()
 
 
@@ -65,6 +66,10 @@ async def _follow_input(nodes: Nodes, own: Names, stop: trio.Event) -> None:
         others: Names = {parse_address(at): name for name, at in json.loads(line).items()}
         nodes.learn({**own, **others})
     stop.set()
+
+
+def _report_alive(faults: int) -> None:
+    _tell("." + "!" * faults)
 
 
 def _tell(text: str) -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -21,18 +20,17 @@ from starlette.websockets import WebSocket
 from cluster.errors import TremulaError
 from cluster.gateway import openapi, pages, problems, reference
 from cluster.gateway.arguments import arguments_of
-from cluster.gateway.call import PREFIX, Call, answer
+from cluster.gateway.call import PREFIX, STREAM_PATH, Call, answer
 from cluster.gateway.checking import expected_by
 from cluster.gateway.door import Door
 from cluster.gateway.guest import guest
+from cluster.gateway.heads import header
 from cluster.gateway.incoming import Receiver
 from cluster.gateway.nodes import Nodes
-from cluster.gateway.routes import ROUTES, Route
+from cluster.gateway.routes import BYTES, ROUTES, Route
 from cluster.gateway.service import Service
 from cluster.gateway.sockets import Socket
 from pubsub.topics import did_you_mean
-
-log: Final = logging.getLogger("tremula.http")
 
 
 def make_app(service: Service, nodes: Nodes) -> Door:
@@ -57,7 +55,7 @@ def make_app(service: Service, nodes: Nodes) -> Door:
     async def connect(websocket: WebSocket) -> None:
         try:
             async with service.caller(websocket) as caller:
-                await caller.check()
+                await caller.check("ping")
                 await Socket(websocket, service, caller).serve()
         except TremulaError as error:  # before it was accepted: later ones are told on it
             await websocket.send_denial_response(problems.of_error(error))
@@ -67,7 +65,7 @@ def make_app(service: Service, nodes: Nodes) -> Door:
 
     app = _Application(
         routes=[
-            WebSocketRoute(f"{PREFIX}/events/stream", connect),
+            WebSocketRoute(STREAM_PATH, connect),
             *map(place, ROUTES),
             Place(f"{PREFIX}/openapi.json", describe),
             Place(reference.PLACE, reference.serve),
@@ -83,6 +81,7 @@ def make_app(service: Service, nodes: Nodes) -> Door:
     )
     app.router.redirect_slashes = False
     app.state.nodes = nodes
+    app.state.service = service
     return Door(app, service)
 
 
@@ -102,11 +101,12 @@ class _Application(Starlette):
 
             try:
                 await self.router(scope, receive, tell)
+            except HTTPException as error:
+                await _not_served(scope, error)(scope, receive, send)
             except Exception as error:
-                if is_started or scope["type"] != "http":
-                    raise
-                answer_to = _not_served if isinstance(error, HTTPException) else _failed
-                await answer_to(Request(scope), error)(scope, receive, send)
+                self.state.service.report_fault(scope, error)
+                if not is_started:  # otherwise the server closes the connection
+                    await _failed()(scope, receive, send)
 
         return serve
 
@@ -137,11 +137,15 @@ class _Endpoint:
 async def _answer(route: Route, call: Call) -> Response:
     expected = expected_by(route)
     expected.check_query(call.query)
-    call.check_fields = expected.check_fields
+    expected.check_head(call.request.scope)
+    call.body = await call.read_body()  # on every route: nothing is done for half a request
+    if route.body != BYTES and (call.body or expected.needed):
+        content_type = header(call.request, b"content-type") or ""
+        call.fields = await call.decode(expected.decode_fields, call.body, content_type)
     if not isinstance(route.serves, str):
         return await route.serves(call)
-    fields = {} if route.method == "GET" else await call.fields()
-    arguments = arguments_of(route.serves, fields, {**call.query, **call.path})
+    texts = {**call.query, **call.path}
+    arguments = await call.decode(arguments_of, route.serves, call.fields, texts)
     return answer(_named(await call.ask(route.serves, *arguments), route.result))
 
 
@@ -155,20 +159,18 @@ def _named(value: Any, result: str) -> object:
     return dict(zip(names, value if len(names) > 1 else [value], strict=False))
 
 
-def _not_served(request: Request, error: Exception) -> Response:
-    assert isinstance(error, HTTPException), "it is registered for these"
+def _not_served(scope: Scope, error: HTTPException) -> Response:
     status = HTTPStatus(error.status_code)
     if status != HTTPStatus.NOT_FOUND:
         is_method = status == HTTPStatus.METHOD_NOT_ALLOWED
-        detail = f"not for {request.method}" if is_method else error.detail
+        detail = f"not for {scope['method']}" if is_method else error.detail
         return problems.problem(status, detail, dict(error.headers or {}))
-    path = request.url.path.removeprefix(PREFIX)
+    path = scope["path"].removeprefix(PREFIX)
     hint = did_you_mean(path, [route.path for route in ROUTES]) or f"; see {PREFIX}/openapi.json"
-    return problems.problem(HTTPStatus.NOT_FOUND, f"there is nothing at {request.url.path}{hint}")
+    return problems.problem(HTTPStatus.NOT_FOUND, f"there is nothing at {scope['path']}{hint}")
 
 
-def _failed(request: Request, error: Exception) -> Response:
-    log.error("%s %r failed", request.method, request.url.path, exc_info=error)
+def _failed() -> Response:
     return problems.problem(
         HTTPStatus.INTERNAL_SERVER_ERROR, "a mistake of this program; its log has more",
         outcome="unknown",

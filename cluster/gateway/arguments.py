@@ -6,12 +6,13 @@ object with one member, `{"put": {"key": "a", "value": "1"}}`.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from cluster.errors import Malformed
-from cluster.gateway.bodies import bytes_of
-from cluster.protocol import LINEARIZABLE
+from cluster.gateway.bodies import bytes_of, dumps
+from cluster.protocol import INTEGER_MAX, LINEARIZABLE
 from cluster.requests import REQUESTS, Argument, Kind
 from pubsub.topics import did_you_mean
 
@@ -67,9 +68,9 @@ def effects_of(effects: Any) -> list[list[Any]]:
 
 def number(text: str) -> int:
     """An integer from 0 on, as it stands in a query."""
-    if not (text.isascii() and text.isdigit()):
+    if not (text.isascii() and text.isdigit()) or (value := int(text)) > INTEGER_MAX:
         raise ValueError(text)
-    return int(text)
+    return value
 
 
 def truth(text: str) -> bool:
@@ -87,11 +88,8 @@ def _argument(argument: Argument, fields: Mapping[str, Any], texts: Mapping[str,
     name = argument.name
     if name in fields:
         if name in _BYTES:
-            try:
-                return bytes_of(dict(fields), name)
-            except ValueError:
-                raise Malformed(f"{name}: it is no Base64") from None
-        return effects_of(fields[name]) if name == "effects" else fields[name]
+            return bytes_of(fields, name)
+        return effects_of(fields[name]) if name == "effects" else _setting(name, fields[name])
     if name in texts:
         is_number = not argument.type and name in _NUMBERS
         read, needed = _TYPES.get("count" if is_number else argument.type, (str, ""))
@@ -102,3 +100,11 @@ def _argument(argument: Argument, fields: Mapping[str, Any], texts: Mapping[str,
     if not argument.is_optional:
         raise Malformed(f"{name} is missing")
     return None
+
+
+def _setting(name: str, value: Any) -> Any:
+    """Convert the numbers in an object to plain ones: only payloads keep their spelling."""
+    try:
+        return json.loads(dumps(value)) if isinstance(value, dict) else value
+    except ValueError:
+        raise Malformed(f"{name} has an integer that does not fit in 64 bits") from None

@@ -7,21 +7,41 @@ event has the fields that docs/events.md gives its topic.
 from __future__ import annotations
 
 import base64
+from collections.abc import Mapping
 from typing import Any, Final
 
-from hooks.events.publisher import as_text, payload
+from cluster.containers import containers_by_depth
+from cluster.errors import Malformed
+from hooks.events.publisher import as_text, exact_payload
 from pubsub import exact_json
 from pubsub.events import Event
 
 JSON: Final = "application/json"
 PROBLEM: Final = "application/problem+json"
+JSON_DEPTH_MAX: Final = 256
+"""Levels of arrays and objects in a body. Writing a level takes two of Python's 1,000 frames."""
 
 
 def dumps(value: object) -> bytes:
-    """JSON in UTF-8."""
-    return exact_json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(
-        "utf-8", "replace"
-    )
+    """Encode JSON in UTF-8. A lone surrogate stays the escape sequence that it was."""
+    text = exact_json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return text.encode("utf-8", "backslashreplace")
+
+
+def loads(text: str) -> Any:
+    """Decode JSON so that `dumps` writes the same values again, or raise Malformed."""
+    try:
+        value = exact_json.loads(text)
+        is_too_deep = len(text) > 2 * JSON_DEPTH_MAX and any(
+            depth > JSON_DEPTH_MAX for depth, _ in enumerate(containers_by_depth(value), 1)
+        )
+    except RecursionError:
+        is_too_deep = True
+    except ValueError as error:
+        raise Malformed(f"the body is no JSON: {error}") from None
+    if is_too_deep:
+        raise Malformed(f"JSON may be nested at most {JSON_DEPTH_MAX} levels deep")
+    return value
 
 
 def plain(value: object) -> Any:
@@ -54,7 +74,7 @@ def event_of(event: Event) -> dict[str, Any]:
         "correlation_id": event.correlation_id,
         "causation_id": event.causation_id,
         "traceparent": event.traceparent,
-        "data": payload(event),
+        "data": exact_payload(event),
     }
 
 
@@ -64,12 +84,17 @@ def text_of(name: str, value: bytes) -> dict[str, str]:
     return {name: text, f"{name}_encoding": encoding}
 
 
-def bytes_of(fields: dict[str, Any], name: str) -> bytes:
-    """The bytes that two fields stand for; any other JSON stands for itself. ValueError: they are
-    none."""
-    value = fields.get(name)
-    if not isinstance(value, str):
-        return b"" if value is None else dumps(value)
-    if fields.get(f"{name}_encoding", "utf-8") == "base64":
-        return base64.b64decode(value, validate=True)
-    return value.encode()
+def bytes_of(fields: Mapping[str, Any], name: str) -> bytes:
+    """Return the bytes of a string in its `NAME_encoding`, or of any other value as JSON."""
+    value, encoding = fields[name], fields.get(f"{name}_encoding")
+    if encoding not in (None, "utf-8", "base64"):
+        raise Malformed(f'{name}_encoding must be "utf-8" or "base64"')
+    if encoding == "base64":
+        try:
+            return base64.b64decode(value, validate=True)
+        except (TypeError, ValueError):
+            raise Malformed(f"{name} must be a string in Base64") from None
+    try:
+        return value.encode() if isinstance(value, str) else dumps(value)
+    except UnicodeEncodeError:
+        raise Malformed(f"{name} has a lone surrogate; send binary data in Base64") from None

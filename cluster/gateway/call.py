@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
+import asyncio
 from collections.abc import Callable, Mapping
-from typing import Any, Final
-from urllib.parse import unquote_to_bytes
+from typing import Any, Final, TypeVar
+from urllib.parse import unquote
 
-from starlette.datastructures import QueryParams
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -15,14 +14,19 @@ from cluster.errors import Malformed
 from cluster.gateway.arguments import number, truth
 from cluster.gateway.bodies import JSON, dumps, plain
 from cluster.gateway.callers import Caller
+from cluster.gateway.heads import headers_of, parse_query
 from cluster.gateway.received import Received
 from cluster.gateway.service import Service
 from cluster.protocol import LINEARIZABLE
 
+T = TypeVar("T")
+
 PREFIX: Final = "/api/v1"
-BREAK_GLASS: Final = "Tremula-Break-Glass"
+STREAM_PATH: Final = f"{PREFIX}/events/stream"
+BREAK_GLASS: Final = b"tremula-break-glass"
 """With a reason: no veto rule is asked (docs/veto.md)."""
-_NO_QUERY: Final[Mapping[str, str]] = QueryParams()
+INLINE_BODY_BYTES_MAX: Final = 32 * 1024
+"""A JSON body up to this size is decoded on the event loop, in at most some 20 ms."""
 
 
 class Call(Received):
@@ -32,14 +36,14 @@ class Call(Received):
         super().__init__(request, service)
         self.caller = caller
         self.client = caller.client
-        if reason := request.headers.get(BREAK_GLASS):
-            self.client = caller.client.breaking_glass(reason)
-        self.path: Mapping[str, str] = request.path_params
-        self.query: Mapping[str, str] = (
-            request.query_params if request.scope["query_string"] else _NO_QUERY
-        )
-        self.check_fields: Callable[[dict[str, Any]], None] = lambda fields: None
-        """Refuses a body that its route does not take."""
+        if reason := headers_of(request.scope).get(BREAK_GLASS):
+            self.client = caller.client.breaking_glass(_text_of(reason))
+        self.path = {name: unquote(value) for name, value in request.path_params.items()}
+        query = request.scope["query_string"]
+        self.query: Mapping[str, str] = parse_query(query) if query else {}
+        # The complete body, and its members if the route takes JSON. Set before the handler runs.
+        self.body = b""
+        self.fields: dict[str, Any] = {}
 
     def count(self, name: str, default: int | None = None) -> int | None:
         """A number of the query."""
@@ -72,27 +76,12 @@ class Call(Received):
         """How fresh a read must be."""
         return self.query.get("level", LINEARIZABLE)
 
-    def raw(self, head: str) -> str:
-        """What follows `head` in the path as it was sent, decoded once: a key may have `//`, `..`
-        and `%2F`, and nobody tidies it up."""
-        sent: bytes = self.request.scope.get("raw_path") or self.request.url.path.encode()
-        sent = sent.partition(b"?")[0]
-        try:
-            return unquote_to_bytes(sent.partition(f"{PREFIX}{head}/".encode())[2]).decode()
-        except UnicodeDecodeError:
-            raise Malformed("the path is no UTF-8") from None
-
-    async def fields(self) -> dict[str, Any]:
-        """The body as a JSON object; without a body an empty one."""
-        body = await self.body()
-        try:
-            value = json.loads(body or b"{}")
-        except ValueError as error:
-            raise Malformed(f"the body is no JSON: {error}") from None
-        if not isinstance(value, dict):
-            raise Malformed("the body is a JSON object")
-        self.check_fields(value)
-        return value
+    async def decode(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function whose cost grows with the body: in a thread if the body is large."""
+        if len(self.body) <= INLINE_BODY_BYTES_MAX:
+            return function(*arguments)
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self.service.decoder, function, *arguments)
 
     async def ask(self, name: str, *arguments: Any) -> Any:
         """Any request of the cluster."""
@@ -102,3 +91,11 @@ class Call(Received):
 def answer(value: object, headers: dict[str, str] | None = None, status: int = 200) -> Response:
     """A value as JSON."""
     return Response(dumps(plain(value)), status, headers, JSON)
+
+
+def _text_of(value: bytes) -> str:
+    """Decode free text in a header: curl and Go send UTF-8, browsers and Python send Latin-1."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value.decode("latin-1")

@@ -14,12 +14,19 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import lru_cache
 from hashlib import sha256
-from typing import Final
+from typing import Any, Final
 
 from starlette.requests import HTTPConnection
 
 from cluster.client.asyncio import AsyncioClient
-from cluster.errors import Overloaded, TremulaError, Unauthorized
+from cluster.errors import (
+    Forbidden,
+    LimitExceeded,
+    Malformed,
+    Overloaded,
+    TremulaError,
+    Unauthorized,
+)
 from cluster.gateway.fetching import Fetching
 from cluster.gateway.heads import header
 
@@ -31,7 +38,6 @@ SUBPROTOCOL: Final = "tremula"
 _BEARER: Final = "bearer."
 """A page cannot give a WebSocket headers, but subprotocols: `["tremula", "bearer.TOKEN"]`."""
 TRIAL_MS: Final = 5_000
-CHECK_MS: Final = 1_000
 TRIALS_MAX: Final = 32
 """Tokens that are tried at a time."""
 TIDY_S: Final = 30.0
@@ -51,15 +57,17 @@ class Caller:
         self.is_over = False  # nobody else gets it
         self.was_used = True  # since somebody looked
 
-    async def check(self) -> None:
-        """Raise Unauthorized if the nodes do not let him in any more: a stream says so before it
-        begins. If none answers it waits for one."""
+    async def check(self, name: str, *arguments: Any) -> Any:
+        """Make a request before a stream starts, and raise a refusal of the caller or the request.
+
+        Return None if no node can respond now, because a stream waits for one.
+        """
         try:
-            await self.client.request("ping", timeout_ms=CHECK_MS)
-        except Unauthorized:
+            return await self.client.request(name, arguments, timeout_ms=TRIAL_MS)
+        except (Unauthorized, Forbidden, Malformed, LimitExceeded):
             raise
         except TremulaError:
-            pass
+            return None
 
 
 class Visit:

@@ -8,12 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cache
+from http import HTTPStatus
 from typing import Any, Final, NamedTuple
+
+from starlette.exceptions import HTTPException
+from starlette.types import Scope
 
 from cluster.errors import Malformed
 from cluster.gateway.arguments import number, truth
+from cluster.gateway.bodies import loads
+from cluster.gateway.content import json_text
+from cluster.gateway.heads import BODY_HEADERS, headers_of
 from cluster.gateway.openapi import in_body, in_query
-from cluster.gateway.routes import Route
+from cluster.gateway.routes import BYTES, Route
 from cluster.gateway.schemas import NAMED, Schema, of_argument
 from cluster.requests import Argument
 from pubsub.topics import did_you_mean
@@ -26,6 +33,14 @@ _TYPES: Final[dict[str, tuple[type, str]]] = {
     "object": (dict, "an object"),
     "null": (type(None), "null"),
 }
+_PRECONDITIONS: Final = ("If-Match", "If-None-Match", "If-Unmodified-Since")
+_SAFEGUARDS: Final = {
+    "GET": ("If-Match",),
+    "PUT": _PRECONDITIONS,
+    "DELETE": _PRECONDITIONS,
+    "POST": (*_PRECONDITIONS, "Idempotency-Key"),
+}
+"""By method, the headers that a client relies on. A route that does not list one refuses it."""
 
 
 class Expected(NamedTuple):
@@ -35,6 +50,16 @@ class Expected(NamedTuple):
     members: Mapping[str, Schema]  # of its JSON body
     needed_query: tuple[str, ...]
     needed: tuple[str, ...]
+    unsupported_headers: frozenset[bytes]
+    stores_body: bool
+
+    def check_head(self, scope: Scope) -> None:
+        """Refuse a safeguard that the route would ignore, and a body of unknown length. HOT."""
+        headers = headers_of(scope)
+        if found := self.unsupported_headers.intersection(headers):
+            raise Malformed(f"this route does not support {min(found).decode().title()}; remove it")
+        if self.stores_body and scope["http_version"] != "1.1" and BODY_HEADERS.isdisjoint(headers):
+            raise HTTPException(HTTPStatus.LENGTH_REQUIRED, "HTTP/1.0 requires Content-Length")
 
     def check_query(self, given: Mapping[str, str]) -> None:
         """Refuse what is misspelt, which would change what is meant, and what has a wrong type."""
@@ -52,21 +77,32 @@ class Expected(NamedTuple):
             if problem := problem_of(value, schema):
                 raise Malformed(f'{name}: {problem} is needed, not "{text}"')
 
-    def check_fields(self, given: Mapping[str, Any]) -> None:
-        """The same for the members of a body. What is optional may be null."""
+    def decode_fields(self, body: bytes, content_type: str) -> dict[str, Any]:
+        """Decode a JSON object, and check its members in the same way. Optional ones may be null.
+
+        An empty body is an empty object.
+        """
+        given = loads(json_text(body, content_type)) if body else {}
+        if not isinstance(given, dict):
+            raise Malformed("the body is a JSON object")
         _check_names(given, self.members, self.needed)
         for name, value in given.items():
             if value is None and name not in self.needed:
                 continue
             if problem := problem_of(value, self.members[name]):
                 raise Malformed(f"{name}: {problem} is needed")
+        return given
 
 
 @cache
 def expected_by(route: Route) -> Expected:
     """What the row of a route says."""
     query, members = in_query(route), in_body(route)
-    return Expected(_schemas(query), _schemas(members), _needed(query), _needed(members))
+    unsupported = {*_SAFEGUARDS[route.method]} - {*route.headers.split()}
+    return Expected(
+        _schemas(query), _schemas(members), _needed(query), _needed(members),
+        frozenset(name.lower().encode() for name in unsupported), route.body == BYTES,
+    )  # fmt: skip
 
 
 def problem_of(value: Any, schema: Schema) -> str | None:

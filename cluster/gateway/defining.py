@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
-from cluster.errors import Malformed
+from cluster.errors import Malformed, TremulaError
 from cluster.gateway.bodies import JSON, bytes_of
 from cluster.gateway.call import Call, answer
 from hooks import job_options
@@ -21,35 +21,38 @@ JOB: Final = ("name", "payload", "payload_encoding", "content_type", "headers")
 
 async def submit(call: Call) -> Response:
     """`POST /queues/QUEUE/jobs`: `{"name": "send", "payload": {...}, "delay": "10m"}`."""
-    fields = await call.fields()
+    arguments = await call.decode(_job_arguments, call.fields)
+    identity, is_new = await call.ask("job.submit", call.path["queue"], *arguments)
+    return answer({"id": identity, "is_new": is_new}, status=201 if is_new else 200)
+
+
+def _job_arguments(fields: dict[str, Any]) -> list[Any]:
     name, is_text = fields["name"], isinstance(fields.get("payload"), str | None)
+    payload = b"" if fields.get("payload") is None else bytes_of(fields, "payload")
+    given = {option: value for option, value in fields.items() if option not in JOB}
     try:
-        payload = bytes_of(fields, "payload")
-        given = {option: value for option, value in fields.items() if option not in JOB}
         options = job_options.of_job(given, name, payload)
     except ValueError as error:
         raise Malformed(str(error)) from None
     content_type = fields.get("content_type") or (None if is_text else JSON)
-    identity, is_new = await call.ask(
-        "job.submit", call.path["queue"], name, payload, content_type, fields.get("headers"),
-        options,
-    )  # fmt: skip
-    return answer({"id": identity, "is_new": is_new}, status=201 if is_new else 200)
+    return [name, payload, content_type, fields.get("headers"), options]
 
 
 async def define_queue(call: Call) -> Response:
     """`PUT /queues/QUEUE`: `{"rate": "100/1m"}` changes that and nothing else."""
     try:
-        options = job_options.of_queue(await call.fields())
+        options = await call.decode(job_options.of_queue, call.fields)
     except ValueError as error:
         raise Malformed(str(error)) from None
     await call.ask("queue.define", call.path["queue"], options)
-    return answer(await call.ask("queue.show", call.path["queue"], call.level))
+    try:
+        return answer(await call.ask("queue.show", call.path["queue"], call.level))
+    except TremulaError:  # the change is committed, so the response must not be a refusal
+        return answer({"queue": call.path["queue"]})
 
 
 async def define_group(call: Call) -> Response:
     """`PUT /groups/GROUP`: `{"pattern": "orders.>", "mode": "competing"}`."""
-    given = await call.fields()
-    fields: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    fields = {name: value for name, value in call.fields.items() if value is not None}
     floor = await call.client.group(call.path["group"]).create(**fields)
     return answer({"floor": floor})

@@ -21,21 +21,20 @@ from starlette.responses import Response
 from starlette.routing import Match, Route
 from starlette.types import Message, Receive, Scope, Send
 
-from cluster.errors import Overloaded
+from cluster.errors import Malformed, Overloaded
 from cluster.gateway import problems
-from cluster.gateway.call import PREFIX
+from cluster.gateway.call import STREAM_PATH
 from cluster.gateway.callers import known_caller
-from cluster.gateway.heads import header
+from cluster.gateway.heads import header, headers_of, routing_path
 from cluster.gateway.service import Service, address_of
 
 log: Final = logging.getLogger("tremula.http")
 SAFE: Final = ("GET", "HEAD", "OPTIONS")
 OWN_PAGES: Final = ("same-origin", "none")
-STREAM: Final = f"{PREFIX}/events/stream"
 PREFLIGHT: Final = {
     "Access-Control-Allow-Methods": "GET, HEAD, PUT, POST, DELETE",
-    "Access-Control-Allow-Headers": "Accept, Authorization, Content-Type, Idempotency-Key, "
-    "If-Match, If-None-Match, Last-Event-ID, Tremula-Break-Glass, X-Request-Id",
+    "Access-Control-Allow-Headers": "Accept, Authorization, Content-Digest, Content-Type, "
+    "Idempotency-Key, If-Match, If-None-Match, Last-Event-ID, Tremula-Break-Glass, X-Request-Id",
     "Access-Control-Max-Age": "600",
 }
 EXPOSED: Final = "ETag, Retry-After, WWW-Authenticate, X-Request-Id"
@@ -59,6 +58,7 @@ class Door:
         asked, began = HTTPConnection(scope), monotonic()
         if scope["type"] == "http" and scope["path"] in _PROBES:  # by any name, and from anybody
             return await (await self._probe(scope["path"]))(scope, receive, send)
+        refusal = self._read_head(scope)
         name = (header(asked, b"x-request-id") or f"{getrandbits(48):012x}")[:64]
 
         async def tell(message: Message) -> None:
@@ -71,7 +71,7 @@ class Door:
                 log.info("%s %r %d %.1f ms %s", verb, scope["path"], status, took_ms, name)
             await send(message)
 
-        response = self._refusal(asked) or self._options(scope)
+        response = refusal or self._refusal(asked) or self._options(scope)
         if response is None:
             try:
                 with self._place(asked, began):
@@ -83,18 +83,28 @@ class Door:
     def _place(self, asked: HTTPConnection, now: float) -> AbstractContextManager[None]:
         """A caller is whose token is known; all others of an address share its place."""
         who = known_caller(asked, self.service.callers) or address_of(asked)
-        is_stream = asked.scope["path"] == STREAM
+        is_stream = asked.scope["path"] == STREAM_PATH
         return self.service.crowd.place(who, now, is_stream=is_stream)
+
+    def _read_head(self, scope: Scope) -> Response | None:
+        """Prepare the headers and the path for routing; return a refusal if they are invalid."""
+        try:
+            headers_of(scope)
+            if b"%" in scope["raw_path"]:
+                scope["path"] = routing_path(scope["raw_path"])
+        except Malformed as error:
+            return problems.of_error(error)
+        size = len(scope["raw_path"]) + len(scope["query_string"])
+        for each, value in scope["headers"]:
+            size += len(each) + len(value)
+        if size > (size_max := self._settings.limits.head_bytes_max):
+            detail = f"the request line and headers have {size} bytes; the limit is {size_max}"
+            return problems.problem(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, detail)
+        return None
 
     def _refusal(self, asked: HTTPConnection) -> Response | None:
         """Why a request is not even looked at. A WebSocket is never safe: a browser lets any page
         open one, and read what it says."""
-        size = 0
-        for each, value in asked.scope["headers"]:
-            size += len(each) + len(value)
-        if size > self._settings.limits.head_bytes_max:
-            detail = f"headers of {size} bytes; at most {self._settings.limits.head_bytes_max}"
-            return problems.problem(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, detail)
         if asked.scope["path"] in self._signed:
             return None
         host = (header(asked, b"host") or "").rpartition(":")

@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from cluster.client.answers import event_from_wire
 from cluster.client.asyncio import AsyncioSubscription
+from cluster.gateway.arguments import number
 from cluster.gateway.call import Call, answer
 from cluster.gateway.problems import problem
 
@@ -21,7 +22,7 @@ FILTERS: Final = (
 
 async def publish(call: Call) -> Response:
     """`POST /topics/TOPIC`: the body is the payload."""
-    headers, topic, body = call.request.headers, call.path["topic"], await call.body()
+    headers, topic, body = call.request.headers, call.path["topic"], call.body
     options = {
         "message_id": headers.get("idempotency-key"),
         "expected_last_revision": call.count("expected_last_revision"),
@@ -76,8 +77,8 @@ async def search(call: Call) -> Response:
         if name in call.query
     }
     for name in ("correlation_id", "causation_id"):
-        if str(wanted.get(name, "")).isdigit():
-            wanted[name] = int(str(wanted[name]))  # a revision of this cluster
+        if name in wanted:
+            wanted[name] = _identifier(call.query[name])
     events, cursor, newest = await call.ask(
         "events.query", wanted, call.count("cursor"), call.count("limit"), call.flag("descending"),
         call.level,
@@ -87,8 +88,7 @@ async def search(call: Call) -> Response:
 
 async def trace(call: Call) -> Response:
     """`GET /traces/ID`: everything that belongs to an event."""
-    text = call.path["correlation_id"]
-    identifier = int(text) if text.isdigit() else text
+    identifier = _identifier(call.path["correlation_id"])
     events, more = await call.ask("events.trace", identifier, call.count("limit"), call.level)
     return answer({"events": _rows(events), "more": more})
 
@@ -116,6 +116,14 @@ async def topics(call: Call) -> Response:
     rows, more = await call.ask("topics.list", *arguments)
     found = [{"topic": name, "newest": revision} for name, revision in rows]
     return answer({"topics": found, "more": more})
+
+
+def _identifier(text: str) -> int | str:
+    """Return a correlation or causation id: a revision of this cluster, or any other string."""
+    try:
+        return number(text)
+    except ValueError:
+        return text
 
 
 def _rows(rows: list[list[object]]) -> list[object]:

@@ -20,7 +20,7 @@ from starlette.responses import Response
 
 from cluster.client.asyncio import AsyncioClient
 from cluster.config.gateway import Incoming
-from cluster.errors import OutcomeUnknown, Timeout, TremulaError, Unauthorized
+from cluster.errors import LimitExceeded, OutcomeUnknown, TremulaError, Unauthorized
 from cluster.gateway import problems
 from cluster.gateway.call import answer
 from cluster.gateway.callers import NOBODY
@@ -61,7 +61,7 @@ class Receiver:
         """The answer to a request."""
         received = Received(request, self._service)
         try:
-            return await self._take(request.headers, await received.body())
+            return await self._take(request.headers, await received.read_body())
         except ClientDisconnect:
             return Response(status_code=HTTPStatus.BAD_REQUEST)  # which nobody reads
         except TremulaError as error:
@@ -102,7 +102,7 @@ class Receiver:
             left_ms = max(1, int((until - self._monotonic_s()) * 1000))
             try:
                 reply = await client.reply(published.revision, timeout_ms=left_ms)
-            except Timeout:
+            except TremulaError:  # the event is committed, so the response must not be a refusal
                 reply = None
             if reply is not None:
                 payload = reply.payload
@@ -123,11 +123,14 @@ class Receiver:
         topic, event = self._incoming.topic, self._sender.event(headers, body)
         if topic.endswith(".>"):
             topic = f"{topic[:-1]}{segment(event)}"
+        content_type = headers.get("content-type", "")
+        if (size := len(content_type.encode())) > CONTENT_TYPE_BYTES_MAX:
+            raise LimitExceeded("content_type_bytes_max", size, CONTENT_TYPE_BYTES_MAX)
         known_by = self._sender.remembered(headers, body)
         made = make(
             topic,
             body,
-            content_type=headers.get("content-type", "")[:CONTENT_TYPE_BYTES_MAX] or None,
+            content_type=content_type or None,
             headers={"webhook-sender": self._incoming.sender, "webhook-event": event[:256]},
         )
         return await publish_once(

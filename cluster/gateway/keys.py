@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from http import HTTPStatus
 from typing import Any, Final
 
 from starlette.responses import Response
 
-from cluster.errors import Malformed, Rejected
-from cluster.gateway.arguments import effects_of
-from cluster.gateway.bodies import JSON, text_of
+from cluster.errors import Malformed, Rejected, TremulaError
+from cluster.gateway.arguments import effects_of, number
+from cluster.gateway.bodies import JSON, bytes_of, text_of
 from cluster.gateway.call import Call, answer
 from cluster.gateway.heads import header
 from cluster.gateway.problems import problem
@@ -21,12 +22,14 @@ LOCATED: Final = "key"
 
 def key_of(call: Call) -> str:
     """The key in the path, or `?key=` for what stands behind a proxy that tidies paths up."""
-    return call.query[LOCATED] if LOCATED in call.query else call.raw("/kv")
+    return call.query[LOCATED] if LOCATED in call.query else call.path[LOCATED]
 
 
 async def read(call: Call) -> Response:
     """`GET /kv/KEY`, and without a key a page of them."""
     if not call.path.get(LOCATED) and LOCATED not in call.query:
+        if header(call.request, b"if-match") is not None:
+            raise Malformed("a page of keys has no ETag; remove If-Match")
         return await _page(call)
     key = key_of(call)
     row = await call.ask("get", key, call.level)
@@ -34,7 +37,11 @@ async def read(call: Call) -> Response:
         return problem(HTTPStatus.NOT_FOUND, f'there is no key "{key}"', kind="unknown_key")
     _, value, created, revision, version, expires_ms = row
     etag = f'"{revision}"'
-    if header(call.request, b"if-none-match") == etag:
+    wanted, cached = header(call.request, b"if-match"), header(call.request, b"if-none-match")
+    if wanted is not None and not _lists(wanted, etag):
+        detail = f'key "{key}" is at revision {revision}'
+        return _precondition_failed(Rejected("revision_mismatch", detail), revision)
+    if cached is not None and _lists(cached.replace("W/", ""), etag):
         return Response(status_code=304, headers={"ETag": etag})
     if JSON in (header(call.request, b"accept") or ""):
         facts = _facts(key, value, created, revision, version, expires_ms)
@@ -44,7 +51,7 @@ async def read(call: Call) -> Response:
 
 async def write(call: Call) -> Response:
     """`PUT /kv/KEY`: the body is the value."""
-    key, value = key_of(call), await call.body()
+    key, value = key_of(call), call.body
     expected = _expected(call)
     try:
         revision = await call.ask("put", key, value, call.count("ttl_ms"), expected)
@@ -65,22 +72,26 @@ async def delete(call: Call) -> Response:
 
 async def transact(call: Call) -> Response:
     """`POST /txn`: `{"if": [{"key": "a", "revision": 7}], "then": [effect], "else": []}`."""
-    fields = await call.fields()
-    compares = [_compare(each) for each in fields.get("if") or []]
+    succeeded, results = await call.ask("txn", *await call.decode(_txn_arguments, call.fields))
+    return answer({"succeeded": succeeded, "results": results})
+
+
+def _txn_arguments(fields: dict[str, Any]) -> list[Any]:
+    compares = [each for condition in fields.get("if") or [] for each in _compares(condition)]
     branches = [
         [[name, *arguments] for name, arguments in effects_of(fields.get(branch) or [])]
         for branch in ("then", "else")
     ]
-    succeeded, results = await call.ask("txn", compares, *branches)
-    return answer({"succeeded": succeeded, "results": results})
+    return [compares, *branches]
 
 
-def _compare(given: Any) -> list[Any]:
-    if not isinstance(given, dict) or given.keys() - {"revision", "value"} != {"key"}:
+def _compares(given: dict[str, Any]) -> Iterator[list[Any]]:
+    if given.keys() - {"revision", "value", "value_encoding"} != {"key"}:
         raise Malformed('if: each is {"key": ..., "revision": ...} or {"key": ..., "value": ...}')
     if "value" in given:
-        return [given["key"], "value", "=", str(given["value"]).encode()]
-    return [given["key"], "mod_revision", "=", given.get("revision", 0)]
+        yield [given["key"], "value", "=", bytes_of(given, "value")]
+    if "revision" in given or "value" not in given:
+        yield [given["key"], "mod_revision", "=", given.get("revision", 0)]
 
 
 async def _page(call: Call) -> Response:
@@ -103,23 +114,34 @@ def _facts(
 
 def _expected(call: Call) -> int | None:
     """The revision that the key must be at: `If-Match`, and 0 for `If-None-Match: *`."""
-    if header(call.request, b"if-none-match") == "*":
+    etag, absent = header(call.request, b"if-match"), header(call.request, b"if-none-match")
+    if absent is not None:
+        if absent != "*" or etag is not None:
+            raise Malformed("a write takes either If-None-Match: * or If-Match with one ETag")
         return 0
-    etag = header(call.request, b"if-match")
-    if etag is None:
-        return None
-    revision = etag.strip('"')
-    if not revision.isdigit():
-        raise Malformed(f"If-Match: the ETag of a key is needed, not {etag}")
-    return int(revision)
+    try:
+        return None if etag is None else number(etag.strip('"'))
+    except ValueError:
+        raise Malformed(f"If-Match: the ETag of a key is needed, not {etag}") from None
+
+
+def _lists(condition: str, etag: str) -> bool:
+    """Return whether the value of `If-Match` or `If-None-Match` covers an ETag."""
+    return condition == "*" or etag in (each.strip() for each in condition.split(","))
 
 
 async def _mismatch(call: Call, key: str, error: Rejected) -> Response:
     """The refusal of a conditional write says where the key is now."""
     if error.code != "revision_mismatch":
         raise error
-    row = await call.ask("get", key, call.level)
-    revision = 0 if row is None else row[3]
+    try:
+        row = await call.ask("get", key, call.level)
+    except TremulaError:  # the caller may not read the key, for example
+        raise error from None
+    return _precondition_failed(error, 0 if row is None else row[3])
+
+
+def _precondition_failed(error: Rejected, revision: int) -> Response:
     return problem(
         HTTPStatus.PRECONDITION_FAILED, error.message(), {"ETag": f'"{revision}"'},
         kind=error.kind, code=error.code, revision=revision,

@@ -155,7 +155,8 @@ async def health(call: Call) -> Response:
     for row, each in zip(rows, answers.values(), strict=True):
         findings += own_findings(row, each.get("doctor.node", []))
     findings += await _handlers(call)
-    return answer({"nodes": rows, "findings": [asdict(each) for each in findings]})
+    gateway = {"faults": call.service.faults}
+    return answer({"nodes": rows, "findings": list(map(asdict, findings)), "gateway": gateway})
 
 
 async def history(call: Call) -> Response:

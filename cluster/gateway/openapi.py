@@ -25,6 +25,7 @@ MEANINGS: Final[dict[int, str]] = {
     410: "Retention took what was asked for.",
     412: "The key or the topic is at another revision, which the answer names.",
     413: "Something is larger than [its limit](limits.md).",
+    415: "The body has a content coding, or is JSON in an unsupported charset.",
     421: "This API is not served under that host name.",
     429: "Too much at once. Nothing happened; try again after `Retry-After`.",
     431: "The headers are too large.",
@@ -33,7 +34,7 @@ MEANINGS: Final[dict[int, str]] = {
     507: "The disks of the cluster are full. Nothing happened.",
 }
 """What statuses say, each in one sentence."""
-EVERYWHERE: Final = (400, 401, 403, 413, 421, 429, 431, 503, 504)
+EVERYWHERE: Final = (400, 401, 403, 413, 415, 421, 429, 431, 503, 504)
 """Statuses that every route may answer with."""
 _BINARY: Final[Schema] = {"type": "string", "format": "binary"}
 _LEVEL: Final = parsed("level?")

@@ -9,7 +9,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 
 from cluster.errors import LimitExceeded
-from cluster.gateway.heads import COMPLETE
+from cluster.gateway import content
+from cluster.gateway.heads import COMPLETE, TRAILERS, headers_of
 from cluster.gateway.service import Service
 
 
@@ -21,10 +22,24 @@ class Received:
         self.service = service
         self._held = 0  # bytes of the body
 
-    async def body(self) -> bytes:
-        """The body, if it is neither too large nor too slow."""
-        if COMPLETE in self.request.scope:
-            return await self._receive()
+    async def read_body(self) -> bytes:
+        """Wait for the complete body, and check it against its headers and the limits. HOT."""
+        scope = self.request.scope
+        headers = headers_of(scope)
+        is_plain = content.CONTENT_HEADERS.isdisjoint(headers)
+        if not is_plain:
+            content.check_headers(headers)
+        body = await (self._receive() if COMPLETE in scope else self._wait(headers))
+        if not is_plain:
+            content.check_body(body, headers, scope.get(TRAILERS, ()))
+        return body
+
+    async def _wait(self, headers: dict[bytes, bytes]) -> bytes:
+        size_max = self.service.settings.limits.body_bytes_max
+        # The parser has checked the number, but it allows any number of leading zeros.
+        size = int(headers.get(b"content-length", b"").lstrip(b"0") or 0)
+        if size > size_max:
+            raise LimitExceeded("body_bytes_max", size, size_max)
         body_ms_max = self.service.settings.limits.body_ms_max
         try:
             async with asyncio.timeout(body_ms_max / 1000):

@@ -6,12 +6,13 @@ POST /requests/7/reply            1.20     -> {"accepted": true}
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 from starlette.responses import Response
 
 from cluster.client.asking import LATE_MS
-from cluster.errors import Malformed, Timeout
+from cluster.errors import Malformed, Timeout, TremulaError
 from cluster.gateway.arguments import number
 from cluster.gateway.call import Call, answer
 from hooks.effects import REPLY_MS
@@ -21,7 +22,7 @@ LOOK_MS: Final = 250  # of who does not want to wait
 
 async def ask(call: Call) -> Response:
     """`POST /requests/TOPIC`: the body is the payload."""
-    headers, body = call.request.headers, await call.body()
+    headers, body = call.request.headers, call.body
     wait_ms = (call.count("wait", 0) or 0) * 1_000
     timeout_ms = call.count("timeout_ms", wait_ms or REPLY_MS)
     if not timeout_ms:
@@ -34,9 +35,12 @@ async def ask(call: Call) -> Response:
         content_type=headers.get("content-type"),
         message_id=headers.get("idempotency-key"),
     )
-    if not wait_ms:
-        return answer({"id": identity, "reply": None}, status=202)
-    return await _reply(call, identity, wait_ms if wait_ms < timeout_ms else timeout_ms + LATE_MS)
+    if wait_ms:
+        # The request is committed, so a failed wait is no refusal. The client can wait with GET.
+        with suppress(TremulaError):
+            wait_ms = wait_ms if wait_ms < timeout_ms else timeout_ms + LATE_MS
+            return await _reply(call, identity, wait_ms)
+    return answer({"id": identity, "reply": None}, status=202)
 
 
 async def fetch(call: Call) -> Response:
@@ -47,7 +51,7 @@ async def fetch(call: Call) -> Response:
 
 async def respond(call: Call) -> Response:
     """`POST /requests/ID/reply`: the body is the reply."""
-    body, content_type = await call.body(), call.request.headers.get("content-type")
+    body, content_type = call.body, call.request.headers.get("content-type")
     accepted = await call.client.respond(_identity(call), body, content_type=content_type)
     return answer({"accepted": accepted})
 

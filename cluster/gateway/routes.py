@@ -64,23 +64,24 @@ class Route(NamedTuple):
 ROUTES: Final = (
     Route("GET", "/kv", keys.read, "A page of the keys that begin with a prefix; with `key` the "
           "value of that key.", '"$api/kv?prefix=gre&limit=100"', asks="range",
-          query="prefix? after:text? limit? keys_only? level? key?", gives="Keys", errors="404"),
+          query="prefix? after:text? limit? keys_only? level? key?",
+          headers="If-Match If-None-Match", gives="Keys", errors="304 404 412"),
     Route("GET", "/kv/{key:path}", keys.read, "A value as it is; with `Accept: application/json` "
           "its revisions, too. The ETag is its revision.", "$api/kv/greeting", asks="get",
-          query="level?", headers="If-None-Match", gives=BYTES, errors="304 404"),
+          query="level?", headers="If-Match If-None-Match", gives=BYTES, errors="304 404 412"),
     Route("PUT", "/kv/{key:path}", keys.write, "Write a key. `If-Match` and `If-None-Match: *` "
           "make it conditional.", "-X PUT --data-binary hello $api/kv/greeting", asks="put",
           query="ttl_ms?", headers="If-Match If-None-Match", body=BYTES, gives="Written",
           errors="412"),
     Route("DELETE", "/kv/{key:path}", keys.delete, "Delete a key.", "-X DELETE $api/kv/greeting",
-          asks="delete", headers="If-Match", gives="Deleted", errors="412"),
+          asks="delete", headers="If-Match If-None-Match", gives="Deleted", errors="412"),
     Route("PUT", "/kv", keys.write, "The same with the key in the query, for proxies that tidy "
           "paths up.", '-X PUT --data-binary hello "$api/kv?key=a//b"', asks="put",
           query="key ttl_ms?", headers="If-Match If-None-Match", body=BYTES, gives="Written",
           errors="412"),
     Route("DELETE", "/kv", keys.delete, "The same with the key in the query.",
-          '-X DELETE "$api/kv?key=a//b"', asks="delete", query="key", headers="If-Match",
-          gives="Deleted", errors="412"),
+          '-X DELETE "$api/kv?key=a//b"', asks="delete", query="key",
+          headers="If-Match If-None-Match", gives="Deleted", errors="412"),
     Route("POST", "/txn", keys.transact, "If all conditions hold do one thing, else another.",
           '-d \'{"if": [{"key": "stock", "revision": 0}], '
           '"then": [{"put": {"key": "stock", "value": "9"}}]}\' $api/txn',
@@ -101,7 +102,7 @@ ROUTES: Final = (
           "a JSON object a line with `Accept: application/x-ndjson`. With `requests=true` those "
           "that wait for a reply.",
           '-N --max-time 1 "$api/events/stream?pattern=orders.*"', asks="subscribe",
-          query="pattern? after? requests?", headers="Last-Event-ID", gives=STREAM),
+          query="pattern? after? requests?", headers="Last-Event-ID", gives=STREAM, errors="410"),
     Route("GET", "/events/search", events.search, "Events by what they have in common.",
           '"$api/events/search?pattern=orders.*&descending=true"', asks="events.query",
           query="pattern? key? actor? correlation_id? causation_id? from_revision? to_revision?"

@@ -23,6 +23,7 @@ OBJECT: Final[Schema] = {"type": "object"}
 ANYTHING: Final[Schema] = {}
 TEXTS: Final[Schema] = {"type": "array", "items": TEXT}
 COUNTS: Final[Schema] = {"type": "array", "items": COUNT}
+_ENCODING: Final[Schema] = {"enum": ["utf-8", "base64"]}
 _TIMES: Final[Schema] = {"anyOf": [TEXTS, TEXT]}
 _EFFECTS: Final[Schema] = {
     "type": "array",
@@ -61,7 +62,12 @@ _OTHERS: Final[dict[str, Schema]] = {
         "type": "array",
         "items": {
             "type": "object",
-            "properties": {"key": TEXT, "revision": COUNT, "value": TEXT},
+            "properties": {
+                "key": TEXT,
+                "revision": COUNT,
+                "value": TEXT,
+                "value_encoding": _ENCODING,
+            },
             "required": ["key"],
         },
     },
@@ -71,7 +77,7 @@ _OTHERS: Final[dict[str, Schema]] = {
     },
     "mode": {"enum": ["partitioned", "competing"]},
     "payload": {"description": "Text, or any other JSON, which then stands for itself."},
-    "payload_encoding": {"enum": ["utf-8", "base64"]},
+    "payload_encoding": _ENCODING,
     "headers": {"type": "object", "additionalProperties": TEXT},
     "priority": {"enum": [*PRIORITIES]},
     "if_exists": {"enum": ["return", "refuse", "replace", "reschedule", "cancel"]},
@@ -119,7 +125,6 @@ def _list(name: str) -> Schema:
 _NUMBER: Final[Schema] = {"type": "integer"}
 _NUMBER_OR_NULL: Final = or_null(_NUMBER)
 _TEXT_OR_NULL: Final = or_null(TEXT)
-_ENCODING: Final = _BY_NAME["payload_encoding"]
 _EVENT: Final[dict[str, Schema]] = {
     "revision": _NUMBER,
     "topic": TEXT,

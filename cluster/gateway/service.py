@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
 from typing import Final
 
 from starlette.requests import HTTPConnection
+from starlette.types import Scope
 
 from cluster.config.gateway import Settings
 from cluster.errors import Overloaded, TremulaError, Unauthorized
 from cluster.gateway.callers import NOBODY, Callers, Visit, token_of
 from cluster.gateway.crowd import Crowd
 
+log: Final = logging.getLogger("tremula.http")
 PROBE_S: Final = 0.8
 """Kubernetes gives a probe a second."""
 
@@ -26,6 +30,9 @@ class Service:
         self.callers = callers
         self.crowd = Crowd(settings.limits)
         self.closing = asyncio.Event()  # the gateway stops: streams end first
+        self.faults = 0  # requests and streams that failed because of a bug in the gateway
+        # Decodes large bodies. One thread, because each takes the GIL away from the event loop.
+        self.decoder = ThreadPoolExecutor(1, "decoder")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._body_bytes = 0  # that are held
         self._look: tuple[float, asyncio.Task[str | None]] | None = None
@@ -51,6 +58,11 @@ class Service:
         return self.callers.caller(
             token, lambda: self.crowd.refused(address_of(asked), monotonic())
         )
+
+    def report_fault(self, scope: Scope, error: BaseException) -> None:
+        """Log and count an unexpected exception in a handler."""
+        self.faults += 1
+        log.error("%s %r failed", scope.get("method", "WebSocket"), scope["path"], exc_info=error)
 
     def hold(self, size: int) -> None:
         """Count bytes of a body, or with a negative number let go of them; raises Overloaded."""

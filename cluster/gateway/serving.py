@@ -37,16 +37,19 @@ async def serve(
     nodes: Nodes,
     started: Callable[[], None],
     stop: trio.Event,
-    alive: Callable[[], None] | None = None,
+    alive: Callable[[int], None] | None = None,
 ) -> None:
     """Serve until `stop` is set; raises OSError if the address cannot be had. `alive` is called
-    every `ALIVE_S` as long as requests are served."""
+    every `ALIVE_S` as long as requests are served, with the number of new faults."""
+    reported = 0
 
     async def notify() -> None:
+        nonlocal reported
         if shown is not None:
             shown.renew()
         if alive is not None:
-            alive()
+            alive(service.faults - reported)
+            reported = service.faults
 
     limits = settings.limits
     shown = (

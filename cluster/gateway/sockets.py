@@ -9,14 +9,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import suppress
 from typing import Any, Final
 
+from starlette.status import WS_1011_INTERNAL_ERROR
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from cluster.errors import Malformed, TremulaError
-from cluster.gateway.bodies import dumps
+from cluster.gateway.bodies import dumps, loads
 from cluster.gateway.callers import SUBPROTOCOL, Caller
 from cluster.gateway.service import Service
 from cluster.gateway.streams import facts_of, messages, subscribe
@@ -39,49 +39,54 @@ class Socket:
         is_offered = SUBPROTOCOL in self._websocket.scope["subprotocols"]
         await self._websocket.accept(SUBPROTOCOL if is_offered else None)  # never the token
         try:
-            while True:
-                await self._take(await self._websocket.receive_text())
-        except WebSocketDisconnect:
-            pass
+            while (message := await self._websocket.receive())["type"] == "websocket.receive":
+                await self._take(message.get("text"))
+                await asyncio.sleep(0)  # one read may hold thousands of messages
         finally:
             for task in [*self._following.values()]:
                 task.cancel()
 
-    async def _take(self, text: str) -> None:
+    async def _take(self, text: str | None) -> None:
         identity: Any = None
         try:
-            message = json.loads(text)
+            if text is None:
+                raise Malformed("expected JSON in a text message, got a binary message")
+            message = loads(text)
             if not isinstance(message, dict) or len(message) != 1:
                 raise Malformed('a message is {"subscribe": {...}} or {"unsubscribe": ID}')
             ((verb, given),) = message.items()
             identity = given.get("id") if isinstance(given, dict) else given
             if verb == "subscribe" and isinstance(given, dict):
                 self._subscribe(given)
-            elif verb == "unsubscribe" and isinstance(given, int):
+            elif verb == "unsubscribe" and type(given) is int:
                 if task := self._following.pop(given, None):
                     task.cancel()
             else:
                 raise Malformed(f'there are "subscribe" and "unsubscribe", not "{verb}"')
         except TremulaError as error:
             await self._tell(identity, "error", facts_of(error))
-        except ValueError as error:
-            await self._tell(None, "error", facts_of(Malformed(f"a message is JSON: {error}")))
 
     def _subscribe(self, given: dict[str, Any]) -> None:
         identity, after = given.get("id"), given.get("after")
-        if not isinstance(identity, int) or identity in self._following:
+        if type(identity) is not int or identity in self._following:
             raise Malformed("id: a number that no other subscription here has")
         if given.keys() - {*_FIELDS} or len(self._following) >= SUBSCRIPTIONS_MAX:
             raise Malformed(f"at most {SUBSCRIPTIONS_MAX} subscriptions, with {', '.join(_FIELDS)}")
-        if after is not None and not isinstance(after, int):
+        if after is not None and type(after) is not int:
             raise Malformed("after: a revision is a number")
-        events = subscribe(self._client, str(given.get("pattern", ">")), after)
+        pattern = given.get("pattern", ">")
+        if not isinstance(pattern, str):
+            raise Malformed("pattern must be a string")
 
         async def follow() -> None:
-            with suppress(WebSocketDisconnect, RuntimeError):  # the page has gone meanwhile
+            events = subscribe(self._client, pattern, after)
+            try:
                 async for kind, revision, content in messages(events, self._service.closing):
                     if kind in ("event", "error") or revision is not None:
                         await self._tell(identity, kind, revision if content is None else content)
+            except Exception as error:
+                self._service.report_fault(self._websocket.scope, error)
+                await self._websocket.close(WS_1011_INTERNAL_ERROR)
 
         task = self._following[identity] = asyncio.create_task(follow())
         task.add_done_callback(lambda task: self._over(identity, task))
@@ -92,4 +97,6 @@ class Socket:
             del self._following[identity]
 
     async def _tell(self, identity: Any, kind: str, content: object) -> None:
-        await self._websocket.send_text(dumps({"id": identity, kind: content}).decode())
+        text = dumps({"id": identity, kind: content}).decode()
+        with suppress(WebSocketDisconnect, RuntimeError):  # closed meanwhile: `serve` ends too
+            await self._websocket.send_text(text)

@@ -17,10 +17,11 @@ from starlette.responses import Response, StreamingResponse
 
 from cluster.client.answers import Event
 from cluster.client.asyncio import AsyncioClient, AsyncioSubscription
-from cluster.errors import Malformed, TremulaError, field_names
+from cluster.errors import Compacted, Malformed, TremulaError, field_names
 from cluster.gateway.arguments import number
 from cluster.gateway.bodies import dumps, event_of, plain
 from cluster.gateway.call import Call
+from cluster.protocol import INTEGER_MAX, LOCAL
 
 Messages = AsyncIterator[tuple[str, int | None, object]]
 
@@ -44,14 +45,23 @@ async def stream(call: Call) -> Response:
         raise Malformed(f'after: a revision is needed, not "{after}"') from None
     is_sse = NDJSON not in call.request.headers.get("accept", SSE)
     kind = SSE if is_sse else NDJSON
-    await call.caller.check()
+    pattern, is_asked = call.query.get("pattern", ">"), call.flag("requests")
+    await _check_subscription(call, pattern, revision)
     if call.request.method == "HEAD":
         return Response(None, 200, HEADERS, kind)
-    pattern, is_asked = call.query.get("pattern", ">"), call.flag("requests")
     events = subscribe(call.client, pattern, revision, only_requests=is_asked)
     told = messages(events, call.service.closing)
     lines = _sse(told) if is_sse else _ndjson(told)
     return StreamingResponse(lines, 200, HEADERS, kind)
+
+
+async def _check_subscription(call: Call, pattern: str, after: int | None) -> None:
+    """Raise the error that the subscription would end with at once, while it can set the status."""
+    first = INTEGER_MAX if after is None else after + 1
+    kept_from = await call.caller.check("events.kept", first, pattern, LOCAL)
+    # An EventSource that resumes cannot read the body of an error, so it gets an error event.
+    if kept_from not in (None, first) and not call.request.headers.get("last-event-id"):
+        raise Compacted(kept_from)
 
 
 def subscribe(
@@ -104,12 +114,21 @@ async def _place(events: AsyncioSubscription, following: asyncio.Future[Event]) 
     return None if following.done() else position
 
 
+def _line(content: object) -> bytes:
+    """Encode JSON without the characters at which some clients, such as httpx, split lines."""
+    line = dumps(content)
+    if not line.isascii():
+        for character in "\x85\u2028\u2029":
+            line = line.replace(character.encode(), b"\\u%04x" % ord(character))
+    return line
+
+
 async def _sse(told: Messages) -> AsyncIterator[bytes]:
     async for kind, revision, content in told:
         if kind == "event":
-            yield b"id: %d\ndata: %b\n\n" % (revision or 0, dumps(content))
+            yield b"id: %d\ndata: %b\n\n" % (revision or 0, _line(content))
         elif kind == "error":
-            yield b"event: error\ndata: %b\n\n" % dumps(content)
+            yield b"event: error\ndata: %b\n\n" % _line(content)
         elif kind == "closing":  # not all at once
             yield b"retry: %d\n\n" % randrange(*RETRY_MS)
         else:  # an id alone moves the reader's place, and is no event for it
@@ -119,6 +138,6 @@ async def _sse(told: Messages) -> AsyncIterator[bytes]:
 async def _ndjson(told: Messages) -> AsyncIterator[bytes]:
     async for kind, revision, content in told:
         if kind in ("event", "error"):
-            yield dumps({kind: content}) + b"\n"
+            yield _line({kind: content}) + b"\n"
         elif revision is not None:
             yield dumps({"bookmark": revision}) + b"\n"

@@ -14,11 +14,11 @@ from starlette.responses import Response
 
 from cluster.client.answers import event_from_wire
 from cluster.errors import Malformed, Rejected
-from cluster.gateway.arguments import effects_of
+from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import bytes_of, dumps, event_of
 from cluster.gateway.call import Call, answer
 from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.topics import did_you_mean
+from pubsub.topics import did_you_mean, validate_name
 
 SESSION_MS: Final = 600_000
 """Longer than a worker is silent; what it has ends with the leases."""
@@ -29,8 +29,10 @@ _ANSWER: Final = ("receipt", "verdict", "result", "delay_ms", "error", "lease_ms
 
 async def fetch(call: Call) -> Response:
     """Lease what is due; wait for it if there is nothing."""
-    fields = await call.fields()
+    fields = call.fields
     group, member = _group(call), fields["member"]
+    if problem := validate_name(member, "member"):  # before a queue is created for it
+        raise Malformed(problem)
     limit, wait_s = fields.get("limit") or 1, fields.get("wait") or 0
     arguments = [group, member, limit, FETCH_BYTES_MAX, wait_s * 1_000]
     try:
@@ -47,17 +49,21 @@ async def fetch(call: Call) -> Response:
 
 async def settle(call: Call) -> Response:
     """Answer for what was fetched."""
-    fields = await call.fields()
+    answers, effects = await call.decode(_settlements, call.fields["answers"])
+    refused = await call.ask("group.settle", _group(call), call.fields["member"], answers, effects)
+    names = ("revision", "code", "detail")
+    return answer({"refused": [dict(zip(names, each, strict=True)) for each in refused]})
+
+
+def _settlements(given: list[dict[str, Any]]) -> tuple[list[Any], list[Any]]:
     answers, effects = [], []
-    for each in fields["answers"]:
+    for each in given:
         _only(each, (*_ANSWER, "result_encoding"))
-        revision, token = _receipt(each.get("receipt"))
+        revision, token = _receipt(each["receipt"])
         answers.append([revision, token, each.get("verdict", "ack"), _argument(each)])
         if each.get("effects"):
             effects.append([revision, effects_of(each["effects"])])
-    refused = await call.ask("group.settle", _group(call), fields["member"], answers, effects)
-    names = ("revision", "code", "detail")
-    return answer({"refused": [dict(zip(names, each, strict=True)) for each in refused]})
+    return answers, effects
 
 
 def _group(call: Call) -> str:
@@ -72,11 +78,12 @@ def _event(token: int, attempt: int, fields: Any, *original: Any) -> dict[str, A
     return {"receipt": f"{fields[0]}.{token}", "attempt": attempt, **event_of(event)}
 
 
-def _receipt(receipt: Any) -> tuple[int, int]:
-    revision, _, token = str(receipt).partition(".")
-    if not (revision.isdigit() and token.isdigit()):
-        raise Malformed(f'receipt: that of a fetched event is needed, not "{receipt}"')
-    return int(revision), int(token)
+def _receipt(receipt: str) -> tuple[int, int]:
+    revision, _, token = receipt.partition(".")
+    try:
+        return number(revision), number(token)
+    except ValueError:
+        raise Malformed(f'receipt: that of a fetched event is needed, not "{receipt}"') from None
 
 
 def _argument(given: dict[str, Any]) -> Any:

@@ -52,6 +52,7 @@ class Gateway:
     ) -> None:
         """`addresses` says where clients reach the nodes, by name."""
         self.restarts = 0
+        self.faults = 0  # requests that failed because of a bug in the gateway
         self.pid: int | None = None
         self._config = config
         self._environment = environment
@@ -172,6 +173,8 @@ class Gateway:
                 return f"it was silent for {patience_s:.0f} s"
             if not data:
                 return ""
+            if self.is_up:
+                self.faults += data.count(b"!")
             line = (line + data)[-_READ_BYTES:]
             if b"\n" in line:
                 try:

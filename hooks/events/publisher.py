@@ -47,7 +47,7 @@ def cloud_event(event: Event, cluster_id: str) -> Payload:
     """The event in the JSON format of CloudEvents 1.0 (pubsub/cloudevents.py)."""
     if not event.is_system:
         return cloudevents.to_structured(cloudevents.of_user_event(event, cluster_id))
-    return {**_attributes(event, cluster_id), "data": _exact_payload(event)}
+    return {**_attributes(event, cluster_id), "data": exact_payload(event)}
 
 
 def binary_cloud_event(event: Event, cluster_id: str) -> tuple[dict[str, str], bytes]:
@@ -55,11 +55,11 @@ def binary_cloud_event(event: Event, cluster_id: str) -> tuple[dict[str, str], b
     if not event.is_system:
         return cloudevents.to_binary(cloudevents.of_user_event(event, cluster_id))
     attributes = _attributes(event, cluster_id)
-    body = exact_json.dumps(_exact_payload(event), ensure_ascii=False).encode()
+    body = exact_json.dumps(exact_payload(event), ensure_ascii=False).encode()
     return cloudevents.to_binary(cloudevents.CloudEvent(attributes, body))
 
 
-def _exact_payload(event: Event) -> Payload:
+def exact_payload(event: Event) -> Payload:
     """The payload as somebody else reads it, with numbers as they were written."""
     if event.topic == TRIGGERED:
         return _triggered(event, exact_json.loads)

@@ -5,7 +5,7 @@ import queue
 import random
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -66,8 +66,10 @@ def _commands(group: TyperGroup, path: str) -> Iterator[tuple[str, TyperCommand]
 
 
 @contextmanager
-def running_node(directory: Path, extra: str = "") -> Iterator[str]:
-    """A cluster of one; yields its client endpoint."""
+def running_node(
+    directory: Path, extra: str = "", started: Callable[[Node], None] = lambda node: None
+) -> Iterator[str]:
+    """A cluster of one; yields its client endpoint. `started` gets the node, to read from it."""
     ports = free_ports()
     file = directory / "node.toml"
     file.write_text(
@@ -76,15 +78,16 @@ def running_node(directory: Path, extra: str = "") -> Iterator[str]:
         + extra
     )
     config = load(file, {})
-    handles: queue.Queue[tuple[Any, trio.Event] | BaseException] = queue.Queue()
+    handles: queue.Queue[tuple[Any, trio.Event, Node] | BaseException] = queue.Queue()
     thread = threading.Thread(target=_serve, args=(config, handles))
     thread.start()
     handle = handles.get(timeout=START_S)
     if isinstance(handle, BaseException):
         thread.join()
         raise handle
-    token, stop = handle
+    token, stop, node = handle
     try:
+        started(node)
         yield f"127.0.0.1:{ports.client}"
     finally:
         token.run_sync_soon(stop.set)
@@ -110,7 +113,7 @@ def _serve(config: NodeConfig, handles: "queue.Queue[Any]") -> None:
             nursery.start_soon(serve)
             # after what it reports of itself nothing but a test makes events
             await until(lambda: node.not_ready() is None and _has_started(node))
-            handles.put((trio.lowlevel.current_trio_token(), stop))
+            handles.put((trio.lowlevel.current_trio_token(), stop, node))
 
     try:
         trio.run(main)

@@ -1,4 +1,4 @@
-"""A browser, and the dashboard of a small cluster in it."""
+"""A live gateway, a browser, and the dashboard of a small cluster in it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,16 @@ from tests.cluster.cli_node import running_node
 from tests.gateway.browser import Page, find_browser, running_browser
 from tests.gateway.dashboard import Dashboard, Guarded
 from tests.gateway.gateways import gateway_process
+from tests.gateway.live import Live, live_gateway
 from tests.real.ports import free_port_numbers
+
+
+@pytest.fixture(scope="module")
+def live(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Live]:
+    """Run a node with its gateway, in which no handler may hit a bug."""
+    with live_gateway(tmp_path_factory.mktemp("live")) as live:
+        yield live
+        assert live.api("GET", "/health").json["gateway"] == {"faults": 0}
 
 
 @pytest.fixture

@@ -118,6 +118,22 @@ def test_a_page_gives_its_token_as_a_subprotocol(guarded: Guarded) -> None:
     assert ask(port, "GET", "/events", token)[0] == 401
 
 
+def test_a_refused_stream_has_the_status_of_its_error(guarded: Guarded) -> None:
+    """It used to start with 200, and had the error as its only event."""
+    made = json.dumps({"name": "narrow", "grants": ["topics.read:news"]}).encode()
+    token = ask(guarded.port, "POST", "/tokens", guarded.operator, made)[1]["token"]
+    for query, status in (
+        ("", 403), ("pattern=secrets", 403), ("pattern=secrets&requests=true&after=0", 403),
+        (f"pattern=news&after={2**63 - 1}", 400), (f"pattern=news&after={2**64}", 400),
+    ):  # fmt: skip
+        assert ask(guarded.port, "GET", f"/events/stream?{query}", token)[0] == status, query
+    assert ask(guarded.port, "GET", "/events/stream?pattern=a..b", guarded.operator)[0] == 400
+    assert ask(guarded.port, "GET", "/events/stream", token + "x")[0] == 401
+    with pytest.raises(InvalidStatus) as refusal:
+        connect(f"ws://127.0.0.1:{guarded.port}{PREFIX}/stream")
+    assert refusal.value.response.status_code == 404
+
+
 def test_tokens_and_roles_are_managed_over_http(guarded: Guarded) -> None:
     """By whoever may; a secret is shown once."""
     port, operator = guarded.port, guarded.operator

@@ -22,6 +22,7 @@ from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import gateway_process
 from tests.gateway.planted import MISTAKES
 from tests.gateway.readers import KINDS, PATIENCE_S, Reader
+from tests.gateway.test_api import Api
 from tests.real.ports import free_port_numbers
 
 BATCHES = 40
@@ -137,6 +138,8 @@ def test_what_retention_took_is_said_aloud(tmp_path: Path) -> None:
         while client.event(written[0]) is not None:
             assert monotonic() < deadline
         with gateway_process(endpoint, f"127.0.0.1:{port}"):
+            refused = Api(port)("GET", "/events/stream?pattern=live&after=1")
+            assert (refused.status, refused.json["kind"]) == (410, "compacted")
             for kind in KINDS:
                 reader = Reader(kind, port, 1)
                 reader.read(3)

@@ -63,8 +63,7 @@ def publish_metrics(node: Node, hooks: HookRuntime) -> None:
     sample("tremula_disk_free_bytes", lambda: {(): room.disk.free_bytes})
     sample("tremula_disk_reserve_bytes", lambda: {(): room.reserve_bytes})
     sample("tremula_disk_refuses_writes", lambda: {(): bool(room.full)})
-    sample("tremula_gateway_up", lambda: _of_gateway(node, node.gateway.is_up))
-    sample("tremula_gateway_restarts_total", lambda: _of_gateway(node, node.gateway.restarts))
+    _publish_gateway(node)
     sample("tremula_log_first_revision", lambda: {(): log.first_revision(node.machine.connection)})
     sample(
         "tremula_log_lost_groups",
@@ -118,6 +117,13 @@ def _snapshots(node: Node) -> Values:
     assert node.engine is not None, "metrics are published once the node is composed"
     snapshots = node.engine.snapshots
     return {("sent",): snapshots.sent, ("installed",): snapshots.installed}
+
+
+def _publish_gateway(node: Node) -> None:
+    sample = node.metrics.sample
+    sample("tremula_gateway_up", lambda: _of_gateway(node, node.gateway.is_up))
+    sample("tremula_gateway_restarts_total", lambda: _of_gateway(node, node.gateway.restarts))
+    sample("tremula_gateway_faults_total", lambda: _of_gateway(node, node.gateway.faults))
 
 
 def _of_gateway(node: Node, value: float) -> Values:

@@ -191,6 +191,7 @@ SAMPLED: Mapping[str, Sampled] = {
         "1 while the gateway beside this node serves; there is none without [gateway]."
     ),
     "tremula_gateway_restarts_total": Sampled("Times it was started again."),
+    "tremula_gateway_faults_total": Sampled("HTTP requests that failed because of a gateway bug."),
     "tremula_log_lines_lost_total": Sampled(
         "Lines of the node's log that could not be written: no reader, or a full disk."
     ),
