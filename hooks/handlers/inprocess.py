@@ -9,6 +9,7 @@ import inspect
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextvars import copy_context
+from dataclasses import replace
 from functools import partial
 from types import coroutine
 from typing import Any, Final
@@ -100,7 +101,10 @@ class InlineRunner(Runner):
         # the scope that the handler is given is its own to move; this one is not
         with trio.move_on_at(due):
             async with asking(attempt, context.cancel_scope.cancel):
-                return await call_async(function, context, timeout_ms, self._limits, _CTRL_C)
+                ended = await call_async(function, context, timeout_ms, self._limits, _CTRL_C)
+                if context.exchange and not isinstance(ended, NotYet):
+                    return replace(ended, exchange=context.exchange[-1])
+                return ended
         return timed_out(timeout_ms)
 
 
