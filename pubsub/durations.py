@@ -4,21 +4,29 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from pubsub.limits import INTEGER_MAX
+
 UNITS_MS: Final = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 WANTED: Final = "a duration like 90s, 10m, 1h30m or 7d"
+DURATION_CHARS_MAX: Final = 64  # every unit once, with room to spare
 
-_PART: Final = re.compile(r"([0-9]{1,15})(?:\.([0-9]{1,9}))?(ms|s|m|h|d)")
+_PART: Final = re.compile(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?(ms|s|m|h|d)")
 _DURATION: Final = re.compile(f"({_PART.pattern})+")
 
 
 def parse_duration(text: str) -> int:
     """The milliseconds of a duration; a ValueError says what is needed."""
+    if len(text) > DURATION_CHARS_MAX:
+        raise ValueError(f"a duration has at most {DURATION_CHARS_MAX} characters, got {len(text)}")
     if _DURATION.fullmatch(text) is None:
         raise ValueError(f"{WANTED} is needed, got {text!r}")
-    return sum(
+    ms = sum(
         int(whole + part) * UNITS_MS[unit] // 10 ** len(part)
         for whole, part, unit in _PART.findall(text)
     )
+    if ms > INTEGER_MAX:
+        raise ValueError(f"a duration is at most {INTEGER_MAX}ms, got {text!r}")
+    return ms
 
 
 def in_ms(name: str, duration: str | None, milliseconds: int | None) -> int | None:

@@ -7,6 +7,7 @@ which may only come last, for one or more (the meaning that NATS gave them).
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
+from posixpath import commonprefix
 from typing import Final
 
 from pubsub.limits import (
@@ -17,6 +18,8 @@ from pubsub.limits import (
 )
 
 RESERVED_PREFIX: Final = "hooks."
+TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) - 1  # also of a pattern
+SUGGESTION_CELLS_MAX: Final = 10_000  # of edit distance tables for one suggestion, about 5 ms
 
 # Whitespace, controls, surrogates, format characters that hide or reorder text, non-characters. A
 # fixed list and not str.isprintable(), whose answer changes with the interpreter's Unicode tables:
@@ -43,9 +46,9 @@ def validate_name(text: object, noun: str) -> str | None:
     """What is wrong with `text` as the name of a group or a member, or None."""
     if not isinstance(text, str) or not text:
         return f"{noun}: a non-empty text is needed"
-    if not _NAME.fullmatch(text):
+    if len(text) <= NAME_BYTES_MAX and not _NAME.fullmatch(text):
         return f"{noun}: no whitespace or control characters are allowed"
-    if len(text.encode()) > NAME_BYTES_MAX:
+    if len(text) > NAME_BYTES_MAX or len(text.encode()) > NAME_BYTES_MAX:
         return f"{noun}: longer than {NAME_BYTES_MAX} bytes"
     return None
 
@@ -126,16 +129,23 @@ def closest(name: str, names: Iterable[str]) -> str | None:
     """The one of `names` that `name` was probably meant to be, or None if none is near.
 
     Near is an edit distance (insert, delete, replace, swap neighbours) of at most a third of the
-    longer text; of several equally near ones the first in text order.
+    longer text; of several equally near ones the first in text order. The work is bounded: among
+    very many names, only those with the most similar letters are compared.
     """
+    if len(name) > NAME_BYTES_MAX:
+        return None
+    letters = set(name)
+    similar = [each for each in names if abs(len(name) - len(each)) <= _distance_max(name, each)]
     best: tuple[int, str] | None = None
-    for candidate in sorted(names):
-        bound = max(len(name), len(candidate)) // 3
-        if abs(len(name) - len(candidate)) > bound:
-            continue
-        distance = _edit_distance(name, candidate)
-        if distance <= bound and (best is None or distance < best[0]):
-            best = (distance, candidate)
+    cells_left = SUGGESTION_CELLS_MAX
+    for candidate in sorted(similar, key=lambda each: (len(letters ^ set(each)), each)):
+        left, right = _without_common_ends(name, candidate)
+        cells_left -= (len(left) + 4) * (len(right) + 4)  # a short pair costs more than its table
+        if cells_left < 0:
+            break
+        found = (_edit_distance(left, right), candidate)
+        if found[0] <= _distance_max(name, candidate) and (best is None or found < best):
+            best = found
     return best[1] if best else None
 
 
@@ -148,6 +158,8 @@ def did_you_mean(name: object, names: Iterable[str]) -> str:
 def _validate(text: object, noun: str, *, wildcards: bool) -> str | None:
     if not isinstance(text, str) or not text:
         return f"{noun}: a non-empty text is needed"
+    if len(text) > TOPIC_BYTES_MAX:
+        return f"{noun}: longer than {TOPIC_BYTES_MAX} bytes"
     segments = text.split(".")
     if len(segments) > TOPIC_SEGMENTS_MAX:
         return f"{noun}: {len(segments)} segments, at most {TOPIC_SEGMENTS_MAX} are allowed"
@@ -182,6 +194,18 @@ def _compile(text: str) -> Callable[[str], bool]:
         parts[-1] = r".+"
     match = re.compile(r"\.".join(parts), re.DOTALL).fullmatch
     return lambda topic: match(topic) is not None
+
+
+def _distance_max(left: str, right: str) -> int:
+    return max(len(left), len(right)) // 3
+
+
+def _without_common_ends(left: str, right: str) -> tuple[str, str]:
+    """Remove the common prefix and suffix, which do not change the edit distance."""
+    for _ in range(2):
+        common = len(commonprefix((left, right)))
+        left, right = left[common:][::-1], right[common:][::-1]
+    return left, right
 
 
 def _edit_distance(left: str, right: str) -> int:

@@ -9,10 +9,12 @@ from typing import Any, Final
 import typer
 
 from pubsub.durations import in_largest_unit, parse_duration, show_duration
+from pubsub.limits import INTEGER_MAX
 
 SECONDS_MIN: Final = 0.1
+SECONDS_MAX: Final = 10**9  # 31 years; Python's timers overflow at ten times that
 _OLD_OPTIONS: Final = ("--ttl-ms", "--delay-ms", "--lease-ms", "--cooldown-ms", "--backoff-ms")
-_SIZE: Final = re.compile(r"([0-9]{1,15})([A-Za-z]*)")
+_SIZE: Final = re.compile(r"([0-9]{1,19})([A-Za-z]{0,3})")
 _BYTES: Final = {
     "": 1,
     "B": 1,
@@ -99,6 +101,8 @@ def _seconds(value: str | float) -> float:
         seconds = parse_duration(str(value)) / 1_000
     if not seconds >= SECONDS_MIN:
         raise ValueError(f"{value} is too short: {SECONDS_MIN} s is the least")
+    if seconds > SECONDS_MAX:
+        raise ValueError(f"{value} is too long: {SECONDS_MAX} s is the most")
     return seconds
 
 
@@ -110,4 +114,7 @@ def _size_bytes(text: str) -> int:
     match = _SIZE.fullmatch(text)
     if match is None or match[2] not in _BYTES or not int(match[1]):
         raise ValueError(f"a size like 1000, 10MiB or 2GB is needed, got {text!r}")
-    return int(match[1]) * _BYTES[match[2]]
+    size = int(match[1]) * _BYTES[match[2]]
+    if size > INTEGER_MAX:
+        raise ValueError(f"a size is at most {INTEGER_MAX} bytes, got {text!r}")
+    return size

@@ -21,7 +21,7 @@ from cluster.errors import TremulaError
 from hooks import effects
 from hooks.job_options import target
 from hooks.schedules.firing import LATEST, MISSED
-from hooks.schedules.timing import Timing, parse, remark
+from hooks.schedules.timing import Timing, parse, remark, stored
 from pubsub.durations import show_duration
 
 SHOWN: int = 5
@@ -129,7 +129,7 @@ async def _show(cli: Cli, name: NameArgument) -> None:
         found = await client.schedules.info(name)
     found["time_zone_data"] = await _zone_data(cli)
     definition = found["definition"]
-    timing = parse(definition["timing"])
+    timing = stored(definition)
     facts = [
         ("name", name),
         ("when", _when(timing)),
@@ -157,7 +157,7 @@ async def _next(
     async with cli.client() as client:
         found = await client.schedules.info(name)
         slots = await client.schedules.next(name, count)
-    timing = parse(found["definition"]["timing"])
+    timing = stored(found["definition"])
     cli.out.show({"name": name, "next_ms": slots}, lambda: _print_slots(cli, timing, slots))
 
 
@@ -239,7 +239,7 @@ def _print_slots(cli: Cli, timing: Timing, slots: list[int]) -> None:
 
 
 def _row(found: dict[str, Any]) -> list[object]:
-    timing = parse(found["definition"]["timing"])
+    timing = stored(found["definition"])
     return [
         found["name"],
         _when(timing),

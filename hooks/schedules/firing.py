@@ -13,7 +13,7 @@ import apsw
 from hooks.limits import FIRINGS_MAX
 from hooks.replicated import schedules
 from hooks.replicated.schedules import Schedule
-from hooks.schedules.timing import Timing, due_ms, following, moved, parse, shown_ms
+from hooks.schedules.timing import Timing, due_ms, following, moved, shown_ms, stored
 
 LATEST, ALL, NONE = "latest", "all", "none"
 MISSED: Final = (LATEST, ALL, NONE)
@@ -21,18 +21,27 @@ LATE_MS: Final = 60_000
 """A slot that is so late counts as missed."""
 MISSED_MAX: Final = 1_000
 """If more slots were missed, none is made up for: the next one is near, or the clock was wrong."""
+PLANNED_SLOTS_MAX: Final = 200
+PLANNED_MS_MAX: Final = 50 * 365 * 86_400_000
+"""One plan takes no further schedule once it has computed this many slots, or searched this much
+calendar time: each costs about 20 ms. The other schedules stay due for the next plan."""
 
 
 def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
     """The argument of `schedule.fire` for what is due; empty if nothing is."""
     found: list[list[Any]] = []
+    slots = searched_ms = 0
     for schedule in schedules.due(connection, wall_ms):
         try:
-            timing = parse(schedule.definition["timing"])
+            timing = stored(schedule.definition)
         except ValueError:
             continue  # this machine does not know its time zone; the next leader may
-        found += _firings(schedule, timing, wall_ms)
-        if len(found) >= FIRINGS_MAX:
+        own = _firings(schedule, timing, wall_ms)
+        found += own
+        slots += sum(1 + skipped for _, _, _, skipped, *_ in own)
+        if timing.cron is not None:
+            searched_ms += (own[-1][4] or wall_ms + PLANNED_MS_MAX) - own[0][1]
+        if len(found) >= FIRINGS_MAX or slots >= PLANNED_SLOTS_MAX or searched_ms >= PLANNED_MS_MAX:
             break
     return found[:FIRINGS_MAX]
 
@@ -54,7 +63,7 @@ def moves(connection: apsw.Connection, after: str, wall_ms: int) -> tuple[list[l
         if schedule.slot_ms is None or schedule.shown_ms is None:
             continue
         try:
-            timing = parse(schedule.definition["timing"])
+            timing = stored(schedule.definition)
         except ValueError:
             continue
         slot_ms = moved(timing, schedule.slot_ms, schedule.shown_ms, wall_ms)

@@ -12,10 +12,11 @@ minute or an hour that begins with `*` it follows real time instead.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from functools import lru_cache
 from hashlib import blake2b
-from itertools import islice
 from typing import Any, Final
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -33,6 +34,10 @@ ALIASES: Final = {
 EVERY_MS_MIN: Final = 1_000
 EXCLUDED_MAX: Final = 1_000
 """Days on which one schedule does not fire."""
+WHEN_CHARS_MAX: Final = 512  # a cron expression that lists every value of every field has 400
+ZONE_CHARS_MAX: Final = 64  # the longest name in the time zone database has 32
+_TEXT_FIELDS: Final = {"when": WHEN_CHARS_MAX, "cron": WHEN_CHARS_MAX, "zone": ZONE_CHARS_MAX}
+_COMPILED_MAX: Final = 1_024  # cached cron expressions
 _YEAR_MAX: Final = 9_000  # what `datetime` can still reckon with
 _END_MS: Final = int(datetime(_YEAR_MAX + 1, 1, 1, tzinfo=UTC).timestamp()) * 1000
 """No slot is so late. Instants are those of anybody who asks."""
@@ -57,6 +62,15 @@ class Timing:
         return {name: value for name, value in fields.items() if value and value != "UTC"}
 
 
+class _Cron(CronSim):
+    """A cron iterator that skips excluded days within its own search, which ends after 50 years."""
+
+    excluded: tuple[str, ...] = ()
+
+    def match_day(self, d: date) -> bool:
+        return super().match_day(d) and d.isoformat() not in self.excluded
+
+
 def parse(fields: Mapping[str, Any]) -> Timing:
     """The timing that somebody asks for; raises ValueError with a sentence. `when` stands for one
     of the three, as people write it: `0 2 * * *`, `10m`, `2027-01-15T09:00`."""
@@ -64,6 +78,10 @@ def parse(fields: Mapping[str, Any]) -> Timing:
     if unknown:
         raise ValueError(f"{unknown[0]}: a schedule has when, {', '.join(Timing.__slots__)}")
     given = {name: value for name, value in fields.items() if value is not None}
+    for name, chars_max in _TEXT_FIELDS.items():
+        value = given.get(name, "")
+        if isinstance(value, bytes | list | tuple | dict) or len(str(value)) > chars_max:
+            raise ValueError(f"{name}: expected a string of at most {chars_max} characters")
     if "when" in given:
         kind, value = _read(given.pop("when"), given.get("zone", "UTC"))
         if kind in given:
@@ -81,6 +99,16 @@ def parse(fields: Mapping[str, Any]) -> Timing:
         given["cron"] = _cron(given["cron"])
     _zone(given.get("zone", "UTC"))
     return Timing(**given)
+
+
+def stored(definition: Mapping[str, Any]) -> Timing:
+    """Return the timing of a stored schedule, which may predate a limit of `parse`.
+
+    Raises ValueError if this machine does not know its time zone.
+    """
+    fields = definition["timing"]
+    _zone(fields.get("zone", "UTC"))
+    return Timing(**{**fields, "excluded": tuple(fields.get("excluded", ()))})
 
 
 def following(timing: Timing, after_ms: int, after_shown_ms: int | None = None) -> int | None:
@@ -101,17 +129,22 @@ def following(timing: Timing, after_ms: int, after_shown_ms: int | None = None) 
 
 
 def upcoming(
-    timing: Timing, after_ms: int, number: int, after_shown_ms: int | None = None
+    timing: Timing,
+    after_ms: int,
+    number: int,
+    after_shown_ms: int | None = None,
+    *,
+    before_ms: int = _END_MS,
 ) -> list[int]:
-    """The next slots, at most so many."""
-
-    def slots() -> Any:
+    """Return up to `number` slots after `after_ms` and before `before_ms`."""
+    slots: list[int] = []
+    while len(slots) < number:
         slot_ms = following(timing, after_ms, after_shown_ms)
-        while slot_ms is not None:
-            yield slot_ms
-            slot_ms = following(timing, slot_ms)
-
-    return list(islice(slots(), number))
+        if slot_ms is None or slot_ms >= before_ms:
+            break
+        slots.append(slot_ms)
+        after_ms, after_shown_ms = slot_ms, None
+    return slots
 
 
 def shown_ms(timing: Timing, slot_ms: int) -> int | None:
@@ -136,7 +169,7 @@ def due_ms(name: str, timing: Timing, slot_ms: int) -> int:
     if not timing.jitter_ms:
         return slot_ms
     digest = blake2b(f"{name}@{slot_ms}".encode(), digest_size=8).digest()
-    return slot_ms + int.from_bytes(digest) % (timing.jitter_ms + 1)
+    return min(slot_ms + int.from_bytes(digest) % (timing.jitter_ms + 1), INTEGER_MAX)
 
 
 def remark(timing: Timing, slot_ms: int) -> str | None:
@@ -144,7 +177,7 @@ def remark(timing: Timing, slot_ms: int) -> str | None:
     if timing.cron is None:
         return None
     local = _local(slot_ms, _zone(timing.zone))
-    cron = CronSim(timing.cron, local)
+    cron = _compiled(timing.cron, UTC)
     if local.hour not in cron.hours or local.minute not in cron.minutes:
         return "moved: the clocks skip the time that was asked for"
     if local.replace(fold=0).utcoffset() != local.replace(fold=1).utcoffset():
@@ -175,13 +208,22 @@ def _next(
         label = _label(after_shown_ms, zone)
         # by other rules: 2:00 is over for that day, whatever instant it is now
         start = start if start.replace(fold=0) == label else label
-    for found in CronSim(timing.cron, start):
+    cron = copy(_compiled(timing.cron, zone))
+    cron.dt = start.replace(tzinfo=None) if cron.fixup_tz else start  # as its constructor does
+    cron.excluded = timing.excluded
+    for found in cron:
         if found.year > _YEAR_MAX:
             break
         # The label of a repeated hour may stand for an instant that is over.
         if (slot_ms := _instant(found)) > after_ms:
             return slot_ms
     return None
+
+
+@lru_cache(_COMPILED_MAX)
+def _compiled(expression: str, zone: tzinfo) -> _Cron:
+    """Parse an expression once: that can cost more than finding a slot. Iterate over a copy."""
+    return _Cron(expression, datetime(2001, 1, 1, tzinfo=zone))
 
 
 def _read(when: object, zone: object) -> tuple[str, object]:
@@ -223,7 +265,7 @@ def _cron(given: object) -> str:
             f"cron: five fields are needed (minute hour day month weekday), not {len(fields)}{hint}"
         )
     try:
-        never = next(CronSim(text, datetime(2001, 1, 1, tzinfo=UTC)), None) is None
+        never = next(copy(_compiled(text, UTC)), None) is None
     except CronSimError as error:
         raise ValueError(f'cron: "{text}": {str(error)[:1].lower()}{str(error)[1:]}') from None
     if never:

@@ -253,3 +253,23 @@ def test_bad_input_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     assert refused.code == "limit_exceeded"
     assert driver.do("schedule.remove", "s") is True
     assert schedules.page(driver.connection) == []
+
+
+def test_a_stored_expression_above_the_length_limit_still_fires() -> None:
+    """Earlier releases had no limit."""
+    driver = Driver()
+    definition = {"timing": {"cron": "*," * 5_000 + "* * * * *"}, "effects": [PUBLISH]}
+    first_ms = driver.wall_ms + SECOND
+    driver.do("schedule.define", "s", definition, first_ms, first_ms)
+    assert later(driver, 1) == 1
+    assert state(driver).slot_ms is not None
+
+
+def test_catching_up_is_planned_in_slices() -> None:
+    """After an outage, one plan does not compute the missed slots of every schedule."""
+    driver = Driver()
+    definition = {"timing": {"cron": "* * * * *"}, "effects": [PUBLISH]}
+    first_ms = driver.wall_ms + SECOND
+    for name in "abc":
+        driver.do("schedule.define", name, definition, first_ms, first_ms)
+    assert [later(driver, 10 * 3_600), *(later(driver, 0) for _ in range(3))] == [1, 1, 1, 0]
