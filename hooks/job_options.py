@@ -7,12 +7,12 @@ May not: load more than a program needs that only submits.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any, Final, Literal, TypedDict
 
+from pubsub import exact_json
 from pubsub.durations import in_ms, parse_duration, show_duration
 from pubsub.jobs.options import OF_JOBS, OF_QUEUES, Option, problem_of
 from pubsub.topics import did_you_mean
@@ -107,7 +107,7 @@ def encoded(payload: object, content_type: str | None = None) -> tuple[bytes, st
 
 def as_json(value: object) -> str:
     """A value in JSON; a TypeError or a ValueError says why it has none."""
-    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    return exact_json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, Any]:
@@ -157,7 +157,7 @@ def _wall_ms(at: object) -> int:
         moment = datetime.fromisoformat(at) if isinstance(at, str) else at
         assert isinstance(moment, datetime)
         return int(moment.timestamp() * 1_000)
-    except (AssertionError, ValueError, OverflowError):
+    except (AssertionError, ValueError, OverflowError, OSError):
         wanted = "a datetime or a text like 2027-01-15T09:00"
         raise ValueError(f"at: {wanted} is needed, got {at!r}") from None
 

@@ -47,6 +47,14 @@ def read_whole(file: BinaryIO, bytes_max: int) -> bytes:
     return data
 
 
+def shorten(text: str, bytes_max: int) -> str:
+    """Cut a diagnostic to `bytes_max` bytes of UTF-8, and end it with "..." if it was cut."""
+    encoded = text[: bytes_max + 1].encode(errors="replace")
+    if len(encoded) <= bytes_max:
+        return encoded.decode()
+    return encoded[: bytes_max - 3].decode(errors="ignore") + "..."
+
+
 def decode(data: bytes) -> str:
     """The text of a whole file. Raises NotText."""
     return "".join(_pieces(iter((data,)), None))

@@ -13,6 +13,8 @@ from typing import Any, Final, NamedTuple
 
 import jwt
 
+from pubsub.encoding import decode
+
 LEEWAY_S: Final = 30
 """So far may the provider's clock be off."""
 JWT_DOTS: Final = 2
@@ -61,7 +63,7 @@ class Provider(NamedTuple):
 
     def _key(self, token: str) -> Any:
         """The public key that the token says it was signed for."""
-        text = self.keys.read_text()
+        text = decode(self.keys.read_bytes())
         if text.lstrip()[:1] != "{":
             return _of_certificate(text) if "BEGIN CERTIFICATE" in text else text
         wanted = jwt.get_unverified_header(token).get("kid")

@@ -103,6 +103,14 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
         why = f": {running.last_line}" if running.last_line else ""
         await job.fail(describe_status(status) + why)
         return None
+    if running.printed_bytes > RESULT_BYTES_MAX:
+        reason = (
+            f"the command printed {running.printed_bytes} bytes, the limit is {RESULT_BYTES_MAX}"
+        )
+        cli.out.note(f"{job.id} {job.name}: the result is not kept: {reason}", style="yellow")
+        running.notes.add(f"the result is not kept: {reason}\n")
+        await running.notes.flush()
+        return None
     return _value(bytes(running.result))
 
 
@@ -111,6 +119,7 @@ class _Running:
 
     def __init__(self, process: trio.Process, job: Job) -> None:
         self.result = bytearray()
+        self.printed_bytes = 0
         self._end = ""  # of its log
         self._process = process
         self._job = job
@@ -134,7 +143,8 @@ class _Running:
         """All that it prints, and of that no more than a result can have."""
         assert self._process.stdout is not None, "asked for"
         async for data in self._process.stdout:
-            self.result += data[: RESULT_BYTES_MAX + 1 - len(self.result)]
+            self.printed_bytes += len(data)
+            self.result += data[: RESULT_BYTES_MAX - len(self.result)]
 
     async def read_log(self) -> None:
         """All that it writes to standard error, the end of which is kept."""

@@ -131,7 +131,7 @@ async def _submit(
         told = {"queue": queue, "id": job.id, "new": job.is_new}
         if wait:
             result = await job.wait(timeout_ms=int(cli.timeout_s * 1000))
-            cli.out.say(_text(result), {**told, "result": result})
+            _print_result(cli.out, result, told)
             return
     cli.out.say(f"job {job.id}" if job.is_new else f"job {job.id}, which was there", told)
 
@@ -206,7 +206,7 @@ async def _wait(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
     """Wait for the end of a job, as long as --timeout says, and print its result."""
     async with cli.client() as client:
         result = await client.job(queue, identity).wait(timeout_ms=int(cli.timeout_s * 1000))
-    cli.out.say(_text(result), {"queue": queue, "id": identity, "result": result})
+    _print_result(cli.out, result, {"queue": queue, "id": identity})
 
 
 async def _cancel(
@@ -354,6 +354,15 @@ def _row(job: dict[str, Any]) -> list[object]:
         None if starts is None else show_time(starts), job["order_key"], job["tenant"],
         Brief(job["unique_key"], 30),
     ]  # fmt: skip
+
+
+def _print_result(out: Output, result: object, fields: Mapping[str, object]) -> None:
+    """Print the result of a job. A pipe gets bytes that are not text unchanged."""
+    text = _text(result)
+    if isinstance(result, bytes) and text.encode() != result and not (out.people or out.as_json):
+        out.raw(result)
+    else:
+        out.say(text, {**fields, "result": result})
 
 
 def _text(result: object) -> str:

@@ -1,11 +1,12 @@
 """`cluster kv put | get | delete`: one key and its value."""
 
-import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, ClassVar
 
 import typer
 
+from cluster.cli.files import standard_input
 from cluster.cli.handled import WaitFor, check_handlers, finish_write
 from cluster.cli.late import Group
 from cluster.cli.outcome import Exit, Failure
@@ -14,8 +15,10 @@ from cluster.cli.quantities import count_of, duration_option
 from cluster.cli.session import BreakGlass, Cli, online
 from cluster.client import Client, Entry
 from cluster.client.effects import delete
+from cluster.errors import LimitExceeded
 from cluster.limits import VALUE_BYTES_MAX
 from cluster.protocol import LINEARIZABLE, LOCAL
+from pubsub.encoding import TooLarge, read_whole
 
 Key = Annotated[str, typer.Argument(help="The key.")]
 ExpectedRevision = Annotated[
@@ -132,16 +135,16 @@ def value_bytes(value: str | None, file: Path | None) -> bytes:
     """A value from the command line, from standard input (-) or from a file."""
     if (value is None) == (file is None):
         raise typer.BadParameter("give a value, - or --file")
-    if file is not None:
-        try:
-            with file.open("rb") as stream:
-                return stream.read(VALUE_BYTES_MAX + 1)  # one more is refused by name, not cut
-        except OSError as error:
-            raise Failure(f"{file}: {error.strerror}") from None
-    if value == "-":
-        return sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
-    assert value is not None
-    return value.encode(errors="surrogateescape")
+    if value not in (None, "-"):
+        return str(value).encode(errors="surrogateescape")
+    source = file or "standard input"
+    try:
+        with nullcontext(standard_input()) if file is None else file.open("rb") as stream:
+            return read_whole(stream, VALUE_BYTES_MAX)
+    except OSError as error:
+        raise Failure(f"{source}: {error.strerror}") from None
+    except TooLarge as error:
+        raise Failure(f"{source} {error}", word=LimitExceeded.kind) from None
 
 
 def entry_fields(entry: Entry) -> dict[str, object]:

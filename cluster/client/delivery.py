@@ -19,6 +19,7 @@ from cluster.errors import LimitExceeded, Malformed, TremulaError
 from hooks import effects
 from pubsub.consumer_groups.cursor import Verdict
 from pubsub.consumer_groups.failures import Failure
+from pubsub.encoding import shorten
 from pubsub.limits import (
     EFFECT_OPERATIONS_MAX,
     ERROR_BYTES_MAX,
@@ -194,7 +195,7 @@ def _error_text(error: object) -> str:
     """What is kept of an error; half of a surrogate pair, as in names of files, cannot travel."""
     if not isinstance(error, str):
         raise Malformed(f"the error is a text, got {error!r}")
-    return error.encode("utf-8", "replace")[:ERROR_BYTES_MAX].decode("utf-8", "ignore")
+    return shorten(error, ERROR_BYTES_MAX)
 
 
 def _is_within(value: object, low: int, high: int) -> bool:

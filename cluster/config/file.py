@@ -38,7 +38,7 @@ from hooks.configuration.durations import translate, without_unit
 from hooks.configuration.locate import key_lines, line_of
 from hooks.configuration.retired import take_out
 from hooks.configuration.terms import Path, Problem
-from pubsub.encoding import NotText, decode
+from pubsub.encoding import NotText, TooLarge, decode, read_whole
 from pubsub.topics import closest
 
 Credentials = TypeVar("Credentials", TlsSection, GatewaySection)
@@ -157,12 +157,9 @@ class _Places:
 def _read(path: FilePath) -> str:
     try:
         with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
-            raise ConfigError(
-                (Located(str(path), Problem((), f"is larger than {FILE_BYTES_MAX} bytes")),)
-            )
-        return decode(data)
+            return decode(read_whole(file, FILE_BYTES_MAX))
+    except TooLarge as error:
+        reason = str(error)
     except OSError as error:
         reason = f"cannot be read: {error.strerror}"
     except NotText as error:

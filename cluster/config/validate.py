@@ -25,7 +25,7 @@ from hooks.configuration.discovery import Directory, read_directory, read_handle
 from hooks.configuration.terms import Problem
 from hooks.handlers import frames
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from pubsub.encoding import decode
+from pubsub.encoding import decode, read_whole
 
 
 class _Code(NamedTuple):
@@ -85,7 +85,7 @@ def _table(path: Path) -> Mapping[str, object]:
     """What stands in a file, to see what kind it is; its problems are told by who reads it then."""
     try:
         with path.open("rb") as file:
-            return tomli.loads(decode(file.read(FILE_BYTES_MAX)))
+            return tomli.loads(decode(read_whole(file, FILE_BYTES_MAX)))
     except (OSError, ValueError, RecursionError):
         return {"node": {}}
 

@@ -30,7 +30,7 @@ from hooks.configuration.sections import (
 from hooks.execution.attempt import Function, bounded
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.registry import Registry, is_marked, marked
-from pubsub.encoding import NotText, decode
+from pubsub.encoding import NotText, TooLarge, decode, read_whole
 from pubsub.topics import closest
 
 FILE_BYTES_MAX: Final = 1 << 20  # as of a node's file: a megabyte of handlers is some other file
@@ -116,11 +116,10 @@ def read_handlers_file(path: Path, limits: HookLimits = DEFAULT_LIMITS) -> Handl
         return _unreadable(path, "is no plain file")  # to open a pipe would wait for its writer
     try:
         with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
-            return _unreadable(path, f"is larger than {FILE_BYTES_MAX} bytes")
-        text = decode(data)
+            text = decode(read_whole(file, FILE_BYTES_MAX))
         table = tomli.loads(text)
+    except TooLarge as error:
+        return _unreadable(path, str(error))
     except OSError as error:
         return _unreadable(path, f"cannot be read: {error.strerror}")
     except NotText as error:

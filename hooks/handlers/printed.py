@@ -10,9 +10,10 @@ from typing import Final
 
 import trio
 
-from hooks.execution.attempt import Note, bounded
+from hooks.execution.attempt import Note
 from hooks.limits import HookLimits
 from hooks.ports import Log
+from pubsub.encoding import shorten
 
 _READ_BYTES: Final = 64 * 1024
 _HEAD_BYTES: Final = 100  # of each line of a log: time, level, node, term and message
@@ -41,7 +42,7 @@ class Printed:
 
     async def follow(self, stream: trio.abc.ReceiveStream, ended: trio.Event) -> None:
         """Log what is printed, line by line; of a longer line the beginning."""
-        longest = self._line_bytes_max
+        longest = self._line_bytes_max + 1  # the extra byte shows that the line was cut
         line = b""
         while (data := await self._read(stream)) != b"":
             first, *others = data.split(b"\n")
@@ -63,7 +64,7 @@ class Printed:
 
     def _take(self, line: bytes) -> None:
         if line.strip() and self._has_room(len(line)):
-            text = bounded(line.decode(errors="replace"), self._line_bytes_max)
+            text = shorten(line.decode(errors="replace"), self._line_bytes_max)
             self._log.info(f"{self._what} printed", host=self._host, line=text)
 
     def _has_room(self, size: int) -> bool:

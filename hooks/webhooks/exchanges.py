@@ -10,6 +10,7 @@ from hooks.execution.attempt import Exchange
 from hooks.registry import HookContext
 from hooks.webhooks import signing
 from hooks.webhooks.exchange import Answer
+from pubsub.encoding import shorten
 
 _PROOFS: Final = ("authorization", "set-cookie")
 URL_BYTES_MAX: Final = 1_024
@@ -21,7 +22,7 @@ ANSWER_BYTES_MAX: Final = 1_024
 def sent(url: str, headers: Mapping[str, str], body: bytes, context: HookContext) -> Exchange:
     """A request that is on its way."""
     facts: dict[str, Any] = {
-        "url": url[:URL_BYTES_MAX],
+        "url": shorten(url, URL_BYTES_MAX),
         "id": headers[signing.ID],  # by which its receiver knows it
         "bytes": len(body),
     }
@@ -36,11 +37,16 @@ def answered(exchange: Exchange, answer: Answer) -> Exchange:
     """The same with its answer."""
     facts, _ = exchange
     headers = dict(list(_shown(answer.headers).items())[:HEADERS_MAX])
-    return {**facts, "status": answer.status, "headers": headers}, answer.body[:ANSWER_BYTES_MAX]
+    body = answer.body
+    if len(body) > ANSWER_BYTES_MAX:
+        body = body[: ANSWER_BYTES_MAX - 3] + b"..."
+    return {**facts, "status": answer.status, "headers": headers}, body
 
 
 def _shown(headers: Mapping[str, str]) -> dict[str, str]:
     return {
-        name[:HEADER_BYTES_MAX]: "..." if name.lower() in _PROOFS else text[:HEADER_BYTES_MAX]
+        name[:HEADER_BYTES_MAX]: "..."
+        if name.lower() in _PROOFS
+        else shorten(text, HEADER_BYTES_MAX)
         for name, text in headers.items()
     }

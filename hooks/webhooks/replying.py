@@ -46,8 +46,10 @@ def _is_object(reply: bytes) -> bool:
 
 
 def _discord(text: str, is_private: bool) -> dict[str, Any]:
+    if len(text) > DISCORD_CHARACTERS_MAX:
+        text = f"{text[: DISCORD_CHARACTERS_MAX - 3]}..."
     message: dict[str, Any] = {
-        "content": text[:DISCORD_CHARACTERS_MAX],
+        "content": text,
         "allowed_mentions": {"parse": []},
     }
     return {"type": 4, "data": {**message, "flags": ONLY_FOR_YOU} if is_private else message}
