@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.answer import answer_of
-from cluster.errors import Malformed, Rejected, TremulaError
+from cluster.errors import Malformed, Rejected
 from cluster.node.hooks.requests import service_of
 from cluster.server import webhooks
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
@@ -76,7 +75,7 @@ async def update(
 ) -> dict[str, Any]:
     """`webhook.update [id, definition, options]` -> the map of `webhook.show`. What the definition
     does not name stays; nil takes a key away."""
-    known, options = await _known(node, webhook), _checked(options)
+    known, options = _known(node, webhook), _checked(options)
     if "secret" in definition:
         raise Malformed("secret: `webhook.rotate` gives another one, and the old one time")
     given, contents = _read({**definition})
@@ -105,7 +104,7 @@ async def rotate(
     node: Node, principal: str, webhook: str, overlap_ms: int | None, secret: str | None
 ) -> dict[str, Any]:
     """`webhook.rotate [id, overlap_ms, secret]` -> the same with the new secret."""
-    known, now_ms = await _known(node, webhook), node.wall_ms()
+    known, now_ms = _known(node, webhook), node.wall_ms()
     until_ms = now_ms + (OVERLAP_MS if overlap_ms is None else overlap_ms)
     before = known.contents.get(SECRET, [])
     prefix = signing.PRIVATE if before and before[0][0].startswith(signing.PRIVATE) else None
@@ -124,7 +123,7 @@ async def rotate(
 async def enable(node: Node, principal: str, webhook: str, start: object) -> dict[str, Any]:
     """`webhook.enable [id, start]` -> the map of `webhook.show`; a receiver that has to show first
     that it knows the secret is asked."""
-    known = await _known(node, webhook)
+    known = _known(node, webhook)
     if known.is_verified is False:
         shown = await _verified(node, principal, webhook)
         if shown["problem"]:
@@ -140,7 +139,7 @@ async def test(
     service, event = service_of(node), event or {}
     if unknown := [key for key in event if key not in _EVENT]:
         raise Malformed(f"event: there is no {unknown[0]!r}; it has {', '.join(_EVENT)}")
-    handler = await _sender(node, webhook)
+    handler = _sender(node, webhook)
     topic = event.get("topic") or sample_topic(handler.pattern)
     delivery = made_up(service, {"payload": {"test": True}, **event, "topic": topic})
     if isinstance(delivery, Rejection):
@@ -176,9 +175,7 @@ async def resend(node: Node, principal: str, webhook: str, revision: int) -> dic
         raise Rejected("unknown_event", f"there is no event {revision}, or it is gone")
     if not found.definition.matches(events[0].topic):
         wanted = found.definition.pattern.text
-        raise Malformed(
-            f'event {revision} is of "{events[0].topic}", and {webhook} gets "{wanted}"'
-        )
+        raise Malformed(f'event {revision} does not match "{wanted}", the pattern of {webhook}')
     await node.client.deed(principal, "replay.start", [group, revision, revision])
     return {"webhook": webhook, "revision": revision, "from": "log"}
 
@@ -207,10 +204,9 @@ async def recover(node: Node, principal: str, webhook: str, since_ms: int) -> di
 # --- what they share ---
 
 
-async def _sender(node: Node, webhook: str) -> HandlerDefinition:
+def _sender(node: Node, webhook: str) -> HandlerDefinition:
     """The handler of a webhook, be it the cluster's, of which the service of this node may not have
     heard yet, or that of a file."""
-    await _catch_up(node)
     if (known := endpoints.find(node.machine.connection, webhook)) is not None:
         return _handler(node, known)
     found = find_handler(service_of(node), webhook)
@@ -282,15 +278,7 @@ async def _told(node: Node, contents: Mapping[str, Any]) -> dict[str, Any]:
     return {"secret": secret, "public_key": f"whpk_{b64encode(public).decode()}"}
 
 
-async def _catch_up(node: Node) -> None:
-    """Know what the cluster knows: somebody may just have made a webhook at another node."""
-    refusal = await answer_of(node.read_index)
-    if isinstance(refusal, TremulaError):
-        raise refusal
-
-
-async def _known(node: Node, webhook: str) -> Endpoint:
-    await _catch_up(node)
+def _known(node: Node, webhook: str) -> Endpoint:
     known = endpoints.find(node.machine.connection, webhook)
     if known is None:
         raise Rejected.of(endpoints.unknown(node.machine.connection, webhook))
