@@ -193,6 +193,7 @@ class Generation:
         nursery: trio.Nursery,
     ) -> HookService:
         self.runners = self._runners(nursery)
+        sends_webhooks = self._registry is None or HandlerType.WEBHOOK in self._registry.built_in
         return HookService(
             self._on.port,
             (*handlers, *(problem.handler for problem in self.problems if problem.handler)),
@@ -202,7 +203,7 @@ class Generation:
             load_problems=by_name(self.problems, [handler.name for handler in handlers]),
             predecessor=before,
             limits=self._on.limits,
-            has_endpoints=self.config.enabled and self._registry is None,
+            has_endpoints=self.config.enabled and sends_webhooks,
         )
 
     def _news(self, problems: Iterable[LoadProblem]) -> list[LoadProblem]:

@@ -4,7 +4,7 @@ means."""
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from time import time
@@ -45,8 +45,9 @@ class _Request(NamedTuple):
 class Webhooks:
     """Sends events; one for all webhooks of a node."""
 
-    def __init__(self, sender: Sender) -> None:
+    def __init__(self, sender: Sender, wall_s: Callable[[], float] = time) -> None:
         self._sender = sender
+        self._wall_s = wall_s
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Send the events of an attempt. Raises Refused or TryAgain unless they arrived."""
@@ -54,7 +55,7 @@ class Webhooks:
             await self._verify(settings)
             return
         try:
-            request = _request(context, settings)
+            request = _request(context, settings, self._wall_s())
         except (OSError, ValueError) as error:  # a file of this node, which somebody can mend
             raise TryAgain(_told(error)) from None
         body = request.body
@@ -76,17 +77,18 @@ class Webhooks:
             reason = f"its receiver answered {_CONTROL}: {wish}"
             await context.client.hooks.disable(context.handler, reason)
         if not answer.is_taken:
-            raise _refused(answer, settings, is_over=wish == "abort-message")
+            raise _refused(answer, settings, self._wall_s(), is_over=wish == "abort-message")
 
     async def _verify(self, settings: Mapping[str, Any]) -> None:
         """Nothing is delivered: the receiver shows that it knows the secret."""
-        keys, endpoint_id = kept.secrets(settings), settings.get("endpoint_id", "")
+        keys, endpoint_id = kept.secrets(settings, self._wall_s()), settings.get("endpoint_id", "")
         url, headers = _target(settings, _token(settings), _template(settings))
-        if problem := await verification_problem(self._sender, url, keys, endpoint_id, headers):
+        sender, wall_s = self._sender, self._wall_s
+        if problem := await verification_problem(sender, url, keys, endpoint_id, headers, wall_s):
             raise Refused(problem.replace(url, settings["url"]))  # which says no token
 
 
-def _request(context: HookContext, settings: Mapping[str, Any]) -> _Request:
+def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) -> _Request:
     deliveries, cluster_id = context.deliveries, context.cluster_id
     token, template = _token(settings), _template(settings)
     url, headers = _target(settings, token, template)
@@ -96,9 +98,9 @@ def _request(context: HookContext, settings: Mapping[str, Any]) -> _Request:
         found = filling.read(template)
         written = forms.of_template(found, deliveries[-1], cluster_id, settings, token)
     signed = signing.headers(
-        kept.secrets(settings),
+        kept.secrets(settings, now_s),
         forms.message_id(deliveries, cluster_id),
-        int(time()),
+        int(now_s),
         written.body,
         settings.get("endpoint_id", ""),
     )
@@ -135,24 +137,26 @@ def _told(error: OSError | ValueError) -> str:
     return str(error)
 
 
-def _refused(answer: Answer, settings: Mapping[str, Any], *, is_over: bool) -> Refused | TryAgain:
+def _refused(
+    answer: Answer, settings: Mapping[str, Any], now_s: float, *, is_over: bool
+) -> Refused | TryAgain:
     said = " ".join(answer.body.decode(errors="replace").split())[:_SHOWN]
     if "contents" in settings:  # whoever named the receiver need not be allowed to hear it
         said = ""
     what = f"{settings['url']} answered {answer.status}" + (f": {said}" if said else "")
     if is_over or is_final(answer.status, settings["final_statuses"]):
         return Refused(what)
-    after_ms = _retry_after_ms(answer.headers.get("retry-after", ""))
+    after_ms = _retry_after_ms(answer.headers.get("retry-after", ""), now_s)
     return TryAgain(what, after_ms, holds_ms=(after_ms or 0) if answer.status in _SLOWER else None)
 
 
-def _retry_after_ms(text: str) -> int | None:
+def _retry_after_ms(text: str, now_s: float) -> int | None:
     """Seconds, or a date; never more than a day."""
     if text.isascii() and text.isdigit():
         seconds = float(text[:9])
     else:
         try:
-            seconds = parsedate_to_datetime(text).timestamp() - time()
+            seconds = parsedate_to_datetime(text).timestamp() - now_s
         except (ValueError, TypeError):
             return None
     return int(min(max(seconds, 0), RETRY_AFTER_S_MAX) * 1000)

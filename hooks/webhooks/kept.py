@@ -5,18 +5,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from time import time
 from typing import Any
 
 from hooks.webhooks import signing
 from pubsub.encoding import NotText, decode_secret
 
 
-def lines(settings: Mapping[str, Any], key: str) -> list[str]:
+def lines(settings: Mapping[str, Any], key: str, now_ms: float = 0) -> list[str]:
     """Those that count now, none if the webhook has no such thing. Read each time: whoever rotates
     a secret changes the file."""
     if key in (kept := settings.get("contents") or {}):
-        now_ms = time() * 1000
         return [text for text, until_ms in kept[key] if until_ms is None or now_ms < until_ms]
     if (file := settings.get(key)) is None:
         return []
@@ -34,9 +32,9 @@ def text(settings: Mapping[str, Any], key: str) -> str | None:
     return None if file is None else _read(file)
 
 
-def secrets(settings: Mapping[str, Any]) -> list[str]:
+def secrets(settings: Mapping[str, Any], now_s: float) -> list[str]:
     """What a request is signed with: one signature for each."""
-    found = lines(settings, "secret_file")
+    found = lines(settings, "secret_file", now_s * 1000)
     for secret in found:
         if wrong := signing.secret_problem(secret):
             raise ValueError(f"{settings.get('secret_file') or 'secret'}: {wrong}")

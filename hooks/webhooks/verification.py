@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 from base64 import b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from hmac import compare_digest
 from time import time
 from types import MappingProxyType
@@ -31,6 +31,7 @@ async def verification_problem(
     keys: Sequence[str],
     endpoint_id: str = "",
     own_headers: Mapping[str, str] = _NONE,
+    wall_s: Callable[[], float] = time,
 ) -> str | None:
     """Ask a receiver for its proof: why it has none, or None if it passed. `keys`: all that are in
     force, `whsec_` or `whsk_`; `own_headers`: what each of its requests has."""
@@ -42,7 +43,7 @@ async def verification_problem(
         **own_headers,
         "Content-Type": "application/json",
         signing.CHALLENGE: challenge,
-        **signing.headers(keys, message_id, int(time()), _BODY, endpoint_id),
+        **signing.headers(keys, message_id, int(wall_s()), _BODY, endpoint_id),
     }
     with trio.move_on_after(TIMEOUT_S):
         try:
