@@ -1,6 +1,6 @@
 """How events are shown while they arrive: one line each for people, a CloudEvent for programs."""
 
-from cluster.cli.output import Output, cell
+from cluster.cli.output import Brief, Output, cell
 from cluster.cli.times import show_time
 from cluster.terminal import escape_line
 from hooks.events.publisher import cloud_event, payload
@@ -29,7 +29,7 @@ def event_line(event: Event) -> str:
     if facts.get("value_capture") == FULL:
         del facts["value_capture"]  # as nearly always
     shown = " ".join(
-        f"{name}={cell(value)[:VALUE_CHARACTERS_MAX]}"
+        f"{name}={cell(Brief(cell(value), VALUE_CHARACTERS_MAX))}"
         for name, value in facts.items()
         if name not in _ALREADY_SHOWN and value not in (None, {}, [])
     )

@@ -171,6 +171,12 @@ def test_pipes_get_values_tables_and_json_unchanged(endpoint: str) -> None:
     assert in_json[1:-1] in run("kv", "list").out
 
 
+def test_an_event_line_marks_a_value_that_it_cuts(endpoint: str) -> None:
+    """The reader can tell that there is more."""
+    run("pub", "long", "é" * 121)
+    assert f"payload={'é' * 120}… " in shown("sub", "long", "--from", "earliest", "--count", "1")
+
+
 def test_progress_is_neither_markup_nor_escape_sequences(monkeypatch: pytest.MonkeyPatch) -> None:
     """The display itself still draws on the terminal."""
     monkeypatch.setenv("TERM", "xterm")
