@@ -24,6 +24,8 @@ from cluster.client.requesting import in_ms, telling
 from cluster.errors import Fenced, LimitExceeded, Malformed
 from hooks.job_options import JSON, as_json
 from pubsub.consumer_groups.cursor import Verdict
+from pubsub.encoding import shorten
+from pubsub.jobs.options import OF_JOBS
 from pubsub.limits import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
 
 log: Final = logging.getLogger("tremula.jobs")
@@ -102,8 +104,10 @@ class Job:
     @property
     def timeout_ms(self) -> int | None:
         """So long may this attempt take."""
-        given = (self._delivery.event.headers or {}).get(ATTEMPT_HEADER)
-        return int(given) if given is not None and given.isdigit() else None
+        given = (self._delivery.event.headers or {}).get(ATTEMPT_HEADER, "")
+        # A submitter can set this header directly, without the checks of the option.
+        is_valid = given.isdecimal() and OF_JOBS["timeout_ms"].is_valid(int(given))
+        return int(given) if is_valid else None
 
     @property
     def data(self) -> bytes:
@@ -226,7 +230,7 @@ def error_text(error: str | BaseException) -> str:
         error = f"{summary}\n{lines}" if lines else summary
     if not isinstance(error, str):
         raise Malformed(f"the error is a text or an exception, got {error!r}")
-    return error.encode("utf-8", "replace")[:ERROR_BYTES_MAX].decode("utf-8", "ignore")
+    return shorten(error, ERROR_BYTES_MAX)
 
 
 def _end(result: object, effects: Iterable[Effect]) -> tuple[str | bytes | None, Verdict | None]:
