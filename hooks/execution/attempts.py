@@ -7,7 +7,16 @@ from typing import Final
 import trio
 
 from hooks.configuration.definition import HandlerType
-from hooks.execution.attempt import Attempt, Failed, NotYet, Outcome, Succeeded, bounded
+from hooks.configuration.endpoint_settings import EndpointSettings
+from hooks.execution.attempt import (
+    Attempt,
+    Failed,
+    FailureKind,
+    NotYet,
+    Outcome,
+    Succeeded,
+    bounded,
+)
 from hooks.execution.failing import Failing
 from hooks.execution.history import History
 from hooks.execution.partition import Item
@@ -96,6 +105,8 @@ class Attempts:
         self._newest[newest] = None
         on_end = partial(self._end, work, items, attempt, now_ms, wall_ms)
         outcome: Outcome | None = newest.failure  # its condition has failed already
+        if outcome is None and isinstance(attempt.handler.settings, EndpointSettings):
+            outcome = _outside_pattern(attempt)
         if outcome is None and attempt.handler.submits_jobs:
             outcome = Succeeded((submission(attempt),))
         if outcome is not None:
@@ -163,6 +174,17 @@ class Attempts:
         )  # fmt: skip
         for item in items:
             item.failures = joined(item.failures, failure)
+
+
+def _outside_pattern(attempt: Attempt) -> Failed | None:
+    """Fail a replayed or redriven event that a webhook's pattern does not match. It may belong to
+    an earlier pattern or an earlier webhook of this name, and the URL was authorized only for the
+    current pattern."""
+    handler = attempt.handler
+    if all(handler.matches(each.topic) for each in attempt.deliveries if each.replayed):
+        return None
+    error = f'not sent: the event does not match the current pattern "{handler.pattern.text}"'
+    return Failed(FailureKind.FILTER, error, final=True)
 
 
 def _note_delivery(
