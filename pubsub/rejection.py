@@ -13,3 +13,9 @@ class Rejection(NamedTuple):
 
     code: str
     detail: str
+
+
+def split_hint(detail: str) -> tuple[str, str | None]:
+    """Return a detail without the question that `topics.did_you_mean` adds, and the name in it."""
+    text, found, name = detail.rpartition('; did you mean "')
+    return (text, name.removesuffix('"?')) if found else (detail, None)

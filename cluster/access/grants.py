@@ -11,7 +11,8 @@ only begins inside a prefix is refused. Pure functions, so that brute force can 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from cluster.errors import Malformed
@@ -20,6 +21,10 @@ from pubsub.topics import did_you_mean, pattern_covers, validate_pattern
 
 ADMIN: Final = "admin"
 """Everything, tokens included."""
+ALL_NAMES: Final = "*"
+ALL_TOPICS: Final = ">"
+INDEXED_MAX: Final = 1_024
+"""Sets of grants whose index stays in memory."""
 
 
 class Need(NamedTuple):
@@ -28,9 +33,12 @@ class Need(NamedTuple):
     action: str
     scope: str = ""  # the first key, a pattern of topics, or a name
     end: str | None = None  # keys: the first that is not meant any more; "" for none, None: one key
+    is_concealed: bool = False  # the scope comes from the state, and the caller must not learn it
 
     def __str__(self) -> str:
         """The grant that would do."""
+        if self.is_concealed and (covers := _SCOPES[self.action]) is not None:
+            return f"{self.action}:{_WIDEST[covers]}"
         if not self.scope and self.end is None:
             return self.action
         return f"{self.action}:{self.scope}"
@@ -81,12 +89,44 @@ def parse(text: object) -> Grant:
 
 
 def missing(grants: Iterable[Grant], needs: Iterable[Need]) -> Need | None:
-    """The first need that no grant covers."""
-    held = tuple(grants)
+    """The first need that no grant covers. HOT."""
+    index = _indexed(tuple(grants))
+    if ADMIN in index:
+        return None
     for need in needs:
-        if not any(grant.covers(need) for grant in held):
+        if not _is_covered(need, index.get(need.action, {})):
             return need
     return None
+
+
+_Stems = dict[int, dict[str, list[Grant]]]
+"""Grants by the length and the text of their scope's literal beginning."""
+
+
+@lru_cache(INDEXED_MAX)
+def _indexed(grants: tuple[Grant, ...]) -> dict[str, _Stems]:
+    """Index grants by action, so that a request with many needs does not try each of them."""
+    index: dict[str, _Stems] = {}
+    for grant in grants:
+        is_literal = _SCOPES[grant.action] is _in_prefix
+        stem = grant.scope if is_literal else grant.scope.partition("*")[0].partition(">")[0]
+        for each in grant.all:
+            stems = index.setdefault(each.action, {}).setdefault(len(stem), {})
+            stems.setdefault(stem, []).append(grant)
+    return index
+
+
+def _is_covered(need: Need, stems: _Stems) -> bool:
+    for length, grants in stems.items():
+        for grant in grants.get(need.scope[:length], ()):
+            if grant.covers(need):
+                return True
+    return False
+
+
+def concealed(needs: Iterable[Need]) -> Iterator[Need]:
+    """Yield the same needs, such that a refusal names the widest grant instead of their scope."""
+    return (need._replace(is_concealed=True) for need in needs)
 
 
 def _in_prefix(prefix: str, need: Need) -> bool:
@@ -139,6 +179,7 @@ _IMPLIED: Final = {
 }  # fmt: skip
 """Who does something there may see it."""
 
+_WIDEST: Final[dict[Covers, str]] = {_in_prefix: "", _in_pattern: ALL_TOPICS, _in_names: ALL_NAMES}
 _EXAMPLES: Final[dict[Covers, Callable[[str], str]]] = {
     _in_prefix: lambda action: f'{action}:app/ for keys that begin with "app/", {action}: for all',
     _in_pattern: lambda action: f"{action}:orders.> for topics below orders, {action}:> for all",

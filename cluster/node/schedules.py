@@ -15,7 +15,7 @@ from cluster.vetoes.asked import NotYetHere, effects_of
 from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX
 from hooks.replicated import schedules
 from hooks.schedules.firing import MISSED, next_times
-from hooks.schedules.timing import Timing, parse, upcoming
+from hooks.schedules.timing import Timing, parse, stored, upcoming
 
 if TYPE_CHECKING:
     from cluster.node.node import Node
@@ -58,20 +58,26 @@ async def add(
 
 async def resume(node: Node, principal: str, name: str) -> object:
     """`schedule.resume [name]` -> whether it was paused."""
-    known, now_ms = await _known(node, name), _now_ms(node)
-    times = next_times(name, _parsed(known.definition["timing"]), now_ms)
-    return await node.client.deed(principal, "schedule.restart", [name, *times])
+    known, now_ms = _known(node, name), _now_ms(node)
+    times = next_times(name, _stored(known), now_ms)
+    arguments = [name, *times, *_digest(node, known)]
+    return await node.client.deed(principal, "schedule.restart", arguments)
 
 
 async def coming(node: Node, name: str, number: int | None) -> list[int]:
     """`schedule.next [name, number]` -> the next slots, as this node reckons."""
-    known = await _known(node, name)
+    refusal = await answer_of(node.read_index)  # it may just have been added at another node
+    if isinstance(refusal, TremulaError):
+        raise refusal
+    known = _known(node, name)
     if known.slot_ms is None:
         return []
     number = min(number or NEXT, NEXT_MAX)
     if (times := known.definition.get("times")) is not None:
         number = min(number, times - known.fired)
-    timing = _parsed(known.definition["timing"])
+        if number <= 0:  # it was resumed after its last time
+            return []
+    timing = _stored(known)
     # rare ones, like every 29th of February, take a while
     more = await node.blocking(upcoming, timing, known.slot_ms, number - 1, known.shown_ms)
     return [known.slot_ms, *more]
@@ -82,20 +88,19 @@ async def run(
 ) -> object:
     """`schedule.run [name, from_ms, to_ms]` -> how often it did what it does: once, now, or for
     each slot from one time up to before another."""
-    known, now_ms = await _known(node, name), _now_ms(node)
+    known, now_ms = _known(node, name), _now_ms(node)
     slots_ms = [now_ms]
     if from_ms is not None:
-        timing = _parsed(known.definition["timing"])
+        timing = _stored(known)
         end_ms = min(to_ms or now_ms, now_ms)
-        found = upcoming(timing, max(0, from_ms - 1), FIRINGS_MAX + 1)
-        slots_ms = [slot_ms for slot_ms in found if slot_ms < end_ms]
+        slots_ms = upcoming(timing, max(0, from_ms - 1), FIRINGS_MAX + 1, before_ms=end_ms)
         if len(slots_ms) > FIRINGS_MAX:
             raise Malformed(f"more than {FIRINGS_MAX} slots: ask for a shorter time")
     # as many slots in one entry as a request could bring bytes
     together = max(1, FIRED_BYTES_MAX // len(msgpack.packb(known.definition)))
-    done = 0
+    done, digest = 0, _digest(node, known)
     for batch in (slots_ms[at : at + together] for at in range(0, len(slots_ms), together)):
-        done += await node.client.deed(principal, "schedule.act", [name, batch])
+        done += await node.client.deed(principal, "schedule.act", [name, batch, *digest])
     return done
 
 
@@ -106,11 +111,19 @@ def _parsed(timing: dict[str, Any]) -> Timing:
         raise Malformed(str(problem)) from None
 
 
-async def _known(node: Node, name: str) -> schedules.Schedule:
-    """As the cluster has it now: somebody may just have added it at another node."""
-    refusal = await answer_of(node.read_index)
-    if isinstance(refusal, TremulaError):
-        raise refusal
+def _stored(schedule: schedules.Schedule) -> Timing:
+    try:
+        return stored(schedule.definition)
+    except ValueError as problem:
+        raise Malformed(str(problem)) from None
+
+
+def _digest(node: Node, known: schedules.Schedule) -> list[bytes]:
+    """Return the argument that makes an operation fail if the effects are replaced before it."""
+    return [known.digest] if node.machine.entry_version >= schedules.AUTHENTICATED_SINCE else []
+
+
+def _known(node: Node, name: str) -> schedules.Schedule:
     known = schedules.find(node.machine.connection, name)
     if known is None:
         raise Rejected.of(schedules.unknown(name))

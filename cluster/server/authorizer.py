@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from cluster.errors import TremulaError
+from cluster.access.event_needs import of_event
+from cluster.access.grants import concealed, missing
+from cluster.access.redaction import redact, restricted
+from cluster.errors import Forbidden, TremulaError
 from cluster.machine.fingerprints import FINGERPRINTS_SINCE
-from cluster.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind
+from cluster.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
 from cluster.server.admission import Credentials, Rights
 from cluster.server.arguments import is_linearizable
+from pubsub.events import Event
+from pubsub.rejection import Rejection
 
 if TYPE_CHECKING:
     from cluster.server.server import Server
@@ -24,6 +30,7 @@ class Authorizer:
     def __init__(self, server: Server, shown: Credentials, admitted: Rights) -> None:
         self.shown = shown
         self.admitted = admitted
+        self.restricted_grants = restricted(admitted.grants)  # None: it may read all data
         self._server = server
         self._rights: Rights | None = admitted
         self._fingerprint = server.node.machine.fingerprints[admitted.principal]
@@ -52,6 +59,29 @@ class Authorizer:
         except Exception as error:
             return self._server.contain(name, error)
         return None
+
+    def refusal_of_events(self, events: Iterable[Event]) -> TremulaError | None:
+        """Return Forbidden unless the caller may read all of these events."""
+        if (grants := self.restricted_grants) is None:
+            return None
+        need = missing(grants, concealed(need for event in events for need in of_event(event)))
+        if need is None:
+            return None
+        self._server.node.tell_refused(self.admitted.principal, str(need))
+        return Forbidden(self.admitted.principal, str(need))
+
+    def redacted(self, row: Request, args: list[Any], result: object) -> object:
+        """Return a result without the data that the caller may not read."""
+        if self.current_rights() is not self.admitted:
+            grants = () if self._rights is None else restricted(self._rights.grants)
+        else:
+            grants = self.restricted_grants
+        if grants is None or not row.redact or isinstance(result, Rejection | TremulaError):
+            return result
+        try:
+            return redact(row, args, result, grants, self._server.node.machine.connection)
+        except Exception as error:
+            return self._server.contain(row.name, error)
 
     def may_start(self, name: str, args: list[Any]) -> bool:
         """Check a request that has just arrived. False: the node must catch up to decide, since it

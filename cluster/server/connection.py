@@ -17,6 +17,7 @@ import msgpack
 import trio
 
 from cluster import protocol
+from cluster.access.redaction import without_foreign_hint
 from cluster.errors import (
     Malformed,
     Overloaded,
@@ -185,7 +186,7 @@ class Connection:
             status = ERROR
             error = Rejected.of(result) if isinstance(result, Rejection) else result
             self._server.count_limit(error, name)
-            result = error.to_wire()
+            result = without_foreign_hint(error, self.authorizer.admitted.grants).to_wire()
         answers = self._answers
         if not answers:
             self._server.unflushed.append(self)
@@ -424,11 +425,12 @@ class Connection:
         name, args, size = self._held.pop(request_id)
         self._pending_bytes -= size
         row = REQUESTS.get(name)
-        if row is None or row.kind in (Kind.MUTATION, Kind.DEED) or request_id not in self._pending:
+        if row is None or row.kind is Kind.MUTATION or request_id not in self._pending:
             return result
         if isinstance(result, TremulaError) and not isinstance(result, Rejected):
             return result  # it says nothing about the state
-        return self.authorizer.refusal(name, args) or result
+        refusal = None if row.kind is Kind.DEED else self.authorizer.refusal(name, args)
+        return refusal or self.authorizer.redacted(row, args, result)
 
     def _start_series(self, first_id: int, args: list[Any], raw_meta: Any, now: float) -> None:
         """Start requests that came as one, as one operation if that is possible. HOT."""

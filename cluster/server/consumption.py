@@ -64,9 +64,12 @@ class GroupStream(Stream):
     def pump(self, node: ServedNode, events_max: int) -> bool:
         """See `Stream`."""
         sent = self.consumption.pump(node, node.machine.connection, events_max)
-        # The group may have another pattern by now, or the caller other rights.
+        # The group may have another pattern by now, or the caller other rights. A replayed or
+        # redriven event may be of an earlier pattern, or of an earlier group with this name.
+        authorizer = self.caller.authorizer
         if (sent.changes or sent.events) and (
-            refusal := self.caller.authorizer.refusal(self.REQUEST, [self.consumption.group])
+            refusal := authorizer.refusal(self.REQUEST, [self.consumption.group])
+            or authorizer.refusal_of_events(each[3] for each in sent.events if len(each) > 3)
         ):
             self.finish(refusal)
             return False

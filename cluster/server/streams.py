@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import trio
 
+from cluster.access.redaction import redact_events
 from cluster.errors import (
     Compacted,
     LimitExceeded,
@@ -178,8 +179,9 @@ class SubscriptionStream(Stream):
         is_published = None if self.is_watch else node.machine.is_published
         pumped = self.subscription.pump(node, events_max, is_published=is_published)
         if pumped.events:
-            value = (pumped.first_number, pumped.events)
-            self.caller.send(self.request_id, EVENTS, value)
+            grants = self.caller.authorizer.restricted_grants
+            events = pumped.events if grants is None else redact_events(pumped.events, grants)
+            self.caller.send(self.request_id, EVENTS, (pumped.first_number, events))
             self.count(len(pumped.events))
         if pumped.bookmark is not None:
             self.caller.send(self.request_id, BOOKMARK, pumped.bookmark)

@@ -31,7 +31,7 @@ from hooks.limits import (
     ENDPOINTS_MAX,
     POLICY_DEPTH_MAX,
 )
-from hooks.replicated import deliveries, handler_groups, registrations, switches
+from hooks.replicated import authors, deliveries, handler_groups, registrations, switches
 from hooks.replicated.reported import is_plain, parse
 from pubsub import groups
 from pubsub.apply import Apply
@@ -119,6 +119,8 @@ def define(
         "INSERT OR REPLACE INTO endpoints VALUES(?, ?, ?, ?, ?, ?, ?)",
         (endpoint, version, packed, secrets, is_verified, created_ms, actor),
     )
+    if known is None or _is_takeover(known, definition, contents):
+        authors.record(apply, authors.WEBHOOK, endpoint)
     if is_verified is False:
         switches.disable(apply, endpoint, UNVERIFIED)
     registrations.note_change(connection)
@@ -151,6 +153,7 @@ def delete(apply: Apply, endpoint: Any) -> bool | Rejection:
     for table, column in _TABLES:
         connection.execute(f"DELETE FROM {table} WHERE {column} = ?", (endpoint,))
     deliveries.forget(connection, endpoint)
+    authors.forget(connection, authors.WEBHOOK, endpoint)
     registrations.note_change(connection)
     return True
 
@@ -203,6 +206,13 @@ def _refusal(
     if int(connection.execute("SELECT count(*) FROM endpoints").get) >= ENDPOINTS_MAX:
         return Rejection("limit_exceeded", f"a cluster has at most {ENDPOINTS_MAX} webhooks")
     return None
+
+
+def _is_takeover(known: Endpoint, definition: dict[str, Any], contents: Any) -> bool:
+    """Return whether a change makes its actor the author: it sets another URL, or it changes
+    nothing and so confirms the webhook. Other changes leave the author's receiver in place."""
+    is_same = (definition, contents) == (known.definition, known.contents)
+    return is_same or definition.get("url") != known.definition.get("url")
 
 
 def _changed(endpoint: str) -> Rejection:

@@ -31,6 +31,8 @@ CREATE TABLE IF NOT EXISTS failing_handlers(
 ) STRICT, WITHOUT ROWID;
 """
 WARNING_SHARE: Final = 5
+FAILED_FOR_LONG: Final = "its receiver has failed for long: "
+"""The reason for disabling a handler begins with this, and continues with its last error."""
 
 
 def note(apply: Apply, handler: Any, limit_ms: Any = None, error: Any = "") -> bool | Rejection:
@@ -50,7 +52,7 @@ def note(apply: Apply, handler: Any, limit_ms: Any = None, error: Any = "") -> b
     since_ms, warned_ms = row or (now_ms, None)
     step = _step(since_ms, warned_ms, now_ms, limit_ms)
     if step is _Step.DISABLE:
-        return switches.disable(apply, handler, f"its receiver has failed for long: {error}")
+        return switches.disable(apply, handler, FAILED_FOR_LONG + error)
     if step is _Step.WARN:
         warned_ms = now_ms
         since, until = apply.wall_ms - (now_ms - since_ms), apply.wall_ms + _notice_ms(limit_ms)

@@ -126,9 +126,8 @@ def _counts(node: str, packed: bytes, in_force: bytes | None, said: Mapping[str,
 def _forget(apply: Apply, node: str, name: str, said: Mapping[str, bytes]) -> str:
     if node not in said:
         return SAME
-    execute = apply.connection.execute
-    execute("DELETE FROM schedule_files WHERE name = ? AND node = ?", (name, node))
+    apply.connection.execute("DELETE FROM schedule_files WHERE name = ? AND node = ?", (name, node))
     if len(said) > 1:
         return KEPT
-    execute("DELETE FROM schedules WHERE name = ?", (name,))
+    schedules.delete(apply.connection, name)
     return REMOVED

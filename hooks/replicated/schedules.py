@@ -11,6 +11,7 @@ Times are on the wall clock, as people see it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from hashlib import sha256
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +19,7 @@ import apsw
 import msgpack
 
 from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX, SCHEDULE_BYTES_MAX, SCHEDULES_MAX
+from hooks.replicated import authors
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups.effect_unit import problem_of, run_together
@@ -29,7 +31,7 @@ from pubsub.rejection import Rejection
 from pubsub.topics import validate_name
 from pubsub.wall_clock import correction_at
 
-SCHEMA: Final = """
+SCHEMA: Final = f"""{authors.SCHEMA}
 CREATE TABLE IF NOT EXISTS schedules(
     name TEXT PRIMARY KEY,
     definition BLOB NOT NULL,        -- msgpack map: timing, effects and options, as they were given
@@ -55,6 +57,9 @@ CREATE INDEX IF NOT EXISTS schedules_by_due ON schedules(due_ms, name) WHERE due
 HEADERS: Final = ("schedule", "slot-ms")
 """What an event published by a schedule says of its firing."""
 HEADERS_AT: Final = 4  # among the arguments of `publish`
+AUTHENTICATED_SINCE: Final = 10
+"""The entry version from which on a job counts for a schedule only if the schedule submitted it,
+and a run or a restart carries the digest of the effects."""
 
 
 class Schedule(NamedTuple):
@@ -72,6 +77,11 @@ class Schedule(NamedTuple):
     failures: int
     last_ms: int | None
     error: str | None
+
+    @property
+    def digest(self) -> bytes:
+        """Identify the effects, for which a node has checked the caller's grants."""
+        return sha256(msgpack.packb(self.definition["effects"])).digest()
 
 
 def define(apply: Apply, name: Any, definition: Any, *times: Any) -> bool | Rejection:
@@ -107,6 +117,7 @@ def store(
         " shown_ms = excluded.shown_ms",
         (name, packed, expand(apply.meta)[0], slot_ms, due_ms, shown_ms),
     )
+    authors.record(apply, authors.SCHEDULE, name)
     return known is None
 
 
@@ -117,8 +128,14 @@ def remove(apply: Apply, name: Any) -> bool | Rejection:
         return known
     if refused := _unless_in_file(apply, name):
         return refused
-    apply.connection.execute("DELETE FROM schedules WHERE name = ?", (name,))
+    delete(apply.connection, name)
     return True
+
+
+def delete(connection: apsw.Connection, name: str) -> None:
+    """Delete the rows of a schedule."""
+    connection.execute("DELETE FROM schedules WHERE name = ?", (name,))
+    authors.forget(connection, authors.SCHEDULE, name)
 
 
 def pause(apply: Apply, name: Any) -> bool | Rejection:
@@ -131,11 +148,11 @@ def pause(apply: Apply, name: Any) -> bool | Rejection:
 
 
 def restart(
-    apply: Apply, name: Any, slot_ms: Any, due_ms: Any, shown_ms: Any = None
+    apply: Apply, name: Any, slot_ms: Any, due_ms: Any, shown_ms: Any = None, digest: Any = None
 ) -> bool | Rejection:
-    """`schedule.restart [name, slot_ms, due_ms, shown_ms]` -> whether it was paused. What passed
-    meanwhile is passed."""
-    known = _known(apply, name)
+    """`schedule.restart [name, slot_ms, due_ms, shown_ms, digest]` -> whether it was paused. What
+    passed meanwhile is passed."""
+    known = _known(apply, name, digest)
     if isinstance(known, Rejection):
         return known
     if not _are_times(slot_ms, due_ms, shown_ms):
@@ -182,10 +199,10 @@ def fire(apply: Apply, firings: Any) -> int | Rejection:
     return fired
 
 
-def act(apply: Apply, name: Any, slots_ms: Any) -> int | Rejection:
-    """`schedule.act [name, slots]` -> how many of them did what the schedule does, out of its
-    turn: nothing of what comes next changes."""
-    known = _known(apply, name)
+def act(apply: Apply, name: Any, slots_ms: Any, digest: Any = None) -> int | Rejection:
+    """`schedule.act [name, slots, digest]` -> how many of them did what the schedule does, out of
+    its turn: nothing of what comes next changes."""
+    known = _known(apply, name, digest)
     if isinstance(known, Rejection):
         return known
     if not isinstance(slots_ms, list | tuple) or not all(map(is_count, slots_ms)):
@@ -199,9 +216,14 @@ def act(apply: Apply, name: Any, slots_ms: Any) -> int | Rejection:
 
 def job_ended(apply: Apply, identity: int, error: str | None) -> None:
     """A job is done, or dead with an error: if a schedule submitted it, that is how it went."""
-    headers = job_tables.content_of(apply.connection, identity).headers or {}
-    schedule = find(apply.connection, headers.get(HEADERS[0], ""))
-    if schedule is not None:
+    content = job_tables.content_of(apply.connection, identity)
+    name, slot_ms = ((content.headers or {}).get(header, "") for header in HEADERS)
+    schedule = find(apply.connection, name)
+    if schedule is None:
+        return
+    # Any client can send these headers and this correlation id, but not as another actor.
+    is_firing = expand(content.meta)[:3] == (schedule.actor, f"{name}@{slot_ms}", None)
+    if is_firing or apply.version < AUTHENTICATED_SINCE:
         _count(apply, schedule, None if error is None else f"job {identity} is dead: {error}")
 
 
@@ -336,8 +358,11 @@ def _pause(apply: Apply, name: str) -> None:
     )
 
 
-def _known(apply: Apply, name: Any) -> Schedule | Rejection:
+def _known(apply: Apply, name: Any, digest: Any = None) -> Schedule | Rejection:
     known = find(apply.connection, name) if isinstance(name, str) else None
+    if known is not None and digest not in (None, known.digest):
+        detail = f'schedule "{name}" was replaced meanwhile: review it and try again'
+        return Rejection("revision_mismatch", detail)
     return known or unknown(name)
 
 

@@ -5,13 +5,17 @@ one, apply the effects of its handler here.
 """
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from pubsub.apply import Apply
 from pubsub.arguments import malformed
 from pubsub.events import compress, expand
 from pubsub.limits import EFFECT_HOPS_MAX, EFFECT_OPERATIONS_MAX
-from pubsub.rejection import Rejection
+from pubsub.rejection import Rejection, split_hint
+
+NO_HINTS_SINCE: Final = 10
+"""The entry version from which on a rejected effect suggests no other name. Its error is stored in
+a dead letter or a schedule, whose readers may have no grant for that name."""
 
 
 def apply_unit(apply: Apply, revision: int, operations: Any, hop: int = 1) -> Any:
@@ -69,8 +73,12 @@ def problem_of(operations: Any) -> Rejection | None:
 def run_together(apply: Apply, operations: Sequence[Sequence[Any]]) -> Any:
     """Apply operations, all or none; a Rejection changed nothing."""
     if len(operations) == 1:
-        return apply.run(*operations[0])  # refused alone, it changed nothing
-    return apply.atomically(lambda: _run_all(apply, operations))
+        result = apply.run(*operations[0])  # refused alone, it changed nothing
+    else:
+        result = apply.atomically(lambda: _run_all(apply, operations))
+    if result.__class__ is Rejection and apply.version >= NO_HINTS_SINCE:
+        return Rejection(result.code, split_hint(result.detail)[0])
+    return result
 
 
 def _run_all(apply: Apply, operations: Sequence[Sequence[Any]]) -> Rejection | None:

@@ -8,6 +8,7 @@ A job's id is the revision of the event that tells of its submission. What comes
 event as its cause.
 """
 
+import json
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
@@ -181,7 +182,7 @@ class Content(NamedTuple):
     payload: bytes
     content_type: str | None
     headers: dict[str, str] | None
-    policy: dict[str, Any]  # timeout_ms, max_attempts, backoff_ms, max_age_ms; as far as given
+    policy: dict[str, Any]  # the given timeout_ms, max_attempts, backoff_ms, max_age_ms, unique_ms
     meta: Meta | None  # of the submission
 
 
@@ -220,6 +221,17 @@ def home_of(connection: apsw.Connection, queue: object, identity: int) -> tuple[
         (identity, f"{QUEUE_PREFIX}{queue}", str(queue)),
     ).fetchone()
     return None if row is None else (row[0], row[1].removeprefix(QUEUE_PREFIX))
+
+
+def moved_to(connection: apsw.Connection, queue: str, job_ids: list[int]) -> list[str]:
+    """Return the present queues of those of the jobs that were moved out of `queue`."""
+    rows = connection.execute(
+        "SELECT DISTINCT g.name FROM json_each(?) AS wanted"
+        " CROSS JOIN job_moves AS m ON m.id = wanted.value AND m.queue = ?"
+        " JOIN jobs AS j ON j.id = m.id JOIN consumer_groups AS g ON g.id = group_id ORDER BY 1",
+        (json.dumps(job_ids), queue),
+    )
+    return [str(name).removeprefix(QUEUE_PREFIX) for (name,) in rows]
 
 
 def unfinished(connection: apsw.Connection, group_id: int, unique_key: str) -> Job | None:

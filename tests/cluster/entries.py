@@ -78,6 +78,7 @@ TABLES = (
     "access_certificate_role",
     "endpoints",
     "deliveries",
+    "authors",
 )
 
 CHANGED = "hooks.audit.changed"
@@ -90,7 +91,14 @@ class Driver:
     `commits_each`: write each entry, or leave it to the test what is written together.
     """
 
-    def __init__(self, path: str | Path = ":memory:", *, commits_each: bool = True) -> None:
+    def __init__(
+        self,
+        path: str | Path = ":memory:",
+        *,
+        commits_each: bool = True,
+        version: int = operations.VERSION,
+    ) -> None:
+        self.version = version  # of the entries with operations
         self.commits_each = commits_each
         self.path = path
         self.machine = Machine(state.open_state(path))
@@ -114,7 +122,7 @@ class Driver:
 
     def entry(self, *payloads: bytes) -> Applied:
         """Apply packed operations as one entry."""
-        body = operations.seal(payloads, self.wall_ms, self.elapsed_ms)
+        body = operations.seal(payloads, self.wall_ms, self.elapsed_ms, self.version)
         return self.apply(bytes((REGULAR,)) + body)
 
     def digest_after(self, *payloads: bytes) -> bytes:

@@ -11,11 +11,20 @@ from cluster.access.grants import ACTIONS, Grant
 from cluster.access.needs import needs_of
 from cluster.answer import answer_of
 from cluster.client import Client, ClientOptions, open_client
-from cluster.errors import Forbidden, Overloaded, Rejected, Unauthorized, UnknownRequest
+from cluster.errors import (
+    Forbidden,
+    LimitExceeded,
+    Malformed,
+    Overloaded,
+    Rejected,
+    Unauthorized,
+    UnknownRequest,
+)
 from cluster.machine.operations import pack
 from cluster.requests import REQUESTS, Kind
 from cluster.server.admission import Credentials, Rights
 from tests.cluster.client_cluster import QUICK, Cluster, cluster_of
+from tests.cluster.entries import Driver
 from tests.cluster.waiting import until
 
 FREE = {
@@ -135,6 +144,18 @@ async def test_the_whole_of_a_request_must_be_granted(
             assert await outcome(client, name, args) == lacking
 
 
+@pytest.mark.parametrize(
+    ("name", "args"),
+    [("txn", ["abc", []]), ("batch", ["abc"]), ("batch", [["abc"]]), ("publish_batch", ["abc"]),
+     ("veto.override", ["why", "txn", ["abc", []]]), ("job.retry", ["q", b"abc"]),
+     ("subscribe", ["a." * 10_000])],
+)  # fmt: skip
+def test_the_check_refuses_a_string_that_it_would_take_apart(name: str, args: list[Any]) -> None:
+    """One of some megabytes would block the node for seconds."""
+    with pytest.raises((Malformed, LimitExceeded)):
+        needs_of(REQUESTS[name], args, Driver().connection)
+
+
 async def test_who_answers_needs_a_grant_for_the_topic_of_the_request() -> None:
     """A request that the node has not applied yet is no way round it: the client waits for it."""
     async with cluster_of(1) as cluster:
@@ -143,7 +164,7 @@ async def test_who_answers_needs_a_grant_for_the_topic_of_the_request() -> None:
         other = await apply(cluster, "emit", "orders.ask", None, b"", None, None, None, 1000)
         async with client_with(cluster, token) as client:
             assert await client.respond(mine, b"1.20")
-            assert await outcome(client, "respond", [other, b""]) == "topics.respond:orders.ask"
+            assert await outcome(client, "respond", [other, b""]) == "topics.respond:>"
             with pytest.raises(Overloaded):
                 await client.respond(other + 1, b"", timeout_ms=50)
 
@@ -214,7 +235,7 @@ async def test_nothing_is_free_by_being_forgotten() -> None:
             assert row.permission, f"{name} says nothing about who may ask for it"
             if row.permission.endswith("()") or " " in row.permission:
                 continue
-            (need,) = needs_of(row, [], state)
+            (need,) = needs_of(row, ["name"], state)
             assert need.action in ACTIONS, name
             assert need.action in ("observe", "handlers", "vetoes.write", "admin"), (
                 f"{name} does not say where"

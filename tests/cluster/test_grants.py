@@ -106,3 +106,15 @@ def test_who_does_something_there_may_see_it() -> None:
     assert not grant.covers(Need("jobs.manage", "mail"))
     assert not grant.covers(Need("jobs.read", "sms"))
     assert [*map(str, grant.all)] == ["jobs.work:mail", "jobs.read:mail"]
+
+
+def test_the_index_of_grants_agrees_with_trying_each() -> None:
+    """For all pairs of a small set of grants, including scopes with wildcards in them."""
+    scopes = ["", "a", "a*", "a.b", "a.*", "a.>", "*.b", "*", ">", "ab"]
+    actions = ["keys.read", "topics.read", "groups.use", "groups.read"]
+    needs = [Need(*each) for each in product(actions, scopes[1:])]
+    grants = [Grant("observe"), Grant("admin"), *(Grant("keys.read", each) for each in scopes)]
+    grants += [Grant("topics.read", each) for each in scopes if not validate_pattern(each)]
+    grants += [Grant("groups.use", each) for each in scopes[1:] if "*" not in each[:-1]]
+    for held, need in product(product(grants, repeat=2), needs):
+        assert (missing(held, [need]) is None) == any(grant.covers(need) for grant in held)

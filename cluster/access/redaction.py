@@ -1,0 +1,274 @@
+"""Remove from a response the data that the caller's grants do not cover.
+
+The column `redact` of cluster/requests.py names a function of this file. Names, settings and
+counters stay. Keys, values, payloads and error texts are replaced by `REDACTED`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+import apsw
+import msgpack
+
+from cluster.access import group_needs
+from cluster.access.event_needs import (
+    ALL_DATA,
+    QUOTES,
+    Needs,
+    of_disabled_reason,
+    of_event,
+    of_job,
+    of_objection,
+    of_topic,
+    reading,
+)
+from cluster.access.grants import Grant, Need, missing
+from cluster.access.needs import of_effects
+from cluster.errors import DefiniteError, Rejected, TremulaError
+from cluster.requests import Request
+from hooks.configuration.terms import ExecutionMode
+from hooks.jobs.submission import EVENT_TYPE
+from hooks.replicated import registrations
+from pubsub import log
+from pubsub.events import Event
+from pubsub.jobs import job_tables
+from pubsub.jobs.options import QUEUE_PREFIX
+from pubsub.rejection import split_hint
+
+REDACTED: Final = "[redacted]"
+Grants = tuple[Grant, ...]
+Row = dict[str, Any]
+
+_READ_ACTIONS: Final = {
+    "keys.write": "keys.read", "topics.publish": "topics.read", "topics.respond": "topics.read",
+    "jobs.submit": "jobs.read", "jobs.manage": "jobs.read",
+}  # fmt: skip
+
+
+class _Request(NamedTuple):
+    """A request whose result is being redacted."""
+
+    args: list[Any]
+    grants: Grants
+    connection: apsw.Connection
+
+    def allows(self, needs: Needs) -> bool:
+        return missing(self.grants, needs) is None
+
+
+def restricted(grants: Grants | None) -> Grants | None:
+    """Return the grants, or None if they allow reading all data, so that nothing is redacted."""
+    return None if grants is None or missing(grants, ALL_DATA) is None else grants
+
+
+def redact(
+    row: Request, args: list[Any], result: Any, grants: Grants, connection: apsw.Connection
+) -> Any:
+    """Return the result of a successful request as its caller may see it."""
+    if result is None:
+        return None
+    column, request = row.redact, _Request(args, grants, connection)
+    function = _FUNCTIONS[column.strip("[]")]
+    if column.startswith("["):
+        return [function(each, request) for each in result]
+    return function(result, request)
+
+
+def redact_events(events: Sequence[Event], grants: Grants) -> list[Event]:
+    """Return events without what they quote from outside the grants."""
+    return [_event(event, grants) if event.topic in QUOTES else event for event in events]
+
+
+def without_foreign_hint(error: TremulaError, grants: Grants | None) -> TremulaError:
+    """Drop a "did you mean" that names a queue or a group which the caller cannot list or use."""
+    if not isinstance(error, Rejected) or error.code not in ("unknown_queue", "unknown_group"):
+        return error
+    detail, meant = split_hint(error.detail)
+    if meant is None or grants is None:
+        return error
+    group = QUEUE_PREFIX + meant if error.code == "unknown_queue" else meant
+    options = Need("observe"), group_needs.by_name("read", group)
+    if any(missing(grants, [need]) is None for need in options):
+        return error
+    return replace(error, detail=detail)
+
+
+def _event(event: Event, grants: Grants) -> Event:
+    quote = QUOTES[event.topic]
+    if missing(grants, quote.needs(event)) is None:
+        return event
+    data = (_blank(item) if at in quote.positions else item for at, item in enumerate(event.data))
+    return event._replace(key=None, data=tuple(data), correlation_id=None, traceparent=None)
+
+
+def _blank(value: Any) -> Any:
+    """Return a value of the same type without the content."""
+    if isinstance(value, str):
+        return REDACTED
+    if isinstance(value, bytes):
+        return REDACTED.encode()
+    return type(value)() if isinstance(value, dict | list | tuple) else value
+
+
+def _without(row: Row, *fields: str) -> Row:
+    return {name: _blank(value) if name in fields else value for name, value in row.items()}
+
+
+# --- events and groups ---
+
+
+def _page(page: Sequence[Any], request: _Request) -> Any:
+    return redact_events(page[0], request.grants), *page[1:]
+
+
+def _fetched(result: list[Any], request: _Request) -> Any:
+    """Leave out leased events that the caller may not read. They are delivered again when the lease
+    expires, and become dead letters if no member may read them. HOT."""
+    has_jobs = job_tables.is_queue(request.connection, request.args[0])
+    topics: dict[str, bool] = {}  # whether all events of the topic are readable
+
+    def is_readable(event: Event | int) -> bool:
+        if isinstance(event, int):  # retention removed it
+            return True
+        if has_jobs:
+            return event.data[1] != EVENT_TYPE or request.allows(of_job(event))
+        if event.topic not in topics:
+            topics[event.topic] = request.allows(reading(event.topic))
+        return topics[event.topic]
+
+    # A redelivery has the original event as its third item.
+    leased = [item for item in result[2] if is_readable(item[2] if len(item) > 2 else item[1])]
+    return [*result[:2], leased, *result[3:]]
+
+
+def _letter(letter: Row, request: _Request) -> Row:
+    event = letter.get("event")
+    if not job_tables.is_queue(request.connection, request.args[0]):
+        needs = of_topic(letter["topic"], letter["key"]) if event is None else of_event(event)
+    else:
+        needs = _of_job_name(letter["topic"], request) if event is None else of_job(event)
+    if request.allows(needs):
+        return letter
+    hidden = _without(letter, "topic", "key", "error", "failures")
+    return hidden if event is None else {**hidden, "event": None}
+
+
+def _replay(replay: Row, request: _Request) -> Row:
+    pattern = replay["pattern"]
+    needs = ALL_DATA if pattern is None else of_topic(pattern, replay["key"])
+    return replay if request.allows(needs) else _without(replay, "key")
+
+
+# --- jobs that contain an event (hooks/jobs/submission.py) ---
+
+
+def _of_job_name(name: str | None, request: _Request) -> Needs:
+    """Return the needs for a job in a listing, which does not load payloads."""
+    handler = registrations.find(request.connection, name or "")
+    policy = {} if handler is None else msgpack.unpackb(handler.policy)
+    return reading(policy["pattern"]) if policy.get("execution_mode") == ExecutionMode.JOB else ()
+
+
+def _listed_job(job: Row, request: _Request) -> Row:
+    if job["order_key"] is None or request.allows(_of_job_name(job["name"], request)):
+        return job
+    return _without(job, "order_key", "held_by")
+
+
+def _job(job: Row, request: _Request) -> Row:
+    home = job_tables.home_of(request.connection, *request.args[:2])
+    event = home and job_tables.event_of(
+        request.connection, QUEUE_PREFIX + home[1], request.args[1]
+    )
+    if not event or request.allows(of_job(event)):
+        return job
+    return _without(job, "order_key", "held_by", "payload", "log", "result", "error", "failures")
+
+
+# --- schedules ---
+
+
+def _schedule(schedule: Row, request: _Request) -> Row:
+    """Show the data of the effects to a caller who could read it or write it."""
+    effects = schedule["definition"]["effects"]
+    try:
+        needs = of_effects(effects, request.connection)
+    except DefiniteError:  # the effects are malformed, or wait for a later request
+        needs = list(ALL_DATA)
+    reads = [need._replace(action=_READ_ACTIONS.get(need.action, need.action)) for need in needs]
+    if request.allows(reads):
+        return schedule
+    if request.allows(needs):  # the error of a job belongs to its queue
+        of_jobs = (need for need in reads if need.action == "jobs.read")
+        return schedule if request.allows(of_jobs) else _without(schedule, "error")
+    targets = [
+        [name, [_target(name, at, each) for at, each in enumerate(args)]] for name, args in effects
+    ]
+    definition = {**schedule["definition"], "effects": targets}
+    return {**_without(schedule, "error"), "definition": definition}
+
+
+def _target(effect: str, position: int, argument: Any) -> Any:
+    """Keep the key, topic, queue or job name of an effect."""
+    is_name = isinstance(argument, str) and position <= (effect == "job.submit")
+    return argument if is_name else _blank(argument)
+
+
+# --- handlers, webhooks and veto rules ---
+
+
+def _without_reason(row: Row) -> Row:
+    return _without(row, "disabled_reason") if of_disabled_reason(row["disabled_reason"]) else row
+
+
+def _handler(handler: Row, request: _Request) -> Row:
+    """Hide errors, which may quote anything that the handler has read."""
+    shown = {**_without_reason(handler)}
+    for field in ("letters", "dead_letters"):
+        if isinstance(handler.get(field), list):
+            shown[field] = [_without(letter, "error") for letter in handler[field]]
+    return shown
+
+
+def _outcome(outcome: Row, request: _Request) -> Row:
+    event = log.event_at(request.connection, outcome["revision"])
+    is_readable = outcome["state"] == "pending" or (event and request.allows(of_event(event)))
+    return outcome if is_readable else _without(outcome, "because")
+
+
+def _finding(finding: Row, request: _Request) -> Row:
+    """Cut the error from "HANDLER: WHAT HAPPENED: ERROR" (cluster/node/hooks/port.py)."""
+    if finding["check"] != "handlers":
+        return finding
+    return {**finding, "detail": ": ".join(finding["detail"].split(": ")[:2])}
+
+
+def _delivery(delivery: Row, request: _Request, webhook: str | None = None) -> Row:
+    """Hide the error and the receiver's headers unless the caller may read what was sent."""
+    handler = registrations.find(request.connection, webhook or request.args[0])
+    needs: Needs = ALL_DATA
+    if handler is not None and delivery["revision"] > handler.revision:  # under this pattern
+        needs = reading(msgpack.unpackb(handler.policy)["pattern"])
+    return delivery if request.allows(needs) else _without(delivery, "error", "headers")
+
+
+def _webhook(webhook: Row, request: _Request) -> Row:
+    last = webhook["last"] and _delivery(webhook["last"], request, webhook["webhook"])
+    return {**_without_reason(webhook), "last": last}
+
+
+def _rule(rule: Row, request: _Request) -> Row:
+    last = rule["last"]
+    if last is None or request.allows(of_objection(last["operation"], last["about"])):
+        return rule
+    return {**rule, "last": _without(last, "about", "reason")}
+
+
+_FUNCTIONS: Final[dict[str, Callable[[Any, _Request], Any]]] = {
+    "page": _page, "fetched": _fetched, "letter": _letter, "replay": _replay, "job": _job,
+    "listed_job": _listed_job, "schedule": _schedule, "handler": _handler, "outcome": _outcome,
+    "finding": _finding, "delivery": _delivery, "webhook": _webhook, "rule": _rule,
+}  # fmt: skip
