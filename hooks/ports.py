@@ -4,13 +4,16 @@ One port per node, no module state: many nodes live in one process.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import apsw
 import trio
 
 from hooks.effects import Effect
 from pubsub.events import Event
+
+if TYPE_CHECKING:
+    from hooks.conditions.evaluator import Evaluator
 
 Spawn = Callable[..., Awaitable[trio.Process]]  # the signature of trio.lowlevel.open_process
 
@@ -159,6 +162,10 @@ class ClusterPort(Protocol):
 
     @property
     def log(self) -> Log: ...
+
+    @property
+    def evaluator(self) -> "Evaluator":
+        """Runs the conditions that are too costly for the event loop."""
 
     async def submit(
         self, name: str, arguments: Sequence[object], *, actor: str | None = None

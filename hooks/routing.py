@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
-from hooks.conditions.condition import Condition, condition
+from hooks.conditions.condition import Condition, ConditionFailed, condition
 from hooks.configuration.definition import HandlerDefinition
 from hooks.delivery import Delivery
 from pubsub.topics import compiled, is_reserved
@@ -38,27 +38,32 @@ class Decision(NamedTuple):
 _MATCH = Decision(Verdict.MATCH)
 
 
-def decide(
+def decide_topic(
     definition: HandlerDefinition, delivery: Delivery, publish_topics: Sequence[str]
 ) -> Decision:
-    """Whether `delivery` is for the handler; `publish_topics` are the patterns in force."""
+    """Decide by the topic alone; `publish_topics` are the active patterns. The filter follows."""
     topic = delivery.topic
     if not definition.matches(topic):
         return Decision(Verdict.PATTERN, definition.wants)
     # Who triggers a handler by hand means it.
     if not delivery.triggered and not is_published(topic, publish_topics):
         return Decision(Verdict.NOT_PUBLISHED, ", ".join(publish_topics))
-    return decide_filter(definition, delivery)
+    return _MATCH
 
 
-def decide_filter(definition: HandlerDefinition, delivery: Delivery) -> Decision:
-    """The last step alone, for an event whose topic is known to fit. HOT."""
+def decide_filter(
+    definition: HandlerDefinition, delivery: Delivery, inline: bool = False
+) -> Decision:
+    """Decide by the filter. With `inline` it may raise Costly. Hot path."""
     if definition.filter is None:
         return _MATCH
     asked = condition(definition.filter)
-    if not isinstance(asked, Condition):
-        return Decision(Verdict.ERROR, asked.text)
-    found = asked.decide(delivery)
+    found = asked.decide(delivery, inline) if isinstance(asked, Condition) else asked
+    return decision_of(definition, found)
+
+
+def decision_of(definition: HandlerDefinition, found: bool | ConditionFailed) -> Decision:
+    """Turn the result of a handler's filter into a decision. Hot path."""
     if found is True:
         return _MATCH
     if found is False:

@@ -4,17 +4,17 @@ Every node evaluates conditions in its one loop, so this module takes only a par
 whose cost can be told from the text and from the sizes of the values that it names
 (`Clause.cost`). Nothing in it grows faster than the product of the length of a clause and of the
 sizes that it names: no list is gone through inside of another, none is made (the library needs
-quadratic time for it), and of regular expressions only such are taken that stay small, because they
-are compiled at each evaluation. A macro goes through lists only: the order of a map differs from
-process to process, and with it which of two elements is asked first. Deciding code.
+quadratic time for it), and of regular expressions only such are taken that stay small. A macro goes
+through lists only: the order of a map differs from process to process, and with it which of two
+elements is asked first. Deciding code.
 """
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from hooks.conditions.expression import Expression, ExpressionError, Token, read
+from hooks.conditions.patterns import folds_wide_class, regex_weight
 from hooks.limits import CONDITION_MACROS_MAX, CONDITION_REGEXES_MAX, REGEX_WEIGHT_MAX
 from pubsub.topics import did_you_mean
 
@@ -49,21 +49,6 @@ _SCANS_NOTHING: Final = frozenset(("has", "type", "matches"))  # `matches` count
 TOKEN_COST: Final = 128  # a step that looks at nothing large
 REGEX_COST: Final = 1_000  # to compile one, for each unit of its weight
 REGEX_SHARE: Final = 8  # an expression of this weight costs one unit for each byte that it sees
-_CHARACTER_WEIGHT: Final = 8
-_CLASS_WEIGHTS: Final = (
-    (re.compile(r"\\[wWpP]"), 256),  # the letters of all scripts: some 250 microseconds each
-    (re.compile(r"\\[bBdDsS]"), 64),
-)
-_SPACED: Final = re.compile(r"\(\?[A-Za-z-]*x")
-_REGEX_PART: Final = re.compile(
-    r"""(?P<escape>\\(?:[pP](?:\{[^{}]*\}|.)|[xuU]\{[^{}]*\}|b\{[a-z-]*\}|.))
-    |(?P<set>\[\^?\]?(?:\\.|\[:\^?[a-z]+:\]|[^\[\]\\])*\])
-    |(?P<open>\()|(?P<close>\))
-    |(?P<count>\{[^{}]*\})
-    |(?P<again>[*+?])
-    |(?P<character>.)""",
-    re.VERBOSE | re.DOTALL,
-)
 
 
 class Read(NamedTuple):
@@ -97,8 +82,9 @@ class Clause:
     reads: list[Read] = field(default_factory=list)  # one for each place
     macros: list[Macro] = field(default_factory=list)
     scans: int = 0  # operators and functions that copy or look at all of what they are given
-    regexes: int = 0
+    regexes: list[int] = field(default_factory=list)  # where each `matches` begins in the text
     regex_weight: int = 0
+    is_slow_to_compile: bool = False
 
     def cost(
         self, size_of: Callable[[Read], int], length_of: Callable[[tuple[str, ...]], int]
@@ -133,44 +119,10 @@ def clauses_of(text: str, literal: Callable[[str], str]) -> list[Clause]:
     macros = sum(len(clause.macros) for clause in clauses)
     if macros > CONDITION_MACROS_MAX:
         raise ExpressionError(f"{macros} of {', '.join(MACROS)}; at most {CONDITION_MACROS_MAX}")
-    regexes = sum(clause.regexes for clause in clauses)
+    regexes = sum(len(clause.regexes) for clause in clauses)
     if regexes > CONDITION_REGEXES_MAX:
         raise ExpressionError(f"{regexes} regular expressions; at most {CONDITION_REGEXES_MAX}")
     return clauses
-
-
-def regex_weight(pattern: str) -> int:
-    """How large a regular expression is once it is compiled: what the library unrolls, weighed.
-    Raises ExpressionError where it cannot be told what a counted repetition repeats."""
-    if _SPACED.search(pattern):
-        raise ExpressionError('the mode "(?x)" of regular expressions is not taken')
-    groups = [0]
-    atom = _CHARACTER_WEIGHT  # the weight of what a repetition would repeat
-    for found in _REGEX_PART.finditer(pattern):
-        kind, text = found.lastgroup, found.group()
-        if kind == "open":
-            groups.append(0)
-            atom = _CHARACTER_WEIGHT
-        elif kind == "close" and len(groups) > 1:
-            atom = groups.pop() + _CHARACTER_WEIGHT
-            groups[-1] += atom
-        elif kind == "count":
-            counts = [_count(digits) for digits in re.findall("[0-9]+", text)]
-            groups[-1] += atom * (max(counts, default=1) - 1)
-            atom *= max(counts, default=1)
-        elif kind == "again":
-            groups[-1] += _CHARACTER_WEIGHT
-        elif text == "[":
-            raise ExpressionError('a set in a set, or a "[" alone, in a regular expression')
-        else:
-            atom = len(text) * _CHARACTER_WEIGHT
-            atom += sum(len(wide.findall(text)) * each for wide, each in _CLASS_WEIGHTS)
-            groups[-1] += atom
-    return sum(groups)
-
-
-def _count(digits: str) -> int:
-    return max(1, int(digits)) if len(digits) <= 6 else 10**6
 
 
 class _Reader:
@@ -299,17 +251,19 @@ class _Reader:
             raise ExpressionError('"matches" takes a text that is written out, nothing computed')
         if self._macro:
             raise ExpressionError(
-                f'"matches" is not taken inside of "{self._macro.name}": it would be compiled for'
-                " each element; use contains, startsWith, endsWith or =="
+                f'"matches" is not supported inside "{self._macro.name}"; use contains,'
+                " startsWith, endsWith or =="
             )
-        weight = regex_weight(self._literal(pattern.text))
+        value = self._literal(pattern.text)
+        weight = regex_weight(value)
         if weight > REGEX_WEIGHT_MAX:
             raise ExpressionError(
                 f"the regular expression {pattern.text} has the weight {weight}, at most"
                 f" {REGEX_WEIGHT_MAX} is taken (a character 8; \\b, \\d, \\s 64 more; \\w and \\p"
                 " 256 more; counted repetitions multiply); [a-z] is light"
             )
-        self._clause.regexes += 1
+        self._clause.regexes.append(self._words[index].start - self._words[self._first].start)
+        self._clause.is_slow_to_compile |= folds_wide_class(value)
         self._clause.regex_weight += weight
 
     def _begin_macro(self, index: int, name: str) -> None:

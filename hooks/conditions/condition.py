@@ -17,22 +17,24 @@ import re
 import sys
 from functools import lru_cache
 from importlib import import_module
+from math import inf
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from hooks.conditions.clauses import (
     FUNCTIONS,
     METHODS,
+    REGEX_COST,
     TYPES,
     VARIABLES,
     Clause,
     Read,
     clauses_of,
-    regex_weight,
 )
 from hooks.conditions.comparison import comparison
 from hooks.conditions.expression import ExpressionError
-from hooks.conditions.facts import Facts, Unknown
+from hooks.conditions.facts import INLINE_COST_MAX, Costly, Facts, Unknown
+from hooks.conditions.patterns import matches, regex_weight, without_case_folding
 from hooks.delivery import Delivery
 from hooks.limits import (
     CONDITION_COST_MAX,
@@ -47,6 +49,8 @@ if TYPE_CHECKING:
 _PLACE: Final = re.compile(r"ERROR: <input>:\d+:(\d+): (.*)")
 _NO_OVERLOAD: Final = "No such overload"
 _UNDEFINED: Final = "Undefined variable or function: '"
+_OUR_MATCHES: Final = "Matches"  # replaces the library's `matches`; a condition cannot name it
+_STRING_SCAN_DISCOUNT: Final = 16  # comparing or searching strings takes below 1 ns per unit
 
 
 class ConditionFailed(NamedTuple):
@@ -61,15 +65,15 @@ class Condition:
     def __init__(self, text: str) -> None:
         self.text = text
         self._clauses = [_Compiled(clause) for clause in clauses_of(text, _regex)]
-        if not any(compiled.clause.reads for compiled in self._clauses):
+        if not any(each.clause.reads or each.clause.is_slow_to_compile for each in self._clauses):
             # A constant: what is wrong with it is known now, and would be so for every event.
             found = self._decide(Facts(None))
             if isinstance(found, ConditionFailed):
                 raise ExpressionError(found.text)
 
-    def decide(self, delivery: Delivery) -> bool | ConditionFailed:
-        """Whether the handler is for this event, or why that cannot be told. Never raises."""
-        return self._decide(Facts(delivery))
+    def decide(self, delivery: Delivery, inline: bool = False) -> bool | ConditionFailed:
+        """Evaluate the condition for an event. Raises only Costly, and only with `inline`."""
+        return self._decide(Facts(delivery, inline))
 
     def _decide(self, facts: Facts) -> bool | ConditionFailed:
         failed: ConditionFailed | None = None
@@ -83,9 +87,9 @@ class Condition:
                     failed = ConditionFailed(short(f"{found.text} (in: {compiled.clause.text})"))
         return True if failed is None else failed
 
-    def clauses(self, delivery: Delivery) -> list[tuple[str, bool | str]]:
+    def clauses(self, delivery: Delivery, inline: bool = False) -> list[tuple[str, bool | str]]:
         """What each of the parts that `&&` joins says: true, false or the text of its error."""
-        facts = Facts(delivery)
+        facts = Facts(delivery, inline)
         answers = [(compiled.clause.text, compiled.ask(facts)) for compiled in self._clauses]
         return [
             (text, found.text if isinstance(found, ConditionFailed) else found)
@@ -122,6 +126,9 @@ class _Compiled:
     def __init__(self, clause: Clause) -> None:
         self.clause = clause
         self._program = _compile(clause.text)
+        if clause.regexes:
+            self._program = _compile(_with_our_matches(clause))
+        self._only_scans = not (clause.regexes or clause.macros or "duration" in clause.text)
         self._comparison = comparison(clause, _text)
         known = {*VARIABLES, *TYPES, *(macro.element for macro in clause.macros)}
         if strange := sorted(set(self._program.variables()) - known):
@@ -164,6 +171,12 @@ class _Compiled:
                 f" {CONDITION_COST_MAX:,}"
             )
         facts.cost_left -= cost
+        facts.inline_cost_left -= cost
+        if self.clause.regexes:
+            variables[_OUR_MATCHES] = matches
+            facts.inline_cost_left += self.clause.regex_weight * REGEX_COST  # compiled only once
+        if facts.inline_cost_left < INLINE_COST_MAX // 2 or self.clause.is_slow_to_compile:
+            self._check_inline(facts, cost)
         try:
             found = self._program.execute(variables)
         except BaseException as error:
@@ -172,6 +185,23 @@ class _Compiled:
         if isinstance(found, bool):
             return found
         return ConditionFailed(f"is {_kind(found)}, neither true nor false")
+
+    def _check_inline(self, facts: Facts, cost: int) -> None:
+        """Raise Costly unless this is the worker or the clause only scans long strings."""
+        if facts.inline_cost_left == inf:
+            return
+        paths = (read if read.field else read[:1] for read in self.clause.reads)
+        if self._only_scans and not any(isinstance(facts.at(path), dict | list) for path in paths):
+            facts.inline_cost_left += cost - cost // _STRING_SCAN_DISCOUNT
+        if facts.inline_cost_left < 0 or self.clause.is_slow_to_compile:
+            raise Costly
+
+
+def _with_our_matches(clause: Clause) -> str:
+    text = clause.text
+    for start in clause.regexes:
+        text = text[:start] + _OUR_MATCHES + text[start + len("matches") :]
+    return text
 
 
 def _fields(value: object, fields: tuple[str, ...] | None) -> object:
@@ -214,7 +244,7 @@ def _regex(text: str) -> str:
     value = _text(text)
     if regex_weight(value) <= REGEX_WEIGHT_MAX:  # or it is refused for that
         try:
-            _compile(f'"".matches({text})').execute({})
+            _compile('"".matches(pattern)').execute({"pattern": without_case_folding(value)})
         except Exception as error:
             reason = _reason(error).partition("error: ")[2] or str(error)
             message = f"{text} is no regular expression: {' '.join(reason.split())}"

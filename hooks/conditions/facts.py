@@ -10,6 +10,7 @@ fails, one that does not is not disturbed. Deciding code.
 
 import json
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import Any, Final
 
 from hooks.conditions.clauses import EVENT_FIELDS, Read
@@ -23,6 +24,7 @@ from hooks.limits import (
 # What a list or a map takes of the library, in the units in which a text counts its bytes.
 ITEM_SIZE: Final = 128
 ENTRY_SIZE: Final = 256
+INLINE_COST_MAX: Final = 2 << 20  # units of one condition in the event loop: at most about 20 ms
 SMALL: Final = 1 << 63
 _LARGEST: Final = int(1.7e308)  # of the numbers that have no place in 64 bits
 
@@ -35,13 +37,19 @@ class NotJson(Unknown):
     """There is something, but it is no JSON."""
 
 
+class Costly(Exception):
+    """An inline evaluation may take too long for the event loop. Repeat it in the worker."""
+
+
 class Facts:
     """What the clauses of one condition ask about one event, found when the first one asks."""
 
-    __slots__ = ("_delivery", "_found", "_sizes", "cost_left")
+    __slots__ = ("_delivery", "_found", "_sizes", "cost_left", "inline_cost_left")
 
-    def __init__(self, delivery: Delivery | None) -> None:
+    def __init__(self, delivery: Delivery | None, inline: bool = False) -> None:
+        """With `inline`, whatever may take too long for the event loop raises Costly."""
         self.cost_left = CONDITION_COST_MAX
+        self.inline_cost_left = INLINE_COST_MAX if inline else inf
         self._delivery = delivery
         self._found: dict[str, object] = {}
         self._sizes: dict[Read, int | Unknown] = {}
@@ -106,6 +114,8 @@ class Facts:
         if variable == "event":
             return {name: field(self._delivery) for name, field in _EVENT.items()}
         if variable == "data":
+            if self.inline_cost_left < inf and _is_large_document(self._delivery):
+                raise Costly
             try:
                 return self._delivery.payload()
             except Exception as error:
@@ -128,6 +138,12 @@ _EVENT: Final[Mapping[str, Callable[[Delivery], object]]] = {
     "replayed": lambda delivery: delivery.replayed,
 }
 assert tuple(_EVENT) == EVENT_FIELDS
+
+
+def _is_large_document(delivery: Delivery) -> bool:
+    """Check whether `data` is parsed from JSON that is larger than `json` may be."""
+    is_parsed = delivery.triggered or delivery.is_job
+    return is_parsed and len(delivery.event.data[0]) > CONDITION_JSON_BYTES_MAX
 
 
 def _json(payload: Mapping[str, object]) -> object:

@@ -1,71 +1,81 @@
 """JSON Schema as a condition: whether the value or payload of an event has the form that it should.
 
-Nodes ask in their one loop, so only schemas are taken of which the text tells what they cost: they
-do not refer to themselves, what they refer to is counted at each place (`SCHEMA_PARTS_MAX`), and
-regular expressions are those of an engine that needs linear time. Nothing is ever fetched. Deciding
-code.
+A schema is accepted only if its cost is bounded (`hooks.conditions.schema_cost`): it does not refer
+to itself, and its patterns run on an engine that needs linear time. Nothing is ever fetched. Pure
+code, no I/O.
 """
 
 import json
 import re
-from collections.abc import Iterator
 from functools import lru_cache
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote
 
 from hooks.conditions.condition import ConditionFailed, raise_unless_of_library, short
-from hooks.conditions.facts import Facts, NotJson, Unknown
+from hooks.conditions.facts import Costly, Facts, NotJson, Unknown
+from hooks.conditions.schema_cost import SchemaError, cost_of, escaped, has_extreme_numbers
 from hooks.delivery import Delivery
-from hooks.limits import SCHEMA_PARTS_MAX, SCHEMA_REGEX_BYTES_MAX, SCHEMAS_KEPT_MAX
+from hooks.limits import (
+    CONDITION_JSON_BYTES_MAX,
+    SCHEMA_PARTS_MAX,
+    SCHEMAS_KEPT_MAX,
+)
 
 if TYPE_CHECKING:
     import jsonschema_rs
 
+INLINE_NS_MAX: Final = 20_000_000  # estimate for compiling, or for one payload, in the event loop
+ERROR_NS_MAX: Final = 5 * 10**9  # estimate for building one error; within the worker's limits
+PATTERN_BYTES_MAX: Final = 32 << 20  # of one compiled pattern; `^\p{L}{1,255}$` needs 12 MiB
 _PLACE_BYTES_MAX: Final = 128
 _MESSAGE_BYTES_MAX: Final = 256
-_WITH_ONE: Final = (
-    "additionalItems", "additionalProperties", "contains", "else", "if", "items", "not",
-    "propertyNames", "then", "unevaluatedItems", "unevaluatedProperties",
-)  # fmt: skip
-_WITH_LIST: Final = ("allOf", "anyOf", "items", "oneOf", "prefixItems")
-_WITH_NAMES: Final = ("dependencies", "dependentSchemas", "patternProperties", "properties")
-_ELSEWHERE: Final = ("$dynamicRef", "$recursiveRef")
-_COUNTED: Final = re.compile(r"\{(?:\d*,)?(\d+)\}|\{(\d+),\}")
-
-# What takes longer than to look at a type, in parts. Measured with lists of 32,000 elements.
-_UNEVALUATED_FACTOR: Final = 3  # the library asks once more what stands beside, at each level
-_OPTION_PARTS: Final = 4  # of an enum, if it is a list or a map
-_REPEATED: Final = 4  # so many counted repetitions of a regular expression are a part
-
-
-class SchemaError(ValueError):
-    """What is wrong with a schema, and where."""
+_BACKTRACKING: Final = re.compile(r"\\[^1-9k]|(?P<found>\\[1-9k]|\(\?<?[=!])", re.DOTALL)
+_COUNT: Final = re.compile(r"\\.(?:\{[^{}]*\})?|\{(?P<least>[0-9]+)(?:,(?P<most>[0-9]*))?\}")
 
 
 class Schema:
-    """A schema, ready to be asked."""
+    """A schema. It is compiled when it is first used."""
 
     def __init__(self, text: str) -> None:
         """Raises SchemaError."""
         try:
-            root = json.loads(text)
-            if not isinstance(root, dict):
+            self._root = json.loads(text)
+            if not isinstance(self._root, dict):
                 raise SchemaError("a JSON Schema is an object")
-            parts = _Count(root).parts(root, "")
-            if parts > SCHEMA_PARTS_MAX:
-                raise SchemaError(
-                    f"has {parts:,} parts with all that it refers to, at most {SCHEMA_PARTS_MAX}"
-                )
-            self._validator = _validator(root)
+            self._cost = cost_of(self._root)
         except RecursionError:
             raise SchemaError("is nested too deeply") from None
-        except SchemaError:
-            raise
-        except ValueError as error:
+        except SchemaError as error:
+            raise SchemaError(_cut(str(error), _PLACE_BYTES_MAX + _MESSAGE_BYTES_MAX)) from None
+        except (ValueError, OverflowError) as error:
             raise SchemaError(short(f"is no JSON: {error}")) from error
+        if (parts := self._cost.parts) > SCHEMA_PARTS_MAX:
+            raise SchemaError(
+                short(f"has {parts:,} parts with all that it refers to, at most {SCHEMA_PARTS_MAX}")
+            )
+        if self._cost.comparisons and has_extreme_numbers(json.dumps(self._root).encode()):
+            self._cost.compile_us = inf
+        self._validator: jsonschema_rs.Validator | SchemaError | None = None
 
-    def decide(self, delivery: Delivery) -> bool | str | ConditionFailed:
-        """True, or what does not fit and where; ConditionFailed for what cannot be asked. HOT."""
+    def compile(self, inline: bool = False) -> "jsonschema_rs.Validator | SchemaError":
+        """Return the validator, or why there is none. With `inline` it may raise Costly."""
+        if inline and self._cost.compile_us * 1_000 > INLINE_NS_MAX:
+            raise Costly
+        if self._validator is None:
+            self._validator = _validator(self._root)
+        return self._validator
+
+    def decide(self, delivery: Delivery, inline: bool = False) -> bool | str | ConditionFailed:
+        """Return True, or what is invalid and where, or why the payload cannot be validated. With
+        `inline` it may raise Costly. Hot path."""
+        validator = self.compile(inline)
+        if isinstance(validator, SchemaError):
+            return _not_accepted(validator)
+        payload = delivery.event.data[0]
+        if not isinstance(payload, bytes) or len(payload) > CONDITION_JSON_BYTES_MAX:
+            payload = b""  # `Facts` rejects it below
+        if inline and self._cost.validation_ns(payload) > INLINE_NS_MAX:
+            raise Costly
         try:
             found: Any = Facts(delivery).value("json")
         except NotJson as wrong:
@@ -73,7 +83,16 @@ class Schema:
         except Unknown as unknown:
             return ConditionFailed(short(str(unknown)))
         try:
-            self._validator.validate(found)
+            if self._cost.has_branches:
+                if validator.is_valid(found):
+                    return True
+                if (error_ns := self._cost.error_ns(payload)) > ERROR_NS_MAX:
+                    return "the value does not match the schema, and is too large to say where"
+                if inline and error_ns > INLINE_NS_MAX:
+                    raise Costly
+            validator.validate(found)
+        except Costly:
+            raise
         except BaseException as error:
             raise_unless_of_library(error)
             if hasattr(error, "instance_path"):
@@ -82,25 +101,31 @@ class Schema:
         return True
 
 
-def schema_problem(text: str) -> str | None:
-    """What is wrong with a schema, or None."""
+def schema_problem(text: str, inline: bool = False) -> str | None:
+    """Return what is wrong with a schema, or None. With `inline` it may raise Costly."""
     try:
-        Schema(text)
+        found = _parsed(text).compile(inline)
     except SchemaError as error:
         return str(error)
-    return None
+    return str(found) if isinstance(found, SchemaError) else None
 
 
-@lru_cache(SCHEMAS_KEPT_MAX)
 def schema(text: str) -> Schema | ConditionFailed:
     """The schema of a rule, made once; why there is none where this release refuses it."""
     try:
-        return Schema(text)
+        return _parsed(text)
     except SchemaError as error:
-        return ConditionFailed(short(f"not a schema for this release: {error}"))
+        return _not_accepted(error)
 
 
-def _validator(root: dict[str, Any]) -> "jsonschema_rs.Validator":
+_parsed: Final = lru_cache(SCHEMAS_KEPT_MAX)(Schema)
+
+
+def _not_accepted(error: SchemaError) -> ConditionFailed:
+    return ConditionFailed(short(f"not a schema for this release: {error}"))
+
+
+def _validator(root: dict[str, Any]) -> "jsonschema_rs.Validator | SchemaError":
     # Imported here: whoever has no schema need not have the library in memory.
     import jsonschema_rs
 
@@ -108,18 +133,53 @@ def _validator(root: dict[str, Any]) -> "jsonschema_rs.Validator":
         return jsonschema_rs.validator_for(
             root,
             validate_formats=True,
-            pattern_options=jsonschema_rs.RegexOptions(size_limit=SCHEMA_REGEX_BYTES_MAX),
+            pattern_options=jsonschema_rs.RegexOptions(size_limit=PATTERN_BYTES_MAX),
             offline=True,
         )
     except BaseException as error:
         raise_unless_of_library(error)
-        raise SchemaError(_told(error)) from error
+        pattern = getattr(error, "instance", None)
+        if getattr(getattr(error, "kind", None), "format", None) == "regex":
+            return SchemaError(_told(error, f"the pattern {_pattern_problem(str(pattern))}"))
+        return SchemaError(_told(error))
 
 
-def _told(error: Any) -> str:
+def _pattern_problem(pattern: str) -> str:
+    """Explain why a pattern does not compile. The library says "not a regex" for every cause."""
+    import jsonschema_rs
+
+    def compiles(text: str) -> bool:
+        try:
+            jsonschema_rs.validator_for(
+                {"pattern": text},
+                pattern_options=jsonschema_rs.RegexOptions(size_limit=PATTERN_BYTES_MAX),
+            )
+        except jsonschema_rs.ValidationError:
+            return False
+        return True
+
+    def once(count: re.Match[str]) -> str:
+        least, most = count["least"], count["most"]
+        return count[0] if least is None or (most and float(most) < float(least)) else "{1}"
+
+    quoted = json.dumps(pattern, ensure_ascii=False)
+    if any(part["found"] for part in _BACKTRACKING.finditer(pattern)):
+        return f"{quoted} uses a look-around or a back-reference, which is not supported"
+    if (unrepeated := _COUNT.sub(once, pattern)) != pattern and compiles(unrepeated):
+        return (
+            f"{quoted} compiles to more than {PATTERN_BYTES_MAX >> 20} MiB; use maxLength"
+            " instead of a large counted repetition"
+        )
+    return (
+        f"{quoted} is not in the syntax of Rust's regex crate; escape a literal {{ or [, and a -"
+        " inside a set"
+    )
+
+
+def _told(error: Any, message: str | None = None) -> str:
     """`/price: "a" is not of type "number"`, and no more of it than fits."""
-    place = "".join(f"/{_escaped(str(part))}" for part in getattr(error, "instance_path", ()))
-    message = _cut(getattr(error, "message", str(error)), _MESSAGE_BYTES_MAX)
+    place = "".join(f"/{escaped(str(part))}" for part in getattr(error, "instance_path", ()))
+    message = _cut(message or getattr(error, "message", None) or str(error), _MESSAGE_BYTES_MAX)
     return f"{_cut(place, _PLACE_BYTES_MAX)}: {message}" if place else message
 
 
@@ -132,97 +192,3 @@ def _cut(text: str, bytes_max: int) -> str:
     half = bytes_max // 2 - 2
     head, tail = encoded[:half], encoded[-half:]
     return f"{head.decode(errors='ignore')}...{tail.decode(errors='ignore')}"
-
-
-def _escaped(name: str) -> str:
-    return name.replace("~", "~0").replace("/", "~1")
-
-
-class _Count:
-    """How much there is to ask at most of one place of a value."""
-
-    def __init__(self, root: dict[str, Any]) -> None:
-        self._root = root
-        self._known: dict[int, int] = {}  # of those that were counted, by identity
-        self._open: set[int] = set()
-
-    def parts(self, schema: object, place: str) -> int:
-        """Of a schema that stands at a place, with what it refers to; raises SchemaError."""
-        if not isinstance(schema, dict):
-            return 1  # true and false; about all else the library complains
-        identity = id(schema)
-        if identity in self._open:
-            raise _error(place, "refers to itself: nobody could tell how long it takes")
-        if identity not in self._known:
-            self._open.add(identity)
-            self._known[identity] = self._counted(schema, place)
-            self._open.remove(identity)
-        return self._known[identity]
-
-    def _counted(self, schema: dict[str, Any], place: str) -> int:
-        if schema is not self._root and _has_name(schema):
-            raise _error(place, 'only the whole schema has an "$id"')
-        for key in _ELSEWHERE:
-            if key in schema:
-                raise _error(f"{place}/{key}", 'is not taken; use "$ref"')
-        count = 1 + _weight(schema)
-        for below, at in _below(schema, place):
-            count += self.parts(below, at)
-        if isinstance(reference := schema.get("$ref"), str):
-            count += self.parts(self._referred(reference, f"{place}/$ref"), f"{place}/$ref")
-        if "unevaluatedItems" in schema or "unevaluatedProperties" in schema:
-            count *= _UNEVALUATED_FACTOR
-        return count
-
-    def _referred(self, reference: str, place: str) -> object:
-        if reference != "#" and not reference.startswith("#/"):
-            message = f'"{reference}" is not in this schema: put it under "$defs" and write'
-            raise _error(place, f"{message} #/$defs/NAME; nothing is fetched")
-        found: Any = self._root
-        for part in unquote(reference).split("/")[1:]:
-            name = part.replace("~1", "/").replace("~0", "~")
-            if isinstance(found, dict) and name in found:
-                found = found[name]
-            elif isinstance(found, list) and name.isdecimal() and int(name) < len(found):
-                found = found[int(name)]
-            else:
-                raise _error(place, f'there is no "{reference}"')
-            if isinstance(found, dict) and _has_name(found):
-                raise _error(place, 'leads through a part with an "$id"')
-        return found
-
-
-def _below(schema: dict[str, Any], place: str) -> Iterator[tuple[object, str]]:
-    """The schemas that stand in a schema, and where."""
-    for key in _WITH_ONE:
-        if isinstance(found := schema.get(key), dict | bool):
-            yield found, f"{place}/{key}"
-    for key in _WITH_LIST:
-        if isinstance(found := schema.get(key), list):
-            yield from ((each, f"{place}/{key}/{number}") for number, each in enumerate(found))
-    for key in _WITH_NAMES:
-        if isinstance(found := schema.get(key), dict):
-            yield from ((each, f"{place}/{key}/{_escaped(name)}") for name, each in found.items())
-
-
-def _has_name(schema: dict[str, Any]) -> bool:
-    """Whether references below it are counted from another place: `id` is that of draft 4."""
-    return isinstance(schema.get("$id"), str) or isinstance(schema.get("id"), str)
-
-
-def _weight(schema: dict[str, Any]) -> int:
-    """What the keywords of a schema add that are dear."""
-    options = schema.get("enum")
-    count = 0
-    if isinstance(options, list):
-        count += _OPTION_PARTS * sum(isinstance(option, dict | list) for option in options)
-    patterns = schema.get("patternProperties")
-    for pattern in (schema.get("pattern"), *(patterns if isinstance(patterns, dict) else ())):
-        if isinstance(pattern, str):
-            repeated = _COUNTED.finditer(pattern)
-            count += sum(int((found[1] or found[2])[:6]) for found in repeated) // _REPEATED
-    return count
-
-
-def _error(place: str, message: str) -> SchemaError:
-    return SchemaError(f"{_cut(place, _PLACE_BYTES_MAX)}: {_cut(message, _MESSAGE_BYTES_MAX)}")

@@ -7,10 +7,10 @@ that is final is a refusal; one that failed otherwise has no answer. Deciding co
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, Final
 
 from hooks.conditions import condition as conditions
+from hooks.conditions.facts import Costly
 from hooks.conditions.schema import schema_problem
 from hooks.configuration.arrays import parse_array
 from hooks.configuration.definition import OWN_KEYS, HandlerDefinition, HandlerType
@@ -95,11 +95,19 @@ def _schema(reader: TableReader, key: str, value: object) -> object:
         return None
     if size > SCHEMA_BYTES_MAX:
         reader.problem(key, f"has {size:,} bytes as JSON; at most {SCHEMA_BYTES_MAX:,}")
-    elif wrong := schema_problem(found):
+    elif wrong := _quick_schema_problem(found):
         reader.problem(key, wrong)
     else:
         return found
     return None
+
+
+def _quick_schema_problem(text: str) -> str | None:
+    """Check a schema unless that takes too long for the event loop; see `parse_veto`."""
+    try:
+        return schema_problem(text, inline=True)
+    except Costly:
+        return None
 
 
 def _name(reader: TableReader, key: str, value: object) -> object:
@@ -195,7 +203,13 @@ def parse_vetoes(
     tables: object, path: Path = ("hooks", "veto"), limits: HookLimits = DEFAULT_LIMITS
 ) -> tuple[tuple[DeclaredVeto, ...], list[Problem]]:
     """The rules of a file, and everything that is wrong with them."""
-    parse = partial(parse_veto, limits=limits)
+
+    def parse(table: Mapping[str, object], at: Path) -> tuple[DeclaredVeto | None, list[Problem]]:
+        declared, problems = parse_veto(table, at, limits)
+        if declared and declared.rule.schema and (wrong := schema_problem(declared.rule.schema)):
+            return None, [Problem((*at, "schema"), wrong)]
+        return declared, problems
+
     found, problems = parse_array(tables, path, "[[hooks.veto]]", VETOES_MAX, parse)
     return tuple(found), problems
 
@@ -203,7 +217,8 @@ def parse_vetoes(
 def parse_veto(
     table: Mapping[str, object], path: Path = (), limits: HookLimits = DEFAULT_LIMITS
 ) -> tuple[DeclaredVeto | None, list[Problem]]:
-    """One rule, or None and everything that is wrong with it."""
+    """Return one rule, or None and everything that is wrong with it. A schema that is slow to
+    compile is not checked here: the caller passes it to `schema_problem` or to the evaluator."""
     table = dict(table)
     written, wrong = translate(table, KEYS)
     reader = TableReader(table, path, limits, written)

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import trio
 
-from hooks import routing
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.control.known import find_handler, publish_topics
 from hooks.control.stage import why
@@ -118,7 +117,7 @@ class Trial:
             if recipient(event) in self._own_groups:
                 # The event that it hands out again has its own turn. To others it is a plain fact.
                 self._replayed += 1
-            elif self._look_at(delivery := deliver(event)):
+            elif await self._look_at(delivery := deliver(event)):
                 await self._attempt(delivery)
             if self._is_enough(began_ms):
                 break
@@ -163,10 +162,10 @@ class Trial:
                 yield event
             first = found[-1].revision + 1
 
-    def _look_at(self, delivery: Delivery) -> bool:
+    async def _look_at(self, delivery: Delivery) -> bool:
         """Route one event; whether the handler would run."""
         topics = () if delivery.triggered else self._topics
-        decision = routing.decide(self._definition, delivery, topics)
+        decision = await self._service.router.decide(self._definition, delivery, topics)
         self._counts[decision.kind] += 1
         named = {"revision": delivery.revision, "topic": delivery.topic, "key": delivery.event.key}
         if decision.kind is Verdict.MATCH and len(self._matches) < self._shown_max:

@@ -2,10 +2,8 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Final
 
-from hooks import routing
 from hooks.configuration.definition import HandlerDefinition
 from hooks.control.in_groups import (
     FAILED,
@@ -85,7 +83,7 @@ async def explain(
         if isinstance(delivery, Rejection):
             return delivery
         given = {name for name in ("payload", "key") if asked.get(name) is not None}
-        rows = [made_up_row(service, handler, delivery, given) for handler in chosen]
+        rows = [await made_up_row(service, handler, delivery, given) for handler in chosen]
     elif type(revision) is not int or not 1 <= revision <= INTEGER_MAX:
         return Rejection("malformed", "revision: an integer from 1 is needed")
     else:
@@ -94,7 +92,7 @@ async def explain(
             return event
         delivery = again_or_plain(service, event)
         past = await _past(chosen, revision, published)
-        rows = [row for each in chosen for row in _rows(service, handlers, each, event, past)]
+        rows = [row for each in chosen for row in await _rows(service, handlers, each, event, past)]
     return {
         "node": service.port.node,
         "applied_revision": service.port.revision,
@@ -104,7 +102,7 @@ async def explain(
     }
 
 
-def _rows(
+async def _rows(
     service: HookService,
     handlers: Mapping[str, KnownHandler],
     handler: KnownHandler,
@@ -117,24 +115,25 @@ def _rows(
     given = deliveries(service, handler, event)
     for delivery, own_groups in given:
         topics = publish_topics(service, delivery)
-        decision = routing.decide(handler.definition, delivery, topics)
-        base = routed(handler.definition, delivery, decision, service.port.node)
+        decision = await service.router.decide(handler.definition, delivery, topics)
+        clauses = await service.router.clauses(handler.definition, delivery, decision)
+        base = routed(handler.definition, delivery, decision, clauses, service.port.node)
         if not reaches(decision):
             found.append({**base, "stage": Stage.NO_MATCH.value})
             continue
         found += [
-            {**base, **_place_row(service, handlers, handler, place, delivery, past)}
+            {**base, **await _place_row(service, handlers, handler, place, delivery, past)}
             for place in places(service, handler, delivery, own_groups, past.given_up)
         ] or [{**base, "stage": Stage.UNOWNED.value, "because": NOBODY}]
     if not given:
         plain = Decision(Verdict.PATTERN, handler.definition.pattern.text)
-        base = routed(handler.definition, deliver(event), plain, service.port.node)
+        base = routed(handler.definition, deliver(event), plain, (), service.port.node)
         gone = "the event that this one hands out again is gone: retention took it"
         return [{**base, "stage": Stage.NO_MATCH.value, "because": gone}]
     return [row for row in found if row["stage"] != Stage.NO_MATCH] or found[:1]
 
 
-def _place_row(
+async def _place_row(
     service: HookService,
     handlers: Mapping[str, KnownHandler],
     handler: KnownHandler,
@@ -152,7 +151,7 @@ def _place_row(
     return explain_place(
         place,
         switches(handler),
-        _in_hand(service, handlers, handler, place.group, delivery),
+        await _in_hand(service, handlers, handler, place.group, delivery),
         node=node,
         revision=delivery.revision,
         began=past.began.get(handler.name, 0),
@@ -181,7 +180,7 @@ def attempts(service: HookService, name: str, revision: int) -> list[dict[str, A
     ]
 
 
-def _in_hand(
+async def _in_hand(
     service: HookService,
     handlers: Mapping[str, KnownHandler],
     handler: KnownHandler,
@@ -191,13 +190,12 @@ def _in_hand(
     for work in service.works:
         definition = work.definition
         if definition.name == handler.name and definition.group_of(service.port.node) == group:
-            now_ms = service.port.monotonic_ms()
-            awaited = partial(_awaited, service, handlers, definition, delivery)
-            return in_hand(work, delivery, now_ms, awaited)
+            awaited = await _awaited(service, handlers, definition, delivery)
+            return in_hand(work, delivery, service.port.monotonic_ms(), awaited)
     return None
 
 
-def _awaited(
+async def _awaited(
     service: HookService,
     handlers: Mapping[str, KnownHandler],
     definition: HandlerDefinition,
@@ -209,7 +207,7 @@ def _awaited(
         if (
             other.is_enabled
             and not other.is_removed
-            and reaches(routing.decide(other.definition, delivery, topics))
+            and reaches(await service.router.decide(other.definition, delivery, topics))
             and not all(map(is_settled, places(service, other, delivery, other.groups_in_use)))
         ):
             return other.name

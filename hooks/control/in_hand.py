@@ -3,7 +3,7 @@
 Deciding code.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from hooks.control.stage import InHand, Stage
 from hooks.delivery import Delivery
@@ -25,7 +25,7 @@ def in_hand(
     work: HandlerWork,
     delivery: Delivery,
     now_ms: int,
-    predecessor: Callable[[], str | None] = lambda: None,
+    predecessor: str | None = None,
 ) -> InHand | None:
     """How far an event is that this node has read; None when it has not, or let go of it.
 
@@ -50,7 +50,7 @@ def _stage(
     partition: PartitionWork,
     item: Item,
     now_ms: int,
-    predecessor: Callable[[], str | None],
+    predecessor: str | None,
 ) -> tuple[Stage, str | None, int | None]:
     """The stage, why, and when something happens next."""
     match item.state:
@@ -71,14 +71,13 @@ def _stage(
 
 
 def _held(
-    work: HandlerWork, item: Item, now_ms: int, predecessor: Callable[[], str | None]
+    work: HandlerWork, item: Item, now_ms: int, predecessor: str | None
 ) -> tuple[str, int | None]:
     """Why an event does not start that is the first of its key."""
     if item.state is State.HELD and item.held is Held.AFTER:
-        other = predecessor()
-        return f'after: handler "{other}" is not done with it' if other else _HELD_BY[
-            item.held
-        ], None
+        if predecessor:
+            return f'after: handler "{predecessor}" is not done with it', None
+        return _HELD_BY[item.held], None
     if item.state is State.HELD and item.held is not None:
         return _HELD_BY[item.held], item.due_ms or None
     if (closed := work.closed(now_ms)) is not None:

@@ -67,24 +67,25 @@ def made_up(service: HookService, asked: Mapping[str, Any]) -> Delivery | Reject
     )
 
 
-def made_up_row(
+async def made_up_row(
     service: HookService, handler: KnownHandler, delivery: Delivery, given: Collection[str]
 ) -> Row:
     """What a handler would do with an event of which, besides the topic, `given` is said."""
     topics = publish_topics(service)
-    decision = routing.decide(handler.definition, delivery, topics)
+    decision = await service.router.decide(handler.definition, delivery, topics)
     kept_back = decision.kind is not Verdict.PATTERN and not routing.is_published(
         delivery.topic, topics
     )
     if kept_back:  # it is made up in the form of a triggered event, which nothing holds back
         decision = Decision(Verdict.NOT_PUBLISHED, ", ".join(topics))
-    row = routed(handler.definition, delivery, decision, service.port.node)
+    clauses = await service.router.clauses(handler.definition, delivery, decision)
+    row = routed(handler.definition, delivery, decision, clauses, service.port.node)
     if decision.kind in (Verdict.PATTERN, Verdict.NOT_PUBLISHED):
         return {**row, "stage": Stage.NO_MATCH.value}
     missing = _missing(handler.definition.filter, delivery, given)
     row["clauses"] = [
         [text, None if names else said]
-        for (text, said), names in zip(row["clauses"], missing, strict=True)
+        for (text, said), names in zip(row["clauses"], missing, strict=False)
     ]
     if any(said is False for _, said in row["clauses"]):
         because = why(

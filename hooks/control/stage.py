@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
 
-from hooks.conditions.condition import Condition, condition
 from hooks.configuration.definition import HandlerDefinition
 from hooks.delivery import Delivery
 from hooks.execution import history
@@ -131,11 +130,14 @@ def reaches(decision: Decision) -> bool:
     return decision.kind in (Verdict.MATCH, Verdict.ERROR)
 
 
-def routed(definition: HandlerDefinition, delivery: Delivery, decision: Decision, node: str) -> Row:
+def routed(
+    definition: HandlerDefinition,
+    delivery: Delivery,
+    decision: Decision,
+    clauses: Sequence[Sequence[Any]],
+    node: str,
+) -> Row:
     """The verdict of routing alone about an event and a handler."""
-    known = None if definition.filter is None else condition(definition.filter)
-    asks = decision.kind not in (Verdict.PATTERN, Verdict.NOT_PUBLISHED)
-    clauses = known.clauses(delivery) if asks and isinstance(known, Condition) else []
     return {
         "handler": definition.name,
         "group": None,

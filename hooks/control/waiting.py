@@ -88,11 +88,11 @@ async def _wait(
         concerned = [
             (delivery, own_groups)
             for delivery, own_groups in given
-            if reaches(_decision(service, handler, delivery))
+            if reaches(await _decision(service, handler, delivery))
         ]
         if not concerned:
             delivery, _ = given[0]
-            because = why(_decision(service, handler, delivery), delivery.topic)
+            because = why(await _decision(service, handler, delivery), delivery.topic)
             return _answer(name, revision, Stage.NO_MATCH.value, because)
         while version == waiters.version():
             found = _places(service, handler, concerned)
@@ -108,8 +108,12 @@ async def _wait(
                 await waiters.wait(waits_for.group, waits_for.partition, revision)
 
 
-def _decision(service: HookService, handler: KnownHandler, delivery: Delivery) -> routing.Decision:
-    return routing.decide(handler.definition, delivery, publish_topics(service, delivery))
+async def _decision(
+    service: HookService, handler: KnownHandler, delivery: Delivery
+) -> routing.Decision:
+    return await service.router.decide(
+        handler.definition, delivery, publish_topics(service, delivery)
+    )
 
 
 def _places(

@@ -12,7 +12,7 @@ from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
 from hooks.execution.roster import Here, InForce, Place, others_to_put_out, place
 from hooks.execution.session import MemberSession
-from hooks.execution.work import HandlerWork
+from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
@@ -31,6 +31,7 @@ class Lanes:
         limits: HookLimits,
         history: History,
         on_change: Callable[[], None],
+        decide_filter: DecideFilter,
     ) -> None:
         """`problems`: why a handler cannot run here whatever the cluster says. `on_change`: a lane
         may work on other partitions than before."""
@@ -45,6 +46,7 @@ class Lanes:
         self._limits = limits
         self._history = history
         self._on_change = on_change
+        self._decide_filter = decide_filter
         self._leads = False
         self._renew: list[HandlerDefinition] = []  # patterns that the groups do not have yet
 
@@ -128,7 +130,7 @@ class Lanes:
 
     def _open(self, placed: Place) -> Lane:
         share = self._limits.buffered_bytes_max // max(1, len(self.handlers))
-        work = HandlerWork(placed.definition, self._limits, share)
+        work = HandlerWork(placed.definition, self._limits, share, self._decide_filter)
         work.metrics = self._history.metrics_of(placed.definition.name)
         return Lane(placed, work, Progress(work, self._limits, self._port.monotonic_ms()))
 

@@ -15,15 +15,16 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.delivery import Delivery
 from hooks.execution.partition import Item
 from hooks.execution.roster import InForce
-from hooks.execution.work import HandlerWork
-from hooks.routing import Verdict, decide
+from hooks.execution.work import DecideFilter, HandlerWork
+from hooks.routing import Verdict, decide_topic
 from pubsub import groups
 
 
 class Predecessors:
     """The handlers that others wait for, as one node knows them."""
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, decide_filter: DecideFilter) -> None:
+        self._decide_filter = decide_filter
         self._node = node
         self._definitions: dict[str, HandlerDefinition] = {}
         self._works: dict[str, HandlerWork] = {}
@@ -63,9 +64,12 @@ class Predecessors:
         if definition is None:
             return True
         topics = () if delivery.triggered else self._topics
-        verdict = decide(definition, delivery, topics).kind
-        if verdict not in (Verdict.MATCH, Verdict.ERROR):
+        if not decide_topic(definition, delivery, topics).matches:
             return True
+        if definition.filter is not None:
+            decision = self._decide_filter(definition, delivery)
+            if decision is None or decision.kind is Verdict.FILTER:
+                return decision is not None
         work = self._works.get(name)
         known = None if work is None else work.is_done(delivery)
         if known is not None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from hooks.delivery import TRIGGER_TOPIC, Delivery, deliver, deliver_again
+from hooks.execution.filters import Filters
 from hooks.execution.lane import Lane
 from hooks.execution.partition import Item
 from hooks.execution.work import HandlerWork
@@ -24,7 +25,8 @@ from pubsub.retention import compacted
 class Reading:
     """Offers the events of the log to the handlers of one node."""
 
-    def __init__(self, port: ClusterPort, limits: HookLimits) -> None:
+    def __init__(self, port: ClusterPort, limits: HookLimits, filters: Filters) -> None:
+        self._filters = filters
         self._port = port
         self._limits = limits
         self._works: Sequence[HandlerWork] = ()
@@ -62,16 +64,21 @@ class Reading:
         for work in self._works:
             work.unpark()
         revision = self._port.revision
-        hungry = [work for work in self._works if work.wants(revision)]
+        waiting = self._filters.waiting
+        hungry = [w for w in self._works if w.wants(revision, w.definition.name in waiting)]
         if not hungry:
             return False
         position = min(work.position for work in hungry)
         limits = self._limits
         found = self._port.read_events(position + 1, limits.read_events_max, limits.read_bytes_max)
+        time = self._filters.time
+        for count, event in enumerate(found, 1):
+            self._route(event)
+            if time.left_s <= 0:
+                found = found[:count]
+                break
         if has_gap(found, position + 1):
             self._tell_lost(hungry, found)
-        for event in found:
-            self._route(event)
         for work in hungry:
             work.advance(found[-1].revision if found else position)
         return bool(found)

@@ -21,6 +21,7 @@ from hooks.configuration.terms import Scope
 from hooks.execution.attempts import Attempts, Blocked
 from hooks.execution.checkpoints import Checkpoints
 from hooks.execution.endpoints import Endpoints
+from hooks.execution.filters import Filters, Router
 from hooks.execution.history import History
 from hooks.execution.lane import Lane
 from hooks.execution.lanes import Lanes
@@ -74,17 +75,18 @@ class HookService:
             load_problems=problems,
             on_change=self._look_again,
         )
-        self.session = MemberSession(
-            port,
-            self.member,
-            limits,
-            predecessor=None if predecessor is None else predecessor.member,
-            on_lease_end=self._stop_attempts,
-            on_session_end=self._lose,
-            on_change=self._look_again,
-        )
+        self.session = self._make_session(predecessor)
+        self.router = Router(port.evaluator)
+        self._filters = Filters(port.evaluator, self._wake)
         self._lanes = Lanes(
-            port, self.session, self.handlers, problems, limits, self.history, self._read_again
+            port,
+            self.session,
+            self.handlers,
+            problems,
+            limits,
+            self.history,
+            self._read_again,
+            self._filters.decide,
         )
         self._attempts = Attempts(port, runners, limits, self.history, self._wake)
         self._workers = Workers(port, runners, limits, self.history)
@@ -96,8 +98,8 @@ class HookService:
             on_fenced=self._on_fenced,
             on_answer=self._look_again,
         )
-        self._reading = Reading(port, limits)
-        self._predecessors = Predecessors(port.node)
+        self._reading = Reading(port, limits, self._filters)
+        self._predecessors = Predecessors(port.node, self._filters.decide_and_keep)
         self._noted: dict[str, str] = {}  # see `note_problem`
         self._blocked: dict[str, Blocked] = {}
         self._seen: tuple[object, ...] | None = None  # when the lanes were placed
@@ -111,6 +113,17 @@ class HookService:
         self.changed = trio.Event()  # set and made anew whenever a lane has changed
         self._nursery: trio.Nursery | None = None
         self._place(InForce(registered={}, publish_topics=()))  # until the cluster has said more
+
+    def _make_session(self, predecessor: "HookService | None") -> MemberSession:
+        return MemberSession(
+            self.port,
+            self.member,
+            self.limits,
+            predecessor=None if predecessor is None else predecessor.member,
+            on_lease_end=self._stop_attempts,
+            on_session_end=self._lose,
+            on_change=self._look_again,
+        )
 
     @property
     def works(self) -> list[HandlerWork]:
@@ -213,7 +226,9 @@ class HookService:
                 due_ms.append(
                     self._lanes.follow(nursery, self._attempts.stop, has_looked=has_looked)
                 )
+            self._filters.begin_turn(nursery)
             has_more = not self._stopping and self._reading.read_slice()
+            self._filters.begin_turn(nursery)  # blocked events have their own time slice
             due_ms.append(self._start_attempts(nursery))
             due_ms.append(self._send_checkpoints(nursery))
             if has_more:

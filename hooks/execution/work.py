@@ -18,6 +18,7 @@ newer alone: the newest is never lost, and an older one is never handled after i
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
 from hooks import routing
 from hooks.configuration.definition import HandlerDefinition
@@ -32,11 +33,21 @@ from hooks.limits import HookLimits
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.groups import Assignment
 
+DecideFilter = Callable[[HandlerDefinition, Delivery], routing.Decision | None]
+"""Evaluates a handler's filter. None means that there is no decision yet."""
+FILTER_POLL_MS: Final = 20  # until a blocked event checks again for the decision of its filter
+
 
 class HandlerWork:
     """One handler on one node."""
 
-    def __init__(self, definition: HandlerDefinition, limits: HookLimits, bytes_max: int) -> None:
+    def __init__(
+        self,
+        definition: HandlerDefinition,
+        limits: HookLimits,
+        bytes_max: int,
+        decide_filter: DecideFilter = routing.decide_filter,
+    ) -> None:
         """`bytes_max` is this handler's share of what the node keeps of unfinished events. The
         number of partitions is that of the group, for good."""
         self.definition = definition
@@ -48,6 +59,7 @@ class HandlerWork:
         self.effects_bytes = 0  # of the finished
         self.is_awaited = False  # other handlers start when its effects are applied
         self._limits = limits
+        self._decide_filter = decide_filter
         self._bytes_max = bytes_max
         self._partition_bytes_max = max(1, bytes_max // 4)
         self._starts = Starts(definition, limits)
@@ -118,10 +130,11 @@ class HandlerWork:
 
     # Reading
 
-    def wants(self, last_revision: int) -> bool:
-        """Whether to read on for this handler; to be asked before every pass."""
+    def wants(self, last_revision: int, is_waiting: bool = False) -> bool:
+        """Whether to read on for this handler; to be asked before every pass. `is_waiting` means
+        that its filter is still being evaluated."""
         self._in_pass = False
-        if self.position >= last_revision:
+        if self.position >= last_revision or is_waiting:
             return False
         reading = [partition for partition in self.partitions.values() if partition.reading]
         unfinished = sum(partition.unfinished for partition in reading)
@@ -164,11 +177,13 @@ class HandlerWork:
             partition.reading = False
             self.metrics.partitions_parked += 1
             self._starts.hurry(partition)
-        elif self._room <= 0 or self._bytes_room <= 0:
+        elif (
+            self._room <= 0
+            or self._bytes_room <= 0
+            or not self._take_in_hand(delivery, partition, "" if self._by_handler else key)
+        ):
             self._stopped_at = revision
             self._in_pass = False
-        else:
-            self._take_in_hand(delivery, partition, "" if self._by_handler else key)
 
     def advance(self, revision: int) -> None:
         """The pass is over: everything up to `revision` was offered, as long as there was room."""
@@ -312,9 +327,8 @@ class HandlerWork:
 
     # Private
 
-    def _judge(self, delivery: Delivery) -> tuple[bool, Failed | None]:
+    def _judge(self, decision: routing.Decision) -> tuple[bool, Failed | None]:
         """Whether an event is the handler's. One of which that cannot be told is, as a failure."""
-        decision = routing.decide_filter(self.definition, delivery)
         if decision.kind is not routing.Verdict.ERROR:
             self.metrics.filtered += not decision.matches
             return decision.matches, None
@@ -326,23 +340,30 @@ class HandlerWork:
         """Ask the condition that is in force now about an event that blocks its key, because an
         earlier one, or this one, could not tell."""
         assert item.delivery is not None
-        is_wanted, item.failure = self._judge(item.delivery)
+        decision = self._decide_filter(self.definition, item.delivery)
+        if decision is None:
+            self._starts.put_aside(item, State.WAITING, now_ms + FILTER_POLL_MS)
+            return
+        is_wanted, item.failure = self._judge(decision)
         if is_wanted:
             self._starts.make_ready(item, first=True)
         else:
             self._finish([item], now_ms)
 
-    def _take_in_hand(self, delivery: Delivery, partition: PartitionWork, key: str) -> None:
+    def _take_in_hand(self, delivery: Delivery, partition: PartitionWork, key: str) -> bool:
+        """Accept or skip an event. Returns False if its filter has no decision yet."""
         shaped, failure = self._starts.shaping, None
         if self.definition.filter is not None:
-            is_wanted, failure = self._judge(delivery)
+            if (decision := self._decide_filter(self.definition, delivery)) is None:
+                return False
+            is_wanted, failure = self._judge(decision)
             if not is_wanted:
-                return
+                return True
         if shaped is not None and shaped.coalesces and failure is None:
             queue = partition.queues.get(key)
             if queue and queue[-1].is_unstarted:
                 self._coalesce(queue[-1], delivery)
-                return
+                return True
         item = Item(delivery, partition, key)
         self._room -= 1
         self._bytes_room -= item.size_bytes
@@ -352,6 +373,7 @@ class HandlerWork:
             self._starts.make_ready(item)
         if shaped is not None:
             self._starts.came(item)
+        return True
 
     def _coalesce(self, item: Item, delivery: Delivery) -> None:
         size_bytes = item.size_bytes

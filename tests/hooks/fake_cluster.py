@@ -12,6 +12,7 @@ from typing import Any
 import apsw
 import trio
 
+from hooks.conditions.evaluator import Evaluator
 from hooks.ports import Unavailable
 from hooks.replicated import (
     completion,
@@ -165,6 +166,7 @@ class FakePort:
         self.node = node
         self.cluster_id = CLUSTER_ID
         self.log = ListLog()
+        self.evaluator = Evaluator()
         self.connected = trio.Event()
         self.connected.set()
         self.unavailable = 0  # so many operations are applied, but their answers are lost

@@ -11,8 +11,9 @@ import cel
 import pytest
 
 from hooks.conditions import facts
-from hooks.conditions.clauses import Clause, Read, clauses_of, regex_weight
+from hooks.conditions.clauses import Clause, Read, clauses_of
 from hooks.conditions.condition import Condition, ConditionFailed, problem
+from hooks.conditions.patterns import regex_weight
 from hooks.limits import (
     CONDITION_BYTES_MAX,
     CONDITION_COST_MAX,
@@ -163,7 +164,7 @@ def test_one_more_than_allowed_is_refused() -> None:
     ],
 )
 def test_regular_expressions_that_grow_are_refused(pattern: str) -> None:
-    """Compiled at each evaluation, each would hold the node up for every event."""
+    """Each would take too long to compile or to match."""
     assert regex_weight(pattern) > REGEX_WEIGHT_MAX
     assert "has the weight" in str(problem(f"data.key.matches(r'{pattern}')"))
 

@@ -210,7 +210,7 @@ def test_a_triggered_topic_of_users_has_json_as_if_it_were_published() -> None:
         ("json.items.all(i.n > 1)", "is written list.all(x, condition on x)"),
         ("json.items[0].tags.exists(t, t == 'a')", "a list that has a name"),
         ("data.key.matches(event.topic)", "takes a text that is written out"),
-        ('json.items.exists(i, i.sku.matches("a"))', "would be compiled for each element"),
+        ('json.items.exists(i, i.sku.matches("a"))', "is not supported inside"),
         ('data.key.matches("(")', "is no regular expression: '(' not a valid regex"),
         ("1 + 1", "is a number, neither true nor false"),
         ("1 / 0 == 1", "division by zero"),

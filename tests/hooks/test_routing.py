@@ -1,13 +1,15 @@
 """Which events are for which handlers."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 
-from hooks.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, deliver
+from hooks.configuration.definition import HandlerDefinition
+from hooks.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, Delivery, deliver
 from hooks.routing import (
     Decision,
     Verdict,
-    decide,
     decide_filter,
+    decide_topic,
     is_published,
     published,
 )
@@ -22,6 +24,12 @@ TRIGGERED = deliver(
         data=(b"{}", "application/json", {TRIGGER_HEADER: "hooks.kv.write_committed"}),
     )
 )
+
+
+def decide(handler: HandlerDefinition, delivery: Delivery, topics: Sequence[str]) -> Decision:
+    """Route an event by its topic, then by the filter."""
+    decision = decide_topic(handler, delivery, topics)
+    return decide_filter(handler, delivery) if decision.matches else decision
 
 
 def test_each_step_says_what_decided() -> None:

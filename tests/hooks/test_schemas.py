@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -89,8 +90,11 @@ DOUBLED = {
         ({"items": {"$id": "x"}}, '/items: only the whole schema has an "$id"'),
         ({"$dynamicRef": "#a"}, "/$dynamicRef: is not taken"),
         ({"$schema": "http://127.0.0.1:1/x"}, "Unknown meta-schema"),
-        ({"pattern": "(?=a)"}, '/pattern: "(?=a)" is not a "regex"'),
-        ({"pattern": "a{99999}"}, "has 25,000 parts"),
+        ({"pattern": "(?=a)"}, '/pattern: the pattern "(?=a)" uses a look-around'),
+        ({"patternProperties": {r"(a)\1": {}}}, "uses a look-around or a back-reference"),
+        ({"pattern": r"\p{L}{9999}"}, "compiles to more than 32 MiB; use maxLength"),
+        ({"pattern": "a{2,1}"}, "is not in the syntax of Rust's regex crate"),
+        ({"pattern": r"\(?=a{"}, "is not in the syntax of Rust's regex crate"),
         ({"enum": [[n] for n in range(100)]}, "has 401 parts"),
         (DOUBLED, "parts with all that it refers to, at most 256"),
         (NESTED, "parts with all that it refers to, at most 256"),
@@ -99,6 +103,39 @@ DOUBLED = {
 def test_schemas_that_are_not_taken(schema: dict[str, Any], problem: str) -> None:
     """Broken ones, those that need something from elsewhere, and those that may take for ever."""
     assert problem in str(schema_problem(json.dumps(schema)))
+
+
+@pytest.mark.parametrize(
+    ("pattern", "good", "bad"),
+    [
+        ("^.{1,255}$", "é" * 255, "é" * 256),
+        ("^.{1,4096}$", "a" * 4_096, ""),
+        (r"^\p{L}{1,64}$", "Grüße", "a1"),
+        (r"^[\p{L}\p{N} _-]+$", "Zoë 7", "a!"),
+        (r"^\w{1,64}$", "a_1", "a b"),
+        (r"^\S{1,255}$", "é", "a b"),
+        (r"^[\s\S]{0,2000}$", "a\nb", "a" * 2_001),
+        (r"^\d{4}-\d{2}$", "2026-12", "26-12"),
+        ("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", str(UUID(int=7)), "7"),
+        (r"^[^@\s]{1,64}@[^@\s]{1,255}$", "zoë@example.org", "a@b@c"),
+        (r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.){1,126}[a-z]{2,63}$", "a.example.org", "-a.org"),
+    ],
+    ids=range(11),
+)
+def test_common_patterns_are_accepted(pattern: str, good: str, bad: str) -> None:
+    """They work as `pattern` and in `patternProperties`."""
+    schema = {"pattern": pattern, "patternProperties": {pattern: False}}
+    assert asked(schema, json.dumps(good).encode()) is True
+    assert "does not match" in str(asked(schema, json.dumps(bad).encode()))
+    assert asked(schema, json.dumps({bad: 1}).encode()) is True
+    assert isinstance(asked(schema, json.dumps({good: 1}).encode()), str)
+
+
+def test_a_value_with_too_many_errors_is_refused_without_listing_them() -> None:
+    """The library would build four million error objects."""
+    branch = {"items": {"required": [str(number) for number in range(100)]}}
+    told = asked({"anyOf": [branch, branch]}, json.dumps([{}] * 16_000).encode())
+    assert told == "the value does not match the schema, and is too large to say where"
 
 
 @pytest.mark.parametrize("draft", ["draft-04", "draft-06", "draft-07"])

@@ -19,6 +19,7 @@ from cluster.node.hooks.jobs import JobsOfNode
 from cluster.node.hooks.reload import HookReload
 from cluster.protocol import prefix_range
 from cluster.storage.backlogs import counting, of_group
+from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
 from hooks.configuration.config import HooksConfig
 from hooks.control.failing import failing
 from hooks.control.waiters import Waiters
@@ -50,6 +51,9 @@ class HookPort:
         self.is_upgraded = False
         config = node.config
         limits = config.limits.hooks
+        self.evaluator = Evaluator()
+        if node.registry is None:  # with a registry, as in the simulator, everything is in-process
+            self.evaluator = WorkerEvaluator(node.spawn, node.environment, node.log)
         self.waits = trio.CapacityLimiter(limits.waits_max)
         self.waiters = Waiters(self)
         self.backtests = trio.CapacityLimiter(limits.backtests_max)
@@ -90,6 +94,7 @@ class HookPort:
         machine = node.machine
         self.is_upgraded = machine.applied_index > 1 and machine.entry_version < FILE_NOTES_SINCE
         await self.runtime.serve()
+        nursery.start_soon(self.evaluator.run)
         nursery.start_soon(self.reload.run)
         nursery.start_soon(self.waiters.run)
 

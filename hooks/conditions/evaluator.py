@@ -1,0 +1,143 @@
+"""Keep conditions and schemas from blocking the event loop (docs/adr/0030).
+
+Cheap evaluations run in the loop, in time slices. Costly ones run in a worker process, because both
+libraries hold the GIL. The worker starts with the first costly evaluation and stops when idle.
+"""
+
+import os
+import signal
+import sys
+from collections.abc import Mapping
+from subprocess import PIPE
+from typing import Final
+
+import msgpack
+import trio
+
+from hooks.conditions.condition import ConditionFailed
+from hooks.conditions.evaluation import Evaluation
+from hooks.ports import Log, Spawn
+
+SLICE_S: Final = 0.005  # of evaluations in a row in the event loop; a heartbeat is due every 50 ms
+EVALUATION_CPU_S_MAX: Final = 10.0  # of one evaluation in the worker; others wait meanwhile
+WORKER_IDLE_S: Final = 300.0
+RESTART_PAUSE_S: Final = 1.0
+
+
+class TimeSlice:
+    """The time that evaluations may still take before other tasks get to run."""
+
+    def __init__(self) -> None:
+        self.left_s = SLICE_S
+        self._turns = trio.Lock()
+
+    def renew(self) -> None:
+        """Start a new slice. The caller knows that other tasks have run."""
+        self.left_s = SLICE_S
+
+    async def wait(self) -> None:
+        """Wait for a new slice. However many tasks wait, one continues per loop iteration."""
+        async with self._turns:
+            self.renew()
+
+
+class Evaluator:
+    """Runs costly evaluations in the calling task. The simulator has no processes."""
+
+    async def run(self) -> None:
+        """Serve `evaluate` until cancelled."""
+
+    async def evaluate(self, evaluation: Evaluation) -> None:
+        """Run an evaluation that raised Costly, and set its result."""
+        await trio.sleep(SLICE_S)  # like a worker, it lets the state move on
+        evaluation.run()
+
+
+class WorkerEvaluator(Evaluator):
+    """Runs costly evaluations in a worker process, in the order of their arrival."""
+
+    def __init__(self, spawn: Spawn, environment: Mapping[str, str], log: Log) -> None:
+        self._spawn = spawn
+        self._environment = {**environment, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+        self._log = log
+        self._process: trio.Process | None = None
+        # Unbuffered: the evaluation of a cancelled caller leaves the queue.
+        self._send, self._receive = trio.open_memory_channel[tuple[Evaluation, trio.Event]](0)
+
+    async def evaluate(self, evaluation: Evaluation) -> None:
+        """See `Evaluator`. An evaluation that exceeds the worker's limits is ConditionFailed."""
+        done = trio.Event()
+        await self._send.send((evaluation, done))
+        await done.wait()
+
+    async def run(self) -> None:
+        """See `Evaluator`."""
+        try:
+            while True:
+                idle_s = WORKER_IDLE_S if self._process else float("inf")
+                with trio.move_on_after(idle_s) as idle:
+                    evaluation, done = await self._receive.receive()
+                if idle.cancelled_caught:
+                    await self._stop()
+                else:
+                    await self._evaluate(evaluation)
+                    done.set()
+        finally:
+            await self._stop()
+
+    async def _evaluate(self, evaluation: Evaluation) -> None:
+        """Try twice: the worker may have been killed, or filled up by earlier evaluations."""
+        for _ in range(2):
+            self._process = self._process or await self._start()
+            if await _exchange(self._process, evaluation):
+                return
+            status = await self._stop()
+            self._log.warning("the evaluation worker was terminated", status=status)
+            if status == -signal.SIGPROF:
+                reason = f"it takes more than {EVALUATION_CPU_S_MAX:g} s of CPU time"
+                break
+        else:
+            reason = "it needs too much memory or crashes the evaluation worker"
+        evaluation.result, evaluation.cpu_s = ConditionFailed(reason), EVALUATION_CPU_S_MAX
+
+    async def _start(self) -> trio.Process:
+        """Start a worker. Callers wait until that succeeds: a lack of processes is no verdict."""
+        command = [sys.executable, "-P", "-m", "hooks.conditions.worker_main"]
+        while True:
+            try:
+                return await self._spawn(
+                    command, stdin=PIPE, stdout=PIPE, start_new_session=True, env=self._environment
+                )
+            except OSError as error:
+                self._log.error("cannot start the evaluation worker", reason=str(error))
+                await trio.sleep(RESTART_PAUSE_S)
+
+    async def _stop(self) -> int | None:
+        """Terminate the worker, if there is one, and return its exit status."""
+        process, self._process = self._process, None
+        if process is None:
+            return None
+        with trio.CancelScope(shield=True):
+            process.kill()
+            assert process.stdio is not None, "it has both pipes"
+            await process.stdio.aclose()
+            await process.wait()
+        return process.returncode
+
+
+async def _exchange(process: trio.Process, evaluation: Evaluation) -> bool:
+    """Send an evaluation to the worker and set its result. Returns False if the worker exited."""
+    assert process.stdio is not None, "it has both pipes"
+    wire = evaluation.delivery and evaluation.delivery.to_wire()
+    request = msgpack.packb((evaluation.kind, evaluation.text, wire, EVALUATION_CPU_S_MAX))
+    try:
+        await process.stdio.send_all(request)
+    except trio.BrokenResourceError:
+        return False
+    responses = msgpack.Unpacker()
+    while data := await process.stdio.receive_some():
+        responses.feed(data)
+        for failed, result, evaluation.cpu_s in responses:
+            evaluation.result = ConditionFailed(result) if failed else result
+            return True
+    return False
