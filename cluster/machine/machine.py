@@ -134,6 +134,10 @@ class Machine:
         """What the applied state holds under `key`. Only between entries. HOT."""
         return kv.get_remembered(self._apply, key, self.over_ms)
 
+    def revisions(self, key: str) -> tuple[int, int, int] | None:
+        """Return a key's create revision, mod revision and version, without reading its value."""
+        return kv.standing(self._apply, key, self.over_ms)
+
     @property
     def over_ms(self) -> int:
         """Keys that end then, or before, are over: no read shows them."""

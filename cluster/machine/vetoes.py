@@ -4,7 +4,8 @@ A node judges what its client asks and proposes it as `veto.judged [version, see
 args]`: by which version of the rules, at which revisions of the keys that the rules looked at, and
 with what rules of mode warn and audit object to. Where one of these has moved on meanwhile, and
 where a request comes without a verdict although there are rules for it, the answer is a rejection
-that changes nothing and is not remembered: the node asks the rules again.
+that changes nothing and is not remembered: the node asks the rules again. A refusal
+(`veto.refuse`) is wrapped in the same way.
 
 So no node has to know a rule in time, and no rule is evaluated here, where two releases would have
 to agree on every word of it. Deciding code.
@@ -18,31 +19,23 @@ from cluster.errors import VETOES_UNASKED
 from cluster.machine import kv
 from cluster.machine.entry import Entry
 from cluster.machine.operations import EACH, JUDGED
+from cluster.requests import REQUESTS
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.limits import VETO_NOTES_MAX
 from hooks.replicated import vetoes
-from hooks.vetoes.rule import Mode, Operation
+from hooks.vetoes.rule import Mode
 from pubsub.arguments import is_count, malformed
 from pubsub.rejection import Rejection
 
 UNJUDGED, OUTDATED = VETOES_UNASKED
 """There are rules that nobody has asked; they were, and what they went by has changed."""
 
-WITH_EFFECTS: Final = frozenset(("group.checkpoint", "group.settle"))
+WITH_EFFECTS: Final = frozenset(name for name, row in REQUESTS.items() if row.nests == "effects")
 """Requests that complete events, each with its effects."""
-_OF_EFFECTS: Final = frozenset(Operation) - {Operation.MEMBER}
-OPERATIONS: Final[dict[str, frozenset[str]]] = {
-    "put": frozenset((Operation.PUT,)),
-    "delete": frozenset((Operation.DELETE,)),
-    "batch": frozenset((Operation.PUT, Operation.DELETE)),
-    "publish": frozenset((Operation.PUBLISH,)),
-    "publish_batch": frozenset((Operation.PUBLISH,)),
-    "publish_later": frozenset((Operation.PUBLISH,)),
-    "emit": frozenset((Operation.PUBLISH,)),
-    "respond": frozenset((Operation.RESPOND,)),
-    "job.submit": frozenset((Operation.JOB,)),
-    "txn": _OF_EFFECTS - {Operation.RESPOND},
-    **dict.fromkeys(WITH_EFFECTS, _OF_EFFECTS),
+OPERATIONS: Final = {
+    name: frozenset(row.vetoed.split())
+    for name, row in REQUESTS.items()
+    if row.vetoed and row.is_operation
 }
 """What rules may be asked about each request. All others are never under veto."""
 

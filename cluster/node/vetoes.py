@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+import msgpack
 import trio
 
 from cluster.errors import Malformed
@@ -18,7 +19,10 @@ from cluster.vetoes.asked import Item
 from cluster.vetoes.asking import Asker
 from cluster.vetoes.gate import OwnRules
 from cluster.vetoes.judging import Rules, Verdict
-from hooks.configuration.vetoes import parse_veto
+from hooks.conditions.condition import ConditionFailed
+from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.facts import Costly
+from hooks.configuration.vetoes import KEYS, parse_veto
 from hooks.delivery import JSON_TYPE
 from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
 from hooks.execution.runner import Runner
@@ -31,6 +35,7 @@ from pubsub.rejection import Rejection
 if TYPE_CHECKING:
     from cluster.node.node import Node
 
+RULE_REQUEST_BYTES_MAX: Final = 32 << 10  # checked before parsing; above every valid rule
 PAUSE_S: Final = 0.5
 LATE_MS: Final = 1_000  # until the cluster says that the time of a request is over
 UPGRADE_PAUSE_S: Final = 5.0
@@ -41,6 +46,7 @@ class Vetoes(OwnRules):
     """`run` tells the cluster what is new; `look` after a reload."""
 
     def __init__(self, node: Node) -> None:
+        self.evaluator = node.hooks.evaluator
         self._node = node
         self._asked = trio.Event()
         self._asker: Asker | None = None
@@ -71,12 +77,10 @@ class Vetoes(OwnRules):
         self._look_at_gate()
         self._asked.set()
 
-    async def ask(
-        self, rules: Rules, items: Sequence[Item], verdict: Verdict, *, transforms: bool = False
-    ) -> None:
+    async def ask(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
         """See `OwnRules`."""
         assert self._asker is not None, "the client port opens later"
-        await self._asker.ask(rules, items, verdict, transforms=transforms)
+        await self._asker.ask(rules, verdict, transforms=transforms)
 
     async def judge(self, items: Sequence[Item], principal: str) -> None:
         """Ask all rules about what is no operation of the log; raises Vetoed."""
@@ -170,9 +174,23 @@ class Subscribers(Runner):
 
 async def set_rule(node: Node, principal: str, table: dict[str, Any]) -> object:
     """`veto.set [rule]`, the keys of a `[[hooks.veto]]` table -> whether it is news."""
+    if len(table) > len(KEYS):
+        raise Malformed(f"a veto rule has at most {len(KEYS)} keys, got {len(table)}")
+    if (size := len(msgpack.packb(table))) > RULE_REQUEST_BYTES_MAX:
+        raise Malformed(f"the rule has {size:,} bytes; at most {RULE_REQUEST_BYTES_MAX:,}")
     declared, problems = parse_veto(table)
     if declared is None:
         raise Malformed("; ".join(map(str, problems)))
     if declared.code is not None:
         raise Malformed("code comes from the file of a node: a request can set a condition only")
+    if declared.rule.schema is not None:
+        check = Evaluation(Kind.SCHEMA_PROBLEM, declared.rule.schema)
+        try:
+            check.run(inline=True)
+        except Costly:
+            await node.hooks.evaluator.evaluate(check)
+        if isinstance(check.result, ConditionFailed):
+            raise Malformed(f"schema: cannot be compiled: {check.result.text}")
+        if check.result is not None:
+            raise Malformed(f"schema: {check.result}")
     return await node.client.deed(principal, "veto.define", [declared.rule.as_map()])

@@ -69,7 +69,7 @@ class Server:
         self.fetches = Fetches(node, self.flush, self.contain)
         self.replies = Replies(node)
         self.turns = Turns(self.limits.large_bytes_max)
-        self.gate = Gate(node, own_rules or OwnRules(), self.begin_task, self.flush)
+        self.gate = Gate(node, own_rules or OwnRules(), self.begin_task, self.flush, self.contain)
         self.connections: dict[Connection, None] = {}  # that are open
         # By name: stranger_*, violations, timeouts, stalls, faults, reads_*, limit_*
         self.counts: dict[str, int] = {}

@@ -6,12 +6,15 @@ A rule sees what a handler would get if the request was done: the same topics, p
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from cluster.errors import Malformed
+from cluster.limits import KEY_BYTES_MAX, TTL_MS_MAX
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH
+from cluster.machine.vetoes import WITH_EFFECTS
+from cluster.requests import REQUESTS
 from hooks.delivery import Delivery
 from hooks.effects import Effect
 from hooks.vetoes.rule import Operation
@@ -37,11 +40,11 @@ class Before(NamedTuple):
     """How a key is when it is changed."""
 
     create_revision: int
-    version: int
     mod_revision: int
+    version: int
 
 
-ABSENT: Final = Before(NO_REVISION, 0, NO_REVISION)
+ABSENT: Final = Before(NO_REVISION, NO_REVISION, 0)
 
 
 class Item(NamedTuple):
@@ -52,8 +55,8 @@ class Item(NamedTuple):
     args: list[Any]  # as the operation has them
     holder: list[Any]  # the list of the request in which they stand
     offset: int = 0  # where they begin there
-    line: list[Any] | None = None  # what is done one after the other, if it is not alone
-    before: Before | None = None  # of a key that something before it in its line changes
+    branch: tuple[int, int] | None = None  # identifies its transaction, and the branch in that
+    before: Before | None = None  # of a key that an earlier item of the request changes
     unit: int = 0  # of a request with the effects of several events: whose it is
 
     def rewrite(self, value: bytes) -> None:
@@ -71,85 +74,61 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
     what the state machine would refuse: nothing may pass for being misunderstood. Raises NotYetHere
     for a reply whose topic `machine` cannot tell yet. HOT."""
     try:
-        yield from _items_of(name, args, machine)
-    except (TypeError, ValueError, IndexError, AttributeError):
+        if name == EACH:
+            for call in _list(args[1]):
+                yield from _items_of(args[0], call, machine)
+        elif name in WITH_EFFECTS:
+            for number, unit in enumerate(_list(args[3])):
+                for item in effects_of(operations_of(unit), machine):
+                    yield item._replace(unit=number)
+        else:
+            yield from _items_of(name, args, machine)
+    except (TypeError, ValueError, LookupError, AttributeError):
         raise Malformed(f"{name}: its arguments have another form") from None
 
 
-def _items_of(
+def effects_of(effects: Any, machine: Machine) -> Iterator[Item]:
+    """What effects would do."""
+    for name, arguments in _list(effects):
+        yield from _items_of(name, arguments, machine)
+
+
+def _items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
+    """Yield the items of an operation that can be an effect."""
+    if name in _PLAIN:
+        if item := _item(name, args, machine, args, 0, None):
+            yield item
+        return
+    nests = REQUESTS[name].nests if name in REQUESTS else ""
+    if nests == "events":
+        for arguments in _list(args[0]):
+            yield from _items_of("publish", arguments, machine)
+    elif nests in ("items", "branches"):
+        for number, calls in enumerate(args[:1] if nests == "items" else args[1:3]):
+            branch = None if nests == "items" else (id(args), number)
+            for call in _list(calls or []):
+                if call[0] in _PLAIN and (
+                    item := _item(call[0], call[1:], machine, call, 1, branch)
+                ):
+                    yield item
+
+
+def _item(
     name: str,
     args: list[Any],
     machine: Machine,
-    holder: list[Any] | None = None,
-    offset: int = 0,
-    line: list[Any] | None = None,
-) -> Iterator[Item]:
-    operation = _PLAIN.get(name)
-    if operation is not None:
-        holder = args if holder is None else holder
-        yield _new(Item, (operation, _text(args[0]), args, holder, offset, line, None, 0))
-    elif name == "respond":
-        topic = _topic_of(args[0], machine)
-        if topic is not None:  # or it is too late, and nothing is written
-            holder = args if holder is None else holder
-            yield Item(Operation.RESPOND.value, topic, args, holder, offset)
-    elif name == EACH:
-        for call in args[1]:
-            yield from _items_of(args[0], call, machine, None, 0, args[1])
-    elif name == "batch":
-        yield from _of_list(args[0], machine, line)
-    elif name == "publish_batch":
-        for arguments in args[0]:
-            yield from _items_of("publish", arguments, machine)
-    elif name == "txn":
-        for branch in args[1:3]:
-            yield from _of_list(branch or [], machine)
-    elif name in ("group.checkpoint", "group.settle"):
-        for number, unit in enumerate(args[3]):
-            for item in effects_of(operations_of(unit), machine, args[3]):
-                yield item._replace(unit=number)
-
-
-def _of_list(items: list[Any], machine: Machine, line: list[Any] | None = None) -> Iterator[Item]:
-    """Of a batch or a branch: `[[name, argument, ...], ...]`."""
-    for item in items:
-        yield from _items_of(item[0], item[1:], machine, item, 1, line or items)
-
-
-def effects_of(effects: Any, machine: Machine, line: list[Any] | None = None) -> Iterator[Item]:
-    """What effects would do."""
-    for name, arguments in effects:
-        yield from _items_of(name, arguments, machine, None, 0, line or effects)
-
-
-def in_order(items: Sequence[Item], machine: Machine) -> list[Item]:
-    """The same items, each with what those before it make of its key: who may write a key once may
-    not write it twice in one request."""
-    found: list[Item] = []
-    done: dict[tuple[int, str], Item] = {}
-    for item in items:
-        if item.line is not None and item.operation in OF_KEYS:
-            place = id(item.line), item.about
-            if last := done.get(place):
-                item = item._replace(before=_after(last, machine))
-            done[place] = item
-        found.append(item)
-    return found
-
-
-def _after(item: Item, machine: Machine) -> Before:
-    """How a key is once an item is done, at a revision that is not known yet."""
-    if item.operation == Operation.DELETE:
-        return ABSENT
-    before, now = _before(item, machine), machine.revision + 1
-    return Before(before.create_revision or now, before.version + 1, now)
-
-
-def _before(item: Item, machine: Machine) -> Before:
-    if item.before is not None:
-        return item.before
-    row = machine.get(item.about)
-    return ABSENT if row is None else Before(row.create_revision, row.version, row.mod_revision)
+    holder: list[Any],
+    offset: int,
+    branch: tuple[int, int] | None,
+) -> Item | None:
+    """Return the item of a single write, or None if the state machine will not write it."""
+    operation = _PLAIN[name]
+    if args.__class__ is not list:
+        raise TypeError
+    about = _topic_of(args[0], machine) if operation == _RESPOND else _text(args[0])
+    if about is None or len(about) > KEY_BYTES_MAX:  # no topic or queue is that long either
+        return None
+    return _new(Item, (operation, about, args, holder, offset, branch, None, 0))
 
 
 def _topic_of(identity: Any, machine: Machine) -> str | None:
@@ -161,14 +140,9 @@ def _topic_of(identity: Any, machine: Machine) -> str | None:
     return replies.topic_of(machine.connection, identity)
 
 
-def delivery_of(
-    item: Item, machine: Machine, actor: str | None, now_ms: int, is_key_seen: bool = True
-) -> Delivery:
-    """What a handler would get of it. The event has no revision yet; how the key is now is looked
-    up only for those who want to see it. HOT."""
-    before = ABSENT
-    if is_key_seen and item.operation in OF_KEYS:
-        before = _before(item, machine)
+def delivery_of(item: Item, before: Before, actor: str | None, now_ms: int) -> Delivery:
+    """Build the event that a handler would get; it has no revision yet. Raises Malformed for
+    arguments of a wrong type. Hot path."""
     topic, key, data = _EVENTS[item.operation](item, before, now_ms)
     event = _new(
         Event,
@@ -177,19 +151,16 @@ def delivery_of(
     return _new(Delivery, (event, topic, False, None, 0, False))
 
 
-def revision_of(machine: Machine, key: str) -> int:
-    """The revision that a key is at; 0: there is none."""
-    row = machine.get(key)
-    return 0 if row is None else row.mod_revision
-
-
 _Built = tuple[str, str | None, tuple[Any, ...]]
 
 
 def _put(item: Item, before: Before, now_ms: int) -> _Built:
-    value, ttl_ms = item.args[1], item.args[2] if len(item.args) > 2 else None
+    args = item.args
+    value, ttl_ms = args[1] if len(args) > 1 else None, args[2] if len(args) > 2 else None
     if value.__class__ is not bytes:
         raise Malformed("put: the value must be bytes")
+    if ttl_ms is not None and not (is_count(ttl_ms) and ttl_ms <= TTL_MS_MAX):
+        raise Malformed(f"put: ttl_ms must be from 1 to {TTL_MS_MAX}")
     expires_ms = None if ttl_ms is None else now_ms + ttl_ms
     standing = before.create_revision, before.version + 1, before.mod_revision
     return _WRITTEN, item.about, (value, *standing, expires_ms)
@@ -201,23 +172,32 @@ def _delete(item: Item, before: Before, now_ms: int) -> _Built:
 
 def _publish(item: Item, before: Before, now_ms: int) -> _Built:
     """Options (message ids, expected revisions) are the cluster's business."""
-    topic, key, payload, content_type, headers = [*item.args[:5], None, None][:5]
-    if payload.__class__ is not bytes or not isinstance(headers, dict | None):
-        raise Malformed("publish: a payload of bytes is needed, and headers are a map")
-    return _text(topic), key, (payload, content_type, headers)
+    return _user_event(item.about, *item.args[1:5])
 
 
 def _respond(item: Item, before: Before, now_ms: int) -> _Built:
     """As if the reply was published under the topic of its request."""
-    return _publish(item._replace(args=[item.about, None, *item.args[1:]]), before, now_ms)
+    return _user_event(item.about, None, *item.args[1:4])
 
 
 def _job(item: Item, before: Before, now_ms: int) -> _Built:
     """Its name is the topic, as for the handler that does it; its queue is the key."""
-    queue, name, payload, content_type, headers = [*item.args[:5], None, None][:5]
-    if payload.__class__ is not bytes or not isinstance(headers, dict | None):
-        raise Malformed("job.submit: a payload of bytes is needed, and headers are a map")
-    return _text(name), queue, (payload, content_type, headers)
+    name = item.args[1] if len(item.args) > 1 else None
+    return _user_event(name, item.about, *item.args[2:5])
+
+
+def _user_event(
+    topic: Any, key: Any = None, payload: Any = None, content_type: Any = None, headers: Any = None
+) -> _Built:
+    if payload.__class__ is not bytes:
+        raise Malformed("the payload must be bytes")
+    if not (topic.__class__ is str and key.__class__ in _TEXT and content_type.__class__ in _TEXT):
+        raise Malformed("the name, the key and the content type must be strings")
+    if headers is not None and not (
+        headers.__class__ is dict and set(map(type, (*headers, *headers.values()))) <= {str}
+    ):
+        raise Malformed("the headers must be a map of strings")
+    return topic, key, (payload, content_type, headers)
 
 
 def _member(item: Item, before: Before, now_ms: int) -> _Built:
@@ -232,18 +212,14 @@ _EVENTS: Final[dict[str, Callable[[Item, Before, int], _Built]]] = {
     Operation.JOB.value: _job,
     Operation.MEMBER.value: _member,
 }
-_PLAIN: Final[dict[str, str]] = {
-    "put": Operation.PUT.value,
-    "delete": Operation.DELETE.value,
-    "publish": Operation.PUBLISH.value,
-    "publish_later": Operation.PUBLISH.value,
-    "emit": Operation.PUBLISH.value,
-    "job.submit": Operation.JOB.value,
-    "member.add": Operation.MEMBER.value,
+_PLAIN: Final = {
+    name: row.vetoed
+    for name, row in REQUESTS.items()
+    if row.effect and row.vetoed and not row.nests
 }
-"""As plain texts: to find members of an enumeration in a map takes longer."""
-
-
+"""The operation of each request that is a single write. Strings are quicker keys than enums."""
+_RESPOND: Final = Operation.RESPOND.value
+_TEXT: Final = (str, type(None))
 OF_KEYS: Final = frozenset((Operation.PUT.value, Operation.DELETE.value))
 _VALUES: Final[dict[str, int]] = {Operation.PUT: 1, Operation.PUBLISH: 2, Operation.JOB: 2}
 """Where among its arguments an operation has what it writes."""
@@ -256,6 +232,13 @@ def value_of(item: Item, effect: Effect) -> bytes | None:
         return None
     about, value = effect.arguments[0], effect.arguments[position]
     return value if about == item.about and isinstance(value, bytes) else None
+
+
+def _list(value: Any) -> list[Any]:
+    """Require a list: a long string could be iterated too."""
+    if not isinstance(value, list):
+        raise TypeError
+    return value
 
 
 def _text(value: Any) -> str:

@@ -6,13 +6,13 @@ caller is answered, whatever became of the code: nobody waits for a process that
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
 import trio
 
 from cluster.machine.machine import Machine
-from cluster.vetoes.asked import OF_KEYS, Item, delivery_of, revision_of, value_of
+from cluster.vetoes.asked import Item, value_of
 from cluster.vetoes.judging import Rules, Verdict
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.sections import HooksConfig
@@ -26,6 +26,7 @@ from hooks.vetoes.rule import SUBSCRIBER, Rule
 from pubsub.topics import Pattern
 
 _TOKEN: Final = 1  # no partition is behind it
+_STARTS_PER_TURN: Final = 32  # attempts of one request that start before other tasks get to run
 
 
 class Runtime(Protocol):
@@ -57,13 +58,11 @@ class Asker:
         self._machine = machine
         self._nursery = nursery
 
-    async def ask(
-        self, rules: Rules, items: Sequence[Item], verdict: Verdict, *, transforms: bool = False
-    ) -> None:
+    async def ask(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
         """Ask rule after rule until one objects; the verdict has what they say."""
         end = verdict.end_s = verdict.end_s or trio.current_time() + VETO_BUDGET_MS / 1000
         times = verdict.times
-        for rule, asked in rules.code_for(items, transforms=transforms):
+        for rule, asked in rules.code_for(verdict, transforms=transforms):
             if trio.current_time() >= end:
                 problem = f"not asked: {', '.join(times)} took all of {VETO_BUDGET_MS} ms"
                 if verdict.fail(rule, asked[0], problem):
@@ -81,24 +80,20 @@ class Asker:
         if isinstance(code, str):
             return verdict.fail(rule, items[0], code)
         runner, handler = code
-        machine = self._machine()
-        attempts = []
-        for item in items:
-            if item.operation in OF_KEYS:
-                verdict.seen[item.about] = revision_of(machine, item.about)
-            delivery = delivery_of(item, machine, verdict.actor, machine.wall_ms)
-            attempts.append(
-                Attempt(
-                    handler=handler,
-                    deliveries=(delivery,),
-                    number=1,
-                    token=_TOKEN,
-                    cluster_id=str(machine.cluster_id),
-                )
+        cluster_id = str(self._machine().cluster_id)
+        attempts = (
+            Attempt(
+                handler=handler,
+                deliveries=(verdict.delivery_of(item, reads_key=True),),
+                number=1,
+                token=_TOKEN,
+                cluster_id=cluster_id,
             )
+            for item in items
+        )
         started = trio.current_time()
         due = min(end, started + rule.timeout_ms / 1000)
-        outcomes = await self._outcomes(runner, attempts, due)
+        outcomes = await self._outcomes(runner, attempts, len(items), due)
         times.append(f"{rule.name} {(trio.current_time() - started) * 1000:.0f} ms")
         for item, outcome in zip(items, outcomes, strict=True):
             if isinstance(outcome, Succeeded):
@@ -106,7 +101,7 @@ class Asker:
                 if problem is not None and verdict.fail(rule, item, problem):
                     return True
                 continue
-            if isinstance(outcome, Failed) and outcome.final:
+            if isinstance(outcome, Failed) and (outcome.final or outcome.did_not_run):
                 if verdict.object(rule, item, reason_of(rule, outcome)):
                     return True
                 continue
@@ -117,11 +112,11 @@ class Asker:
         return False
 
     async def _outcomes(
-        self, runner: Runner, attempts: Sequence[Attempt], due: float
+        self, runner: Runner, attempts: Iterable[Attempt], count: int, due: float
     ) -> list[Outcome | None]:
         """How the attempts ended; None for those that have not when time is over."""
-        found: list[Outcome | None] = [None] * len(attempts)
-        left = len(attempts)
+        found: list[Outcome | None] = [None] * count
+        left = count
         is_done = trio.Event()
 
         def ends(place: int) -> OnEnd:
@@ -135,16 +130,18 @@ class Asker:
             return on_end
 
         tasks = Tasks(self._nursery)
-        stops = [
-            runner.begin(attempt, tasks, ends(place)) for place, attempt in enumerate(attempts)
-        ]
+        stops: list[Callable[[], None]] = []
         try:
             with trio.move_on_at(due):
+                for place, attempt in enumerate(attempts):
+                    stops.append(runner.begin(attempt, tasks, ends(place)))
+                    if len(stops) % _STARTS_PER_TURN == 0:
+                        await trio.lowlevel.checkpoint()
                 await is_done.wait()
             return list(found)
         finally:
             if left:
-                for stop, outcome in zip(stops, found, strict=True):
+                for stop, outcome in zip(stops, found, strict=False):
                     if outcome is None:
                         stop()
 

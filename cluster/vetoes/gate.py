@@ -1,8 +1,11 @@
 """Between the client port and the log: requests that veto rules are about are judged here.
 
-A request that passes is proposed with its verdict (cluster/machine/vetoes.py). One that does not is
-proposed as a refusal: if it is the retry of one that was done, its client is told so. Where a rule
-or a key has changed meanwhile, the rules are asked again.
+A request is proposed with its verdict (cluster/machine/vetoes.py), and so is a refusal in its
+place. If a rule or a key has changed meanwhile, the rules are evaluated again. If the request is
+the retry of one that was applied, the client gets the first result.
+
+Most requests are evaluated at once. One that outlasts the time slice, or needs the worker process
+or the code of a rule, continues in a task of its own.
 
 Without rules a server does not even look here (`is_on`).
 """
@@ -10,6 +13,7 @@ Without rules a server does not even look here (`is_on`).
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -18,23 +22,43 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgpack
 import trio
 
-from cluster.answer import Done
-from cluster.errors import VETOES_UNASKED, DefiniteError, Malformed, Overloaded, Vetoed
+from cluster.answer import Done, answer_of
+from cluster.errors import (
+    VETOES_UNASKED,
+    LimitExceeded,
+    Malformed,
+    Overloaded,
+    TremulaError,
+    Vetoed,
+    sole,
+)
 from cluster.limits import EACH_CALLS_MAX
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, JUDGED, REFUSE, pack
-from cluster.machine.vetoes import WITH_EFFECTS, is_concerned
-from cluster.vetoes.asked import Item, NotYetHere, in_order, items_of
-from cluster.vetoes.judging import Rules, Verdict
+from cluster.machine.vetoes import OPERATIONS, WITH_EFFECTS, is_concerned
+from cluster.vetoes.asked import OF_KEYS, Item, NotYetHere, items_of
+from cluster.vetoes.judging import Rules, Steps, Verdict
+from cluster.vetoes.key_states import KeyStates
+from cluster.vetoes.ordering import Ticket, WriteOrder
+from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import VETO_ASKED_MAX, VETO_NOTES_MAX, VETO_ROUNDS_MAX
 from hooks.replicated.vetoes import Objection, Standing
 from hooks.vetoes.rule import IN_PLACE
 from pubsub.consumer_groups.effect_unit import replace_operations
 from pubsub.rejection import Rejection
 
+VETO_EVALUATION_MS_MAX: Final = 30_000  # of all conditions and schemas for one request
+VETO_DELAYED_MAX: Final = 16_384  # requests of a node that continue in a task; a few KiB each
+RETRY_CHECK_S: Final = 1.0  # how often a slow request checks whether another attempt was applied
+
 SPLIT: Final = Rejection(VETOES_UNASKED[0], "one of them is refused: each is asked for itself")
 _CALLS_ASKED_TOGETHER: Final = 32
 """Where code is asked: it looks at the next ones while these are on their way to the log."""
+_NO_OBJECTION: Final = Objection("", "", "", "")
+"""The refusal by no rule changes nothing. It carries a verdict that has no operation of its own."""
+_NO_VERSION: Final = 0  # of the rules: a verdict that names it is always outdated
+_FINISHED: Final = Evaluation(Kind.CONDITION, "")  # marks the end of `Steps`
 _unpack: Final[Callable[[bytes], Any]] = msgpack.unpackb
 
 
@@ -44,6 +68,8 @@ class Node(Protocol):
     @property
     def machine(self) -> Machine: ...
 
+    def wall_ms(self) -> int: ...
+
     def submit(self, operation: bytes, done: Done) -> None: ...
 
 
@@ -52,13 +78,12 @@ class OwnRules:
 
     has_news = False
     """Whether the cluster does not know some of its rules yet: until then nothing is written."""
+    evaluator = Evaluator()
 
-    async def ask(
-        self, rules: Rules, items: Sequence[Item], verdict: Verdict, *, transforms: bool = False
-    ) -> None:
+    async def ask(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
         """Ask the code of rules, within their time; the verdict has what they say. Those that
         rewrite something are asked apart, and before all others."""
-        for rule, asked in rules.code_for(items, transforms=transforms):
+        for rule, asked in rules.code_for(verdict, transforms=transforms):
             if verdict.fail(rule, asked[0], "this node does not have its code"):
                 return
 
@@ -73,21 +98,21 @@ class _Request(NamedTuple):
     meta: Any
 
 
-class _Part(NamedTuple):
-    """What is refused as a whole: a request, or the effects of one event."""
-
-    items: list[Item]
-    verdict: Verdict
-
-
-class _Asked(NamedTuple):
+@dataclass(slots=True)
+class _Asked:
     """A request on its way through the rules."""
 
     request: _Request
     done: Done
-    rounds: int  # how often it was asked about before
     rules: Rules
-    parts: list[_Part]
+    verdicts: list[Verdict]  # one, or one for the effects of each event
+    rounds: int = 0  # how often it was asked about before
+    spent_s: float = 0.0  # on conditions and schemas, in all rounds
+    checked_at: float = 0.0  # when it was last known not to be applied
+
+
+class _Applied(Exception):
+    """Another attempt of the request was applied; the argument is its result."""
 
 
 class Gate:
@@ -99,13 +124,20 @@ class Gate:
         own: OwnRules,
         begin_task: Callable[..., None],
         flush: Callable[[], None],
+        contain: Callable[[str, Exception], TremulaError],
     ) -> None:
         self._node = node
+        self._machine = partial(attrgetter("machine"), node)
         self._own = own
         self._begin_task = begin_task
         self._flush = flush
+        self._contain = contain
         self._rules: Rules | None = None
         self._asking = 0  # requests that wait for the code of rules
+        self._delayed = 0  # requests that have a task
+        self._order = WriteOrder()
+        # Two slices, so that delayed requests cannot use up the time of new ones.
+        self._new_slice, self._delayed_slice = TimeSlice(), TimeSlice()
         self.is_on = False
         self.calls_max = EACH_CALLS_MAX
         """So many requests that a client sends together are judged as one."""
@@ -117,10 +149,11 @@ class Gate:
         rules = standing.rules if standing else ()
         asks_code = any(rule.type not in IN_PLACE for rule in rules)
         self.calls_max = _CALLS_ASKED_TOGETHER if asks_code else EACH_CALLS_MAX
+        self._new_slice.renew()
 
     def submit(self, operation: bytes, done: Done) -> None:
         """Propose an operation once the rules have nothing against it. HOT."""
-        self._judge(_Request(operation, *_unpack(operation)), done, 0)
+        self._judge(_Request(operation, *_unpack(operation)), done, 0, 0.0)
 
     def submit_exempt(self, operation: bytes, done: Done) -> None:
         """Propose what a handler does by itself, which is never under veto."""
@@ -129,135 +162,260 @@ class Gate:
         if standing is None or not is_concerned(standing, request.name, request.args):
             self._node.submit(operation, done)
         else:
-            self._node.submit(_wrapped(request, [None, [], []]), done)
+            self._node.submit(_wrapped(request, [None, [], [], request.name, request.args]), done)
 
     async def judge_deed(self, items: Sequence[Item], actor: str) -> None:
-        """Ask about what is no operation of the log; raises Vetoed."""
-        standing = self._node.machine.vetoes
-        if standing is None:
-            return
-        rules, machine = self._ready(standing), self._node.machine
-        items = in_order(items, machine)
-        verdict = rules.judge(items, machine, Verdict(actor), machine.wall_ms)
-        if verdict.refusal is None:
-            await self._own.ask(rules, items, verdict)
-        if verdict.refusal is not None:
-            await self._tell(verdict.refusal, actor)
+        """Evaluate the rules for a request that is not an operation of the log; raises Vetoed. The
+        caller has passed a read barrier, so this node knows every earlier change of the rules."""
+        request = _Request(b"", 0, 0, REFUSE, list(_NO_OBJECTION), actor, None)
+        originals = [(part, list(part)) for item in items for part in (item.args, item.holder)]
+        spent_s = 0.0
+        for _ in range(VETO_ROUNDS_MAX + 1):
+            if self._own.has_news:
+                raise _not_declared()
+            if (standing := self._node.machine.vetoes) is None:
+                return
+            asked = self._prepare(request, lambda result: None, standing, list(items), spent_s)
+            await self._run(asked, asked.rules.begin(asked.verdicts))
+            await self._ask_code(asked)
+            (verdict,), spent_s = asked.verdicts, asked.spent_s
+            if not (verdict.refusal or verdict.notes) and self._node.machine.vetoes is standing:
+                return
+            result = await answer_of(partial(self._node.submit, _with_verdict(asked)))
+            if isinstance(result, TremulaError):
+                raise result
+            if not _is_outdated(result):
+                if verdict.refusal is not None:
+                    raise Vetoed(verdict.refusal.rule, verdict.refusal.reason)
+                return
+            for part, original in originals:  # a rule may have rewritten a value
+                part[:] = original
+        raise _too_many_rounds()
 
-    async def _tell(self, refusal: Objection, actor: str) -> None:
-        self._node.submit(pack(0, 0, REFUSE, refusal, actor), lambda result: None)
-        raise Vetoed(refusal.rule, refusal.reason)
-
-    def _ready(self, standing: Standing) -> Rules:
+    def _prepare(
+        self, request: _Request, done: Done, standing: Standing, items: list[Item], spent_s: float
+    ) -> _Asked:
+        """Start a round of evaluation. Hot path."""
         if self._rules is None or self._rules.standing is not standing:
             self._rules = Rules(standing)
-        return self._rules
+        node, keys = self._node, KeyStates(self._machine)
+        now_ms = max(node.machine.wall_ms, node.wall_ms())  # an idle cluster's clock stands still
+        if request.name in WITH_EFFECTS:
+            units = groupby(items, attrgetter("unit"))
+            verdicts = [Verdict(list(each), keys, request.actor, now_ms) for _, each in units]
+        else:
+            verdicts = [Verdict(items, keys, request.actor, now_ms)]
+        return _Asked(request, done, self._rules, verdicts, 0, spent_s)
 
-    def _judge(self, request: _Request, done: Done, rounds: int) -> None:
+    def _judge(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
         """One round of asking. HOT."""
-        node = self._node
+        node, order = self._node, self._order
         if self._own.has_news:
-            done(Overloaded("requests that wait for this node's veto rules"))
+            done(_not_declared())
             return
-        machine = node.machine
-        standing, name, args = machine.vetoes, request.name, request.args
-        if standing is None or not is_concerned(standing, name, args):
+        standing, name, args = node.machine.vetoes, request.name, request.args
+        if standing is None or not (
+            is_concerned(standing, name, args)
+            or (order.last and (name in OPERATIONS or name == EACH))
+        ):
             node.submit(request.operation, done)
             return
-        rules = self._ready(standing)
         try:
-            items = list(items_of(name, args, machine))
-            if rules.look_at_keys:
-                items = in_order(items, machine)
-            asked = _Asked(request, done, rounds, rules, _parts(request, items))
-            if rules.has_code_for(items):
-                self._wait(asked)
-                return
-            for part in asked.parts:
-                rules.judge(part.items, machine, part.verdict, machine.wall_ms)
-            self._propose(asked)
+            items = list(items_of(name, args, node.machine))
+            asked = self._prepare(request, done, standing, items, spent_s)
+            asked.rounds = rounds
+            steps = asked.rules.begin(asked.verdicts)
+            if order.last and order.must_wait(request.client_id, items):
+                self._delay(asked, items, steps, None)
+            elif (step := _advance(asked, steps, self._new_slice)) is not _FINISHED:
+                self._delay(asked, items, steps, step)
+            elif asked.rules.has_code and any(verdict.code for verdict in asked.verdicts):
+                self._delay(asked, (), None, None)
+            else:
+                self._propose(asked)
         except NotYetHere:
             if rounds:  # this node has caught up meanwhile
                 done(_not_there(name))
                 return
             # Without a verdict nothing is done, and its refusal comes when this node has caught up.
-            asked = _Asked(request, done, rounds, rules, [])
+            asked = self._prepare(request, done, standing, [], spent_s)
             node.submit(request.operation, partial(self._answered, asked))
-        except DefiniteError as error:
-            done(error)
+        except Exception as error:
+            self._fail(request, done, error)
 
-    def _wait(self, asked: _Asked) -> None:
+    def _delay(
+        self, asked: _Asked, items: Sequence[Item], steps: Steps | None, step: Evaluation | None
+    ) -> None:
+        if self._delayed >= VETO_DELAYED_MAX:
+            raise Overloaded("requests that wait for veto rules", VETO_DELAYED_MAX)
+        self._delayed += 1
+        asked.checked_at = trio.current_time()
+        ticket = self._order.enter(asked.request.client_id, items)
+        self._begin_task(self._finish, asked, ticket, steps, step)
+
+    async def _finish(
+        self, asked: _Asked, ticket: Ticket, steps: Steps | None, step: Evaluation | None
+    ) -> None:
+        """Continue a delayed request from `step`, and propose it."""
+        self._new_slice.renew()
+        try:
+            await ticket.wait()
+            if steps is not None:
+                await self._run(asked, steps, step)
+            if any(verdict.code for verdict in asked.verdicts):
+                ticket.release()  # code is called for many requests at a time
+                await self._ask_code(asked)
+                self._propose(asked)
+            else:
+                await self._order.in_place(partial(self._propose, asked))
+        except _Applied as applied:
+            asked.done(applied.args[0])
+        except Exception as error:
+            await self._order.in_place(partial(self._fail, asked.request, asked.done, error))
+        finally:
+            ticket.release()
+            self._delayed -= 1
+        self._flush()
+
+    async def _run(self, asked: _Asked, steps: Steps, step: Evaluation | None = None) -> None:
+        """Run steps to their end, in time slices and in the worker."""
+        while step is not _FINISHED:
+            if (spent_ms := int(asked.spent_s * 1000)) > VETO_EVALUATION_MS_MAX:
+                raise LimitExceeded("veto_evaluation_ms_max", spent_ms, VETO_EVALUATION_MS_MAX)
+            if trio.current_time() - asked.checked_at >= RETRY_CHECK_S:
+                await self._check_not_applied(asked)
+            if step is not None:
+                await self._own.evaluator.evaluate(step)
+                asked.spent_s += step.cpu_s
+            if self._delayed_slice.left_s <= 0:
+                await self._delayed_slice.wait()
+            step = _advance(asked, steps, self._delayed_slice)
+
+    async def _check_not_applied(self, asked: _Asked) -> None:
+        """Raise _Applied if the client's session has a result for the request. A client repeats a
+        slow request, perhaps at another node, and no attempt would finish before the next one."""
+        request = asked.request
+        if request.client_id and request.name != EACH:
+            probe = _wrapped(request, [_NO_VERSION, [], [], REFUSE, _NO_OBJECTION])
+            result = await answer_of(partial(self._node.submit, probe))
+            if not (_is_outdated(result) or isinstance(result, TremulaError)):
+                raise _Applied(result)
+        asked.checked_at = trio.current_time()
+
+    async def _ask_code(self, asked: _Asked) -> None:
+        """Reach the verdicts of a request for which `Rules.begin` has selected code."""
+        verdicts = asked.verdicts
+        if not any(verdict.code for verdict in verdicts):
+            return
         if self._asking >= VETO_ASKED_MAX:
             raise Overloaded("requests that wait for veto rules", VETO_ASKED_MAX)
         self._asking += 1
-        self._begin_task(self._ask, asked)
-
-    async def _ask(self, asked: _Asked) -> None:
         try:
-            if len(asked.parts) == 1:
-                await self._ask_part(asked.rules, asked.parts[0])
-            else:
-                async with trio.open_nursery() as nursery:
-                    for part in asked.parts:
-                        nursery.start_soon(self._ask_part, asked.rules, part)
-            self._propose(asked)
-        except* DefiniteError as errors:
-            asked.done(errors.exceptions[0])
+            if len(verdicts) == 1 or _share_keys(verdicts):
+                for verdict in verdicts:
+                    await self._ask_part(asked, verdict)
+                return
+            async with trio.open_nursery() as nursery:
+                for verdict in verdicts:
+                    nursery.start_soon(self._ask_part, asked, verdict)
+                    await trio.lowlevel.checkpoint()
+        except ExceptionGroup as errors:
+            raise sole(errors.exceptions[0]) from None
         finally:
             self._asking -= 1
-        self._flush()
 
-    async def _ask_part(self, rules: Rules, part: _Part) -> None:
+    async def _ask_part(self, asked: _Asked, verdict: Verdict) -> None:
         """Ask first who may rewrite it, then the conditions, then whoever else there is."""
-        items, verdict = part
-        await self._own.ask(rules, items, verdict, transforms=True)
+        rules = asked.rules
+        await self._run(asked, verdict.keys.put_in_order(verdict.items))
+        await self._own.ask(rules, verdict, transforms=True)
         if verdict.refusal is None:
-            machine = self._node.machine
-            rules.judge(items, machine, verdict, machine.wall_ms)
+            await self._run(asked, rules.judge(verdict))
         if verdict.refusal is None:
-            await self._own.ask(rules, items, verdict)
+            await self._own.ask(rules, verdict)
+        if verdict.refusal is None:
+            verdict.keys.keep()
 
     def _propose(self, asked: _Asked) -> None:
         """HOT."""
-        request = asked.request
-        seen: dict[str, int] = {}
-        notes: list[tuple[str, ...]] = []
-        for items, verdict in asked.parts:
-            seen.update(verdict.seen)
-            notes += [(mode, *objection) for mode, objection in verdict.notes]
-            refusal = verdict.refusal
-            if refusal is None:
-                continue
-            if request.name in WITH_EFFECTS:
-                # None of them is done, and the event becomes a dead letter that says why.
-                replace_operations(request.args[3][items[0].unit], [[REFUSE, refusal]])
-            elif request.name == EACH:
-                asked.done(SPLIT)
-                return
-            else:
-                identity = request.client_id, request.seq
-                packed = pack(*identity, REFUSE, refusal, request.actor, request.meta)
-                self._node.submit(packed, asked.done)
-                return
-        verdicts = [asked.rules.standing.version, list(seen.items()), notes[:VETO_NOTES_MAX]]
-        self._node.submit(_wrapped(request, verdicts), partial(self._answered, asked))
+        if asked.request.name == EACH and asked.verdicts[0].refusal is not None:
+            asked.done(SPLIT)
+        else:
+            self._node.submit(_with_verdict(asked), partial(self._answered, asked))
+
+    def _fail(self, request: _Request, done: Done, raised: Exception) -> None:
+        """Report an error. One request of a series must not make the others fail."""
+        error = self._contain(request.name, raised)
+        done(SPLIT if request.name == EACH and not isinstance(error, Overloaded) else error)
 
     def _answered(self, asked: _Asked, result: object) -> None:
-        if isinstance(result, Rejection) and result.code in VETOES_UNASKED:
+        if _is_outdated(result):
             if asked.rounds < VETO_ROUNDS_MAX:
                 operation = asked.request.operation  # what it was before somebody rewrote it
                 request = _Request(operation, *_unpack(operation))
-                self._judge(request, asked.done, asked.rounds + 1)
+                self._judge(request, asked.done, asked.rounds + 1, asked.spent_s)
                 return
-            result = Overloaded("changes of the key while the veto rules are asked")
+            result = _too_many_rounds()
         asked.done(result)
 
 
-def _parts(request: _Request, items: list[Item]) -> list[_Part]:
-    if request.name not in WITH_EFFECTS:
-        return [_Part(items, Verdict(request.actor))]
-    units = groupby(items, attrgetter("unit"))
-    return [_Part(list(each), Verdict(request.actor)) for _, each in units]
+def _advance(asked: _Asked, steps: Steps, time: TimeSlice) -> Evaluation | None:
+    """Run steps until they are _FINISHED, an evaluation is costly, or the slice ends. Hot path."""
+    if time.left_s <= 0:
+        return None
+    now = started = trio.current_time()
+    end = started + time.left_s
+    for step in steps:
+        now = trio.current_time()
+        if step is not None or now >= end:
+            break
+    else:
+        step = _FINISHED
+    time.left_s = end - now
+    asked.spent_s += now - started
+    return step
+
+
+def _with_verdict(asked: _Asked) -> bytes:
+    """Pack a request, or its refusal, with the state that the verdict depends on. Hot path."""
+    request, version = asked.request, asked.rules.standing.version
+    seen: dict[str, int] = {}
+    notes: list[tuple[str, ...]] = []
+    for verdict in asked.verdicts:
+        if (refusal := verdict.refusal) is not None:
+            if request.name not in WITH_EFFECTS:
+                # The refusal stands whatever happens to the other keys of the request.
+                key = refusal.about
+                cause = [(key, verdict.seen[key])] if key in verdict.seen else []
+                return _wrapped(request, [version, cause, [], REFUSE, refusal])
+            # None of them is done, and the event becomes a dead letter that says why.
+            replace_operations(request.args[3][verdict.items[0].unit], [[REFUSE, refusal]])
+        seen.update(verdict.seen)
+        notes += [(mode, *objection) for mode, objection in verdict.notes]
+    state = [version, list(seen.items()), notes[:VETO_NOTES_MAX]]
+    return _wrapped(request, [*state, request.name, request.args])
+
+
+def _wrapped(request: _Request, args: list[Any]) -> bytes:
+    return pack(request.client_id, request.seq, JUDGED, args, request.actor, request.meta)
+
+
+def _share_keys(verdicts: list[Verdict]) -> bool:
+    """Check whether the effects of one event change a key that those of another one change."""
+    keys = [{item.about for item in each.items if item.operation in OF_KEYS} for each in verdicts]
+    return sum(map(len, keys)) > len(set().union(*keys))
+
+
+def _is_outdated(result: object) -> bool:
+    return isinstance(result, Rejection) and result.code in VETOES_UNASKED
+
+
+def _not_declared() -> Overloaded:
+    return Overloaded("requests that wait for this node's veto rules")
+
+
+def _too_many_rounds() -> Overloaded:
+    return Overloaded("changes of the key while the veto rules are asked")
 
 
 def _not_there(name: str) -> object:
@@ -265,8 +423,3 @@ def _not_there(name: str) -> object:
     if name == EACH:
         return SPLIT
     return False if name == "respond" else Malformed(f"{name}: there is no such request")
-
-
-def _wrapped(request: _Request, verdict: list[Any]) -> bytes:
-    args = [*verdict, request.name, request.args]
-    return pack(request.client_id, request.seq, JUDGED, args, request.actor, request.meta)

@@ -1,22 +1,28 @@
-"""What the rules say of a request, as far as they are conditions; and which code is to be asked.
+"""Evaluate the conditions and schemas of veto rules, and select the code that must be called.
 
-Deciding code: the gate (gate.py) asks the code and proposes what passed.
+The work is written as generators. They yield None after each small step, so that the caller can let
+other tasks run, and they yield each evaluation that is too costly for the event loop; the caller
+runs it before it continues. Pure code, no I/O.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Final
 
-from cluster.machine.machine import Machine
-from cluster.vetoes.asked import OF_KEYS, Item, delivery_of, revision_of
+from cluster.vetoes.asked import ABSENT, OF_KEYS, Item, delivery_of
+from cluster.vetoes.key_states import KeyStates
 from hooks.conditions.clauses import Read
 from hooks.conditions.condition import Condition, ConditionFailed, condition
-from hooks.conditions.schema import Schema, schema
+from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.facts import Costly
+from hooks.conditions.schema import schema
 from hooks.delivery import Delivery
 from hooks.limits import VETO_NOTES_MAX
 from hooks.replicated.vetoes import Objection, Standing
 from hooks.vetoes.rule import IN_PLACE, Mode, OnFailure, Rule, Scope
+
+Steps = Iterator[Evaluation | None]
 
 _OF_THE_KEY: Final = frozenset(
     ("is_create", "version", "create_revision", "previous_revision", "existed")
@@ -25,15 +31,34 @@ _OF_THE_KEY: Final = frozenset(
 
 
 class Verdict:
-    """What is known of a request so far."""
+    """What is known so far about writes that are refused together: those of a request, or the
+    effects of one event."""
 
-    def __init__(self, actor: str | None) -> None:
+    __slots__ = (
+        "actor", "code", "end_s", "items", "keys", "notes", "now_ms", "refusal", "seen", "times",
+    )  # fmt: skip
+
+    def __init__(self, items: list[Item], keys: KeyStates, actor: str | None, now_ms: int) -> None:
+        self.items = items
+        self.keys = keys
         self.actor = actor  # who asks
+        self.now_ms = now_ms
         self.refusal: Objection | None = None
         self.notes: list[tuple[str, Objection]] = []
         self.seen: dict[str, int] = {}  # key -> the revision by which it was judged
+        self.code: dict[str, list[int]] = {}  # rule with code -> indexes of the items in its scope
         self.end_s = 0.0  # when the time of all code is over; 0: none was asked yet
         self.times: list[str] = []  # what each took
+
+    def delivery_of(self, item: Item, reads_key: bool) -> Delivery:
+        """Build an item's event. With `reads_key` it shows the state of the key, and the verdict
+        holds only while the key stays in that state. Hot path."""
+        before = ABSENT
+        if reads_key and item.operation in OF_KEYS:
+            stored = self.keys.stored(item.about)
+            self.seen[item.about] = stored.mod_revision
+            before = item.before or stored
+        return delivery_of(item, before, self.actor, self.now_ms)
 
     def object(self, rule: Rule, item: Item, reason: str) -> bool:
         """Take an objection; returns whether it ends the request."""
@@ -53,31 +78,25 @@ class Verdict:
 
 
 class _Condition:
-    """A rule that is asked here."""
+    """A rule with a condition or a schema."""
 
-    __slots__ = ("_condition", "looks_at_key", "rule", "scope")
+    __slots__ = ("decide", "kind", "reads_key", "rule", "scope", "text")
 
     def __init__(self, rule: Rule) -> None:
         self.rule = rule
         self.scope = Scope(rule)
-        self.looks_at_key = False
-        self._condition: Condition | Schema | ConditionFailed
-        if rule.schema is not None:
-            self._condition = schema(rule.schema)
-            return
-        self._condition = found = condition(str(rule.require))
-        self.looks_at_key = not isinstance(found, ConditionFailed) and any(
-            _says_how_it_was(read) for reads in found.reads() for read in reads
+        self.text = str(rule.schema or rule.require)
+        self.kind = Kind.SCHEMA if rule.schema else Kind.CONDITION
+        compiled = schema(self.text) if rule.schema else condition(self.text)
+        self.decide: Callable[[Delivery, bool], bool | str | ConditionFailed] = (
+            (lambda *_: compiled) if isinstance(compiled, ConditionFailed) else compiled.decide
+        )
+        self.reads_key = isinstance(compiled, Condition) and any(
+            _says_how_it_was(read) for reads in compiled.reads() for read in reads
         )
 
-    def ask(self, item: Item, delivery: Delivery, machine: Machine, verdict: Verdict) -> bool:
-        """Returns whether the request ends here. HOT."""
-        if self.looks_at_key and item.operation in OF_KEYS:
-            verdict.seen[item.about] = revision_of(machine, item.about)
-        asked = self._condition
-        found = asked if isinstance(asked, ConditionFailed) else asked.decide(delivery)
-        if found is True:
-            return False
+    def object(self, verdict: Verdict, item: Item, found: bool | str | ConditionFailed) -> bool:
+        """Record a result other than True. Returns whether it ends the request."""
         if isinstance(found, ConditionFailed):
             return verdict.fail(self.rule, item, f"cannot be asked: {found.text}")
         reason = self.rule.reason
@@ -87,47 +106,69 @@ class _Condition:
 
 
 class Rules:
-    """The rules in force, ready to be asked."""
+    """One version of the active rules. The first request compiles them."""
 
     def __init__(self, standing: Standing) -> None:
         self.standing = standing
-        self._conditions = [_Condition(rule) for rule in standing.rules if rule.type in IN_PLACE]
-        self._look_at_key = any(each.looks_at_key for each in self._conditions)
-        code = [(rule, Scope(rule)) for rule in standing.rules if rule.type not in IN_PLACE]
-        self._all_code = code
-        self._code = [each for each in code if not each[0].transform]
-        self._transforms = [each for each in code if each[0].transform]
-        self.look_at_keys = self._look_at_key or bool(code)
+        self._uncompiled = [rule for rule in reversed(standing.rules) if rule.type in IN_PLACE]
+        self._conditions: list[_Condition] = []
+        self._code = [(rule, Scope(rule)) for rule in standing.rules if rule.type not in IN_PLACE]
+        self.has_code = self._reads_keys = bool(self._code)
 
-    def judge(
-        self, items: Iterable[Item], machine: Machine, verdict: Verdict, now_ms: int
-    ) -> Verdict:
-        """Ask all conditions; the first objection that forbids it ends that. HOT."""
-        actor, looks = verdict.actor, self._look_at_key
-        for item in items:
+    def begin(self, verdicts: list[Verdict]) -> Steps:
+        """Select the code that must be called. If there is none, reach the verdicts. Hot path."""
+        while self._uncompiled:
+            self._conditions.append(each := _Condition(self._uncompiled.pop()))
+            self._reads_keys |= each.reads_key
+            yield None
+        if self._code:
+            for verdict in verdicts:
+                yield from self._select_code(verdict)
+            if any(verdict.code for verdict in verdicts):
+                return
+        for verdict in verdicts:
+            if self._reads_keys:
+                yield from verdict.keys.put_in_order(verdict.items)
+            yield from self.judge(verdict)
+            if self._reads_keys and verdict.refusal is None:
+                verdict.keys.keep()
+
+    def judge(self, verdict: Verdict) -> Steps:
+        """Evaluate all conditions and schemas, up to the first refusal. Hot path."""
+        for item in verdict.items:
             operation, about = item.operation, item.about
             delivery: Delivery | None = None
+            shows_key = False
             for each in self._conditions:
-                if each.scope.has(operation, about):
-                    delivery = delivery or delivery_of(item, machine, actor, now_ms, looks)
-                    if each.ask(item, delivery, machine, verdict):
-                        return verdict
-        return verdict
-
-    def has_code_for(self, items: Iterable[Item]) -> bool:
-        """Whether the code of some rule has to be asked. HOT."""
-        code = self._all_code
-        return bool(code) and any(
-            scope.has(item.operation, item.about) for item in items for _, scope in code
-        )
+                if not each.scope.has(operation, about):
+                    continue
+                if delivery is None or (each.reads_key and not shows_key):
+                    delivery, shows_key = verdict.delivery_of(item, each.reads_key), each.reads_key
+                try:
+                    found = each.decide(delivery, True)
+                except Costly:
+                    yield (evaluation := Evaluation(each.kind, each.text, delivery))
+                    found = evaluation.result
+                yield None
+                if found is not True and each.object(verdict, item, found):
+                    return
+            if delivery is None:
+                yield None
 
     def code_for(
-        self, items: Sequence[Item], *, transforms: bool = False
+        self, verdict: Verdict, *, transforms: bool = False
     ) -> Iterator[tuple[Rule, list[Item]]]:
         """The rules whose code has to be asked, in their order, and what about."""
-        for rule, scope in self._transforms if transforms else self._code:
-            if asked := [item for item in items if scope.has(item.operation, item.about)]:
-                yield rule, asked
+        for rule, _ in self._code:
+            if rule.transform is transforms and rule.name in verdict.code:
+                yield rule, [verdict.items[index] for index in verdict.code[rule.name]]
+
+    def _select_code(self, verdict: Verdict) -> Steps:
+        for index, item in enumerate(verdict.items):
+            for rule, scope in self._code:
+                if scope.has(item.operation, item.about):
+                    verdict.code.setdefault(rule.name, []).append(index)
+            yield None
 
 
 def _says_how_it_was(read: Read) -> bool:

@@ -18,6 +18,7 @@ argument `connection`) are for anybody.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
@@ -287,6 +288,7 @@ def _packed(rule: Rule) -> bytes:
     return bytes(msgpack.packb(rule.as_map()))
 
 
+@lru_cache(2 * VETOES_MAX)  # each change loads all rules again
 def _unpacked(packed: bytes) -> Rule:
     rule = rule_of(msgpack.unpackb(packed))
     assert isinstance(rule, Rule), "it was one when it was taken"

@@ -1,0 +1,47 @@
+"""A veto function that did not run allows no write, even with `on_failure = "allow"`."""
+
+from pathlib import Path
+
+import pytest
+
+from cluster.client.blocking import open_client
+from cluster.errors import Vetoed
+from tests.cluster.cli_node import running_node
+
+RULES = """
+from tremula import Veto, hook
+
+async def refuse(context):
+    if context.payload()["value"] == "bad":
+        raise Veto("bad value")
+
+def refuse_lazily(context):
+    yield
+    raise Veto("bad value")
+
+wrapped = hook(name="wrapped")(lambda context: refuse(context))
+lazy = hook(name="lazy")(lambda context: refuse_lazily(context))
+"""
+RULE = """
+[[hooks.veto]]
+name = "{0}"
+keys = "{0}/"
+handler_id = "{0}"
+timeout = "2s"
+on_failure = "{1}"
+"""
+
+
+def test_a_rule_that_did_not_run_refuses(tmp_path: Path) -> None:
+    """A returned coroutine decides, and a returned generator refuses."""
+    (tmp_path / "veto_kinds.py").write_text(RULES)
+    rules = RULE.format("wrapped", "refuse") + RULE.format("lazy", "allow")
+    with (
+        running_node(tmp_path, f'[hooks]\nmodules = ["veto_kinds"]\n{rules}') as address,
+        open_client(address) as client,
+    ):
+        client.put("wrapped/1", "good")
+        with pytest.raises(Vetoed, match="bad value"):
+            client.put("wrapped/1", "bad")
+        with pytest.raises(Vetoed, match="has not run"):
+            client.put("lazy/1", "good")

@@ -1,0 +1,53 @@
+"""Costly rules on real nodes: the verdict is correct, and other clients are served meanwhile."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+from cluster.errors import Malformed, Vetoed
+from hooks.effects import put
+from tests.real.processes import RealCluster
+
+MAIL = r'json.mail.matches("^\\w+@\\w+\\.\\w+$") && json.name.matches("^\\w+ \\w+$")'
+
+
+async def test_costly_rules_stall_no_node(tmp_path: Path) -> None:
+    """The node that evaluates a slow batch completes other writes before it."""
+    async with RealCluster(tmp_path) as cluster:
+        leader = await cluster.leader()
+        async with cluster.client(leader) as client, cluster.client(leader) as other:
+
+            async def set_rule(name: str, **keys: object) -> None:
+                await client.request("veto.set", [{"name": name, "keys": f"{name}/", **keys}])
+
+            await set_rule("mail", require=MAIL)
+            people = [put(f"mail/{n}", '{"mail": "a@b.c", "name": "é b"}') for n in range(999)]
+            with pytest.raises(Vetoed):
+                await client.batch([*people, put("mail/x", '{"mail": "a@b.c", "name": "b"}')])
+            await client.batch(people)
+
+            with pytest.raises(Malformed, match="look-around"):
+                await set_rule("slow", schema={"pattern": r"\p{L}{255}(?=a)"})
+            await set_rule("slow", schema={"pattern": "a[ab]{200}c"})
+            random, served = Random(1), 0
+            texts = ["".join(random.choices("ab", k=60_000)) + "a" * 201 + "c" for _ in range(8)]
+
+            async def write_meanwhile() -> None:
+                nonlocal served
+                while True:
+                    await other.put("free", b"")
+                    served += 1
+
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(write_meanwhile)
+                await client.batch([put(f"slow/{n}", json.dumps(t)) for n, t in enumerate(texts)])
+                nursery.cancel_scope.cancel()
+            assert served > len(texts)
+            with pytest.raises(Vetoed, match="does not match"):
+                await client.put("slow/x", json.dumps(texts[0][:-1]))
+            assert await client.count(prefix="slow/") == len(texts)
