@@ -207,6 +207,12 @@ def test_copied_headers_make_no_copy_of_an_event() -> None:
     assert (headers[ORIGIN], options["message_id"]) == ("east-5", "east-5")
 
 
+def test_an_event_cannot_claim_an_origin_in_this_cluster() -> None:
+    """The target would drop the real event with that id as a duplicate."""
+    _, options, _ = sent(user_event({ORIGIN: "east-6", PATH: "north"}, PATH))
+    assert options["message_id"] == "east-5"
+
+
 def test_a_replayed_event_is_published_again() -> None:
     """It has no message id, by which it would be one that is there."""
     _, options, _ = sent(user_event({})._replace(fact=9))

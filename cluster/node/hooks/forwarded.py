@@ -146,7 +146,8 @@ def published(delivery: Delivery, cluster_id: str, target: str, target_topic: st
     if target in path or str(event.key).startswith(PLACES):
         return Item(delivery.revision, None)
     origin = event_id(cluster_id, event.revision)
-    if event.causation_id == PATH:
+    # A publisher could otherwise take the id of a later event here, and have that one dropped.
+    if event.causation_id == PATH and not headers.get(ORIGIN, "").startswith(f"{cluster_id}-"):
         origin = headers.get(ORIGIN, origin)
     by = " ".join([*path, cluster_id])
     headers.pop(REPLY_UNTIL, None)  # nobody waits there
