@@ -7,11 +7,12 @@ and webhooks store and forward whole events, so they require the grants for all 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from cluster.access.grants import ALL_NAMES, ALL_TOPICS, Need
+from hooks.configuration.terms import ExecutionMode
 from hooks.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
 from hooks.jobs.submission import EVENT_TYPE, delivery_of
 from hooks.replicated.failing import FAILED_FOR_LONG
@@ -73,6 +74,11 @@ def of_job(job: Event) -> Needs:
         return of_event(delivery_of(job)[0].event)
     except ValueError:
         return ALL_DATA
+
+
+def of_submitter(policy: Mapping[str, Any]) -> Needs:
+    """Return the needs for reading the events that a handler submits as jobs, if it does."""
+    return reading(policy["pattern"]) if policy.get("execution_mode") == ExecutionMode.JOB else ()
 
 
 def of_objection(operation: str, about: str) -> Iterator[Need]:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import apsw
 
-from cluster.access.event_needs import Needs, of_topic, reading
+from cluster.access.event_needs import Needs, of_job, of_topic, reading
 from cluster.access.grants import ALL_NAMES, Need, concealed
 from hooks.configuration.definition import GROUP_PREFIX, handler_of
 from hooks.events.catalogue import TRIGGERED
@@ -23,7 +23,7 @@ from pubsub.consumer_groups import group_settings, letter_copies, membership
 from pubsub.consumer_groups.addressing import recipient, resolve
 from pubsub.consumer_groups.competing_tables import unpack_events
 from pubsub.consumer_groups.group_tables import Group, load_group
-from pubsub.jobs.job_tables import is_queue
+from pubsub.jobs.job_tables import event_of, is_queue
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.limits import CHECKPOINT_EFFECTS_MAX, READ_ROWS_MAX
 from pubsub.lookup import Lookup
@@ -95,6 +95,12 @@ def of_letters(name: str, revisions: Iterable[Any], connection: apsw.Connection)
             yield from _outside(group, *copy)
 
 
+def of_letter(name: str, revision: Any, connection: apsw.Connection) -> Needs:
+    """Return the needs for reading one dead letter, which may be a job that contains an event."""
+    job = event_of(connection, name, revision) if is_count(revision) else None
+    return of_letters(name, [revision], connection) if job is None else concealed(of_job(job))
+
+
 def of_contents(name: str, connection: apsw.Connection) -> Needs:
     """Yield the needs for reading a group's pattern, dead letters and pending events."""
     if (group := _event_group(name, connection)) is None:
@@ -148,7 +154,7 @@ def editing(name: str, revision: Any, connection: apsw.Connection) -> Needs:
         yield Need("topics.publish", group.pattern)
         if is_count(revision) and (letter := letter_copies.outline(connection, group.id, revision)):
             yield from concealed([Need("topics.publish", letter.topic)])
-        yield from of_letters(name, [revision], connection)
+    yield from of_letter(name, revision, connection)
 
 
 def _event_group(name: str, connection: apsw.Connection) -> Group | None:

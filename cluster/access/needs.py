@@ -15,14 +15,15 @@ from typing import Any, Final
 import apsw
 
 from cluster.access import group_needs
-from cluster.access.event_needs import ALL_DATA, ALL_KEYS, Keys, Needs, reading
+from cluster.access.event_needs import ALL_DATA, ALL_KEYS, Keys, Needs, of_submitter, reading
 from cluster.access.grants import ADMIN, ALL_NAMES, ALL_TOPICS, Need, concealed
 from cluster.errors import LimitExceeded, Malformed, Overloaded
 from cluster.protocol import REQUEST_TEXT_MAX, prefix_range
 from cluster.requests import REQUESTS, Request
+from hooks.configuration.endpoint_settings import FILE
 from hooks.configuration.vetoes import parse_veto
 from hooks.jobs.submission import EVENT_TYPE
-from hooks.replicated import endpoints, schedules, vetoes
+from hooks.replicated import endpoints, registrations, schedules, vetoes
 from hooks.vetoes.rule import Operation, Rule
 from pubsub.arguments import is_count
 from pubsub.consumer_groups.effect_unit import operations_of
@@ -34,6 +35,7 @@ Args = list[Any]
 Finder = Callable[[Args, apsw.Connection], Needs]
 
 BEHIND_MAX: Final = 1_000  # revisions that a node may lack which somebody heard of elsewhere
+_CREDENTIALS: Final = ("token", "basic_auth")  # of a webhook, for its receiver
 _SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError)
 
 
@@ -226,6 +228,14 @@ def _moved(action: str, queue: str, job_ids: Any, connection: apsw.Connection) -
     return concealed(Need(action, home) for home in homes)
 
 
+def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
+    """A filter would confirm guesses at the redacted fields of jobs that contain events."""
+    if {"key", "error"}.intersection(_optional(args, 1) or ()):
+        for handler in registrations.load(connection).values():
+            if handler.policy.get("queue") == args[0]:
+                yield from concealed(of_submitter(handler.policy))
+
+
 def _restart_handler(args: Args, connection: apsw.Connection) -> Needs:
     """Enabling a handler at another position seeks its groups."""
     return () if _optional(args, 1) is None else group_needs.of_handler(_text(args[0]), connection)
@@ -302,6 +312,13 @@ def _webhook(args: Args, connection: apsw.Connection) -> Needs:
     definition = args[1] if len(args) > 1 and isinstance(args[1], dict) else {}
     if (pattern := definition.get("pattern")) is not None:
         yield from reading(_text(pattern))
+    # Another URL would receive the stored credentials, and a test would show another body.
+    if known is not None and (
+        "body" in definition or definition.get("url") not in (None, known.definition["url"])
+    ):
+        stored = (key for key in _CREDENTIALS if f"{key}{FILE}" in known.contents)
+        if not all(key in definition for key in stored):
+            yield Need(ADMIN)
 
 
 def _create_webhook(args: Args, connection: apsw.Connection) -> Needs:
@@ -366,11 +383,13 @@ _RULES: Final[dict[str, Finder]] = {
 _ALSO: Final[dict[str, Finder]] = {
     "pattern": _named(group_needs.of_pattern),
     "contents": _named(group_needs.of_contents),
+    "letter": lambda args, state: group_needs.of_letter(args[0], args[1], state),
     "letters": lambda args, state: group_needs.of_letters(args[0], _list(args[1]), state),
     "session": lambda args, state: group_needs.joining(args[0], _text(args[1]), args[2], state),
     "named events": _checkpoint,
     "moved job": lambda args, state: _moved("jobs.read", args[0], args[1:2], state),
     "moved jobs": lambda args, state: _moved("jobs.manage", args[0], args[1], state),
+    "job filter": _job_filter,
     "effects": _named(_stored_effects),
     "start": _restart_handler,
     "handler contents": _named(group_needs.of_handler),

@@ -22,6 +22,7 @@ from cluster.access.event_needs import (
     of_event,
     of_job,
     of_objection,
+    of_submitter,
     of_topic,
     reading,
 )
@@ -29,7 +30,6 @@ from cluster.access.grants import Grant, Need, missing
 from cluster.access.needs import of_effects
 from cluster.errors import DefiniteError, Rejected, TremulaError
 from cluster.requests import Request
-from hooks.configuration.terms import ExecutionMode
 from hooks.jobs.submission import EVENT_TYPE
 from hooks.replicated import registrations
 from pubsub import log
@@ -168,8 +168,7 @@ def _replay(replay: Row, request: _Request) -> Row:
 def _of_job_name(name: str | None, request: _Request) -> Needs:
     """Return the needs for a job in a listing, which does not load payloads."""
     handler = registrations.find(request.connection, name or "")
-    policy = {} if handler is None else msgpack.unpackb(handler.policy)
-    return reading(policy["pattern"]) if policy.get("execution_mode") == ExecutionMode.JOB else ()
+    return () if handler is None else of_submitter(msgpack.unpackb(handler.policy))
 
 
 def _listed_job(job: Row, request: _Request) -> Row:
