@@ -48,7 +48,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What an import has to do."""
+    """The changes of one import."""
 
     steps: list[Step]
     gone: list[Imported]  # their lines were deleted
