@@ -23,6 +23,7 @@ from cluster.node.tallies import Tallies
 from cluster.raft.core import Core
 from hooks.events.catalogue import ABOUT_HOOKS, ABOUT_WHO
 from hooks.replicated import capture, reports
+from pubsub.encoding import shorten
 from pubsub.events import (
     AUDIT_CHANGED,
     AUDIT_COMMANDS_RAN,
@@ -244,7 +245,7 @@ class Reporting:
 
 
 def _short(text: str) -> str:
-    return text.encode()[:REPORT_TEXT_BYTES_MAX].decode(errors="ignore")
+    return shorten(text, REPORT_TEXT_BYTES_MAX)
 
 
 def _texts(texts: Sequence[str]) -> list[str]:

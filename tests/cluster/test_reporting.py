@@ -187,7 +187,7 @@ async def test_long_texts_are_cut(autojump_clock: trio.testing.MockClock) -> Non
     node.reporting.config_reloaded(False, ["ü" * 2_000], ["x"] * 1_000)
     await node.run(1.0)
     ((_, facts),) = node.told()
-    assert len(facts["changes"][0].encode()) == REPORT_TEXT_BYTES_MAX
+    assert facts["changes"][0] == "ü" * ((REPORT_TEXT_BYTES_MAX - 3) // 2) + "..."
     assert len(facts["problems"]) == REPORT_TEXTS_MAX
 
 

@@ -33,3 +33,15 @@ async def test_a_flood_is_cut_each_second_and_the_log_says_by_how_much(
         printed.write("error", "calm again", {"a": 1})
         assert log.lines[-1] == ("error", "calm again", {"a": 1})
         await sending.aclose()
+
+
+async def test_a_line_that_is_cut_says_so() -> None:
+    """A line of exactly the limit has no mark."""
+    log = ListLog()
+    sending, receiving = memory_stream_one_way_pair()
+    await sending.send_all(b"12345678\n123456789\n")
+    await sending.aclose()
+    await Printed(log, "host", HookLimits(host_log_line_bytes_max=8)).follow(
+        receiving, trio.Event()
+    )
+    assert [fields["line"] for _, _, fields in log.lines] == ["12345678", "12345..."]

@@ -45,4 +45,4 @@ def test_any_other_sender_gets_the_reply_as_it_is() -> None:
 def test_a_long_reply_is_cut_where_discord_would_refuse_it() -> None:
     """At 2,000 characters."""
     body, _ = answer_of("discord", "ä".encode() * 3_000)
-    assert len(json.loads(body)["data"]["content"]) == 2_000
+    assert json.loads(body)["data"]["content"] == "ä" * 1_997 + "..."
