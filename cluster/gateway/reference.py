@@ -31,7 +31,7 @@ TITLES: Final = {
     "groups": "Consumer groups", "queues": "Jobs", "schedules": "Schedules",
     "handlers": "Handlers", "tokens": "Tokens", "roles": "Roles", "health": "Health",
     "status": "Status", "members": "Members", "whoami": "Who am I",
-    "webhooks": "Webhooks", "vetoes": "Veto rules",
+    "webhooks": "Webhooks", "vetoes": "Veto rules", "certificates": "Certificates",
 }  # fmt: skip
 GRANTS: Final = {
     "": "",
