@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final, NoReturn
 
-_DIGITS_MAX: Final = 4_000  # Python refuses to read more as one number
+_DIGITS_MAX: Final = 500  # converting an integer takes quadratic time
 
 
 class Number:

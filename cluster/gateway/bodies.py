@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from cluster.containers import containers_by_depth
-from cluster.errors import Malformed
+from cluster.errors import LimitExceeded, Malformed
 from hooks.events.publisher import as_text, exact_payload
 from pubsub import exact_json
 from pubsub.events import Event
@@ -20,6 +20,8 @@ JSON: Final = "application/json"
 PROBLEM: Final = "application/problem+json"
 JSON_DEPTH_MAX: Final = 256
 """Levels of arrays and objects in a body. Writing a level takes two of Python's 1,000 frames."""
+JSON_VALUES_MAX: Final = 600_000
+"""Commas, arrays and objects in a body: more than a flat payload of the largest size has."""
 
 
 def dumps(value: object) -> bytes:
@@ -29,7 +31,9 @@ def dumps(value: object) -> bytes:
 
 
 def loads(text: str) -> Any:
-    """Decode JSON so that `dumps` writes the same values again, or raise Malformed."""
+    """Decode JSON so that `dumps` writes the same values again, or raise a DefiniteError."""
+    if len(text) > JSON_VALUES_MAX and (values := _count_values(text)) > JSON_VALUES_MAX:
+        raise LimitExceeded("json_values_max", values, JSON_VALUES_MAX)
     try:
         value = exact_json.loads(text)
         is_too_deep = len(text) > 2 * JSON_DEPTH_MAX and any(
@@ -42,6 +46,12 @@ def loads(text: str) -> Any:
     if is_too_deep:
         raise Malformed(f"JSON may be nested at most {JSON_DEPTH_MAX} levels deep")
     return value
+
+
+def _count_values(text: str) -> int:
+    """Count the commas and opening brackets outside of strings, much faster than decoding."""
+    parts = text.replace("\\\\", "").replace('\\"', "").split('"')
+    return sum(map("".join(parts[::2]).count, ",[{"))
 
 
 def plain(value: object) -> Any:

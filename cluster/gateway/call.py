@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
@@ -81,7 +82,7 @@ class Call(Received):
         if len(self.body) <= INLINE_BODY_BYTES_MAX:
             return function(*arguments)
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self.service.decoder, function, *arguments)
+        return await loop.run_in_executor(self.service.decoder, _without_gc, function, *arguments)
 
     async def ask(self, name: str, *arguments: Any) -> Any:
         """Any request of the cluster."""
@@ -91,6 +92,15 @@ class Call(Received):
 def answer(value: object, headers: dict[str, str] | None = None, status: int = 200) -> Response:
     """A value as JSON."""
     return Response(dumps(plain(value)), status, headers, JSON)
+
+
+def _without_gc(function: Callable[..., T], *arguments: Any) -> T:
+    """Call a decoder. JSON has no cycles, and a collection would hold the GIL for all of it."""
+    gc.disable()
+    try:
+        return function(*arguments)
+    finally:
+        gc.enable()
 
 
 def _text_of(value: bytes) -> str:

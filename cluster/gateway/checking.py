@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from starlette.exceptions import HTTPException
 from starlette.types import Scope
 
-from cluster.errors import Malformed
+from cluster.errors import LimitExceeded, Malformed
 from cluster.gateway.arguments import number, truth
 from cluster.gateway.bodies import loads
 from cluster.gateway.content import json_text
@@ -22,6 +22,7 @@ from cluster.gateway.heads import BODY_HEADERS, headers_of
 from cluster.gateway.openapi import in_body, in_query
 from cluster.gateway.routes import BYTES, Route
 from cluster.gateway.schemas import NAMED, Schema, of_argument
+from cluster.protocol import REQUEST_ITEMS_MAX
 from cluster.requests import Argument
 from pubsub.topics import did_you_mean
 
@@ -125,6 +126,8 @@ def problem_of(value: Any, schema: Schema) -> str | None:
     if type(value) is int and not (least or 0) <= value <= (most or value):
         return f"an integer from {least} to {most}"
     if isinstance(value, list) and "items" in schema:
+        if len(value) > REQUEST_ITEMS_MAX:  # no node would take it, so do not go through it
+            raise LimitExceeded("request_items_max", len(value), REQUEST_ITEMS_MAX)
         problems = [problem_of(each, schema["items"]) for each in value]
         return next((f"a list, each {problem}," for problem in problems if problem), None)
     return _member_problem(value, schema) if isinstance(value, dict) else None

@@ -122,7 +122,7 @@ def _expected(call: Call) -> int | None:
     try:
         return None if etag is None else number(etag.strip('"'))
     except ValueError:
-        raise Malformed(f"If-Match: the ETag of a key is needed, not {etag}") from None
+        raise Malformed(f"If-Match: expected one ETag of a key, got {etag}") from None
 
 
 def _lists(condition: str, etag: str) -> bool:

@@ -83,7 +83,7 @@ def _receipt(receipt: str) -> tuple[int, int]:
     try:
         return number(revision), number(token)
     except ValueError:
-        raise Malformed(f'receipt: that of a fetched event is needed, not "{receipt}"') from None
+        raise Malformed(f'expected the receipt of a fetched event, got "{receipt}"') from None
 
 
 def _argument(given: dict[str, Any]) -> Any:

@@ -1,4 +1,4 @@
-"""What a client is told when a gateway handler fails: by a bug, or after it committed something."""
+"""Responses when a gateway handler fails: because of a bug, or after it committed something."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ DOCUMENTS = (
 MEMBERS = [(b'"@": %b' % text, text) for text in DOCUMENTS] + [
     (b'"@": "%b", "@_encoding": "base64"' % b64encode(value), value) for value in BYTES
 ]
-"""How a payload stands in a JSON body under the name @, and the bytes that it stands for."""
+"""A payload as members of a JSON body, with @ for its name, and the bytes to be stored."""
 NUMBERS = count()
 
 
@@ -155,6 +155,13 @@ def test_a_transaction_past_the_limit_is_refused(live: Live, operations: int) ->
         response = live.api("POST", "/txn", {"then": [{"delete": {"key": "a"}}] * operations})
     assert (response.status, response.json["outcome"]) == (413, "did not happen")
     assert response.json["actual"] == operations
+
+
+def test_too_many_values_are_refused_before_they_are_decoded(live: Live) -> None:
+    """Commas inside strings do not count."""
+    for payload, status in (([0] * 700_000, 413), ([0] * 500_000, 201), ('\\"' + "," * 10**6, 201)):
+        response = live.api("POST", "/queues/wide/jobs", {"name": "j", "payload": payload})
+        assert (response.status, b"json_values_max" in response.body) == (status, status == 413)
 
 
 @pytest.mark.parametrize("name", ["a/reply", "%2F", "100%", "ключ+?#", "line\nbreak", "end\n"])
