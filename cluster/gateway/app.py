@@ -136,7 +136,8 @@ class _Endpoint:
 
 async def _answer(route: Route, call: Call) -> Response:
     expected = expected_by(route)
-    expected.check_query(call.query)
+    if call.query or expected.needed_query:
+        expected.check_query(call.query)
     expected.check_head(call.request.scope)
     call.body = await call.read_body()  # on every route: nothing is done for half a request
     if route.body != BYTES and (call.body or expected.needed):

@@ -39,7 +39,9 @@ class Call(Received):
         self.client = caller.client
         if reason := headers_of(request.scope).get(BREAK_GLASS):
             self.client = caller.client.breaking_glass(_text_of(reason))
-        self.path = {name: unquote(value) for name, value in request.path_params.items()}
+        self.path: Mapping[str, str] = request.path_params
+        if "%" in request.scope["path"]:
+            self.path = {name: unquote(value) for name, value in self.path.items()}
         query = request.scope["query_string"]
         self.query: Mapping[str, str] = parse_query(query) if query else {}
         # The complete body, and its members if the route takes JSON. Set before the handler runs.

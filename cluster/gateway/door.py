@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from contextlib import AbstractContextManager
 from http import HTTPStatus
+from itertools import chain
 from random import getrandbits
 from time import monotonic
 from typing import Final
@@ -63,9 +64,10 @@ class Door:
 
         async def tell(message: Message) -> None:
             if message["type"] in _STARTS:
-                headers = MutableHeaders(scope=message)
-                headers["X-Request-Id"] = name
-                self._share(asked, headers)
+                request_id = b"x-request-id", name.encode("latin-1")
+                message["headers"] = [*message.get("headers", ()), request_id]
+                if self._settings.cors_origins:
+                    self._share(asked, MutableHeaders(scope=message))
                 verb, status = scope.get("method", "WebSocket"), message.get("status", 101)
                 took_ms = (monotonic() - began) * 1000
                 log.info("%s %r %d %.1f ms %s", verb, scope["path"], status, took_ms, name)
@@ -94,9 +96,7 @@ class Door:
                 scope["path"] = routing_path(scope["raw_path"])
         except Malformed as error:
             return problems.of_error(error)
-        size = len(scope["raw_path"]) + len(scope["query_string"])
-        for each, value in scope["headers"]:
-            size += len(each) + len(value)
+        size = sum(map(len, chain((scope["raw_path"], scope["query_string"]), *scope["headers"])))
         if size > (size_max := self._settings.limits.head_bytes_max):
             detail = f"the request line and headers have {size} bytes; the limit is {size_max}"
             return problems.problem(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, detail)
@@ -138,10 +138,8 @@ class Door:
 
     def _share(self, asked: HTTPConnection, headers: MutableHeaders) -> None:
         """Let a page of another site read the answer, if it was named."""
-        origins = self._settings.cors_origins
-        if origins:
-            headers.add_vary_header("Origin")
-        if (origin := header(asked, b"origin")) in origins:
+        headers.add_vary_header("Origin")
+        if (origin := header(asked, b"origin")) in self._settings.cors_origins:
             headers["Access-Control-Allow-Origin"] = str(origin)
             headers["Access-Control-Expose-Headers"] = EXPOSED
 

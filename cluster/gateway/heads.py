@@ -39,7 +39,7 @@ def headers_of(scope: Scope) -> dict[bytes, bytes]:
 
 def header(asked: HTTPConnection, name: bytes) -> str | None:
     """Return the value of the header with this lower-case name. HOT."""
-    value = headers_of(asked.scope).get(name)
+    value = (asked.scope.get(_INDEX) or headers_of(asked.scope)).get(name)
     return None if value is None else value.decode("latin-1")
 
 

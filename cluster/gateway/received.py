@@ -10,7 +10,7 @@ from starlette.requests import ClientDisconnect, Request
 
 from cluster.errors import LimitExceeded
 from cluster.gateway import content
-from cluster.gateway.heads import COMPLETE, TRAILERS, headers_of
+from cluster.gateway.heads import BODY_HEADERS, COMPLETE, TRAILERS, headers_of
 from cluster.gateway.service import Service
 
 
@@ -29,7 +29,12 @@ class Received:
         is_plain = content.CONTENT_HEADERS.isdisjoint(headers)
         if not is_plain:
             content.check_headers(headers)
-        body = await (self._receive() if COMPLETE in scope else self._wait(headers))
+        if COMPLETE not in scope:
+            body = await self._wait(headers)
+        elif scope.get("method") == "GET" and BODY_HEADERS.isdisjoint(headers):
+            body = b""
+        else:
+            body = await self._receive()
         if not is_plain:
             content.check_body(body, headers, scope.get(TRAILERS, ()))
         return body
