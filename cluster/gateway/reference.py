@@ -43,14 +43,14 @@ GRANTS: Final = {
     "query()": "topics.read:PATTERN",
     "all_events()": "topics.read:> and keys.read:",
     "explain()": "observe, topics.read:> and keys.read:",
-    "group.define()": "groups.use:GROUP and topics.read:PATTERN",
+    "group.define()": "groups.use:GROUP and topics.read for its old and new pattern",
     "group.manage()": "groups.use:GROUP",
-    "groups()": "groups.use:*",
+    "groups()": "groups.use for the replay's group",
     "job.move()": "jobs.manage for both queues",
     "group.read()": "groups.use:GROUP and topics.read for its pattern",
     "group.work()": "groups.use:GROUP and topics.read for its pattern",
     "complete()": "the same as for fetch, and what the effects need",
-    "letter.edit()": "groups.use:GROUP and topics.publish for its pattern",
+    "letter.edit()": "groups.use:GROUP, and topics.read and topics.publish for its pattern",
     "schedule()": "schedules.write:NAME and what the effects need",
     "schedules()": "schedules.read:*",
     "webhook()": "handlers and topics.read for its pattern",
@@ -141,7 +141,10 @@ def _route(route: Route) -> str:
     name = f"Arguments of {route.method} {path}"
     table = _table(name, ("argument", "in", "type"), arguments) if arguments else ""
     own = [status for status in openapi.errors_of(route) if str(status) in route.errors.split()]
-    facts = [("answer", _result(route)), ("needs", f"<code>{escape(grant_of(route))}</code>")]
+    needs = f"<code>{escape(grant_of(route))}</code>"
+    if route.request.also:
+        needs += "; also the grants for the state behind the name (docs/access.md)"
+    facts = [("answer", _result(route)), ("needs", needs)]
     if own:
         facts.append(("errors", "; ".join(f"{status}: {_meaning(status)}" for status in own)))
     shown = "".join(

@@ -26,7 +26,7 @@ from cluster.gateway import (
     working,
 )
 from cluster.gateway.call import Call
-from cluster.requests import REQUESTS
+from cluster.requests import REQUESTS, Request
 from hooks.job_options import JobOptions, QueueOptions
 
 Answer = Callable[[Call], Awaitable[Response]]
@@ -54,10 +54,14 @@ class Route(NamedTuple):
     errors: str = ""  # statuses that not every route may answer with
 
     @property
+    def request(self) -> Request:
+        """The row of the request that it sends."""
+        return REQUESTS[self.serves if isinstance(self.serves, str) else self.asks]
+
+    @property
     def permission(self) -> str:
         """What its caller must be granted."""
-        name = self.serves if isinstance(self.serves, str) else self.asks
-        return REQUESTS[name].permission
+        return self.request.permission
 
 
 # fmt: off
