@@ -34,6 +34,7 @@ _BY_KIND: Final = {
     "overloaded": HTTPStatus.TOO_MANY_REQUESTS,
     "disk_full": HTTPStatus.INSUFFICIENT_STORAGE,
     "node_fault": HTTPStatus.INTERNAL_SERVER_ERROR,
+    "action_fault": HTTPStatus.INTERNAL_SERVER_ERROR,
 }
 _BY_REASON: Final = {
     "malformed": HTTPStatus.BAD_REQUEST,
@@ -48,7 +49,7 @@ _BY_REASON: Final = {
 def status_of(error: TremulaError) -> HTTPStatus:
     """The status that says what an error means."""
     if isinstance(error, OutcomeUnknown):
-        return HTTPStatus.GATEWAY_TIMEOUT
+        return _BY_KIND.get(error.kind, HTTPStatus.GATEWAY_TIMEOUT)
     if error.kind == "rejected":
         if error.code.startswith("unknown_"):
             return HTTPStatus.NOT_FOUND
