@@ -5,6 +5,7 @@ that belong to it. Deciding code.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from hooks.configuration.webhook_settings import Form
@@ -25,9 +26,16 @@ class Written(NamedTuple):
 
 def message_id(deliveries: Sequence[Delivery], cluster_id: str) -> str:
     """The same for each repetition; a batch has another one than any of its events, each of which
-    may come again alone."""
-    last = event_id(cluster_id, deliveries[-1].event.revision)
-    return last if len(deliveries) == 1 else f"{last}-{len(deliveries)}"
+    may come again alone. Batches with different events have different ids, because a receiver
+    drops a request whose id it has seen."""
+    revisions = [delivery.event.revision for delivery in deliveries]
+    last, count = event_id(cluster_id, revisions[-1]), len(revisions)
+    if count == 1:
+        return last
+    if revisions == list(range(revisions[0], revisions[0] + count)):
+        return f"{last}-{count}"
+    digest = sha256(",".join(map(str, revisions)).encode()).hexdigest()
+    return f"{last}-{count}-{digest[:16]}"
 
 
 def written(

@@ -40,6 +40,18 @@ def written(events: Sequence[Event], **keys: Any) -> tuple[forms.Written, Any]:
     return found, json.loads(found.body)
 
 
+def test_batches_with_different_events_have_different_ids() -> None:
+    """A resent event, or another node after a crash, can end a batch with the same event."""
+
+    def message_id(*revisions: int) -> str:
+        batch = [deliver(published(b"{}", "application/json", each)) for each in revisions]
+        return forms.message_id(batch, CLUSTER_ID)
+
+    batches = [(5,), (4, 5), (3, 5), (1, 5), (7, 5), (3, 4, 5), (1, 4, 5)]
+    assert len({message_id(*batch) for batch in batches}) == len(batches)
+    assert message_id(3, 5) == message_id(3, 5)
+
+
 def test_a_batch_is_a_list_in_order_also_of_one() -> None:
     """Each event has its id: one that was in a batch may come again alone."""
     events = [published(b'{"a": %d}' % number, "application/json", number) for number in (1, 2)]
