@@ -62,6 +62,8 @@ FORGOTTEN_SINCE: Final = 4
 
 ENDPOINTS_SINCE: Final = 9
 """The entry version from which on the cluster has handlers of its own (`endpoints`)."""
+ENDPOINT_POLICY_SINCE: Final = 10
+"""The entry version from which on a node's report never changes the policy of such a handler."""
 ENDPOINT: Final = HandlerType.WEBHOOK.value
 """As what a handler is registered that the cluster itself defines; others have never been this."""
 
@@ -186,7 +188,8 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
     first_revision = apply.revision
     answers: list[list[Any]] = []
     for item in reported:
-        answers.append(take(apply, node, item, own_groups.get(item.name, [])))
+        taken = item._replace(policy=None) if _is_outdated(apply, item) else item
+        answers.append(take(apply, node, taken, own_groups.get(item.name, [])))
         if item.problem is not None and item.problem != problems_before.get(item.name):
             data = (item.name, node, item.problem)
             apply.emit(HOOK_LOAD_FAILED, None, data, apply.meta)
@@ -297,6 +300,15 @@ def _remove_unreported(apply: Apply, node: str, names: Iterable[str]) -> None:
 def _is_endpoint(connection: apsw.Connection, name: str) -> bool:
     """Whether the cluster itself defines a handler (`endpoints`): it needs no node that has it."""
     return connection.execute("SELECT 1 FROM endpoints WHERE id = ?", (name,)).get is not None
+
+
+def _is_outdated(apply: Apply, item: Reported) -> bool:
+    """Return whether a node reports another policy of a webhook than the cluster has. It may be
+    that of a deleted webhook of the same name, whose version can be the higher one."""
+    if apply.version < ENDPOINT_POLICY_SINCE or item.policy is None or item.packed is None:
+        return False
+    row = find(apply.connection, item.name) if item.policy["type"] == ENDPOINT else None
+    return row is not None and not _agrees(item.packed, msgpack.unpackb(row.policy))
 
 
 def _is_deleted(connection: apsw.Connection, item: Reported) -> bool:

@@ -137,6 +137,19 @@ def test_a_deleted_webhook_does_not_come_back() -> None:
     assert isinstance(driver.do("webhook.delete", "ep_shop"), Rejection)
 
 
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_late_report_of_a_deleted_webhook_leaves_its_successor_alone(version: int) -> None:
+    """The new receiver must not get the events of the old pattern."""
+    driver = Driver()
+    add(driver)
+    driver.do("webhook.change", *arguments(version=2))
+    driver.do("webhook.delete", "ep_shop")
+    add(driver, pattern="refunds.>")
+    assert reported(driver, "b", version) == [["ep_shop", 1, "kept", None]]
+    assert registrations.load(driver.connection)["ep_shop"].policy["pattern"] == "refunds.>"
+    assert driver.do("webhook.change", *arguments(version=2, pattern="refunds.*")) == 2
+
+
 def test_a_webhook_needs_no_node_that_has_it() -> None:
     """Retention waits for it while all nodes are away, and nobody forgets it by the way."""
     driver = Driver()
