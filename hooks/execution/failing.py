@@ -31,6 +31,9 @@ class Failing:
         self._since_ms: dict[str, int] = {}  # by handler: the first failure after a success
         self._due_ms: dict[str, int] = {}  # by handler: when to tell of one, or to look, again
         self._news: dict[str, list[object]] = {}  # by handler: what is to be told
+        self._reported: set[str] = (
+            set()
+        )  # handlers with a reported failure since their last success
         self._is_news = trio.Event()
 
     def note(self, handler: HandlerDefinition, outcome: Outcome) -> None:
@@ -44,7 +47,9 @@ class Failing:
             if self._since_ms.pop(name, None) is None and now_ms < self._due_ms.get(name, now_ms):
                 return
             self._due_ms[name] = now_ms + _LOOKS_MS
-            if name in self._news or is_failing(self._port.connection, name):
+            # The state does not show a report that is still on its way.
+            if name in self._reported or is_failing(self._port.connection, name):
+                self._reported.discard(name)
                 self._tell(name)
             return
         if name not in self._since_ms:
@@ -52,6 +57,7 @@ class Failing:
             self._due_ms[name] = now_ms + min(pause_ms, _LOOKS_MS)
         elif now_ms >= self._due_ms[name]:
             self._due_ms[name] = now_ms + pause_ms
+            self._reported.add(name)
             self._tell(name, limit_ms, bounded(outcome.error, FAILING_ERROR_BYTES_MAX))
 
     async def run(self) -> None:

@@ -124,3 +124,19 @@ async def test_only_failures_in_a_row_are_told() -> None:
             port.now_ms += share_ms
         assert port.told == [["audit", LIMIT, "answered 500"]] * 3
         nursery.cancel_scope.cancel()
+
+
+async def test_a_success_ends_a_count_that_is_not_applied_yet() -> None:
+    """Otherwise the next outage, however much later, would count from this failure."""
+    port = Port()
+    failing = Failing(cast("ClusterPort", port))
+    handler = definition(name="audit", type="webhook", url="https://a.example")
+    failure = Failed(FailureKind.ERROR, "answered 500")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(failing.run)
+        for outcome in (failure, failure, Succeeded()):
+            port.now_ms += 1_000
+            failing.note(handler, outcome)
+            await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert port.told == [["audit", LIMIT, "answered 500"], ["audit"]]
