@@ -27,7 +27,7 @@ from hooks.delivery import Delivery
 from hooks.execution.attempt import Failed, Outcome
 from hooks.execution.endpoints import defined
 from hooks.limits import ENDPOINT_SECRETS_MAX
-from hooks.replicated import endpoints
+from hooks.replicated import endpoints, handler_groups
 from hooks.replicated.endpoints import Endpoint
 from hooks.webhooks import filling, signing
 from pubsub.consumer_groups import dead_letters
@@ -125,11 +125,14 @@ async def enable(node: Node, principal: str, webhook: str, start: object) -> dic
     that it knows the secret is asked."""
     known = _known(node, webhook)
     if known.is_verified is False:
-        shown = await _verified(node, principal, webhook)
-        if shown["problem"]:
-            raise Rejected("webhook_unverified", shown["problem"])
+        if problem := await _challenge(node, known):
+            raise Rejected("webhook_unverified", problem)
+        if start is not None:  # the proof enables the webhook, and `hook.enable` then moves nothing
+            for group in handler_groups.by_handler(node.machine.connection).get(webhook, []):
+                await node.client.deed(principal, "group.seek", [group, start])
+        await node.client.deed(principal, "webhook.verified", [webhook, known.version])
     await node.client.deed(principal, "hook.enable", [webhook, start])
-    return _facts(node, known)
+    return _facts(node, endpoints.find(node.machine.connection, webhook) or known)
 
 
 async def test(
@@ -317,17 +320,21 @@ async def _verified(node: Node, principal: str, webhook: str) -> dict[str, Any]:
     if known is None:
         raise Rejected.of(endpoints.unknown(connection, webhook))
     if known.is_verified is False:
-        handler = _handler(node, known)
-        asking = replace(EndpointSettings.of(handler.settings), is_asking=True)
-        delivery = made_up(service_of(node), {"topic": "test"})
-        assert isinstance(delivery, Delivery), "it is a topic"
-        outcome, _ = await _ask(node, replace(handler, settings=asking), delivery)
-        if isinstance(outcome, Failed):
-            problem = outcome.error
-        else:
+        problem = await _challenge(node, known)
+        if problem is None:
             await node.client.deed(principal, "webhook.verified", [webhook, known.version])
             known = endpoints.find(connection, webhook) or known
     return {**_facts(node, known), "problem": problem}
+
+
+async def _challenge(node: Node, endpoint: Endpoint) -> str | None:
+    """Send the receiver a challenge. Return why it failed, or None if it passed."""
+    handler = _handler(node, endpoint)
+    asking = replace(EndpointSettings.of(handler.settings), is_asking=True)
+    delivery = made_up(service_of(node), {"topic": "test"})
+    assert isinstance(delivery, Delivery), "it is a topic"
+    outcome, _ = await _ask(node, replace(handler, settings=asking), delivery)
+    return outcome.error if isinstance(outcome, Failed) else None
 
 
 async def _ask(node: Node, handler: HandlerDefinition, delivery: Delivery) -> tuple[Any, int]:

@@ -187,6 +187,20 @@ async def test_an_unproven_receiver_waits(tmp_path: Path) -> None:
                 await client.webhooks.test(webhook, {"data": {"id": 7}})
 
 
+async def test_enable_verifies_and_goes_on_at_the_start(tmp_path: Path) -> None:
+    """The events before the start are not sent, although the proof enables the webhook."""
+    secrets: list[str] = []
+    with receiving(proving(secrets)) as receiver:
+        async with one_node(tmp_path) as client:
+            made = await client.webhooks.create(receiver.url, "orders.>", verify=True)
+            await client.publish("orders.old", b"{}", key="a")
+            start = await client.publish("orders.new", b"{}", key="a")
+            secrets.append(made["secret"])
+            shown = await client.webhooks.enable(made["webhook"], start)
+            assert (shown["enabled"], shown["is_verified"]) == (True, True)
+            assert (await deliveries(client, made["webhook"], 1))[-1]["revision"] == start
+
+
 async def test_a_key_pair_signs_for_the_id(tmp_path: Path) -> None:
     """By scheme v2a, as the public package verifies it with what `create` prints."""
     with receiving() as receiver:
