@@ -18,6 +18,7 @@ from hooks.webhooks import exchanges, filling, forms, kept, signing
 from hooks.webhooks.exchange import Answer, NotSent, Sender
 from hooks.webhooks.guard import networks
 from hooks.webhooks.verification import verification_problem
+from pubsub.encoding import shorten
 
 _CONTROL: Final = "webhook-delivery"
 """By which a receiver ends the attempts at an event, or all that it gets."""
@@ -140,7 +141,7 @@ def _told(error: OSError | ValueError) -> str:
 def _refused(
     answer: Answer, settings: Mapping[str, Any], now_s: float, *, is_over: bool
 ) -> Refused | TryAgain:
-    said = " ".join(answer.body.decode(errors="replace").split())[:_SHOWN]
+    said = shorten(" ".join(answer.body.decode(errors="replace").split()), _SHOWN)
     if "contents" in settings:  # whoever named the receiver need not be allowed to hear it
         said = ""
     what = f"{settings['url']} answered {answer.status}" + (f": {said}" if said else "")

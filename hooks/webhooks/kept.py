@@ -18,7 +18,9 @@ def lines(settings: Mapping[str, Any], key: str, now_ms: float = 0) -> list[str]
         return [text for text, until_ms in kept[key] if until_ms is None or now_ms < until_ms]
     if (file := settings.get(key)) is None:
         return []
-    found = _read(file).split()
+    content = _read(file)  # secrets may share a line; a token may contain spaces
+    parts = content.split() if key == "secret_file" else content.splitlines()
+    found = [part.strip() for part in parts if part.strip()]
     if not found:
         raise ValueError(f"{file} is empty")
     return found

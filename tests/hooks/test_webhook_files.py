@@ -27,3 +27,11 @@ def test_what_is_no_text_is_shown_to_nobody(tmp_path: Path) -> None:
     file.write_bytes(b"one\nsesame\xff\n")
     with pytest.raises(ValueError, match=r"/kept: line 2 is no text$"):
         kept.lines({"token_file": file}, "token_file")
+
+
+def test_a_token_keeps_its_spaces(tmp_path: Path) -> None:
+    """Some receivers want a scheme in front of it."""
+    file = tmp_path / "kept"
+    file.write_text(" Bot abc\n\n")
+    assert kept.lines({"token_file": file}, "token_file") == ["Bot abc"]
+    assert kept.lines({"secret_file": file}, "secret_file") == ["Bot", "abc"]
