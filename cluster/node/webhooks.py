@@ -54,7 +54,7 @@ async def create(
     """`webhook.create [definition, options]` -> the map of `webhook.show` with the secret."""
     options = _checked(options)
     name, signature = options.get("name"), options.get("signature", "v1")
-    if signature not in PREFIXES:
+    if not isinstance(signature, str) or signature not in PREFIXES:
         raise Malformed(f"signature: one of {', '.join(PREFIXES)}")
     name = f"{node.random.getrandbits(_ID_BITS):015x}" if name is None else str(name)
     endpoint_id = endpoints.PREFIX + name.removeprefix(endpoints.PREFIX)
