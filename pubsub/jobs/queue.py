@@ -330,8 +330,8 @@ class Queue(CompetingGroup):
         """Jobs reached their last state; an event says so. HOT."""
         connection, now_ms = self._apply.connection, self._apply.wall_ms
         rows: list[Any] = connection.executemany(
-            "SELECT id, name, attempt, order_key, limit_key, correlation, hops FROM jobs"
-            " WHERE id = ?",
+            "SELECT id, name, attempt, order_key, limit_key, unique_key, correlation, hops"
+            " FROM jobs WHERE id = ?",
             [(identity,) for identity in identities],
         ).fetchall()
         due_ms = None
@@ -348,14 +348,26 @@ class Queue(CompetingGroup):
             [(state, due_ms, now_ms, identity) for identity in identities],
         )
         actor, queue, topic = expand(self._apply.meta)[0], self.queue, _TOPICS[state]
-        for identity, name, attempt, order_key, limit_key, correlation, hops in rows:
+        for identity, name, attempt, order_key, limit_key, unique_key, correlation, hops in rows:
             meta = job_tables.meta_of_fact(actor, identity, correlation, hops)
             data = (queue, identity, name, attempt, *facts)
             self._apply.emit(topic, str(identity), data, meta)
             if order_key is not None or limit_key is not None:
                 self.free(order_key, limit_key)
+            if unique_key is not None and state != DEAD and self._ended <= JOBS_ENDED_MAX:
+                self._keep_while_unique(identity)
             if hops == 1 and correlation.__class__ is str and state != CANCELLED:
                 self._apply.job_ended(self._apply, identity, facts[0] if facts else None)
+
+    def _keep_while_unique(self, identity: int) -> None:
+        """Keep an ended job until its `unique` window closes: its row is what holds the key."""
+        apply = self._apply
+        unique_ms = job_tables.content_of(apply.connection, identity).policy.get("unique_ms")
+        if unique_ms is not None:
+            apply.connection.execute(
+                "UPDATE jobs SET due_ms = max(due_ms, submitted_ms + ?) WHERE id = ?",
+                (unique_ms + apply.steady_ms - apply.wall_ms, identity),
+            )
 
     def _job(self, identity: int) -> Job:
         job = job_tables.find(self._apply.connection, self.id, identity)

@@ -17,6 +17,8 @@ from pubsub.limits import DELAY_MS_MAX, JOBS_BYTES_MAX, JOBS_MAX
 from pubsub.rejection import Rejection
 
 _NORMAL: Final = "normal"
+WINDOW_KEPT_SINCE: Final = 10
+"""The entry version from which on a job stores its `unique_ms`, and is kept at least that long."""
 
 
 def submit(
@@ -45,6 +47,8 @@ def submit(
         if answer is not None:
             return answer
     policy = {each: options[each] for each in POLICY if options.get(each) is not None}
+    if options.get("unique_ms") is not None and apply.version >= WINDOW_KEPT_SINCE:
+        policy["unique_ms"] = options["unique_ms"]
     content = Content(payload, content_type, headers, policy, apply.meta)
     return _insert(apply, group_id, (queue, name), delay_ms, options, content)
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cluster.machine import operations
 from pubsub import groups
 from pubsub.jobs import listing
 from pubsub.rejection import Rejection
@@ -185,6 +186,21 @@ def test_a_unique_key_may_last_for_a_window() -> None:
     assert queue.answer(unique_key="u", unique_ms=60_000) == [first, False]
     queue.later(60_000)
     assert queue.answer(unique_key="u", unique_ms=60_000)[1] is True
+
+
+@pytest.mark.parametrize(("version", "is_kept"), [(9, False), (10, True)])
+def test_a_unique_window_may_be_longer_than_keep(version: int, is_kept: bool) -> None:
+    """The ended job is kept until the window closes. Older entries apply as they did."""
+    queue = Queue(keep_ms=1_000)
+    driver, options = queue.driver, {"unique_key": "u", "unique_ms": 60_000}
+    submit = operations.pack(0, 0, "job.submit", ["mail", "send", b"", None, None, options])
+    body = operations.seal([submit], driver.wall_ms, driver.elapsed_ms, version)
+    ((first, _),) = driver.apply(bytes((operations.REGULAR,)) + body).results
+    queue.run()
+    queue.later(59_999)
+    assert (queue.answer(**options) == [first, False]) is is_kept
+    queue.later(1)
+    assert isinstance(listing.show(driver.connection, "mail", first), Rejection)
 
 
 def test_a_second_submission_replaces_or_moves_the_first() -> None:
