@@ -11,18 +11,19 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from importlib.util import module_from_spec
+from inspect import isawaitable
 from types import ModuleType
 from typing import Any, cast
 
 import trio
 
+from hooks.callables import call_blocking, is_async, resolve
 from hooks.configuration.config import HooksConfig, with_registered
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.attempt import Function
-from hooks.handlers.inprocess import is_async
 from hooks.registry import HookContext, Registry
 from pubsub.topics import closest
 from simulation.node.machine import Died, Machine
@@ -176,14 +177,20 @@ class Attempts:
     def _watch_async(self, function: Function, machine: Machine) -> Function:
         async def handler(context: HookContext) -> object:
             with self._recorded(context, machine):
-                return await cast(Awaitable[object], function(context))
+                return await resolve(function(context))
 
         return handler
 
     def _watch_sync(self, function: Function, machine: Machine) -> Function:
+        async def finish(awaitable: Awaitable[object], recording: ExitStack) -> object:
+            with recording:
+                return await resolve(awaitable)
+
         def handler(context: HookContext) -> object:
-            with self._recorded(context, machine):
-                return function(context)
+            with ExitStack() as recording:
+                recording.enter_context(self._recorded(context, machine))
+                result = call_blocking(function, context)
+                return finish(result, recording.pop_all()) if isawaitable(result) else result
 
         return cast(Function, handler)
 
