@@ -272,7 +272,7 @@ class NodeDisk:
                 stamp = found or _stamp(path)
                 assert stamp is not None, "it was opened"
                 content = Path(path).read_bytes() if found else b""
-                self._files[path] = _Book(stamp, content, listed=found is not None)
+                self._files[path] = _Book(stamp, content, listed=bool(content))
             file.book = self._files[path]
             self._handles += 1
             return file
