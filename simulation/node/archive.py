@@ -15,6 +15,7 @@ class Archive:
     def __init__(self, now: Callable[[], float]) -> None:
         self.events: list[Event] = []
         self.seen_s: list[float] = []  # when somebody first applied it
+        self.commands: dict[int, tuple[int, bytes]] = {}  # (term, command) by log index
         self._now = now
 
     def note(self, batch: Batch) -> None:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import apsw
 import msgpack
 
-from pubsub.jobs.states import CANCELLED, DEAD, RUNNING
+from pubsub.jobs.states import RUNNING
 from simulation.violation import Violation
 
 _GROUPS = (
@@ -20,8 +20,7 @@ _GROUPS = (
     " WHERE group_id NOT IN (SELECT group_id FROM job_queues)"
 )
 _QUEUES = "SELECT group_id FROM job_queues"
-_JOBS = "SELECT id, state FROM jobs WHERE group_id = ? ORDER BY id"
-_NEWEST = "SELECT coalesce(max(first_revision + count), 1) - 1 FROM event_batches"
+_JOBS = "SELECT id FROM jobs WHERE group_id = ? AND state = ? ORDER BY id"
 _LEASES = "SELECT token, events FROM competing_leases WHERE group_id = ? ORDER BY id"
 _WAITING = "SELECT revision, due_ms FROM competing_waiting WHERE group_id = ? ORDER BY revision"
 _KEYS = "SELECT order_key, revision FROM competing_keys WHERE group_id = ? ORDER BY 1, 2"
@@ -36,7 +35,6 @@ class Competing(NamedTuple):
     tokens: Mapping[int, int]  # of each event that was read and is not completed: 0 if not leased
     letters: Mapping[int, None]
     oldest: int  # what retention left of the log
-    is_queue: bool = False
 
 
 class Answer(NamedTuple):
@@ -47,14 +45,25 @@ class Answer(NamedTuple):
 
 
 def read_competing(connection: apsw.Connection) -> dict[int, Competing]:
-    """All competing groups of a state, queues too; a Violation if the tables of one do not fit
+    """All competing groups of a state; a Violation if the tables of one, or of a queue, do not fit
     together."""
-    groups = {
+    for (identity,) in _rows(connection, _QUEUES):
+        _check_queue(connection, identity)
+    return {
         identity: _read(connection, identity, cursor, tuple(counts))
         for identity, cursor, *counts in _rows(connection, _GROUPS)
     }
-    queues = [identity for (identity,) in _rows(connection, _QUEUES)]
-    return groups | {identity: _read_queue(connection, identity) for identity in queues}
+
+
+def leased_events(connection: apsw.Connection, group: str) -> list[int]:
+    """Read the revisions, or job ids, that a group has leased."""
+    identity = connection.execute("SELECT id FROM consumer_groups WHERE name = ?", (group,)).get
+    return _leased(connection, identity)
+
+
+def _leased(connection: apsw.Connection, identity: int) -> list[int]:
+    leases = _rows(connection, _LEASES, identity)
+    return sorted(event[0] for _, blob in leases for event in msgpack.unpackb(blob))
 
 
 def _rows(connection: apsw.Connection, statement: str, *arguments: int) -> Iterable[Any]:
@@ -90,21 +99,12 @@ def _read(
     return Competing(cursor, tokens, letters, int(connection.execute(_OLDEST).get))
 
 
-def _read_queue(connection: apsw.Connection, identity: int) -> Competing:
-    """A queue in the same terms: its jobs that are not over are what was read, and one that was
-    cancelled is as good as a letter."""
-    leased = {
-        event[0]: token
-        for token, blob in _rows(connection, _LEASES, identity)
-        for event in msgpack.unpackb(blob)
-    }
-    states = dict(_rows(connection, _JOBS, identity))
-    running = [job for job, state in states.items() if state == RUNNING]
-    if sorted(leased) != running:
-        raise Violation(f"queue {identity}: {running} run, and {sorted(leased)} are leased")
-    tokens = {job: leased.get(job, 0) for job, state in states.items() if state <= RUNNING}
-    given_up = {job: None for job, state in states.items() if state in (DEAD, CANCELLED)}
-    return Competing(int(connection.execute(_NEWEST).get), tokens, given_up, 0, True)
+def _check_queue(connection: apsw.Connection, identity: int) -> None:
+    """Check that exactly the running jobs are leased. `models/jobs.py` checks the rest."""
+    leased = _leased(connection, identity)
+    running = [job for (job,) in _rows(connection, _JOBS, identity, RUNNING)]
+    if leased != running:
+        raise Violation(f"queue {identity}: {running} run, and {leased} are leased")
 
 
 def judge_competing(

@@ -16,18 +16,18 @@ import apsw
 from cluster.machine import operations
 from cluster.machine.operations import MEMBERSHIP
 from cluster.raft.log import Entry
-from hooks.configuration.definition import NODE_MARK
-from pubsub.jobs.options import QUEUE_PREFIX
+from hooks.configuration.definition import NODE_MARK, group_name
 from pubsub.rejection import Rejection
 from simulation.node.competing import Answer, Competing, judge_competing, read_competing
 from simulation.violation import Violation
 
-_OPERATIONS = (b"group.", b"lease.expire", b"queue.remove")
+_OPERATIONS = (b"group.", b"lease.expire", b"webhook.delete", b"hook.enable")
 _ROWS = """
 SELECT g.id, g.name, g.token, completed, dead, partition, p.token, owner, floor,
     (SELECT count(*) FROM group_completions AS c
      WHERE c.group_id = g.id AND c.partition = p.partition)
-FROM consumer_groups AS g JOIN group_partitions AS p ON p.group_id = g.id ORDER BY g.id, partition
+FROM consumer_groups AS g JOIN group_partitions AS p ON p.group_id = g.id
+WHERE g.id NOT IN (SELECT group_id FROM job_queues) ORDER BY g.id, partition
 """
 
 
@@ -104,7 +104,7 @@ class Cursors:
 
 
 def read_groups(connection: apsw.Connection) -> dict[int, Group]:
-    """All groups of a state."""
+    """All groups of a state, except those of queues."""
     groups: dict[int, Group] = {}
     for identity, name, last, completed, dead, number, *partition in connection.execute(_ROWS):
         group = groups.get(identity)
@@ -125,8 +125,8 @@ def step_of(entries: Sequence[Entry]) -> Step:
     for name, args in _operations(entries):
         if name in ("group.seek", "group.remove"):
             moves.append(args[0])
-        elif name == "queue.remove":
-            moves.append(QUEUE_PREFIX + args[0])
+        elif name == "webhook.delete" or (name == "hook.enable" and any(args[1:])):
+            moves.append(group_name(args[0]))
         elif name == "group.checkpoint":
             claims += [Claim(args[0], args[1], *item[:3]) for item in args[2]]
         elif name == "group.settle":
@@ -191,7 +191,7 @@ def _judge_competing(before: Group, after: Group, step: Step, *, moved: bool) ->
     if now is None or before.competing is None:
         raise Violation(f"group {name} has no cursor any more")
     (partition,) = after.partitions.values()
-    floor = partition.floor if now.is_queue else min([now.cursor + 1, *now.tokens]) - 1
+    floor = min([now.cursor + 1, *now.tokens]) - 1
     if partition.owner is not None or partition.floor != floor:
         raise Violation(f"the low watermark of {name} is {floor}, and its row is {partition}")
     if not moved:

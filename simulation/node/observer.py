@@ -147,7 +147,15 @@ class Observer:
             self.archive.note(batch)
             append(batch)
 
+        apply = node.storage.apply
+
+        def watched_apply(index: int, term: int, command: bytes) -> list[object]:
+            results = apply(index, term, command)
+            self.archive.commands.setdefault(index, (term, command))
+            return results
+
         tail.append = watched_append  # type: ignore[method-assign]
+        node.storage.apply = watched_apply  # type: ignore[method-assign]
 
     def look(self, machine: Machine) -> None:
         """Something may have happened on `machine`; costs little when nothing has. HOT."""

@@ -29,6 +29,7 @@ from simulation.node.determinism import Scheduler
 from simulation.node.faults import NodeFaults
 from simulation.node.hosts import Hosts, agree
 from simulation.node.machine import Machine
+from simulation.node.models import Replica
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload
 from simulation.node.workloads.again import Again
@@ -38,10 +39,13 @@ from simulation.node.workloads.deliveries import Deliveries
 from simulation.node.workloads.event_jobs import EventJobs
 from simulation.node.workloads.forwards import Forwards
 from simulation.node.workloads.hooks import Handlers
+from simulation.node.workloads.job_handlers import JobHandlers
 from simulation.node.workloads.jobs import Jobs
 from simulation.node.workloads.later import Later
 from simulation.node.workloads.operator import Operator
 from simulation.node.workloads.publishers import Publishers
+from simulation.node.workloads.queues import Queues
+from simulation.node.workloads.redeliveries import Redeliveries
 from simulation.node.workloads.registers import Registers
 from simulation.node.workloads.requests import Requests
 from simulation.node.workloads.retained import Retained
@@ -78,10 +82,13 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "event_jobs": EventJobs,
     "forwards": Forwards,
     "handlers": Handlers,
+    "job_handlers": JobHandlers,
     "jobs": Jobs,
     "later": Later,
     "partitioned": Partitioned,
     "publishers": Publishers,
+    "queues": Queues,
+    "redeliveries": Redeliveries,
     "requests": Requests,
     "retained": Retained,
     "ring": Ring,
@@ -129,6 +136,7 @@ class World(Hosts):
         self.faults = NodeFaults(self.stage, self.strikes, kept)
         self.virtual_s = 0.0
         self._problem: Exception | None = None
+        self._replica: Replica | None = None  # while a run with models lasts
 
     @property
     def has_operator(self) -> bool:
@@ -167,9 +175,13 @@ class World(Hosts):
         ):
             disks.seed(self.draw())
             scheduler = Scheduler()
+            if models := [model for workload in self.workloads for model in workload.models]:
+                self._replica = Replica(self.archive, models)
             try:
                 scheduler.run(self.seed, lambda: self._run(Path(folder), disks, scheduler))
             finally:
+                if self._replica is not None:
+                    self._replica.connection.close()
                 self.observer.raise_broken()  # where it began tells more than where it ended
 
     async def _run(self, folder: Path, disks: SimulatedDisks, scheduler: Scheduler) -> None:
@@ -232,6 +244,7 @@ class World(Hosts):
     def _look_after_nodes(self) -> None:
         """Nodes end by themselves only when their disks gave them a reason."""
         self.observer.raise_broken()
+        self._check_models()
         for machine in self.machines.values():
             problem = machine.problem
             if problem is not None:
@@ -266,6 +279,10 @@ class World(Hosts):
         shown_ms = leader.core.clock.shown(trio.current_time()) + leader.node.machine.offset_ms
         return abs(shown_ms - EPOCH_MS - self.time_s() * 1000) < CLOCK_OFF_MS_MAX
 
+    def _check_models(self) -> None:
+        if self._replica is not None:
+            self._replica.catch_up()
+
     def _check(self) -> None:
         digests = {}
         logs: dict[str, list[Event]] = {}
@@ -285,6 +302,7 @@ class World(Hosts):
         times = [event.wall_ms for event in self.archive.events]
         if times != sorted(times):
             raise Violation("time ran back in the log")
+        self._check_models()
         for workload in self.workloads:
             workload.check(self.archive.events)
 

@@ -7,16 +7,25 @@ from typing import Any
 import pytest
 
 import cluster.storage.storage
-import pubsub.jobs.submitting
+from cluster.client.working import Work
 from hooks.execution.checkpoints import Checkpoints
+from hooks.jobs.attempts import JobAttempts
+from hooks.jobs.pool import Pool
 from hooks.replicated import schedule_files
 from pubsub.apply import Apply
+from pubsub.consumer_groups import competing, competing_leases, competing_settle
+from pubsub.consumer_groups.competing_tables import CompetingGroup
+from pubsub.jobs import changes, moving, submitting, turns
 from pubsub.jobs.queue import Queue
-from tests.simulation.mutant import Mutant
+from tests.simulation.mutant import Mutant, edit
 from tests.simulation.node_mutants import any_token_settles
 
 JOBS = {"workloads": ("jobs",)}
 EVENT_JOBS = {"workloads": ("event_jobs",)}
+QUEUES = {"workloads": ("queues",)}
+HANDLERS = {"workloads": ("job_handlers",)}
+CUT_OFF = {**HANDLERS, "faults": {"absence": 1.0}, "fault_rate": 1.0}
+REDELIVERIES = {"workloads": ("redeliveries",)}
 CUT = {**JOBS, "compact_entries": 20}
 FILES = {"workloads": ("schedule_files",), "membership_rate": 0.0}
 
@@ -28,13 +37,13 @@ def any_worker_ends_a_job(patch: pytest.MonkeyPatch) -> None:
 
 def a_unique_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
     """Its job is over, and is still what a second submission gets."""
-    known = pubsub.jobs.submitting._known
+    known = submitting._known
 
     def remember(apply: Apply, group_id: int, options: dict[str, Any]) -> Any:
         window = {"unique_ms": 1 << 40} if options.get("unique_key") else {}
         return known(apply, group_id, {**options, **window})
 
-    patch.setattr(pubsub.jobs.submitting, "_known", remember)
+    patch.setattr(submitting, "_known", remember)
 
 
 def a_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
@@ -83,11 +92,166 @@ def the_first_file_without_it_ends_a_schedule(patch: pytest.MonkeyPatch) -> None
 
 
 JOB_MUTANTS = [
-    Mutant(any_worker_ends_a_job, "under a token of the past|nobody answered", pinned=JOBS),
-    Mutant(a_unique_key_is_never_free, "still had its unique key", pinned=JOBS),
-    Mutant(a_key_is_never_free, "Jobs are done", pinned=JOBS),
-    Mutant(a_snapshot_forgets_leases, "are leased|the state", pinned=CUT),
+    Mutant(any_worker_ends_a_job, "under a token of the past|refused answers", pinned=JOBS),
+    Mutant(a_unique_key_is_never_free, "a submission with unique key", pinned=QUEUES),
+    Mutant(a_key_is_never_free, "could start|started before|not woken", pinned=QUEUES),
+    Mutant(a_snapshot_forgets_leases, "are leased|the state", pinned=CUT, begin=1),
     Mutant(jobs_leave_the_cursor_behind, "not exactly one job", pinned=EVENT_JOBS),
     Mutant(every_file_counts, "and in force is|an old file counts", pinned=FILES),
     Mutant(the_first_file_without_it_ends_a_schedule, "and in force is None", pinned=FILES),
-]
+    Mutant(
+        edit("a_concurrency_key_admits_one_more", Queue._in_the_way,
+             "running >= limit_jobs", "running > limit_jobs"),
+        "of its concurrency key are running", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_failed_job_loses_its_place", Queue._in_the_way,
+             "AND leads = 1", "AND state = 3"),
+        "of its key has started", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("running_jobs_are_not_counted", Queue.claim,
+             " - self.in_flight", ""),
+        "beyond its concurrency", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("the_rate_is_not_spent", Queue.claim,
+             "self._spend(count)", "pass"),
+        "beyond its rate", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_paused_queue_delivers", competing.fetch,
+             "if row.paused:", "if False:"),
+        "beyond its pause", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("priorities_are_reversed", Queue.claim,
+             "range(len(PRIORITIES)), claims", "lowest_first, claims"),
+        "by priority", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("low_priorities_starve", Queue.claim,
+             "room - from_the_end", "room"),
+        "every tenth job", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_tenant_keeps_its_turn", turns.next_turn,
+             "turn + 1", "turn"),
+        "tenants take turns|in order of submission", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("delayed_jobs_start_early", changes.pass_time,
+             "apply.steady_ms)", "apply.steady_ms) + 50"),
+        "job states after job.due", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("the_timer_waits_for_the_last_job", changes.next_due,
+             "min(due_ms)", "max(due_ms)"),
+        "the timer of job.due", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_running_job_is_replaced", submitting._meet,
+             "known.state not in (SCHEDULED, READY, HELD)", "known.ended_ms"),
+        "a submission with|job states|run, and|ended early", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_unique_window_ends_with_keep", Queue._keep_while_unique,
+             "unique_ms is not None", "False"),
+        "forgotten_ms", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_job_gets_one_attempt_more", Queue.failed,
+             ">= attempts_max", "> attempts_max"),
+        "expected .*'dead'", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("backoff_starts_at_its_second_pause", Queue.failed,
+             "min(job.attempt,", "min(job.attempt + 1,"),
+        "due_ms", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("max_age_ignores_the_pause", Queue._is_too_late,
+             "age_ms + delay_ms", "age_ms"),
+        "expected .*'dead'", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_snooze_counts_as_an_attempt", Queue.put_off,
+             "job.attempt - 1", "job.attempt"),
+        "'attempt'", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_job_may_lose_one_worker_more", Queue.lost,
+             "job.losses + 1 <", "job.losses <"),
+        "expected .*'dead'", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_cancelled_job_is_tried_again", Queue.failed,
+             "if job.is_cancelling:", "if False:"),
+        "expected .*'cancelled'", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_retried_job_keeps_its_attempts", Queue.revive,
+             "attempt = 0, ", ""),
+        "'attempt'", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_move_ignores_unique_keys", moving.move,
+             "other is not None", "False"),
+        "a move of unique jobs", pinned=QUEUES, begin=1,
+    ),
+    Mutant(
+        edit("refused_effects_complete_a_job", competing_settle.settle,
+             "isinstance(result, Rejection)", "False"),
+        "refused answers", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_late_answer_counts", competing_leases.lasting,
+             "member, apply.elapsed_ms", "member, 0"),
+        "refused answers|without a lease", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("a_group_ignores_max_in_flight", competing._Fetch.__init__,
+             " - group.in_flight", ""),
+        "its limits allow", pinned=REDELIVERIES,
+    ),
+    Mutant(
+        edit("a_redelivery_comes_early", competing._Fetch.redeliver,
+             "elapsed_ms,", "elapsed_ms + 100,"),
+        "done or must wait", pinned=REDELIVERIES,
+    ),
+    Mutant(
+        edit("an_event_gets_one_delivery_more", CompetingGroup.failed,
+             ">= settings", "> settings"),
+        "the dead letters of", pinned=REDELIVERIES,
+    ),
+    Mutant(
+        edit("a_handler_ignores_its_concurrency", JobAttempts.make,
+             "free[handler.name], ", ""),
+        "jobs at a time", pinned=HANDLERS,
+    ),
+    Mutant(
+        edit("a_handler_ignores_the_timeout_of_its_job", JobAttempts._run,
+             "job.timeout_ms is not None", "False"),
+        "after its timeout|was answered with nack", pinned=HANDLERS,
+    ),
+    Mutant(
+        edit("giving_up_only_fails_the_attempt", JobAttempts._tell,
+             "outcome.final", "False"),
+        "was answered with nack", pinned=HANDLERS,
+    ),
+    Mutant(
+        edit("a_handler_is_not_cancelled", Pool._watch,
+             "job.cancelling.set()", "pass"),
+        "after it was cancelled", pinned=HANDLERS,
+    ),
+    Mutant(
+        edit("a_node_that_is_cut_off_goes_on", Pool._watch,
+             "scope.cancel()", "pass"),
+        "after its lease", pinned=CUT_OFF,
+    ),
+    Mutant(
+        edit("a_client_worker_ignores_the_timeout", Work._reason,
+             "now >= attempt.due", "False"),
+        "after its timeout", pinned=HANDLERS,
+    ),
+]  # fmt: skip

@@ -1,13 +1,32 @@
 """A planted bug, and how a run is to notice it."""
 
 from __future__ import annotations
+import __future__
 
+import inspect
+import textwrap
 from collections.abc import Callable, Mapping
+from types import CodeType
 from typing import Any, NamedTuple
 
 import pytest
 
 Plant = Callable[[pytest.MonkeyPatch], None]
+
+
+def edit(name: str, function: Callable[..., Any], old: str, new: str) -> Plant:
+    """Make a plant that replaces one piece of a function's source, as a careless commit would."""
+
+    def plant(patch: pytest.MonkeyPatch) -> None:
+        source = textwrap.dedent(inspect.getsource(function))
+        assert source.count(old) == 1, f"{function.__qualname__} must contain {old!r} once"
+        flags = __future__.annotations.compiler_flag
+        module = compile(source.replace(old, new), f"<{name}>", "exec", flags)
+        (code,) = (each for each in module.co_consts if isinstance(each, CodeType))
+        patch.setattr(function, "__code__", code)
+
+    plant.__name__ = name
+    return plant
 
 
 class Mutant(NamedTuple):

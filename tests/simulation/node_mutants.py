@@ -541,11 +541,9 @@ MUTANTS = [
     Mutant(the_newest_event_is_coalesced, "the newest write of", pinned=DEBOUNCED),
     # groups of clients
     Mutant(a_partition_has_two_owners, "under the token of", pinned=PARTITIONED),
-    Mutant(acks_are_lost, "Competing are done|effects more than once", pinned=COMPETING),
-    Mutant(leases_do_not_end, "Competing are done", pinned=COMPETING),
-    Mutant(
-        any_token_settles, "under a token of the past|the old token", pinned=COMPETING, begin=39
-    ),
+    Mutant(acks_are_lost, "which is done or must wait", pinned=COMPETING),
+    Mutant(leases_do_not_end, "outlived its deadline", pinned=COMPETING),
+    Mutant(any_token_settles, "refused answers|the old token", pinned=COMPETING, begin=2),
     Mutant(
         a_fetch_leaves_its_events_to_others,
         "has read|effects more than once",

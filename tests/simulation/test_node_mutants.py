@@ -14,6 +14,7 @@ from tests.simulation.job_mutants import JOB_MUTANTS
 from tests.simulation.mutant import Mutant
 from tests.simulation.node_mutants import MUTANTS
 from tests.simulation.request_mutants import REQUEST_MUTANTS
+from tests.simulation.schedule_mutants import SCHEDULE_MUTANTS
 from tests.simulation.veto_mutants import VETO_MUTANTS
 from tests.simulation.webhook_mutants import WEBHOOK_MUTANTS
 
@@ -22,7 +23,8 @@ BROKEN = (TypeError, NameError, AttributeError)
 SEEDS_MAX = 50
 """Within so many seeds each is found, by the check that is meant for it."""
 ALL = (
-    *MUTANTS, *JOB_MUTANTS, *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS,
+    *MUTANTS, *JOB_MUTANTS, *SCHEDULE_MUTANTS,
+    *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS,
     *REQUEST_MUTANTS,
 )  # fmt: skip
 BY_NAME = {str(mutant): mutant for mutant in ALL}

@@ -14,6 +14,7 @@ import trio
 from hooks.registry import Registry
 from pubsub.events import Event
 from simulation.node.machine import Machine
+from simulation.node.models import Model
 
 if TYPE_CHECKING:
     from simulation.node.world import World
@@ -25,6 +26,7 @@ class Workload:
     def __init__(self, world: World, random: Random) -> None:
         self.world = world
         self.random = random
+        self.models: Sequence[Model] = ()  # checked against each committed operation
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """Add the in-process handlers that it needs on this machine."""

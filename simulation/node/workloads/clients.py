@@ -112,6 +112,50 @@ class LoopingClient(ABC, Generic[W]):
         return self.random.choice(TIMEOUTS_MS)
 
 
+class RoundsClient(LoopingClient[W]):
+    """Plays a fixed number of rounds, so that a run covers and costs about the same whatever the
+    faults are. Rounds are spread over the safety phase; those left over follow after it."""
+
+    ROUNDS: int
+
+    def __init__(self, world: World, number: int, random: Random, workload: W) -> None:
+        super().__init__(world, number, random, workload)
+        self._rounds = 0
+
+    async def run(self) -> None:
+        """Play the rounds, then finish once the faults are over."""
+        world, random = self.world, self.random
+        pause_s = world.options.safety_s / self.ROUNDS
+        while not self.stopped:
+            until_s = trio.current_time() + random.uniform(0.5, 1.5) * OPEN_S
+            async with world.open_client(self.number, random) as client:
+                while not self.stopped and trio.current_time() < until_s:
+                    is_behind = self._rounds * pause_s < trio.current_time()
+                    await trio.sleep(random.random() * (pause_s / 2 if is_behind else pause_s * 2))
+                    await self.operate(client)
+
+    async def operate(self, client: Client) -> None:
+        """Play the next round, or try to finish."""
+        if self._rounds < self.ROUNDS:
+            self._rounds += 1
+            await self.play_round(client)
+        elif self.stopping:
+            self.stopped = await self.finish(client)
+
+    @abstractmethod
+    async def play_round(self, client: Client) -> None:
+        """Send the requests of one round."""
+
+    @abstractmethod
+    async def finish(self, client: Client) -> bool:
+        """Work toward the end; return whether nothing is left to do."""
+
+    async def send(self, client: Client, name: str, *args: object) -> Answer:
+        """Send one request, and return how it ended."""
+        request = client.request(name, args, timeout_ms=TIMEOUTS_MS[0])
+        return await self.ask(f"{name} {list(args)}", request)
+
+
 class FollowingClient(ABC):
     """Follows events until the world ends, over clients that it closes now and then: another node,
     and a resume by revision."""

@@ -20,6 +20,7 @@ from pubsub import groups
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.consumer_groups.group_settings import COMPETING, PARTITIONED
 from pubsub.events import Event
+from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import LoopingClient
 from simulation.node.workloads.judging import log_of, refuse_disorder, refuse_repeats
@@ -198,6 +199,7 @@ class Competing(Consumers):
 
     def __init__(self, world: World, random: Random) -> None:
         super().__init__(world, random, competing(random, COMPETING, 20))
+        self.models = [CompetingModel(self.group, self.topic, self.options)]
 
 
 class Producer(LoopingClient[Consumers]):

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Final
+from random import Random
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -20,6 +21,7 @@ from hooks.registry import HookContext, Registry, hook
 from pubsub.events import Event
 from pubsub.jobs import queues
 from simulation.node.machine import Machine
+from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads import Workload
 from simulation.node.workloads.judging import (
     WRITES,
@@ -29,6 +31,9 @@ from simulation.node.workloads.judging import (
     work,
 )
 from simulation.violation import Violation
+
+if TYPE_CHECKING:
+    from simulation.node.world import World
 
 NAME: Final = "in_jobs"
 QUEUE: Final = "events"
@@ -42,6 +47,10 @@ OPTIONS: Final = {"lease_ms": 1_000, "losses_max": 1_000, "backoff_ms": [100]}
 
 class EventJobs(Workload):
     """What the jobs left in the log, judged."""
+
+    def __init__(self, world: World, random: Random) -> None:
+        super().__init__(world, random)
+        self.models = [JobsModel([QUEUE])]
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """The handler of one node."""

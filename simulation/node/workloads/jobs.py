@@ -17,6 +17,7 @@ from cluster.client.effects import publish
 from cluster.errors import TremulaError
 from pubsub.events import Event
 from simulation.history import Outcome
+from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 from simulation.node.workloads.judging import refuse_disorder, refuse_repeats
 from simulation.violation import Violation
@@ -45,6 +46,7 @@ class Jobs(ClientsWorkload):
     def __init__(self, world: World, random: Random) -> None:
         numbers = range(NUMBER_FROM, NUMBER_FROM + PRODUCERS)
         super().__init__(world, random, Producer, numbers)
+        self.models = [JobsModel([QUEUE])]
         self.is_defined = False
         self.tokens: dict[int, int] = {}  # by job, the highest
         self.given_up: set[int] = set()

@@ -1,74 +1,234 @@
-"""Schedules that publish: each slot is one event, in order and never early, whoever leads.
+"""Schedules of every kind that are added, changed, paused, resumed, run and removed.
 
-Clients add schedules, again and again under the same names, pause and resume them. In the end all
-that was missed is made up for.
+A run lasts seconds, so some schedules are defined with their first slot in the past, as a node with
+a slow clock would define them. That covers cron, time zones and long outages.
+`models/schedules.py` checks each firing, and `models/jobs.py` the jobs of runs that overlap.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import islice, takewhile
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
-from hooks.replicated import schedules
+import trio
+
+from cluster.errors import TremulaError
+from hooks.schedules import firing, timing
 from pubsub.events import Event
-from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.history import Outcome
+from simulation.node.models import expect
+from simulation.node.models.jobs import JobsModel
+from simulation.node.models.schedules import SchedulesModel, slots
+from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.node.workloads.workers import PlainWorker
+from simulation.sky import EPOCH_MS
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
     from simulation.node.world import World
 
-CLIENTS = 2
-NUMBER_FROM = 800
-"""Their hosts are not those of other clients."""
-PREFIX = "slots."
-NAMES = ("one", "two", "three")
-EVERY_MS = (1_000, 1_500, 4_000)
-HEAD_MS = 1_000
-"""A node reckons by its own clock, which may be off."""
+NUMBERS: Final = (800, 801)
+PREFIX: Final = "slots."
+QUEUE: Final = "slots"
+QUEUE_OPTIONS: Final = {"lease_ms": 1_000, "max_attempts": 1, "keep_ms": 500}
+MISSED: Final = ("all", "latest", "none", None)
+OVERLAPS: Final[tuple[dict[str, str], ...]] = (
+    {}, {"key": "run"}, {"unique_key": "run"}, {"unique_key": "run", "if_exists": "cancel"},
+    {"unique_key": "run", "if_exists": "refuse"},
+)  # fmt: skip
+MINUTE_MS, DAY_MS = 60_000, 86_400_000
+OUTAGES: Final = (
+    *((missed, 3, late_ms) for missed in MISSED[:3] for late_ms in (55_000, 61_000)),
+    *((missed, count, 5_000) for missed in MISSED[:2] for count in (1_000, 1_001)),
+    (None, 2, 90_000),
+)
+"""(policy, how many slots were missed, how long ago the last one was)."""
+CALENDARS: Final = (
+    ({"cron": "30 3 * * 0", "zone": "Europe/Riga"}, 245),
+    ({"cron": "15 23 * * *", "zone": "America/New_York"}, 14),
+    ({"every_ms": DAY_MS // 3, "zone": "Asia/Tokyo"}, 6),
+)
+"""(timing, days back). The cron schedules reach back over changes of the clocks."""
+CLOCK_SLACK_MS: Final = 2_000
 
 
 class Schedules(ClientsWorkload):
-    """Several clients that change the same schedules."""
+    """Clients that each manage schedules of their own, and work on their jobs."""
 
     def __init__(self, world: World, random: Random) -> None:
-        numbers = range(NUMBER_FROM, NUMBER_FROM + CLIENTS)
-        super().__init__(world, random, SchedulesClient, numbers)
-
-    def is_done(self) -> bool:
-        """Whether nothing is left to be made up for."""
-        node = self.world.any_node()
-        if node is None or not super().is_done():
-            return False
-        machine = node.machine
-        return not schedules.due(machine.connection, machine.wall_ms - HEAD_MS)
+        self.backfills: list[tuple[str, list[int]]] = []  # that were acknowledged
+        self.outages = random.sample([*OUTAGES, *CALENDARS], len(OUTAGES) + len(CALENDARS))
+        super().__init__(world, random, SchedulesClient, NUMBERS)
+        self._model = SchedulesModel(PREFIX)
+        self.models = [self._model, JobsModel([QUEUE])]
 
     def check(self, events: Sequence[Event]) -> None:
-        """No slot twice, and none before its time."""
-        newest: dict[str, int] = defaultdict(int)
-        for event in events:
-            if not event.topic.startswith(PREFIX):
-                continue
-            slot_ms = int(event.headers["slot-ms"])
-            if event.wall_ms < slot_ms:
-                raise Violation(f"the slot of {event} fired early")
-            if slot_ms <= newest[event.topic]:
-                raise Violation(f"the slot of {event} fired again")
-            newest[event.topic] = slot_ms
+        """Check that each backfill ran for the slots of its period."""
+        for name, expected in self.backfills:
+            if expected not in self._model.runs[name]:
+                raise Violation(f"no backfill of {name} ran for {expected}")
 
 
-class SchedulesClient(LoopingClient[Schedules]):
-    """Adds, pauses and resumes."""
+class SchedulesClient(RoundsClient[Schedules]):
+    """Sends the commands for one schedule one after the other. After an unknown outcome it goes on
+    with a new name, so that a late request cannot overtake a newer one."""
 
-    async def operate(self, client: Client) -> None:
+    ROUNDS = 30
+
+    def __init__(self, world: World, number: int, random: Random, workload: Schedules) -> None:
+        super().__init__(world, number, random, workload)
+        self._worker = PlainWorker(self, f"job.{QUEUE}")
+        self._has_queue = False
+        self._names = 0
+        self._schedules: dict[str, dict[str, Any]] = {}  # timing and options, by name
+
+    async def play_round(self, client: Client) -> None:
+        """See `RoundsClient`."""
+        if not self._has_queue:
+            answer = await self.send(client, "queue.define", QUEUE, QUEUE_OPTIONS)
+            self._has_queue = answer.outcome is Outcome.OK
+            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._worker.work, client)
+            nursery.start_soon(self._give_command, client)
+            if self.workload.outages and self.random.random() < 0.5:
+                nursery.start_soon(self._define_in_the_past, self.workload.outages.pop())
+
+    async def finish(self, client: Client) -> bool:
+        """Wait until no slot is overdue, and remove the schedules."""
+        now_ms = self.world.wall_ms()
+        listed = (await self.send(client, "schedule.list")).result
+        own = [each for each in listed or () if each["name"].startswith(f"{PREFIX}{self.number}")]
+        async with trio.open_nursery() as nursery:
+            for each in own:
+                if each["due_ms"] is None or each["due_ms"] > now_ms - 1_000:
+                    nursery.start_soon(self.send, client, "schedule.remove", each["name"])
+        return listed is not None and not own
+
+    def _new_name(self) -> str:
+        self._names += 1
+        return f"{PREFIX}{self.number}.{self._names}"
+
+    def _draw_effects(self) -> list[Any]:
         random = self.random
-        name, every_ms = random.choice(NAMES), random.choice(EVERY_MS)
-        verb = random.choice(("add", "pause", "resume", "resume"))
-        arguments: list[object] = [name]
+        publish = ["publish", [f"{PREFIX}due", None, b""]]
+        submit = ["job.submit", [QUEUE, "run", b"", None, None, random.choice(OVERLAPS)]]
+        refused = ["job.submit", [QUEUE, "run", b"", None, None, OVERLAPS[-1]]]
+        choices = ([publish], [submit], [submit], [publish, submit], [publish, refused, refused])
+        return random.choice(choices)
+
+    async def _give_command(self, client: Client) -> None:
+        random = self.random
+        if len(self._schedules) < 4:
+            await self._add(client, self._new_name())
+            return
+        name = random.choice(list(self._schedules))
+        verb = random.choice(("add", "pause", "resume", "resume", "resume", "run", "remove"))
         if verb == "add":
-            effect = ["publish", [f"{PREFIX}{name}", None, b""]]
-            arguments += [{"every_ms": every_ms}, [effect], {"missed": "all"}]
-        request = client.request(f"schedule.{verb}", arguments, timeout_ms=self.timeout_ms())
-        await self.ask(f"{verb} {name} {every_ms}", request)
+            await self._add(client, name)
+        elif verb == "resume":
+            await self._resume(client, name)
+        elif verb == "run":
+            await self._run(client, name)
+        else:
+            answer = await self.send(client, f"schedule.{verb}", name)
+            if verb == "remove" or answer.outcome is not Outcome.OK:
+                del self._schedules[name]
+
+    async def _add(self, client: Client, name: str) -> None:
+        random, before_ms = self.random, self.world.wall_ms()
+        when = {"every_ms": random.choice((1_000, 1_000, 1_500, 4_000))}
+        if random.random() < 0.15:
+            when = {"at_ms": before_ms + 1_500}
+        when |= random.choice(({}, {}, {"jitter_ms": 400}, {"jitter_ms": 2_500}))
+        options = {
+            "missed": random.choice(MISSED),
+            "times": random.choice((None, None, 1, 3)),
+            "pause_after": random.choice((None, 1, 2, 3)),
+        }
+        answer = await self.send(client, "schedule.add", name, when, self._draw_effects(), options)
+        self._schedules.pop(name, None)
+        if answer.outcome is not Outcome.OK:
+            return
+        shown = (await self.send(client, "schedule.show", name)).result
+        if shown is None:
+            return
+        stored = self._schedules[name] = shown["definition"]
+        expect(f"the options of {name}", {key: stored.get(key) for key in options}, options)
+        expect(f"the timing of {name}", {key: stored["timing"].get(key) for key in when}, when)
+        if "every_ms" in when:
+            from_ms = stored["timing"].get("from_ms", 0)
+            if not before_ms <= from_ms <= self._latest_now_ms():
+                raise Violation(f"schedule {name} counts from {from_ms}, not from its addition")
+            if shown["slot_ms"] is not None and from_ms > self.world.wall_ms() - when["every_ms"]:
+                expect(f"the first slot of {name}", shown["slot_ms"], from_ms + when["every_ms"])
+
+    async def _resume(self, client: Client, name: str) -> None:
+        definition = self._schedules[name]
+        if "pause_after" in definition:  # it must not pause itself while this request is under way
+            shown = (await self.send(client, "schedule.show", name)).result
+            if not (shown and shown["is_paused"]):
+                return
+        if (await self.send(client, "schedule.resume", name)).outcome is not Outcome.OK:
+            del self._schedules[name]
+            return
+        coming = (await self.send(client, "schedule.next", name, 3)).result
+        if coming:
+            expected = list(islice(slots(definition["timing"], coming[0] - 1), len(coming)))
+            expect(f"the next slots of {name}", coming, expected)
+            if coming[0] > next(slots(definition["timing"], self._latest_now_ms()), coming[0]):
+                raise Violation(f"schedule {name} left out a slot after it was resumed")
+
+    async def _run(self, client: Client, name: str) -> None:
+        """Backfill from one slot up to before another, or run it now if it has none yet."""
+        now_ms, when = self.world.wall_ms(), self._schedules[name]["timing"]
+        past = list(islice(takewhile(lambda slot_ms: slot_ms < now_ms, slots(when, 0)), 4))
+        if len(past) < 2:
+            await self.send(client, "schedule.run", name)
+        elif (await self.send(client, "schedule.run", name, past[0], past[-1])).result is not None:
+            self.workload.backfills.append((name, past[:-1]))
+
+    async def _define_in_the_past(self, outage: tuple[Any, ...]) -> None:
+        node = self.world.any_node()
+        if node is None:
+            self.workload.outages.append(outage)
+            return
+        now_ms, name = node.machine.wall_ms, self._new_name()
+        definition: dict[str, Any] = {"effects": [["publish", [f"{PREFIX}due", None, b""]]]}
+        if outage in CALENDARS:
+            when, days = outage
+            after_ms = now_ms - days * DAY_MS
+            excluded = datetime.fromtimestamp(now_ms // 1000 - 4 * 86_400, UTC).date().isoformat()
+            when = {**when, "excluded": [excluded]}
+            definition |= {"missed": "all"}
+        else:
+            missed, count, late_ms = outage
+            after_ms = now_ms - late_ms - count * 10 * MINUTE_MS
+            when = {"every_ms": 10 * MINUTE_MS, "from_ms": after_ms}
+            definition |= {"missed": missed} if missed else {}
+            if count > 3:
+                definition["times"] = 5
+            elif missed == "all":
+                definition |= {"effects": self._draw_effects(), "pause_after": 2}
+        if after_ms <= 0:  # all clocks show 1970
+            return
+        times = firing.next_times(name, timing.parse(when), after_ms)
+        expect(f"the first slot of {when}", times[0], next(slots(when, after_ms)))
+        arguments = [name, {**definition, "timing": when}, *times]
+        for _ in range(self.random.choice((1, 1, 2))):  # the second time, no slot may fire again
+            with trio.move_on_after(1), suppress(TremulaError):
+                await node.client.deed("operator", "schedule.define", arguments)
+            await trio.sleep(0.1)
+
+    def _latest_now_ms(self) -> int:
+        """Return a time that no clock is ahead of, as far as the faults of this run allow."""
+        options = self.world.options
+        if options.faults.keys() & {"clock", "drift"}:
+            return EPOCH_MS * 2
+        ahead_ms = max(0, options.clock_skew_ms) + max(0, options.clocks_off_ms) + CLOCK_SLACK_MS
+        return max(self.world.wall_ms(), EPOCH_MS + int(self.world.time_s() * 1000)) + ahead_ms

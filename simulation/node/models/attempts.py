@@ -1,0 +1,95 @@
+"""What a worker must tell the cluster when a job's function returns, raises or is stopped."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import apsw
+
+from simulation.node.models import Step, expect
+from simulation.violation import Violation
+
+SNOOZE_MS: Final = 300
+VERDICTS: Final = {
+    "result": "ack", "effects": "ack", "fail": "nack", "snooze": "later", "give up": "dead",
+}  # fmt: skip
+RACES_MAX: Final = 3
+"""A worker may stop a function just as it ends. So many times, and never otherwise, is no race."""
+
+
+@dataclass(slots=True, eq=False)
+class Run:
+    """One call of a job's function."""
+
+    queue: str
+    job: int
+    token: int
+    attempt: int
+    worker: str
+    timeout_ms: int | None
+    took_ms: float = 0
+    outcome: str | None = None  # one of VERDICTS; None: it was stopped
+
+
+class AttemptsModel:
+    """Compares the answers in the log with the runs that a workload recorded."""
+
+    def __init__(self, queues: Iterable[str]) -> None:
+        self._groups = [f"job.{queue}" for queue in queues]
+        self._runs: dict[tuple[int, int], Run] = {}  # by job and token
+        self._attempts: dict[tuple[int, int], int] = {}  # that the cluster counted
+        self._cancelled: set[int] = set()
+        self._as_expected: Counter[tuple[str, str, bool]] = Counter()  # (queue, outcome, whether)
+
+    def add(self, run: Run) -> None:
+        """Record that a function was called."""
+        if self._runs.setdefault((run.job, run.token), run) is not run:
+            raise Violation(f"job {run.job} ran twice for one delivery")
+
+    def apply(self, step: Step, connection: apsw.Connection) -> None:
+        """See `Model`."""
+        if step.name == "job.cancel":
+            self._cancelled.update(step.args[1])
+        if step.code is not None or not step.args or step.args[0] not in self._groups:
+            return
+        if step.name == "group.fetch":
+            token, _, delivered = step.result
+            self._attempts |= {(job_id, token): attempt for job_id, attempt in delivered}
+        elif step.name == "group.settle":
+            for job_id, token, verdict, argument in step.args[2]:
+                run = self._runs.get((job_id, token))
+                if run is None and verdict not in ("later", "extend"):
+                    raise Violation(f"job {job_id} did not run, and was answered with {verdict}")
+                if run is not None and verdict != "extend":
+                    self._check_answer(run, verdict, argument, job_id in dict(step.args[3]))
+
+    def check(self) -> None:
+        """Check that no outcome was replaced by a stop every time."""
+        counts = self._as_expected
+        for (queue, outcome, _), count in counts.items():
+            if count >= RACES_MAX and not counts[queue, outcome, True]:
+                raise Violation(f"queue {queue} never heard of the outcome {outcome!r}")
+
+    def _check_answer(self, run: Run, verdict: str, argument: Any, has_effects: bool) -> None:
+        expect(f"the attempt of {run}", run.attempt, self._attempts[run.job, run.token])
+        has_timed_out = run.timeout_ms is not None and run.took_ms >= run.timeout_ms - 1
+        if run.outcome is None:
+            outcome = "timeout" if has_timed_out else "stopped"
+            is_expected = verdict == ("nack" if has_timed_out else "later")
+        else:
+            outcome = run.outcome
+            details = {
+                "result": argument == str(run.job), "effects": has_effects,
+                "snooze": argument == SNOOZE_MS, "fail": verdict == "nack" and argument[0] is None,
+            }  # fmt: skip
+            is_expected = verdict == VERDICTS[outcome] and details.get(outcome, True)
+        is_cancelled = run.job in self._cancelled
+        if not is_cancelled:
+            self._as_expected[run.queue, outcome, is_expected] += 1
+        is_given_back = (verdict, argument) == ("later", 0)
+        is_failed = verdict == "nack" and (has_timed_out or is_cancelled)
+        if not (is_expected or is_given_back or is_failed):
+            raise Violation(f"{run} was answered with {verdict} {argument}")

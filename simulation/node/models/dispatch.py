@@ -1,0 +1,178 @@
+"""Which jobs a queue may deliver, and in which order: the options of docs/jobs.md."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import Any, Final
+
+from simulation.violation import Violation
+
+PRIORITIES: Final = ("critical", "high", "normal", "low")
+DEFAULTS: Final = {
+    "lease_ms": 30_000, "max_attempts": 5, "backoff_ms": [1_000, 10_000, 60_000, 600_000],
+    "concurrency": 10_000, "keep_ms": 3_600_000, "losses_max": 3, "rate_jobs": 1, "rate_ms": 0,
+}  # fmt: skip
+"""Of a queue. Copied from the documentation on purpose, not imported from the product."""
+
+
+@dataclass(slots=True)
+class Job:
+    """What the model knows of a job. A job that is held counts as ready."""
+
+    id: int
+    name: str
+    payload: bytes
+    options: dict[str, Any]
+    queue: Queue
+    submitted_ms: int
+    priority: str
+    state: str = "scheduled"
+    due_ms: int = 0  # steady clock: when it becomes ready, or is forgotten after its end
+    ready_order: int = 0  # rises with each job that becomes ready
+    round: int = 0  # of its tenant
+    attempt: int = 0
+    losses: int = 0
+    owns_key: bool = False  # it has started, so the other jobs of its key wait for its end
+    is_cancelling: bool = False
+    result: object = None
+    error: str | None = None  # a part of the last one
+    progress: int | None = None
+    log: str = ""
+    former_queues: list[str] = field(default_factory=list)
+
+    @property
+    def is_over(self) -> bool:
+        return self.state in ("completed", "dead", "cancelled")
+
+    def option(self, name: str) -> Any:
+        """Return the job's own option, or else that of its queue."""
+        return self.options.get(name, self.queue.options.get(name))
+
+    def shares(self, other: Job, option: str) -> bool:
+        """Whether both have this option, with the same value."""
+        return option in self.options and self.options[option] == other.options.get(option)
+
+
+class Queue:
+    """The jobs of one queue, its limits, and the rules for a fetch."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.options: dict[str, Any] = dict(DEFAULTS)
+        self.jobs: dict[int, Job] = {}
+        self.is_paused = False
+        self.started = 0
+        self._spent = Fraction(0)  # of the rate: a token bucket
+        self._spent_ms = 0
+        self._next_rounds: dict[str, dict[str, int]] = {}  # by priority and tenant
+        self._shared_limits: set[str] = set()  # concurrency keys of jobs that have a key too
+
+    def having(self, state: str) -> list[Job]:
+        """List the jobs in that state."""
+        return [job for job in self.jobs.values() if job.state == state]
+
+    def define(self, options: dict[str, Any]) -> None:
+        """Change the named options; None stands for the default."""
+        self.options |= {k: DEFAULTS[k] if value is None else value for k, value in options.items()}
+        if options.keys() & {"rate_jobs", "rate_ms", "keep_ms", "losses_max"}:
+            self._spent = Fraction(0)
+
+    def enqueue(self, job: Job) -> None:
+        """Make a job ready. A tenant gets one job into each round, from the current round on."""
+        ready = self.having("ready")
+        if (tenant := job.options.get("tenant")) is not None:
+            rounds = [other.round for other in ready if other.priority == job.priority]
+            if not rounds:
+                self._next_rounds[job.priority] = {}
+            next_rounds = self._next_rounds.setdefault(job.priority, {})
+            job.round = max(min(rounds, default=0), next_rounds.get(tenant, 0))
+            next_rounds[tenant] = job.round + 1
+        if "key" in job.options and "concurrency_key" in job.options:
+            self._shared_limits.add(job.options["concurrency_key"])
+        job.ready_order = 1 + max((other.ready_order for other in ready), default=0)
+        job.state = "ready"
+
+    def limits(self, elapsed_ms: int) -> dict[str, int]:
+        """Return how many more jobs each limit of the queue allows now."""
+        limits = {"concurrency": max(0, self.options["concurrency"] - len(self.having("running")))}
+        if self.is_paused:
+            limits["pause"] = 0
+        if self.options["rate_ms"]:
+            rate = Fraction(self.options["rate_jobs"], self.options["rate_ms"])
+            self._spent = max(Fraction(0), self._spent - (elapsed_ms - self._spent_ms) * rate)
+            self._spent_ms = elapsed_ms
+            limits["rate"] = int(self.options["rate_jobs"] - self._spent)
+        return limits
+
+    def fetch(self, jobs: Sequence[Job], jobs_max: int, bytes_max: int, elapsed_ms: int) -> None:
+        """Start the jobs that a fetch delivered, and check that it chose the right ones."""
+        limits = self.limits(elapsed_ms) | {"batch size": jobs_max}
+        allowed = min(limits.values())
+        tenths = (self.started + allowed) // 10 - self.started // 10
+        if bytes_max == 1:  # only the first job may be larger than that
+            limits["byte limit"] = 1
+        for name, limit in limits.items():
+            if len(jobs) > limit:
+                raise Violation(f"queue {self.name} started {len(jobs)} jobs beyond its {name}")
+        for position, job in enumerate(jobs):
+            if (reason := self._blocker(job)) is not None:
+                raise Violation(f"job {job.id} started although {reason}")
+            self._check_order(job, is_tenth=position < tenths)
+            job.state, job.owns_key, job.attempt = "running", True, job.attempt + 1
+        self.started += len(jobs)
+        self._spent += len(jobs)
+        if len(jobs) < min(limits.values()) and (left := self.startable()):
+            raise Violation(f"job {left[0].id} could start, and a fetch left it waiting")
+
+    def startable(self) -> list[Job]:
+        """List the ready jobs that no key blocks. Left out are those that compete with a job that
+        has both kinds of key: the documentation does not say which of them goes first."""
+        return [
+            job
+            for job in self.having("ready")
+            if job.options.get("concurrency_key") not in self._shared_limits
+            and self._blocker(job) is None
+        ]
+
+    def _blocker(self, job: Job) -> str | None:
+        """Return why a job may not start."""
+        if job.state != "ready":
+            return f"it is {job.state}"
+        if "concurrency_key" in job.options:
+            running = [j.id for j in self.having("running") if job.shares(j, "concurrency_key")]
+            if len(running) >= job.options.get("concurrency", 1):
+                return f"jobs {running} of its concurrency key are running"
+        if "key" not in job.options or job.owns_key:
+            return None
+        for other in self.jobs.values():
+            if not job.shares(other, "key"):
+                continue
+            if other.owns_key:
+                return f"job {other.id} of its key has started and is not over"
+            # a job that already waits for its concurrency key keeps its position
+            keeps = "concurrency_key" in job.options and job.ready_order < other.ready_order
+            if other.state == "ready" and other.id < job.id and not keeps:
+                return f"job {other.id} of its key is ahead of it"
+        return None
+
+    def _check_order(self, job: Job, *, is_tenth: bool) -> None:
+        """Check that no other job should have started before this one."""
+        sign = -1 if is_tenth else 1
+
+        def rank(each: Job) -> tuple[int, int, int]:
+            return sign * PRIORITIES.index(each.priority), each.round, each.id
+
+        # A concurrency key releases its held jobs by priority, also for a tenth job.
+        others = [j for j in self.startable() if not (is_tenth and "concurrency_key" in j.options)]
+        first = min([job, *others], key=rank)
+        if first.priority != job.priority:
+            rule = "every tenth job is the least important one" if is_tenth else "by priority"
+        elif first.round != job.round:
+            rule = "tenants take turns"
+        elif first is not job:
+            rule = "in order of submission"
+        else:
+            return
+        raise Violation(f"job {job.id} started before job {first.id}: {rule}")

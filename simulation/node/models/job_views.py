@@ -1,0 +1,110 @@
+"""Compare what the product shows of jobs and queues with the model of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+import apsw
+
+from pubsub.consumer_groups import competing
+from pubsub.jobs import job_tables, listing, queues
+from pubsub.jobs.states import NAMES
+from pubsub.rejection import Rejection
+from pubsub.wall_clock import correction_at
+from simulation.node.models import Step, expect, expect_timer
+from simulation.node.models.dispatch import Job, Queue
+from simulation.violation import Violation
+
+STATES: Final = tuple("ready" if name == "held" else name for name in NAMES)
+FILTERS: Final = ("key", "concurrency_key", "unique_key", "tenant")
+
+
+def read_states(connection: apsw.Connection, groups: Iterable[str]) -> dict[int, str]:
+    """Read the state of each job of these queues; `held` counts as `ready`."""
+    rows: Iterable[Any] = connection.executemany(
+        "SELECT j.id, state FROM consumer_groups AS g JOIN jobs AS j ON j.group_id = g.id"
+        " WHERE g.name = ?",
+        [(group,) for group in groups],
+    )
+    return {job_id: STATES[state] for job_id, state in rows}
+
+
+def check_states(step: Step, states: dict[int, str], expected: Iterable[Queue]) -> None:
+    """Check that no job is lost, left over, or in the wrong state."""
+    jobs = (job for queue in expected for job in queue.jobs.values())
+    expect(f"job states after {step.name}", states, {job.id: job.state for job in jobs})
+
+
+def check_reads(connection: apsw.Connection, step: Step, jobs: Collection[Job]) -> None:
+    """Check what clients read of the jobs that a step changed, and of their queues."""
+    offset_ms = correction_at(connection).offset_ms
+    for job in jobs:
+        _check_job(connection, job, offset_ms)
+        if job.is_over:
+            _check_search(connection, job)
+    for queue in dict.fromkeys(job.queue for job in jobs):
+        _check_queue(connection, queue, step.elapsed_ms)
+
+
+def _check_job(connection: apsw.Connection, job: Job, offset_ms: int) -> None:
+    asked = [*job.former_queues, job.queue.name][0]
+    shown, end = listing.show(connection, asked, job.id), listing.end_of(connection, asked, job.id)
+    if isinstance(shown, Rejection) or isinstance(end, Rejection):
+        raise Violation(f"job {job.id} is not found by queue {asked}")
+    due_ms = job.due_ms + offset_ms
+    expected = {
+        "queue": job.queue.name, "name": job.name, "payload": job.payload,
+        "priority": job.priority, "attempt": job.attempt, "losses": job.losses,
+        "result": job.result, "progress": job.progress, "log": job.log,
+        "due_ms": due_ms if job.state == "scheduled" else None,
+        "forgotten_ms": due_ms if job.state in ("completed", "cancelled") else None,
+    }  # fmt: skip
+    expect(f"job {job.id} shows", {name: shown[name] for name in expected}, expected)
+    told = end and (end["state"], end["result"])
+    expect(f"the end of job {job.id}", told, (job.state, job.result) if job.is_over else None)
+    if end and job.error and job.error not in (end["error"] or ""):
+        raise Violation(f"job {job.id} ended with {end['error']!r}, expected {job.error!r}")
+    if job.state == "running":
+        event = job_tables.event_of(connection, f"job.{job.queue.name}", job.id)
+        timeout = event and (event.headers or {}).get("job-timeout_ms")
+        found = event and (event.topic, event.payload, timeout and int(timeout))
+        given = (job.name, job.payload, job.options.get("timeout_ms"))
+        expect(f"the worker of job {job.id} gets", found, given)
+
+
+def _check_search(connection: apsw.Connection, job: Job) -> None:
+    """Search by the options of this job."""
+    jobs = sorted(job.queue.jobs.values(), key=lambda each: each.id)
+    searches: dict[tuple[str, str], list[int]] = {
+        (name, job.options[name]): [each.id for each in jobs if job.shares(each, name)]
+        for name in FILTERS
+        if name in job.options
+    }
+    searches["state", job.state] = [each.id for each in jobs if each.state == job.state]
+    for tag in job.options.get("tags", ()):
+        searches["tag", tag] = [each.id for each in jobs if tag in each.options.get("tags", ())]
+    for (name, value), expected in searches.items():
+        found = listing.identities(connection, job.queue.name, {name: value})
+        expect(f"jobs with {name} {value}", found, expected)
+
+
+def _check_queue(connection: apsw.Connection, queue: Queue, elapsed_ms: int) -> None:
+    shown = queues.show(connection, queue.name)
+    assert not isinstance(shown, Rejection), "it has a job"
+    states = Counter(job.state for job in queue.jobs.values())
+    expected = {
+        "waiting": states["scheduled"] + states["ready"], "running": states["running"],
+        "dead": states["dead"], "ended": states["completed"] + states["cancelled"],
+        "paused": queue.is_paused,
+    }  # fmt: skip
+    expect(f"queue {queue.name} shows", {name: shown[name] for name in expected}, expected)
+    timed = ("scheduled", "completed", "cancelled")
+    due_ms = min((job.due_ms for job in queue.jobs.values() if job.state in timed), default=None)
+    expect_timer(connection, "job.due", due_ms)
+    if min(queue.limits(elapsed_ms).values()) and queue.startable():
+        view = competing.standing(connection, f"job.{queue.name}")
+        assert view is not None, "it has a job"
+        if not (view.jobs and view.may_lease and (view.redelivery_due_ms or 0) <= elapsed_ms):
+            raise Violation(f"queue {queue.name} has work, and waiting workers are not woken")

@@ -1,0 +1,338 @@
+"""The life of a job as docs/jobs.md describes it: submission, attempts, ends, operator commands."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+import apsw
+
+from simulation.node.models import Step, expect, job_views
+from simulation.node.models.dispatch import Job, Queue
+from simulation.node.models.leases import Leases, backoff_ms
+from simulation.violation import Violation
+
+GRACE_MS: Final = 30_000
+WAITING: Final = ("scheduled", "ready")
+LOST: Final = "worker_lost"
+
+
+class JobsModel:
+    """Models the named queues, and ignores those of other workloads."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self.queues = {name: Queue(name) for name in names}
+        self._groups = {f"job.{name}": queue for name, queue in self.queues.items()}
+        self.leases = Leases()
+        self._changed: dict[int, Job] = {}  # by the current step
+        self._events: list[tuple[str, str, int]] = []  # (kind, queue, id) of the current step
+        self._by_queue: dict[str, Callable[[Queue, Step], None]] = {
+            "job.submit": self._submit, "job.cancel": self._cancel_all, "job.retry": self._retry,
+            "job.change": self._change, "job.move": self._move, "job.note": self._note,
+            "queue.define": self._define,
+        }  # fmt: skip
+        self._by_group: dict[str, Callable[[Queue, Step], None]] = {
+            "group.fetch": self._fetch, "group.settle": self._settle,
+            "group.pause": self._pause, "group.resume": self._pause,
+        }  # fmt: skip
+
+    def apply(self, step: Step, connection: apsw.Connection) -> None:
+        """See `Model`."""
+        if not (step.nested or step.name.startswith(("job.", "queue.", "group.", "lease."))):
+            return
+        self._changed, self._events = {}, []
+        self._run(step)
+        self.leases.follow_sessions(step)
+        states = job_views.read_states(connection, self._groups)
+        running = {job_id for job_id, state in states.items() if state == "running"}
+        for job_id, lease in self.leases.expired(step, running):
+            job = self._groups[lease.group].jobs[job_id]
+            if lease.is_returned:
+                self._snooze(job, 0, step)
+            else:
+                self._lose(job, step)
+        job_views.check_states(step, states, self.queues.values())
+        events = Counter(
+            (event.topic.removeprefix("hooks.job."), *event.data[:2])
+            for event in step.events
+            if event.topic.startswith("hooks.job.") and event.data[0] in self.queues
+        )
+        expect(f"the job events of {step.name}", events, Counter(self._events))
+        job_views.check_reads(connection, step, self._changed.values())
+        self.leases.check_timer(connection)
+
+    def _run(self, step: Step) -> None:
+        target = step.args[0] if step.args else None
+        if step.name in self._by_queue and target in self.queues:
+            self._by_queue[step.name](self.queues[target], step)
+        elif step.name in self._by_group and target in self._groups:
+            if step.code is None:
+                self._by_group[step.name](self._groups[target], step)
+        elif step.name == "job.due":
+            self._pass_time(step)
+        elif step.code is None:
+            for unit in step.units():
+                self._run_unit(unit)
+
+    def _run_unit(self, unit: list[Step]) -> None:
+        """Apply effects, all or none."""
+        if len(unit) == 1 or not any(step.code for step in unit):
+            for step in unit:
+                self._run(step)
+
+    # --- producers ---
+
+    def _submit(self, queue: Queue, step: Step) -> None:
+        _, name, payload = step.args[:3]
+        given: dict[str, Any] = (step.args[5] if len(step.args) > 5 else None) or {}
+        options = {key: value for key, value in given.items() if value is not None}
+        delay_ms = options.get("delay_ms", max(0, options.get("at_ms", 0) - step.wall_ms))
+        known, if_exists = _holder(queue, options, step.wall_ms), options.get("if_exists", "return")
+        what = f"a submission with unique key {options.get('unique_key')} and {if_exists=}"
+        expect(what, step.code, "job_exists" if known and if_exists == "refuse" else None)
+        if step.code is not None:
+            return
+        if known is not None:
+            waits = known.state in WAITING
+            if if_exists == "return" or (if_exists == "reschedule" and waits):
+                expect(what, step.result, [known.id, False])
+                if if_exists == "reschedule":
+                    self._reschedule(known, delay_ms, step)
+                return
+            if if_exists == "cancel" or (if_exists == "replace" and waits):
+                self._cancel(known, GRACE_MS, step)
+        expect(what, step.result, [step.result[0], True])
+        priority = options.get("priority", "normal")
+        job = Job(step.result[0], name, payload, options, queue, step.wall_ms, priority)
+        queue.jobs[job.id] = job
+        self._emit("submitted", job)
+        self._wait(job, delay_ms, step)
+
+    # --- workers ---
+
+    def _fetch(self, queue: Queue, step: Step) -> None:
+        attempts = dict(step.result[2])
+        if unknown := attempts.keys() - queue.jobs.keys():
+            raise Violation(f"queue {queue.name} delivered jobs that are not in it: {unknown}")
+        jobs = [queue.jobs[job_id] for job_id, _ in step.result[2]]
+        queue.fetch(jobs, step.args[2], step.args[3], step.elapsed_ms)
+        expect("the attempts of a fetch", attempts, {job.id: job.attempt for job in jobs})
+        self.leases.grant(step, queue.options["lease_ms"])
+        self._changed |= {job.id: job for job in jobs}
+
+    def _settle(self, queue: Queue, step: Step) -> None:
+        group, member, answers, _ = step.args
+        effects = dict(step.args[3])
+        units = {unit[0].causation_id: unit for unit in step.units()}
+        refused: list[tuple[int, str | None]] = []
+        for job_id, token, verdict, argument in answers:
+            if not self.leases.is_valid(job_id, group, member, token, step.elapsed_ms):
+                refused.append((job_id, "fenced"))
+                continue
+            job, lease = queue.jobs[job_id], self.leases[job_id]
+            if verdict != "extend":
+                del self.leases[job_id]
+                unit = units.pop(job_id, []) if verdict == "ack" else []
+                code = self._answer(job, verdict, argument, unit, step)
+                if job.state == "completed":
+                    applied = [[effect.name, effect.args] for effect in unit]
+                    expect(f"the effects of job {job_id}", applied, effects.get(job_id, []))
+                refused += [(job_id, code)] if code else []
+            elif job.is_cancelling:
+                refused.append((job_id, "cancelled"))
+            else:
+                lease.extend(step, argument or queue.options["lease_ms"])
+        found = [(job_id, code) for job_id, code, _ in step.result]
+        expect(f"refused answers of {member}", sorted(found), sorted(refused))
+        expect("effects of jobs that were not completed", list(units), [])
+
+    def _answer(
+        self, job: Job, verdict: str, argument: Any, effects: list[Step], step: Step
+    ) -> str | None:
+        """Apply a worker's final answer; return the error code of refused effects."""
+        self._run_unit(effects)
+        code = next((effect.code for effect in effects if effect.code), None)
+        if code is not None or verdict == "dead":
+            self._give_up(job, code or argument, step)
+        elif verdict == "ack":
+            job.result = argument
+            self._end(job, "completed", step)
+        elif verdict == "nack":
+            delay_ms, error = argument or (None, None)
+            self._fail(job, error or "", delay_ms, step)
+        else:
+            self._snooze(job, argument, step)
+        return code
+
+    def _note(self, queue: Queue, step: Step) -> None:
+        _, member, job_id, token, progress, text = step.args
+        if not self.leases.is_valid(job_id, f"job.{queue.name}", member, token, step.elapsed_ms):
+            expect(f"a note on job {job_id} without a lease is refused", bool(step.code), True)
+            return
+        job = self._changed[job_id] = queue.jobs[job_id]
+        expect(f"whether job {job_id} goes on", step.result, not job.is_cancelling)
+        job.log += text
+        job.progress = job.progress if progress is None else progress
+
+    def _fail(self, job: Job, error: str, delay_ms: int | None, step: Step) -> None:
+        if delay_ms is None:
+            delay_ms = backoff_ms(job.option("backoff_ms"), job.attempt)
+        is_last = job.attempt >= job.option("max_attempts")
+        if job.is_cancelling or is_last or _is_too_old(job, step.wall_ms + delay_ms):
+            self._give_up(job, error, step)
+        else:
+            job.error, job.log, job.progress = error, "", None
+            self._wait(job, delay_ms, step)
+
+    def _lose(self, job: Job, step: Step) -> None:
+        job.losses += 1
+        if job.losses >= job.option("losses_max"):
+            self._give_up(job, LOST, step)
+        else:
+            self._fail(job, LOST, None, step)
+
+    def _snooze(self, job: Job, delay_ms: int, step: Step) -> None:
+        if job.is_cancelling:
+            self._end(job, "cancelled", step)
+        elif delay_ms and _is_too_old(job, step.wall_ms + delay_ms):
+            self._give_up(job, "max_age", step)
+        else:
+            job.attempt -= 1
+            self._wait(job, delay_ms, step)
+
+    def _give_up(self, job: Job, error: str, step: Step) -> None:
+        job.error, job.log, job.progress = error, "", None
+        self._end(job, "cancelled" if job.is_cancelling else "dead", step)
+
+    # --- operators ---
+
+    def _define(self, queue: Queue, step: Step) -> None:
+        if step.code is None and len(step.args) > 1:
+            queue.define(step.args[1] or {})
+
+    def _pause(self, queue: Queue, step: Step) -> None:
+        queue.is_paused = step.name == "group.pause"
+
+    def _cancel_all(self, queue: Queue, step: Step) -> None:
+        grace_ms = GRACE_MS if step.args[2:] in ([], [None]) else step.args[2]
+        jobs = self._named(queue, step)
+        _expect_count(step, sum(self._cancel(job, grace_ms, step) for job in jobs))
+
+    def _cancel(self, job: Job, grace_ms: int, step: Step) -> bool:
+        if job.is_over or job.is_cancelling:
+            return False
+        if job.state == "running":
+            job.is_cancelling = True
+            lease = self.leases[job.id]
+            lease.deadline_ms = min(lease.deadline_ms, step.elapsed_ms + grace_ms)
+            self._emit("cancelling", job)
+        else:
+            self._end(job, "cancelled", step)
+        return True
+
+    def _retry(self, queue: Queue, step: Step) -> None:
+        jobs = [job for job in self._named(queue, step) if job.state in ("dead", "scheduled")]
+        for job in jobs:
+            if job.state == "dead":
+                job.attempt = job.losses = 0
+            self._wait(job, 0, step)
+        _expect_count(step, len(jobs))
+
+    def _change(self, queue: Queue, step: Step) -> None:
+        jobs = [job for job in self._named(queue, step) if job.state in WAITING]
+        for job in jobs:
+            self._changed[job.id] = job
+            job.priority = step.args[2].get("priority", job.priority)
+            if "delay_ms" in step.args[2]:
+                self._reschedule(job, step.args[2]["delay_ms"], step)
+        _expect_count(step, len(jobs))
+
+    def _move(self, queue: Queue, step: Step) -> None:
+        if step.code == "unknown_queue":
+            return
+        target = self.queues[step.args[2]]
+        jobs = [
+            job
+            for job in sorted(self._named(queue, step), key=lambda job: job.id)
+            if job.state in (*WAITING, "dead") and job.queue is not target
+        ]
+        unfinished = [job for job in (*target.jobs.values(), *jobs) if not job.is_over]
+        clashes = any(
+            job.shares(other, "unique_key")
+            for job in jobs
+            for other in unfinished
+            if other is not job and not job.is_over
+        )
+        expect("a move of unique jobs", step.code, "job_exists" if clashes else None)
+        if clashes:
+            return
+        for job in jobs:
+            if any(other.owns_key and job.shares(other, "key") for other in target.jobs.values()):
+                job.owns_key = False
+            job.former_queues.append(job.queue.name)
+            target.jobs[job.id] = job.queue.jobs.pop(job.id)
+            job.queue = target
+            self._emit("moved", job)
+            if job.state == "ready":
+                self._wait(job, 0, step)
+        _expect_count(step, len(jobs))
+
+    def _named(self, queue: Queue, step: Step) -> list[Job]:
+        """Find the jobs of a command, including those that were moved out of its queue."""
+        return [
+            job
+            for job_id in dict.fromkeys(step.args[1])
+            for home in self.queues.values()
+            if (job := home.jobs.get(job_id)) and (home is queue or queue.name in job.former_queues)
+        ]
+
+    # --- transitions ---
+
+    def _pass_time(self, step: Step) -> None:
+        now_ms = min(step.args[0], step.steady_ms)
+        for queue in self.queues.values():
+            for job in sorted(queue.jobs.values(), key=lambda job: (job.due_ms, job.id)):
+                if job.due_ms <= now_ms and job.state == "scheduled":
+                    self._wait(job, 0, step)
+                elif job.due_ms <= now_ms and job.state in ("completed", "cancelled"):
+                    del queue.jobs[job.id]
+
+    def _reschedule(self, job: Job, delay_ms: int, step: Step) -> None:
+        job.owns_key = job.owns_key and job.attempt > 0  # one that failed keeps its place
+        self._wait(job, delay_ms, step)
+
+    def _wait(self, job: Job, delay_ms: int, step: Step) -> None:
+        self._changed[job.id] = job
+        job.state, job.due_ms = "scheduled", step.steady_ms + delay_ms
+        if not delay_ms:
+            job.queue.enqueue(job)
+
+    def _end(self, job: Job, state: str, step: Step) -> None:
+        job.state, job.owns_key = state, False
+        window_ms = job.submitted_ms + job.options.get("unique_ms", 0) - step.wall_ms
+        job.due_ms = step.steady_ms + max(job.option("keep_ms"), window_ms)
+        self._emit(state, job)
+
+    def _emit(self, kind: str, job: Job) -> None:
+        self._changed[job.id] = job
+        self._events.append((kind, job.queue.name, job.id))
+
+
+def _holder(queue: Queue, options: dict[str, Any], wall_ms: int) -> Job | None:
+    """Find the job that has the unique key of a submission."""
+    if "unique_key" not in options:
+        return None
+    same = [j for j in queue.jobs.values() if j.options.get("unique_key") == options["unique_key"]]
+    unfinished = [job for job in same if not job.is_over]
+    recent = [job for job in same if wall_ms < job.submitted_ms + options.get("unique_ms", 0)]
+    return max(unfinished or recent, key=lambda job: job.id, default=None)
+
+
+def _is_too_old(job: Job, wall_ms: int) -> bool:
+    return "max_age_ms" in job.options and wall_ms > job.submitted_ms + job.options["max_age_ms"]
+
+
+def _expect_count(step: Step, count: int) -> None:
+    if step.code != "unknown_queue" or count:
+        expect(f"the number of jobs that {step.name} changed", step.result, count)

@@ -1,0 +1,277 @@
+"""Schedules as docs/schedules.md describes them: which slots fire, when, and what they count."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta
+from itertools import count, islice, takewhile
+from typing import Any, Final
+from zoneinfo import ZoneInfo
+
+import apsw
+
+from hooks.replicated import schedules
+from pubsub.wall_clock import correction_at
+from simulation.node.models import Step, expect, expect_timer
+from simulation.violation import Violation
+
+LATE_MS: Final = 60_000  # with missed = "none", a later slot is left out
+MISSED_MAX: Final = 1_000  # if more were missed, none is caught up
+JITTERS_MIN: Final = 6  # so many equal amounts of jitter in a row are no accident
+
+
+def slots(timing: dict[str, Any], after_ms: int) -> Iterator[int]:
+    """Yield the slots after an instant. Of cron this knows `MINUTE HOUR * * WEEKDAY`."""
+    zone = ZoneInfo(timing.get("zone", "UTC"))
+    if "at_ms" in timing:
+        found = iter([timing["at_ms"]])
+    elif "every_ms" in timing:
+        every_ms, from_ms = timing["every_ms"], timing.get("from_ms", 0)
+        start_ms = max(from_ms, after_ms)
+        found = count(start_ms - (start_ms - from_ms) % every_ms + every_ms, every_ms)
+    else:
+        found = _cron_slots(timing["cron"], zone, _day(after_ms, zone))
+    excluded = timing.get("excluded", ())
+    return (ms for ms in found if ms > after_ms and _day(ms, zone).isoformat() not in excluded)
+
+
+def _cron_slots(cron: str, zone: ZoneInfo, first: date) -> Iterator[int]:
+    minute, hour, _, _, weekday = cron.split()
+    for day in (first + timedelta(days) for days in count()):
+        if weekday in ("*", str(day.isoweekday() % 7)):
+            local = datetime.combine(day, time(int(hour), int(minute)), zone)
+            while local.astimezone(UTC).astimezone(zone) != local:  # the clocks skip this time
+                local += timedelta(minutes=1)
+            yield int(local.timestamp()) * 1000
+
+
+def _day(instant_ms: int, zone: ZoneInfo) -> date:
+    return datetime.fromtimestamp(instant_ms // 1000, zone).date()
+
+
+@dataclass(slots=True)
+class Schedule:
+    """What the model knows of a schedule."""
+
+    name: str
+    definition: dict[str, Any] = field(default_factory=dict)
+    next_ms: int | None = None
+    due_ms: int = 0  # the next slot with its jitter
+    next_since_ms: int = 0  # the leader cannot have planned the next firing before this
+    paused_ms: int | None = None
+    last_ms: int = 0
+    fired: int = 0
+    failures: int = 0
+    jitters: dict[int, int] = field(default_factory=dict)  # by slot
+
+    @property
+    def is_used_up(self) -> bool:
+        return "times" in self.definition and self.fired >= self.definition["times"]
+
+    def slots(self, after_ms: int) -> Iterator[int]:
+        """Yield its slots after an instant."""
+        return slots(self.definition["timing"], after_ms)
+
+    def pause(self, wall_ms: int) -> None:
+        """Fire no more until it is resumed."""
+        self.next_ms = None
+        self.paused_ms = wall_ms if self.paused_ms is None else self.paused_ms
+
+    def count_outcome(self, *, has_failed: bool, wall_ms: int) -> None:
+        """Count failures in a row, and pause after too many."""
+        self.failures = self.failures + 1 if has_failed else 0
+        if has_failed and self.failures == self.definition.get("pause_after"):
+            self.pause(wall_ms)
+
+
+class SchedulesModel:
+    """Models the schedules whose names have a prefix, and ignores the others."""
+
+    def __init__(self, prefix: str) -> None:
+        self.runs: dict[str, list[list[int]]] = defaultdict(list)  # the slots of each manual run
+        self._prefix = prefix
+        self._schedules: dict[str, Schedule] = {}
+        self._owners: dict[int, str] = {}  # the schedule that submitted each job
+
+    def apply(self, step: Step, connection: apsw.Connection) -> None:
+        """See `Model`."""
+        ended = [e for e in step.events if e.topic in ("hooks.job.completed", "hooks.job.dead")]
+        for event in ended:
+            if schedule := self._schedules.get(self._owners.get(event.data[1], "")):
+                has_failed = event.topic == "hooks.job.dead"
+                schedule.count_outcome(has_failed=has_failed, wall_ms=step.wall_ms)
+        if not (ended or step.name.startswith("schedule.")):
+            return
+        rows = {
+            row.name: row for row in schedules.page(connection) if row.name.startswith(self._prefix)
+        }
+        if step.name == "schedule.fire":
+            self._fire_all(step, rows)
+        elif step.name.startswith("schedule.") and str(step.args[0]).startswith(self._prefix):
+            self._command(step)
+        expect("the schedules", sorted(rows), sorted(self._schedules))
+        for name, row in rows.items():
+            _check_row(self._schedules[name], row)
+        due = [each.due_ms for each in self._schedules.values() if each.next_ms is not None]
+        offset_ms = correction_at(connection).offset_ms
+        expect_timer(connection, "schedule.fire", min(due) - offset_ms if due else None)
+
+    def _command(self, step: Step) -> None:
+        name, verb = step.args[0], step.name.removeprefix("schedule.")
+        schedule = self._schedules.get(name)
+        if verb == "define":
+            expect(f"whether schedule {name} is new", step.result, schedule is None)
+            schedule = self._schedules.setdefault(name, Schedule(name))
+            schedule.definition, schedule.fired, schedule.failures = step.args[1], 0, 0
+            schedule.jitters = {}
+            if schedule.paused_ms is None:
+                _set_next(schedule, step.args[2], step.args[3], step.wall_ms)
+        elif schedule is None:
+            expect(f"{step.name} of a missing schedule", step.code, "unknown_schedule")
+        elif verb == "remove":
+            del self._schedules[name]
+        elif verb == "pause":
+            expect(f"whether schedule {name} was running", step.result, schedule.paused_ms is None)
+            schedule.pause(step.wall_ms)
+        elif verb == "restart":
+            self._resume(schedule, step)
+        elif verb == "act":
+            units = self._firings(step)[name]
+            expect(f"the slots of a run of {name}", list(units), step.args[1])
+            for slot_ms, unit in units.items():
+                self._check_effects(schedule, slot_ms, unit, step)
+            self.runs[name].append(list(units))
+
+    def _resume(self, schedule: Schedule, step: Step) -> None:
+        name, slot_ms, due_ms = step.args[:3]
+        expect(f"whether schedule {name} was paused", step.result, schedule.paused_ms is not None)
+        if schedule.paused_ms is not None:
+            if slot_ms is not None and slot_ms <= schedule.paused_ms:
+                raise Violation(f"schedule {name} resumes with a slot from before its pause")
+            schedule.paused_ms, schedule.failures = None, 0
+            _set_next(schedule, slot_ms, due_ms, step.wall_ms)
+
+    def _firings(self, step: Step) -> dict[str, dict[int, list[Step]]]:
+        """Group the effects of a step by schedule and slot."""
+        firings: dict[str, dict[int, list[Step]]] = defaultdict(dict)
+        for unit in step.units():
+            name, _, slot = str(unit[0].correlation_id).rpartition("@")
+            if not slot.isdigit() or (
+                name.startswith(self._prefix) and name not in self._schedules
+            ):
+                raise Violation(f"an unknown schedule fired: {unit[0].correlation_id}")
+            if int(slot) in firings[name]:
+                raise Violation(f"slot {slot} of schedule {name} fired again")
+            firings[name][int(slot)] = unit
+        return firings
+
+    def _fire_all(self, step: Step, rows: dict[str, schedules.Schedule]) -> None:
+        firings = self._firings(step)
+        for name, row in rows.items():
+            schedule, units = self._schedules[name], firings[name]
+            if not units and row.slot_ms == schedule.next_ms:
+                continue
+            if schedule.next_ms is None:
+                raise Violation(f"schedule {name} fired or moved on while it was paused or over")
+            if step.wall_ms < max([schedule.due_ms, *units]):
+                raise Violation(f"schedule {name} fired early, at {step.wall_ms}")
+            _check_policy(schedule, list(units), row.slot_ms, step.wall_ms)
+            for slot_ms, unit in units.items():
+                self._fire(schedule, slot_ms, unit, step)
+            if schedule.is_used_up or schedule.paused_ms is not None:
+                schedule.next_ms = None
+            elif row.slot_ms is None and next(schedule.slots(step.wall_ms), None) is not None:
+                raise Violation(f"schedule {name} stopped, and has slots left")
+            else:
+                _set_next(schedule, row.slot_ms, row.due_ms, step.wall_ms)
+
+    def _fire(self, schedule: Schedule, slot_ms: int, unit: list[Step], step: Step) -> None:
+        if slot_ms <= schedule.last_ms:
+            raise Violation(f"slot {slot_ms} of schedule {schedule.name} fired again")
+        if schedule.is_used_up or schedule.paused_ms is not None:
+            raise Violation(f"schedule {schedule.name} fired after its last time, or its pause")
+        self._check_effects(schedule, slot_ms, unit, step)
+        schedule.last_ms, schedule.fired = slot_ms, schedule.fired + 1
+        has_failed = any(effect.code for effect in unit)
+        if has_failed or not any(effect.name == "job.submit" for effect in unit):
+            schedule.count_outcome(has_failed=has_failed, wall_ms=step.wall_ms)
+
+    def _check_effects(
+        self, schedule: Schedule, slot_ms: int, unit: list[Step], step: Step
+    ) -> None:
+        """Check that a firing applied all of its effects or none, and marked its events."""
+        firing, effects = f"{schedule.name}@{slot_ms}", schedule.definition["effects"]
+        if len(unit) > len(effects):
+            raise Violation(f"slot {slot_ms} of schedule {schedule.name} fired again")
+        is_refused = any(effect.code for effect in unit)
+        if not is_refused:
+            expect(f"the effects of {firing}", [e.name for e in unit], [e[0] for e in effects])
+            jobs = [effect.result for effect in unit if effect.name == "job.submit"]
+            self._owners |= {job_id: schedule.name for job_id, is_new in jobs if is_new}
+        headers = {"schedule": schedule.name, "slot-ms": str(slot_ms)}
+        published = [
+            (event.topic, event.headers)
+            for event in step.events
+            if event.correlation_id == firing and not event.topic.startswith("hooks.")
+        ]
+        expected = [(args[0], headers) for kind, args in effects if kind == "publish"]
+        expect(f"the events of {firing}", published, [] if is_refused else expected)
+
+
+def _check_policy(schedule: Schedule, fired: list[int], next_ms: int | None, wall_ms: int) -> None:
+    """Check which of the slots before `next_ms` fired. The leader chose them at some time between
+    `next_since_ms` and `wall_ms`."""
+    assert schedule.next_ms is not None, "it is running"
+    name, definition = schedule.name, schedule.definition
+    missed, jitter_ms = definition.get("missed", "latest"), definition["timing"].get("jitter_ms", 0)
+    end_ms = wall_ms + 1 if next_ms is None else next_ms
+    pending = takewhile(lambda slot_ms: slot_ms < end_ms, schedule.slots(schedule.next_ms - 1))
+    passed = list(islice(pending, MISSED_MAX + 1))
+    if not passed or passed[-1] > wall_ms:
+        raise Violation(f"schedule {name} went from slot {schedule.next_ms} to {next_ms}")
+    if missed != "all" and next_ms is not None and next_ms + jitter_ms <= schedule.next_since_ms:
+        raise Violation(f"schedule {name} with {missed=} catches up slot by slot")
+    if len(passed) > MISSED_MAX and next_ms is not None:
+        allowed: list[list[int]] = [[]]
+    elif missed == "all":
+        one_too_many = next(islice(schedule.slots(passed[0] - 1), MISSED_MAX, None), wall_ms)
+        if fired and one_too_many + jitter_ms < schedule.next_since_ms:
+            raise Violation(f"schedule {name} catches up more than {MISSED_MAX} slots")
+        new = [slot_ms for slot_ms in passed if slot_ms > schedule.last_ms]
+        allowed = [new[: max(len(fired), not schedule.is_used_up)] if next_ms is None else new]
+    else:
+        # if this firing ended the schedule, the tables do not show which slot was the latest
+        latest = fired[0] if next_ms is None and fired[:1] and fired[0] in passed else passed[-1]
+        is_fresh = latest > schedule.last_ms and not schedule.is_used_up
+        is_late = missed == "none" and schedule.next_since_ms - latest - jitter_ms > LATE_MS
+        may_be_late = missed == "none" and wall_ms - latest > LATE_MS
+        allowed = [[latest]] * (is_fresh and not is_late) + [[]] * (may_be_late or not is_fresh)
+    if fired not in allowed:
+        raise Violation(f"schedule {name} with {missed=} fired {fired} of the slots {passed[-5:]}")
+
+
+def _set_next(schedule: Schedule, slot_ms: int | None, due_ms: int | None, wall_ms: int) -> None:
+    """Check the next slot that a node computed, and its jitter."""
+    if slot_ms != schedule.next_ms:
+        schedule.next_since_ms = wall_ms
+    schedule.next_ms, schedule.due_ms = slot_ms, due_ms or 0
+    if slot_ms is None:
+        return
+    expect(f"the next slot of {schedule.name}", slot_ms, next(schedule.slots(slot_ms - 1), None))
+    jitter_ms = schedule.definition["timing"].get("jitter_ms", 0)
+    schedule.jitters[slot_ms] = schedule.due_ms - slot_ms
+    amounts = list(schedule.jitters.values())
+    is_constant = len(amounts) >= JITTERS_MIN and len(set(amounts)) == 1
+    if not 0 <= schedule.jitters[slot_ms] <= jitter_ms or (jitter_ms and is_constant):
+        raise Violation(f"schedule {schedule.name} has {jitter_ms=} and is late by {amounts}")
+
+
+def _check_row(schedule: Schedule, row: schedules.Schedule) -> None:
+    expected = {
+        "slot_ms": schedule.next_ms, "is_paused": schedule.paused_ms is not None,
+        "due_ms": None if schedule.next_ms is None else schedule.due_ms,
+        "fired": schedule.fired, "failures": schedule.failures,
+    }  # fmt: skip
+    expect(f"schedule {row.name} shows", {name: getattr(row, name) for name in expected}, expected)

@@ -1,0 +1,197 @@
+"""Functions that do jobs, on the nodes and under `client.work`: they succeed, fail, snooze, give
+up, run too long and are cancelled, while their workers stop, crash and are cut off.
+
+A function works in ticks, so the time for which its process was frozen does not count against it.
+`models/attempts.py` checks what the workers told the cluster about each run.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from cluster.client import working
+from hooks import effects
+from hooks.registry import GiveUp, HookContext, Registry, Snooze, job
+from pubsub.events import Event
+from pubsub.jobs import job_tables
+from simulation.history import Outcome
+from simulation.node.machine import Machine
+from simulation.node.models.attempts import SNOOZE_MS, AttemptsModel, Run
+from simulation.node.models.jobs import JobsModel
+from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.violation import Violation
+
+if TYPE_CHECKING:
+    from cluster.client import Client
+    from cluster.client.job_in_hand import Job
+    from simulation.node.world import World
+
+PRODUCER, WORKERS = 930, (931, 932)
+ON_NODES, ON_CLIENTS = "handled", "worked"
+OPTIONS: Final = {"lease_ms": 2_000, "max_attempts": 2, "losses_max": 2, "backoff_ms": [100]}
+CONCURRENCY: Final = {"small": 1, "large": 3}  # by job name, on each node
+HANDLER_TIMEOUT_MS: Final = 600
+TICK_MS: Final = 50
+SLACK_TICKS: Final = 3
+CANCEL_TICKS: Final = 10  # a node checks twice a second; also the grace time of client workers
+PLANS: Final = ("result", "effects", "fail", "snooze", "give up")
+DURATIONS: Final = ((1, None), (1, None), (4, None), (20, 200), (20, None), (60, 5_000))
+"""(ticks, the job's timeout_ms)."""
+
+# The workers log each planned failure, which Python would otherwise print.
+logging.getLogger("tremula.jobs").addHandler(logging.NullHandler())
+
+
+class JobHandlers(ClientsWorkload):
+    """One producer, two handlers on every node, and two client workers."""
+
+    def __init__(self, world: World, random: Random) -> None:
+        super().__init__(world, random, Producer, [PRODUCER])
+        self.is_defined = False
+        self.running: list[Run] = []
+        self._attempts = AttemptsModel([ON_NODES, ON_CLIENTS])
+        self._started: set[int] = set()
+        self._jobs = JobsModel([ON_NODES, ON_CLIENTS])
+        self.models = [self._jobs, self._attempts]
+
+    def register(self, machine: Machine, registry: Registry) -> None:
+        """See `Workload`."""
+        for name, concurrency in CONCURRENCY.items():
+            options = {"concurrency": concurrency, "timeout_ms": HANDLER_TIMEOUT_MS}
+            registry.add(job(ON_NODES, name, name=name, **options)(self._handler(machine, name)))
+
+    def begin(self, nursery: trio.Nursery) -> None:
+        """See `Workload`."""
+        super().begin(nursery)
+        for number in WORKERS:
+            nursery.start_soon(self._work, number, Random(self.random.getrandbits(64)))
+
+    def check(self, events: Sequence[Event]) -> None:
+        """See `Workload`."""
+        self._attempts.check()
+
+    def _handler(self, machine: Machine, name: str) -> Callable[..., Any]:
+        async def handle(context: HookContext) -> object:
+            if context.topic != name:
+                raise self._violation(f"handler {name} got a job called {context.topic}")
+            node, plan = machine.node, context.payload()
+            assert node is not None, "it runs this handler"
+            run = Run(
+                ON_NODES, context.revision, context.fencing_token, context.attempt,
+                f"{machine.name}.{machine.lives}/{name}", plan["timeout_ms"] or HANDLER_TIMEOUT_MS,
+            )  # fmt: skip
+            context.progress(50, "half")
+
+            def is_cancelled() -> bool:
+                connection = node.machine.connection
+                return machine.has_core and job_tables.standing(connection, run.job)[1]
+
+            return await self._run(run, plan, CONCURRENCY[name], is_cancelled)
+
+        return handle
+
+    async def _work(self, number: int, random: Random) -> None:
+        """Run one worker process after the other; each is told to stop after a while."""
+
+        async def function(job: Job) -> object:
+            plan = job.payload()
+            token, worker = job.delivery.token, str(number)
+            run = Run(ON_CLIENTS, job.id, token, job.attempt, worker, plan["timeout_ms"])
+            return await self._run(run, plan, 2, job.cancelling.is_set)
+
+        how: Any = {"concurrency": 2, "grace": f"{CANCEL_TICKS * TICK_MS}ms"}
+        while not self.is_done():
+            await trio.sleep(0.2)
+            if self.is_defined:
+                stop = trio.Event()
+                self.world.site.scheduler.after(random.uniform(1, 6), stop.set)
+                async with self.world.open_client(number, random) as client:
+                    await working.work(client, ON_CLIENTS, function, stop, how)
+
+    async def _run(
+        self, run: Run, plan: dict[str, Any], concurrency: int, is_cancelled: Callable[[], bool]
+    ) -> object:
+        """Work for the planned number of ticks, and end as planned."""
+        if sum(other.worker == run.worker for other in self.running) >= concurrency:
+            raise self._violation(f"{run.worker} runs more than {concurrency} jobs at a time")
+        is_first = run.job not in self._started
+        self._started.add(run.job)
+        self._attempts.add(run)
+        self.running.append(run)
+        began_s = trio.current_time()
+        try:
+            await self._tick(run, plan["ticks"], is_cancelled)
+        finally:
+            self.running.remove(run)
+            run.took_ms = (trio.current_time() - began_s) * 1000
+        run.outcome = plan["end"] if is_first or plan["end"] != "snooze" else "result"
+        if run.outcome == "effects":
+            return [effects.publish("handled.done", str(run.job))]
+        if run.outcome == "result":
+            return run.job
+        errors = {"fail": ValueError("failed"), "give up": GiveUp("gave up")}
+        raise errors.get(run.outcome) or Snooze(delay_ms=SNOOZE_MS)
+
+    async def _tick(self, run: Run, ticks: int, is_cancelled: Callable[[], bool]) -> None:
+        lost = cancelled = 0
+        for tick in range(ticks):
+            await trio.sleep(TICK_MS / 1000)
+            lost += self._jobs.leases.has_ended(run.job, f"job.{run.queue}", run.token)
+            cancelled += is_cancelled()
+            if lost > SLACK_TICKS:
+                raise self._violation(f"{run} goes on after its lease")
+            if cancelled > CANCEL_TICKS + SLACK_TICKS:
+                raise self._violation(f"{run} goes on after it was cancelled")
+            if run.timeout_ms is not None and tick > run.timeout_ms // TICK_MS + SLACK_TICKS:
+                raise self._violation(f"{run} goes on after its timeout")
+
+    def _violation(self, message: str) -> Violation:
+        """End the run: raised in a job's function, it would only fail an attempt."""
+        violation = Violation(message)
+        self.world.fail(violation)
+        return violation
+
+
+class Producer(RoundsClient[JobHandlers]):
+    """Submits jobs with a plan for their function, and cancels some that run."""
+
+    ROUNDS = 25
+
+    async def play_round(self, client: Client) -> None:
+        """See `RoundsClient`."""
+        random, workload = self.random, self.workload
+        if not workload.is_defined:
+            answers = [
+                await self.send(client, "queue.define", queue, OPTIONS)
+                for queue in (ON_NODES, ON_CLIENTS)
+            ]
+            workload.is_defined = all(answer.outcome is Outcome.OK for answer in answers)
+            return
+        long = [run for run in workload.running if run.timeout_ms == DURATIONS[-1][1]]
+        if long and random.random() < 0.2:
+            run = long[-1]
+            await self.send(client, "job.cancel", run.queue, [run.job])
+        jobs = [self._draw_job(queue) for queue in (ON_NODES, ON_NODES, ON_CLIENTS)]
+        await self.send(client, "txn", [], effects.items(jobs), [])
+
+    async def finish(self, client: Client) -> bool:
+        """Wait until all jobs have ended, except those that no handler is for."""
+        listed = [await self.send(client, "job.list", queue) for queue in (ON_NODES, ON_CLIENTS)]
+        if any(answer.outcome is not Outcome.OK for answer in listed):
+            return not self.workload.is_defined
+        jobs = [each for answer in listed for each in answer.result]
+        await trio.sleep(0.3)
+        return all(each["ended_ms"] is not None or each["name"] == "unknown" for each in jobs)
+
+    def _draw_job(self, queue: str) -> effects.Effect:
+        random = self.random
+        ticks, timeout_ms = random.choice(DURATIONS)
+        name = "large" if ticks > 4 else random.choice(("small", "small", "small", "unknown"))
+        plan = {"ticks": ticks, "timeout_ms": timeout_ms, "end": random.choice(PLANS)}
+        options: Any = {"timeout_ms": timeout_ms, "max_attempts": 1} if ticks > 4 else {}
+        return effects.submit(queue, name if queue == ON_NODES else "large", plan, **options)

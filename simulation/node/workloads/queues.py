@@ -1,0 +1,179 @@
+"""Every option of jobs and queues, every answer of a worker and every operator command, mixed.
+
+The clients send plain requests, several at a time, including late and repeated answers that the
+client library would not send. `models/jobs.py` checks the result of each one.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from simulation.history import Outcome
+from simulation.node.models.dispatch import PRIORITIES
+from simulation.node.models.jobs import JobsModel
+from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.node.workloads.workers import PlainWorker
+
+if TYPE_CHECKING:
+    from cluster.client import Client
+    from simulation.node.world import World
+
+NUMBERS: Final = (920, 921)
+KEYED: Final = ("one", "two")
+FAIR: Final = "fair"  # all of its jobs have a tenant
+QUEUES: Final = (*KEYED, FAIR)
+KEYS: Final = {"a": "normal", "b": "high", "c": "low"}
+"""Jobs of a key share a priority: their order is promised only within one."""
+OPTIONS: Final[dict[str, tuple[object, ...]]] = {
+    "lease_ms": (500, 800, 1_200),
+    "max_attempts": (2, 3, None),
+    "backoff_ms": ([50], [30, 250, 100]),
+    "concurrency": (3, 8, None, None),
+    "keep_ms": (0, 300, 1_500),
+    "losses_max": (1, 2, None),
+    "rate_jobs": (4, 10),
+    "rate_ms": (0, 0, 500, 1_000),
+}
+JOB_OPTIONS: Final[dict[str, tuple[object, ...]]] = {
+    "max_attempts": (1, 2, 4),
+    "backoff_ms": ([20, 200], [150, 10, 60], [0], []),
+    "max_age_ms": (200, 700, 2_000),
+    "timeout_ms": (5_000,),
+    "tags": (["red"], ["red", "blue"]),
+}
+
+
+class Queues(ClientsWorkload):
+    """Clients that each act as producer, worker and operator."""
+
+    def __init__(self, world: World, random: Random) -> None:
+        self.jobs: list[tuple[str, int, dict[str, Any]]] = []  # (queue, id, options)
+        self.defined: list[str] = []
+        super().__init__(world, random, QueuesClient, NUMBERS)
+        self.models = [JobsModel(QUEUES)]
+
+
+class QueuesClient(RoundsClient[Queues]):
+    """Submits, works and gives commands at the same time."""
+
+    ROUNDS = 45
+
+    def __init__(self, world: World, number: int, random: Random, workload: Queues) -> None:
+        super().__init__(world, number, random, workload)
+        self._workers = [
+            # tenants take turns in the order in which jobs return, which a leave does not define
+            PlainWorker(self, f"job.{queue}", may_leave=queue != FAIR)
+            for queue in QUEUES
+        ]
+
+    async def play_round(self, client: Client) -> None:
+        """See `RoundsClient`."""
+        for queue in QUEUES:
+            if queue not in self.workload.defined:
+                options = {name: self.random.choice(values) for name, values in OPTIONS.items()}
+                if (await self.send(client, "queue.define", queue, options)).outcome != Outcome.OK:
+                    return
+                self.workload.defined.append(queue)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._submit, client)
+            for _ in range(2):
+                nursery.start_soon(self._give_command, client)
+            for worker in self._workers:
+                nursery.start_soon(worker.work, client)
+
+    async def finish(self, client: Client) -> bool:
+        """Complete what is left: a job that stays held for ever would show here."""
+        left = 0
+        for queue, worker in zip(QUEUES, self._workers, strict=True):
+            shown = (await self.send(client, "queue.show", queue)).result
+            if shown is None or shown["waiting"] + shown["running"]:
+                left += 1
+                if shown is None or shown["paused"]:
+                    await self.send(client, "group.resume", f"job.{queue}")
+                elif shown["options"]["rate_ms"] or shown["options"]["concurrency"] < 100:
+                    await self.send(client, "queue.define", queue, _UNLIMITED)
+                await worker.drain(client)
+        return not left
+
+    async def _submit(self, client: Client) -> None:
+        random = self.random
+        jobs = [self._draw_job() for _ in range(random.choice((1, 1, 4, 8, 12)))]
+        if len(jobs) == 1:
+            answer = await self.send(client, "job.submit", *jobs[0])
+            results = answer.result and [answer.result]
+        else:
+            answer = await self.send(client, "txn", [], [["job.submit", *job] for job in jobs], [])
+            results = answer.result and answer.result[1]
+        for job, (job_id, is_new) in zip(jobs, results or (), strict=False):
+            if is_new:
+                self.workload.jobs.append((job[0], job_id, job[-1]))
+
+    def _draw_job(self) -> list[Any]:
+        random = self.random
+        queue = random.choice((*QUEUES, KEYED[0]))
+        options = {n: random.choice(v) for n, v in JOB_OPTIONS.items() if random.random() < 0.25}
+        kind = random.choice(("plain", "key", "limit", "both", "unique"))
+        if random.random() < 0.7:
+            options["priority"] = random.choice(PRIORITIES)
+        if queue == FAIR:
+            options.pop("backoff_ms", None)
+            options |= {"tenant": random.choice("xxxyz"), "priority": random.choice(PRIORITIES[2:])}
+        elif kind == "key":
+            key = random.choice(list(KEYS))
+            options |= {"key": key, "priority": KEYS[key]}
+        elif kind == "limit":
+            limit = random.choice((1, 2, 2))
+            options["concurrency_key"] = f"limit-{limit}"
+            options |= {"concurrency": limit} if limit > 1 else {}
+        elif kind == "both":
+            options |= {"key": random.choice("de"), "concurrency_key": "both", "priority": "normal"}
+        if kind == "unique" or random.random() < 0.1:
+            options["unique_key"] = random.choice("uvw")
+            options["unique_ms"] = random.choice((None, 400, 2_500))
+            ways = (None, "return", "replace", "reschedule", "cancel", "refuse")
+            options["if_exists"] = random.choice(ways)
+        if (chance := random.random()) < 0.2:
+            options["delay_ms"] = random.randrange(1_200)
+        elif chance < 0.3:
+            options["at_ms"] = max(0, self.world.wall_ms() + random.randrange(-300, 1_200))
+        return [queue, f"job.{kind}", random.randbytes(2), None, None, options]
+
+    async def _give_command(self, client: Client) -> None:
+        random = self.random
+        queue = random.choice(QUEUES)
+        recent = [(job_id, o) for home, job_id, o in self.workload.jobs[-80:] if home == queue]
+        chosen = random.sample(recent, min(len(recent), random.choice((1, 3, 6))))
+        ids = [job_id for job_id, _ in chosen]
+        verb = random.choice((
+            "cancel", "cancel", "retry", "retry", "delay", "priority", "move", "move", "define",
+            "pause",
+        ))  # fmt: skip
+        if verb == "cancel":
+            await self.send(client, "job.cancel", queue, ids, random.choice((None, 0, 300)))
+        elif verb == "retry":
+            dead = await self.send(client, "job.find", queue, {"state": "dead"})
+            await self.send(client, "job.retry", queue, [*ids, *(dead.result or ())])
+        elif verb == "delay":
+            delay_ms = random.choice((0, 400))
+            await self.send(client, "job.change", queue, ids, {"delay_ms": delay_ms})
+        elif verb == "priority":
+            ids = [job_id for job_id, o in chosen if not o.keys() & {"key", "concurrency_key"}]
+            await self.send(
+                client, "job.change", queue, ids, {"priority": random.choice(PRIORITIES)}
+            )
+        elif verb == "move" and queue != FAIR:
+            ids = [job_id for job_id, o in chosen if o.get("concurrency_key") != "both"]
+            await self.send(client, "job.move", queue, ids, KEYED[queue == KEYED[0]])
+        elif verb == "define":
+            names = random.sample(list(OPTIONS), 2)
+            options = {name: random.choice(OPTIONS[name]) for name in names}
+            await self.send(client, "queue.define", queue, options)
+        elif verb == "pause":
+            await self.send(client, "group.pause", f"job.{queue}")
+            await self.send(client, "group.resume", f"job.{queue}")
+
+
+_UNLIMITED: Final = {"rate_ms": 0, "concurrency": None}

@@ -1,0 +1,78 @@
+"""Bugs planted into schedules, each of which takes away one promise of docs/schedules.md."""
+
+from __future__ import annotations
+
+from cluster.node import schedules as node_schedules
+from hooks.replicated import schedules
+from hooks.schedules import firing, timing
+from tests.simulation.mutant import Mutant, edit
+
+SCHEDULES = {"workloads": ("schedules",)}
+
+SCHEDULE_MUTANTS = [
+    Mutant(
+        edit("a_missed_slot_is_lost", firing._firings,
+             "slot, slot, 0", "slot, slots[-1], 0"),
+        "missed='all' fired", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("the_oldest_missed_slot_fires", firing._firings,
+             "else slots[-1]", "else slots[0]"),
+        "missed='(latest|none)' fired", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("a_late_slot_fires_with_none", firing._firings,
+             "> LATE_MS", "> 2 * LATE_MS"),
+        "missed='none' fired", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("one_missed_slot_too_many_is_caught_up", firing._firings,
+             "<= MISSED_MAX", "<= MISSED_MAX + 1"),
+        "fired .* of the slots|more than 1000", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("jitter_is_too_long", timing.due_ms,
+             "(timing.jitter_ms + 1)", "(timing.jitter_ms * 2)"),
+        "is late by", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("an_excluded_day_fires", timing.following,
+             "day.isoformat() not in timing.excluded", "True"),
+        "the next slot of|fired .* of the slots", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("cron_ignores_the_zone", timing.following,
+             "_zone(timing.zone)", "UTC"),
+        "the first slot of|fired .* of the slots", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("a_schedule_fires_once_more", schedules._fire,
+             "(fires_ms is not None) >= times", "(fires_ms is not None) > times"),
+        "shows: .*slot_ms|fired .* of the slots", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("a_change_ends_a_pause", schedules.store,
+             "known is not None and known.is_paused", "False"),
+        "shows: .*slot_ms", pinned=SCHEDULES, begin=1,
+    ),
+    Mutant(
+        edit("a_pause_comes_one_failure_late", schedules._count,
+             "if failures ==", "if failures - 1 =="),
+        "is_paused|or its pause", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("a_success_keeps_the_failures", schedules._count,
+             "if schedule.failures:", "if False:"),
+        "'failures'", pinned=SCHEDULES, begin=1,
+    ),
+    Mutant(
+        edit("effects_apply_one_by_one", schedules._act,
+             "run_together(apply, operations)", "[apply.run(*each) for each in operations][-1]"),
+        "the events of", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("a_backfill_includes_its_end", node_schedules.run,
+             "before_ms=end_ms", "before_ms=end_ms + 1"),
+        "no backfill", pinned=SCHEDULES, begin=1,
+    ),
+]  # fmt: skip
