@@ -17,8 +17,7 @@ from typing import Any, Final
 import trio
 
 from hooks import callables, effects
-from hooks.callables import NotRun, call_blocking, resolve
-from hooks.callables import is_async as is_async
+from hooks.callables import NotRun, call_blocking, is_async, resolve
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
 from hooks.execution.attempt import (
