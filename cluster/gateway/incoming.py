@@ -100,8 +100,8 @@ class Receiver:
         payload = published.reply
         if payload is None:
             left_ms = max(1, int((until - self._monotonic_s()) * 1000))
-            try:
-                reply = await client.reply(published.revision, timeout_ms=left_ms)
+            try:  # kept, for a repetition that arrives before the reply is remembered
+                reply = await client.reply(published.revision, keep=True, timeout_ms=left_ms)
             except TremulaError:  # the event is committed, so the response must not be a refusal
                 reply = None
             if reply is not None:
