@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sized
 from http import HTTPStatus
+from types import SimpleNamespace
 from typing import Any, Final
 
 import httptools
@@ -62,6 +63,7 @@ class FramedProtocol(HttpToolsProtocol):
     _overhead_bytes = 0  # parsed since the last complete head or piece of a body
     _final_response: bytes | None = None  # once set, nothing more is parsed
     _is_eof = False
+    _keep_alive_after_body = False  # of a request that expects 100 Continue
     _timer: asyncio.TimerHandle | None = None  # for a head to arrive, or for lingering to end
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -131,10 +133,15 @@ class FramedProtocol(HttpToolsProtocol):
             return  # the parser stops here, and `data_received` decides
         super().on_headers_complete()
         self.headers = self.scope[TRAILERS] = []  # type: ignore[typeddict-unknown-key]
+        cycle = self.cycle
+        assert cycle is not None
         if self.expect_100_continue:
             # If the request is refused early, the client may or may not send its body.
-            assert self.cycle is not None
-            self._keeps_alive, self.cycle.keep_alive = self.cycle.keep_alive, False
+            self._keep_alive_after_body, cycle.keep_alive = cycle.keep_alive, False
+        if not cycle.keep_alive:
+            cycle.transport = SimpleNamespace(  # type: ignore[assignment]
+                write=self.transport.write, is_closing=self.transport.is_closing, close=self._close
+            )
 
     def on_body(self, body: bytes) -> None:
         self._overhead_bytes = 0
@@ -146,9 +153,8 @@ class FramedProtocol(HttpToolsProtocol):
         super().on_message_complete()
         self._overhead_bytes = 0
         self.scope[COMPLETE] = True  # type: ignore[typeddict-unknown-key]
-        if self.expect_100_continue:
-            assert self.cycle is not None
-            self.cycle.keep_alive = self._keeps_alive
+        if self._keep_alive_after_body and self.cycle is not None:
+            self.cycle.keep_alive, self._keep_alive_after_body = True, False
 
     def on_response_complete(self) -> None:
         was_paused = bool(self.pipeline)
@@ -225,6 +231,14 @@ class FramedProtocol(HttpToolsProtocol):
                 _disconnect(self.cycle)
         self._finish(response)
 
+    def _close(self) -> None:
+        """Close after a response, but linger first if the client may still be sending its body."""
+        running = self._running
+        if running is not None and running.response_complete and COMPLETE not in running.scope:
+            self._final_response = b""  # `on_response_complete` follows
+        else:
+            self.transport.close()
+
     def _finish(self, response: bytes) -> None:
         """Stop parsing. After the responses to earlier requests, send `response` and close."""
         self._cancel_timer()
@@ -242,5 +256,5 @@ class FramedProtocol(HttpToolsProtocol):
 
 
 def _disconnect(cycle: RequestResponseCycle) -> None:
-    cycle.disconnected = True
+    cycle.disconnected, cycle.waiting_for_100_continue = True, False
     cycle.message_event.set()
