@@ -100,9 +100,10 @@ class Replica(Machine):
         self._running.pop()
         if name == "txn" and step.code is None:
             succeeded, results = step.result
+            items = args[1 if succeeded else 2] if results else ()  # a branch is optional
             step.nested = [
                 replace(step, name=item[0], args=item[1:], result=result)
-                for item, result in zip(args[1 if succeeded else 2], results, strict=True)
+                for item, result in zip(items, results, strict=True)
             ]
         if self._running:
             self._running[-1].nested.append(step)
