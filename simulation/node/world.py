@@ -354,10 +354,8 @@ def _draw_options(random: Random, seed: int, nodes: int) -> Options:
 
 
 def _choose_workloads(seed: int, nodes: int) -> tuple[str, ...]:
-    """Give each workload to one random seed of every round, so that the combinations vary."""
+    """Deal all workloads out to the seeds of a round, shuffled anew for each round. Dealing them
+    evenly keeps a run cheap: its cost grows faster than the number of its workloads."""
     round_number, position = divmod(seed, ROUND_SEEDS)
-    return tuple(
-        name
-        for name in WORKLOADS
-        if Random(f"{name}/{round_number}/{nodes}").randrange(ROUND_SEEDS) == position
-    )
+    shuffled = Random(f"{round_number}/{nodes}").sample(list(WORKLOADS), len(WORKLOADS))
+    return tuple(sorted(shuffled[position::ROUND_SEEDS]))
