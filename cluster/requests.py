@@ -378,7 +378,7 @@ _ROWS: Final = (
     Request("schedule.run", DEED, "name:text from_ms:count? to_ms:count?",
             "cluster.node.schedules:run", "schedules.write name", GROWS, also="effects"),
     Request("schedule.list", PAGE, "after:text? limit:count?",
-            "cluster.server.listings:schedules_", "schedules()", BOUNDED, redact="[schedule]"),
+            "cluster.server.listings:schedules_", "schedules()", BOUNDED, redact="schedules"),
     Request("schedule.show", READ, "name:text",
             "cluster.server.listings:schedule", "schedules.read name", BOUNDED, redact="schedule"),
     Request("schedule.next", QUESTION, "name:text number:count?",

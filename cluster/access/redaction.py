@@ -39,6 +39,8 @@ from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.rejection import split_hint
 
 REDACTED: Final = "[redacted]"
+EFFECTS_CHECKED_BYTES_MAX: Final = 128 * 1024
+"""Effects in one redacted page of schedules: each of them is checked in the event loop."""
 Grants = tuple[Grant, ...]
 Row = dict[str, Any]
 
@@ -210,6 +212,18 @@ def _schedule(schedule: Row, request: _Request) -> Row:
     return {**_without(schedule, "error"), "definition": definition}
 
 
+def _schedules(page: list[Row], request: _Request) -> list[Row]:
+    """End the page early if it has many effects. Clients read on until a page is empty."""
+    shown: list[Row] = []
+    size = 0
+    for schedule in page:
+        size += len(msgpack.packb(schedule["definition"]["effects"]))
+        if shown and size > EFFECTS_CHECKED_BYTES_MAX:
+            break
+        shown.append(_schedule(schedule, request))
+    return shown
+
+
 def _target(effect: str, position: int, argument: Any) -> Any:
     """Keep the key, topic, queue or job name of an effect."""
     is_name = isinstance(argument, str) and position <= (effect == "job.submit")
@@ -270,4 +284,5 @@ _FUNCTIONS: Final[dict[str, Callable[[Any, _Request], Any]]] = {
     "page": _page, "fetched": _fetched, "letter": _letter, "replay": _replay, "job": _job,
     "listed_job": _listed_job, "schedule": _schedule, "handler": _handler, "outcome": _outcome,
     "finding": _finding, "delivery": _delivery, "webhook": _webhook, "rule": _rule,
+    "schedules": _schedules,
 }  # fmt: skip

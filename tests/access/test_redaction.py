@@ -8,7 +8,7 @@ import pytest
 
 from cluster.access.event_needs import QUOTES, reading
 from cluster.access.grants import Grant
-from cluster.access.redaction import redact, redact_events
+from cluster.access.redaction import EFFECTS_CHECKED_BYTES_MAX, redact, redact_events
 from cluster.requests import REQUESTS
 from hooks.events.catalogue import CATALOGUE
 from hooks.replicated.failing import FAILED_FOR_LONG
@@ -46,3 +46,11 @@ def test_the_doctor_names_a_failing_handler_without_its_error() -> None:
     finding = {"check": "handlers", "detail": "h: event 7 has failed 6 times: KeyError: 'secret'"}
     (shown,) = redact(REQUESTS["doctor.node"], [], [finding], OBSERVE, Driver().connection)
     assert shown["detail"] == "h: event 7 has failed 6 times"
+
+
+def test_a_redacted_page_of_large_schedules_ends_early() -> None:
+    """It always has its first schedule, so that paging makes progress."""
+    effects = [["put", ["k", bytes(EFFECTS_CHECKED_BYTES_MAX)]]]
+    page = [{"definition": {"effects": effects}, "error": None}] * 2
+    (shown,) = redact(REQUESTS["schedule.list"], [], page, OBSERVE, Driver().connection)
+    assert shown["definition"]["effects"] == [["put", ["k", b"[redacted]"]]]
