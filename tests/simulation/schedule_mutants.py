@@ -11,6 +11,16 @@ SCHEDULES = {"workloads": ("schedules",)}
 
 SCHEDULE_MUTANTS = [
     Mutant(
+        edit("a_slot_fires_early", schedules._fire,
+             "(fires_ms or slot_ms) > apply.wall_ms", "False"),
+        "fired early", pinned=SCHEDULES,
+    ),
+    Mutant(
+        edit("a_stale_firing_counts", schedules._fire,
+             "schedule.slot_ms != slot_ms", "False"),
+        "paused or over|or its pause|went from slot", pinned=SCHEDULES,
+    ),
+    Mutant(
         edit("a_missed_slot_is_lost", firing._firings,
              "slot, slot, 0", "slot, slots[-1], 0"),
         "missed='all' fired", pinned=SCHEDULES,

@@ -33,6 +33,7 @@ class Step:
     steady_ms: int
     elapsed_ms: int
     wall_ms: int
+    actor: str | None
     correlation_id: int | str | None
     causation_id: int | str | None
     result: Any = None
@@ -94,7 +95,7 @@ class Replica(Machine):
             return super()._run(name, args)
         apply, revision = self._apply, self._apply.revision
         clocks = (apply.steady_ms, apply.elapsed_ms, apply.wall_ms)
-        step = Step(name, args, *clocks, *expand(apply.meta)[1:3])
+        step = Step(name, args, *clocks, *expand(apply.meta)[:3])
         self._running.append(step)
         step.result = super()._run(name, args)
         self._running.pop()

@@ -57,6 +57,7 @@ class Schedule:
 
     name: str
     definition: dict[str, Any] = field(default_factory=dict)
+    actor: str | None = None  # who added it
     next_ms: int | None = None
     due_ms: int = 0  # the next slot with its jitter
     next_since_ms: int = 0  # the leader cannot have planned the next firing before this
@@ -125,7 +126,7 @@ class SchedulesModel:
             expect(f"whether schedule {name} is new", step.result, schedule is None)
             schedule = self._schedules.setdefault(name, Schedule(name))
             schedule.definition, schedule.fired, schedule.failures = step.args[1], 0, 0
-            schedule.jitters = {}
+            schedule.actor, schedule.jitters = step.actor, {}
             if schedule.paused_ms is None:
                 _set_next(schedule, step.args[2], step.args[3], step.wall_ms)
         elif schedule is None:
@@ -212,11 +213,12 @@ class SchedulesModel:
             self._owners |= {job_id: schedule.name for job_id, is_new in jobs if is_new}
         headers = {"schedule": schedule.name, "slot-ms": str(slot_ms)}
         published = [
-            (event.topic, event.headers)
+            (event.topic, event.headers, event.actor)
             for event in step.events
             if event.correlation_id == firing and not event.topic.startswith("hooks.")
         ]
-        expected = [(args[0], headers) for kind, args in effects if kind == "publish"]
+        topics = [args[0] for kind, args in effects if kind == "publish"]
+        expected = [(topic, headers, schedule.actor) for topic in topics]
         expect(f"the events of {firing}", published, [] if is_refused else expected)
 
 

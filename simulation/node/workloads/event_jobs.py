@@ -21,6 +21,7 @@ from hooks.registry import HookContext, Registry, hook
 from pubsub.events import Event
 from pubsub.jobs import queues
 from simulation.node.machine import Machine
+from simulation.node.models import expect
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads import Workload
 from simulation.node.workloads.judging import (
@@ -50,14 +51,16 @@ class EventJobs(Workload):
 
     def __init__(self, world: World, random: Random) -> None:
         super().__init__(world, random)
-        self.models = [JobsModel([QUEUE])]
+        self._jobs = JobsModel([QUEUE])
+        self.models = [self._jobs]
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """The handler of one node."""
 
         @hook(
-            WRITES, name=NAME, start="earliest", execution_mode="job", queue=QUEUE, retry_count=10
-        )
+            WRITES, name=NAME, start="earliest", execution_mode="job", queue=QUEUE, retry_count=10,
+            job_priority="high", timeout_ms=5_000,
+        )  # fmt: skip
         async def in_jobs(context: HookContext) -> list[Effect]:
             await work(self.random, TAKES_S, FAILS)
             return [effects.publish(DONE, str(context.revision), key=context.key)]
@@ -86,6 +89,9 @@ class EventJobs(Workload):
         )
         if wrong := [revision for revision in key_of if submitted[revision] != 1]:
             raise Violation(f"not exactly one job of revisions {wrong[:10]}")
+        for job in self._jobs.queues[QUEUE].jobs.values():
+            options = [job.priority, job.option("max_attempts"), job.option("timeout_ms")]
+            expect(f"the options of job {job.id}", options, ["high", 11, 5_000])
         done = [int(event.data[0]) for event in events if event.topic == DONE]
         if missing := key_of.keys() - set(done):
             raise Violation(f"{NAME}: no effect of revisions {sorted(missing)[:10]}")

@@ -21,7 +21,7 @@ from pubsub.events import Event
 from pubsub.jobs import job_tables
 from simulation.history import Outcome
 from simulation.node.machine import Machine
-from simulation.node.models.attempts import SNOOZE_MS, AttemptsModel, Run
+from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, Run
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.violation import Violation
@@ -72,8 +72,11 @@ class JobHandlers(ClientsWorkload):
             nursery.start_soon(self._work, number, Random(self.random.getrandbits(64)))
 
     def check(self, events: Sequence[Event]) -> None:
-        """See `Workload`."""
+        """Check the answers, and that notes arrive; a worker that is cut off may lose its own."""
         self._attempts.check()
+        notes = [(job.progress, job.log) for job in self._jobs.queues[ON_NODES].having("completed")]
+        if len(notes) >= RACES_MAX and (50, "half\n") not in notes:
+            raise Violation(f"no completed job has its progress and its log: {notes}")
 
     def _handler(self, machine: Machine, name: str) -> Callable[..., Any]:
         async def handle(context: HookContext) -> object:

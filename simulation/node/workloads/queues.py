@@ -149,7 +149,7 @@ class QueuesClient(RoundsClient[Queues]):
         ids = [job_id for job_id, _ in chosen]
         verb = random.choice((
             "cancel", "cancel", "retry", "retry", "delay", "priority", "move", "move", "define",
-            "pause",
+            "pause", "timers",
         ))  # fmt: skip
         if verb == "cancel":
             await self.send(client, "job.cancel", queue, ids, random.choice((None, 0, 300)))
@@ -171,6 +171,9 @@ class QueuesClient(RoundsClient[Queues]):
             names = random.sample(list(OPTIONS), 2)
             options = {name: random.choice(OPTIONS[name]) for name in names}
             await self.send(client, "queue.define", queue, options)
+        elif verb == "timers" and (node := self.world.any_node()) is not None:
+            with trio.move_on_after(0.5):  # as a leader whose clock is ahead
+                await node.client.propose(random.choice(("job.due", "lease.expire")), [1 << 50])
         elif verb == "pause":
             await self.send(client, "group.pause", f"job.{queue}")
             await self.send(client, "group.resume", f"job.{queue}")

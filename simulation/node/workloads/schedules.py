@@ -86,6 +86,7 @@ class SchedulesClient(RoundsClient[Schedules]):
         self._has_queue = False
         self._names = 0
         self._schedules: dict[str, dict[str, Any]] = {}  # timing and options, by name
+        self._firings: dict[str, list[Any]] = {}  # one of each, planned before its time
 
     async def play_round(self, client: Client) -> None:
         """See `RoundsClient`."""
@@ -127,6 +128,7 @@ class SchedulesClient(RoundsClient[Schedules]):
         if len(self._schedules) < 4:
             await self._add(client, self._new_name())
             return
+        await self._propose_out_of_turn()
         name = random.choice(list(self._schedules))
         verb = random.choice(("add", "pause", "resume", "resume", "resume", "run", "remove"))
         if verb == "add":
@@ -140,8 +142,23 @@ class SchedulesClient(RoundsClient[Schedules]):
             if verb == "remove" or answer.outcome is not Outcome.OK:
                 del self._schedules[name]
 
+    async def _propose_out_of_turn(self) -> None:
+        """Propose firings too early and then again and again, as deposed leaders may."""
+        node = self.world.any_node()
+        if node is None:
+            return
+        for name, definition in self._schedules.items():
+            when = definition["timing"]
+            if name not in self._firings and "every_ms" in when and "jitter_ms" not in when:
+                slot_ms, next_ms = islice(slots(when, node.machine.wall_ms), 2)
+                self._firings[name] = [name, slot_ms, slot_ms, 0, next_ms, next_ms, None]
+        firings = [each for name, each in self._firings.items() if name in self._schedules]
+        with trio.move_on_after(0.5):
+            await node.client.propose("schedule.fire", [firings])
+
     async def _add(self, client: Client, name: str) -> None:
         random, before_ms = self.random, self.world.wall_ms()
+        self._firings.pop(name, None)
         when = {"every_ms": random.choice((1_000, 1_000, 1_500, 4_000))}
         if random.random() < 0.15:
             when = {"at_ms": before_ms + 1_500}
