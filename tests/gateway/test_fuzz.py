@@ -5,7 +5,8 @@ the example of its route with a few changes, so that most get past the first che
 
     TREMULA_FUZZ_SEEDS=100:120 TREMULA_FUZZ_CASES=300 pytest tests/gateway/test_fuzz.py
 
-Each seed has a new node, and sends that many requests to each route.
+Each seed has a new node, and sends that many requests to each route with a JSON body, and a third
+as many to the others. TREMULA_FUZZ_ROUTES="POST /webhooks" selects routes by a regular expression.
 """
 
 from __future__ import annotations
@@ -26,9 +27,11 @@ from websockets.sync.client import connect
 from cluster.gateway import openapi
 from cluster.gateway.call import PREFIX, STREAM_PATH
 from cluster.gateway.routes import BYTES, ROUTES, Route
+from cluster.gateway.schemas import OBJECT, of_argument
+from hooks.configuration import keys, vetoes
 from pubsub import exact_json
 from pubsub.exact_json import Number as Verbatim
-from tests.gateway.examples import METHODS, RECEIVER, Walk, parse_example
+from tests.gateway.examples import METHODS, RECEIVER, Example, Walk, parse_example
 from tests.gateway.gateways import PATIENCE_S
 from tests.gateway.live import INCOMING, Live, live_gateway, request, signature
 from tests.gateway.test_api import Answer
@@ -36,6 +39,11 @@ from tests.gateway.test_examples import HANDLER
 
 SEEDS = range(*map(int, os.environ.get("TREMULA_FUZZ_SEEDS", "0:1").split(":")))
 CASES = int(os.environ.get("TREMULA_FUZZ_CASES", "25"))
+SELECTED = [
+    route
+    for route in sorted(ROUTES, key=lambda route: METHODS.index(route.method))
+    if re.search(os.environ.get("TREMULA_FUZZ_ROUTES", ""), f"{route.method} {route.path}")
+]
 
 NUMBERS = (
     "0", "-1", "-0", "61", "1001", "1.5", "1e400", "NaN", "9" * 30, "9" * 5_000,
@@ -60,6 +68,8 @@ HEADERS = (
     "Idempotency-Key", "If-Match", "If-None-Match", "Last-Event-ID", "Origin", "Upgrade",
     "Tremula-Break-Glass", "X-Forwarded-For", "X-Request-Id",
 )  # fmt: skip
+UNLISTED = {"definition": [*keys.KEYS, "secret", "body"], "rule": [*vetoes.KEYS]}
+"""The options of the objects whose refusals do not list them."""
 
 
 class Mutator:
@@ -69,10 +79,12 @@ class Mutator:
         self.random = random
         self.names = names  # for new members of objects
 
-    def learn(self, refusal: str) -> None:
-        """Collect the names of options from a refusal that lists them."""
-        for listed in re.findall(r"(?:[a-z_]+, )+[a-z_]+", refusal[:2_000]):
-            self.names += [name for name in listed.split(", ") if name not in self.names]
+    def learn(self, refusal: Answer) -> list[str]:
+        """Collect and return the names of options from a refusal that lists them."""
+        lists = re.findall(r"(?:[a-z_]+, )+[a-z_]+", refusal.body[:2_000].decode(errors="ignore"))
+        found = [name for each in lists for name in each.split(", ") if refusal.status == 400]
+        self.names += [name for name in found if name not in self.names]
+        return found
 
     def text(self) -> bytes:
         """Return something for a path, a query or a header."""
@@ -143,9 +155,27 @@ def check(live: Live, sent: bytes) -> Answer:
     return response
 
 
+def sweep_options(live: Live, mutator: Mutator, route: Route, example: Example, auth: str) -> None:
+    """Give each option of each object a value of every type. Only a node knows these names."""
+
+    def send(member: str, name: str, value: object) -> Answer:
+        document = json.loads(example.body or b"{}")
+        document.setdefault(member, {})[name] = value
+        return check(
+            live, request(route.method, example.target, json.dumps(document).encode(), auth)
+        )
+
+    for member in (each.name for each in openapi.in_body(route) if of_argument(each) == OBJECT):
+        listed = mutator.learn(send(member, "no such option at all", 1))
+        mutator.names += UNLISTED.get(member, ())
+        for name in UNLISTED.get(member, listed):
+            for value in (["v1"], {"a": []}, -1.5, "\0", True):
+                send(member, name, value)
+
+
 def socket_messages(mutator: Mutator) -> Iterator[str | bytes]:
     yield from (b"binary", "", "{", "[" * 60_000)
-    for number in range(4 * CASES):
+    for number in range(min(4 * CASES, 500)):
         valid = {"subscribe": {"id": number, "pattern": "orders.>", "after": 1}}
         yield exact_json.dumps(mutator.document(valid if number % 4 else {"unsubscribe": number}))
         yield json.dumps({"unsubscribe": number})
@@ -175,14 +205,17 @@ def test_hostile_requests_are_refused_without_harm(tmp_path: Path, seed: int) ->
         walk = Walk(f"http://{address}{PREFIX}", token, Path(os.devnull))
         walk.prepare()
         known, bearer = {**walk.known, "RECEIPT": "7.1"}, f"Bearer {token}"
-        for route in sorted(ROUTES, key=lambda route: METHODS.index(route.method)):
-            _, target, body = parse_example(route, known)
-            body = body.replace(RECEIVER.encode(), address.encode())
+        header = f"Authorization: {bearer}"
+        for route in SELECTED:
+            example = parse_example(route, known)
+            example = example._replace(
+                body=example.body.replace(RECEIVER.encode(), address.encode())
+            )
+            _, target, body = example
             mutator = Mutator(random, ["name", *(each.name for each in openapi.in_body(route))])
+            sweep_options(live, mutator, route, example, header)
             for _ in range(CASES if openapi.in_body(route) else CASES // 3):
-                sent = mutator.request(route, target, body, f"Authorization: {bearer}")
-                response = check(live, sent)
-                mutator.learn(response.body.decode() if response.status == 400 else "")
+                mutator.learn(check(live, mutator.request(route, target, body, header)))
             if route.method == "PUT":  # later routes need what it defines
                 live.api("PUT", target, body, Authorization=bearer)
         fuzz_socket(live, Mutator(random, ["id", "pattern", "after", "subscribe"]), bearer)
