@@ -187,7 +187,10 @@ class Again(Workload):
             if len(chosen) != row["emitted"]:
                 raise Violation(f"{row} was to hand out {chosen}")
             wanted.update(chosen)
-        found = Counter(tuple(event.data[:2]) for event in events if event.topic == REPLAYED)
+        replayed = (event for event in events if event.topic == REPLAYED)
+        found = Counter(
+            tuple(event.data[:2]) for event in replayed if event.data[0] in self._groups
+        )
         if wanted != found:
             odd = list(((wanted - found) + (found - wanted)).items())
             raise Violation(f"not replayed once each: {odd[:10]}")
@@ -210,12 +213,21 @@ class Again(Workload):
                 raise Violation(f"nobody asked for {row}, or not so often")
             unknown.remove(meant)
 
+    @property
+    def _groups(self) -> list[str]:
+        """Return the groups of this workload; other workloads replay events too."""
+        return [taker.group for taker in self.takers]
+
     def _rows(self) -> list[dict[str, Any]]:
         node = self.world.any_node()
         return (
             [{"state": replays.RUNNING}]
             if node is None
-            else replays.listing(node.machine.connection)
+            else [
+                row
+                for row in replays.listing(node.machine.connection)
+                if row["group"] in self._groups
+            ]
         )
 
 
