@@ -24,7 +24,7 @@ from cluster.client.intake import Intake
 from cluster.client.job_in_hand import Job, log
 from cluster.client.requesting import Requesting
 from cluster.client.subscription import Subscription
-from cluster.errors import Fenced, Malformed, Rejected, TremulaError
+from cluster.errors import DiskFull, Fenced, Malformed, Rejected, TremulaError
 from pubsub.consumer_groups.cursor import Verdict
 from pubsub.consumer_groups.lease import EventsLease, LeasedJobs
 from pubsub.jobs.options import QUEUE_PREFIX
@@ -145,6 +145,9 @@ class _Worker(Consumer):
             if error.code == "fenced":
                 raise Fenced(self.group, job.id) from None
             raise
+        except DiskFull as error:  # no reason to fail the job
+            log.warning("the progress of %r was not recorded: %s", job, error)
+            return not job.cancelling.is_set()
 
     # --- its own ---
 

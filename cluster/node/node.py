@@ -115,7 +115,9 @@ class Node:
         self._last_leader: str | None = None
         self._stopping = False
         self._persisted = 0  # of the log, when the last tick was over
-        self.directory = DataDir.open(config.node.data_dir, self.name, self._mint_uid)
+        self.directory = DataDir.open(
+            config.node.data_dir, self.name, lambda: f"{ports.random.getrandbits(64):016x}"
+        )
         self.room = Room(
             self.name, config.node.data_dir, ports.disk, config.node.disk_reserve_bytes, log
         )
@@ -166,9 +168,6 @@ class Node:
             self.directory.path, partial(secrets.make, self.random.randbytes)
         )
         admission.trust(operator, f"operator@{self.name}")
-
-    def _mint_uid(self) -> str:
-        return f"{self._ports.random.getrandbits(64):016x}"
 
     # --- life ---
 
@@ -311,6 +310,7 @@ class Node:
             log_entries_max=raft.log_entries_max,
             log_bytes_max=raft.log_bytes_max,
             on_cut=self._log_cut,
+            room_bytes=self.room.log_bytes_max,
         )
 
     def _make_reporting(self, core: Core, storage: Storage, index: EventIndex) -> Reporting:

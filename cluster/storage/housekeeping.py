@@ -8,6 +8,7 @@ Deleting goes in slices, between ticks.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 import trio
 
@@ -34,8 +35,10 @@ class Housekeeping:
         log_entries_max: int,
         log_bytes_max: int,
         on_cut: Callable[[int, int], None] = lambda index, term: None,
+        room_bytes: Callable[[], float] = lambda: inf,
     ) -> None:
-        """`on_cut` is told the entry up to which the log is gone from now on, by index and term."""
+        """`on_cut` is told the entry up to which the log is gone from now on, by index and term.
+        `room_bytes` lowers the bound of the log while the disk is nearly full."""
         self._storage = storage
         self._log = log
         self._wake = wake
@@ -43,6 +46,7 @@ class Housekeeping:
         self._entries_max = log_entries_max
         self._bytes_max = log_bytes_max
         self._on_cut = on_cut
+        self._room_bytes = room_bytes
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -57,14 +61,14 @@ class Housekeeping:
                 await self._cut(durable)
 
     async def _cut(self, durable: int) -> None:
-        log = self._log
-        if len(log) <= self._entries_max and log.kept_bytes <= self._bytes_max:
+        log, bound_bytes = self._log, int(min(self._bytes_max, self._room_bytes()))
+        if len(log) <= self._entries_max and log.kept_bytes <= bound_bytes:
             return
         index = min(durable, log.persisted_index)
         # half of the bound stays: a peer that was away for a moment needs no snapshot
-        index = min(index, log.index_before(self._entries_max // 2, self._bytes_max // 2))
+        index = min(index, log.index_before(self._entries_max // 2, bound_bytes // 2))
         entries_max, bytes_max = (
-            NEEDED_TIMES_MAX * bound for bound in (self._entries_max, self._bytes_max)
+            NEEDED_TIMES_MAX * bound for bound in (self._entries_max, bound_bytes)
         )
         if len(log) <= entries_max and log.kept_bytes <= bytes_max:
             index = min(index, self._needed_index())

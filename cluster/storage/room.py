@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from cluster.errors import DiskFull
+from cluster.errors import DefiniteError, DiskFull, Overloaded
 from cluster.findings import Finding
 from cluster.logs import NodeLog
 from cluster.machine.operations import EACH, unpack, unwrapped
@@ -39,10 +39,10 @@ FILLS_BYTES_PER_S: Final = 256 << 20
 COUNTS_S: Final = 5.0  # a node that is short says so every second
 WARNED_TIMES: Final = 4  # the reserve: below that `doctor` warns
 
-OPERATION_SHARE_MAX: Final = 64
-"""While writes are refused, no operation may be larger than this part of the reserve: even one
-that changes nothing is written to the Raft log."""
-SMALL_BYTES: Final = 64 << 10  # allowed however small the reserve is
+LOG_SHARE: Final = 32
+"""Even an operation that changes nothing is written to the Raft log. While writes are refused, the
+log may take this part of the reserve each second, and keeps twice as much."""
+SMALL_BYTES: Final = 128  # heartbeats and retention do not wait for that
 SMALL_RESULT_BYTES: Final = 256
 """A job may still complete with a result of this size, which is about that of its own row."""
 
@@ -76,6 +76,7 @@ class Room:
         self._log = log
         self._short_until: dict[str, float] = {}  # by node, for as long as what it said counts
         self._told_at = -inf
+        self._log_busy_until = -inf
         self.is_short = False  # the own disk is below its reserve
 
     @property
@@ -86,12 +87,22 @@ class Room:
         """Whether a file of this size leaves the reserve alone."""
         return self.disk.free_bytes - size >= self.reserve_bytes
 
-    def refusal(self, operation: bytes) -> DiskFull | None:
+    def refusal(self, operation: bytes) -> DefiniteError | None:
         """Why a packed operation is refused now, if it is."""
         if not self.full:
             return None
-        is_large = len(operation) > max(self.reserve_bytes // OPERATION_SHARE_MAX, SMALL_BYTES)
-        return self.growth_refusal() if is_large or grows(operation) else None
+        size, per_s, now = len(operation), self.reserve_bytes / LOG_SHARE, trio.current_time()
+        if grows(operation) or size > max(4 * per_s, SMALL_BYTES):
+            return self.growth_refusal()
+        if size > SMALL_BYTES:
+            if self._log_busy_until > now + 1:
+                return Overloaded("the Raft log on nearly full disks")
+            self._log_busy_until = max(self._log_busy_until, now) + size / per_s
+        return None
+
+    def log_bytes_max(self) -> float:
+        """Return how large the Raft log may be before it is cut, as far as the disk has a say."""
+        return 2 * self.reserve_bytes // LOG_SHARE if self.full and self.is_short else inf
 
     def growth_refusal(self) -> DiskFull | None:
         """Return the error for anything that grows the state, if that is refused now."""

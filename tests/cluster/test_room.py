@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from trio.testing import MockClock
 
-from cluster.errors import DiskFull
+from cluster.errors import DiskFull, Overloaded
 from cluster.logs import NodeLog
 from cluster.machine.operations import pack
 from cluster.raft.membership import Membership
@@ -29,10 +29,10 @@ def up(name: str) -> bool:
 class Fixture:
     """The room of node a, whose disk has left what a test says."""
 
-    def __init__(self) -> None:
+    def __init__(self, reserve: int = RESERVE) -> None:
         self.free = SIZE
         log = NodeLog(io.StringIO(), node="a", level="info", format="text", wall_ms=lambda: 0)
-        self.room = Room("a", Path("data"), lambda path: Disk(self.free, SIZE), RESERVE, log)
+        self.room = Room("a", Path("data"), lambda path: Disk(self.free, SIZE), reserve, log)
 
     def judged(self, free: int, is_up: Callable[[str], bool] = up) -> list[str]:
         self.free = free
@@ -58,6 +58,19 @@ async def test_a_majority_without_room_refuses_what_adds(autojump_clock: MockClo
     assert fixture.room.refusal(pack(0, 0, "delete", ["k" * (1 << 20)])), "it would fill the log"
     fixture.room.heard("b", False)
     assert fixture.judged(RESERVE - 1) == []
+
+
+async def test_the_log_may_grow_only_slowly_on_full_disks(autojump_clock: MockClock) -> None:
+    """Deletes of keys that do not exist free nothing, and each is an entry."""
+    fixture = Fixture(reserve=10_000)
+    fixture.room.heard("b", True)
+    fixture.judged(0)
+    large = pack(0, 0, "delete", ["k" * 400])
+    assert fixture.room.refusal(large) is None
+    assert isinstance(fixture.room.refusal(large), Overloaded)
+    assert fixture.room.refusal(DELETE) is None
+    autojump_clock.jump(1)
+    assert fixture.room.refusal(large) is None
 
 
 async def test_a_node_that_is_away_is_no_help(autojump_clock: MockClock) -> None:

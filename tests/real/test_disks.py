@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from cluster.client import Client
-from cluster.errors import DiskFull, NoLeader, Timeout
+from cluster.errors import DiskFull, NoLeader, Overloaded, Timeout
 from tests.real.load import open_load
 from tests.real.membership import add_learner, outsider, promote, remove
 from tests.real.processes import NAMES, RealCluster, eventually
@@ -195,6 +195,7 @@ async def test_disks_of_one_size_end_no_node(tmp_path: Path) -> None:
             for node, disk in zip(cluster.nodes.values(), disks, strict=True):
                 disk.fill(node, DISK_BYTES // 8 + (2 << 20))
             assert len(await refused(client)) >= 2
+            await nothing_else_is_added(client)
             assert await client.get("small") is not None
             await client.delete("small")
             told = await cluster.cli("doctor")
@@ -210,6 +211,25 @@ async def test_disks_of_one_size_end_no_node(tmp_path: Path) -> None:
 
             await eventually(takes, "writes are taken again")
             assert all(node.running for node in cluster.nodes.values())
+
+
+async def nothing_else_is_added(client: Client) -> None:
+    """Every way to store a payload is refused, and useless requests do not fill the Raft log."""
+    value = bytes(200_000)
+    for name, args in (
+        ("job.submit", ["q", "send", value]),
+        ("txn", [[], [["job.submit", "q", "send", value]]]),
+        ("respond", [1, value]),
+        ("schedule.add", ["s", {"when": "1s"}, [["put", ["k", value]]]]),
+        ("hooks.trigger", ["t", value]),
+    ):
+        with pytest.raises(DiskFull):
+            await client.request(name, args)
+    for _ in range(100):
+        try:
+            await client.request("txn", [[["k", "value", "=", value]], []], timeout_ms=20)
+        except (Overloaded, Timeout):
+            pass
 
 
 async def refused(client: Client) -> list[str]:
