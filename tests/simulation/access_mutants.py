@@ -7,9 +7,11 @@ import pytest
 import cluster.server.admission
 from cluster.machine import access
 from cluster.server.admission import Admission
+from cluster.server.authorizer import Authorizer
 from tests.simulation.mutant import Mutant
 
 TOKENS = {"workloads": ("tokens",)}
+LAGGING = {**TOKENS, "faults": {"slow_link": 1.0}, "fault_rate": 1.0}
 
 
 def a_new_secret_revives_a_token(patch: pytest.MonkeyPatch) -> None:
@@ -39,9 +41,21 @@ def a_role_or_grant_is_not_looked_at(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Admission, "check", lambda self, rights, name, args: None)
 
 
+def reads_keep_the_rights_that_they_arrived_with(patch: pytest.MonkeyPatch) -> None:
+    """A lagging node answers a read from newer state than the one that admitted it."""
+    patch.setattr(Authorizer, "current_rights", lambda self: self.admitted)
+
+
+def writes_carry_no_fingerprint(patch: pytest.MonkeyPatch) -> None:
+    """Apply takes the word of a lagging node that the caller may write."""
+    patch.setattr(Authorizer, "meta_of", lambda self, trace: trace)
+
+
 ACCESS_MUTANTS = [
     Mutant(a_new_secret_revives_a_token, "revoked token of .* is good", pinned=TOKENS),
     Mutant(connections_outlive_their_tokens, "outlives its token", pinned=TOKENS),
     Mutant(nodes_do_not_hear_of_changes, "outlives its token", pinned=TOKENS),
     Mutant(a_role_or_grant_is_not_looked_at, "token:.* wrote", pinned=TOKENS),
+    Mutant(reads_keep_the_rights_that_they_arrived_with, "revoked token read", pinned=TOKENS),
+    Mutant(writes_carry_no_fingerprint, "revoked token wrote", pinned=LAGGING, begin=5),
 ]

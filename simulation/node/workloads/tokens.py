@@ -2,6 +2,7 @@
 
 The other clients of the run have certificates, which keep all rights. Here a token that was revoked
 must never be good again at a node that knows it, and no connection outlives what let it in.
+Once a revocation is acknowledged, no later request with the token succeeds at any node.
 """
 
 from __future__ import annotations
@@ -43,6 +44,9 @@ class Tokens(ClientsWorkload):
         numbers = range(NUMBER_FROM, NUMBER_FROM + OPERATORS)
         super().__init__(world, random, Operator, numbers)
         self.known: list[str] = []  # every token that was handed out
+        self.by_name: dict[str, list[str]] = {name: [] for name in NAMES}
+        self.revoked: set[str] = set()  # those whose revocation was acknowledged
+        self.misuses: list[str] = []
         self.writes = 0  # with tokens
         self._revoked: dict[str, int] = {}  # by the id of a token: the first entry that knows it
         self._stale: dict[Connection, float] = {}  # since when
@@ -66,7 +70,9 @@ class Tokens(ClientsWorkload):
             holder.stopping = True
 
     def check(self, events: Sequence[Event]) -> None:
-        """Each write of a token is below its own name."""
+        """Each write of a token is below its own name, and none came after its revocation."""
+        if self.misuses:
+            raise Violation("; ".join(self.misuses))
         for event in events:
             actor = event.actor or ""
             if actor.startswith("token:") and event.topic == "hooks.kv.write_committed":
@@ -119,7 +125,7 @@ class Operator(LoopingClient[Tokens]):
         chance, tokens = random.random(), client.tokens
         timeout_ms = self.timeout_ms()
         if chance < 0.4:
-            grants, lasts = [f"keys.write:{name}/"], random.choice(LIFETIMES)
+            grants, lasts = [f"keys.write:{name}/", f"keys.read:{name}/"], random.choice(LIFETIMES)
             request = tokens.create(name, grants, expires=lasts, timeout_ms=timeout_ms)
             self._keep(await self.ask(f"create {name} {lasts}", request))
         elif chance < 0.7:
@@ -130,16 +136,20 @@ class Operator(LoopingClient[Tokens]):
             change = tokens.change(name, expires=random.choice(LIFETIMES), timeout_ms=timeout_ms)
             await self.ask(f"change {name}", change)
         else:
-            await self.ask(f"revoke {name}", tokens.revoke(name, timeout_ms=timeout_ms))
+            issued = list(self.workload.by_name[name])
+            answer = await self.ask(f"revoke {name}", tokens.revoke(name, timeout_ms=timeout_ms))
+            if answer.outcome is Outcome.OK:
+                self.workload.revoked.update(issued)
         await trio.sleep(random.random())
 
     def _keep(self, answer: Answer) -> None:
         if answer.outcome is Outcome.OK:
             self.workload.known.append(answer.result["token"])
+            self.workload.by_name[answer.result["name"]].append(answer.result["token"])
 
 
 class Holder:
-    """Writes with one token after the other, the newest ones mostly, and those that are over."""
+    """Reads and writes with one token after the other: mostly new ones, but also revoked ones."""
 
     def __init__(self, world: World, number: int, random: Random, workload: Tokens) -> None:
         self._world = world
@@ -156,16 +166,27 @@ class Holder:
             if not known:
                 continue
             token = random.choice(known[-4:])
-            with trio.move_on_after(random.uniform(0.5, 3.0)):
+            with trio.move_on_after(random.uniform(0.5, 6.0)):
                 async with self._world.open_client(self._number, random, token=token) as client:
-                    await self._write(client)
+                    await self._use(client, token)
 
-    async def _write(self, client: Client) -> None:
+    async def _use(self, client: Client, token: str) -> None:
         while not self.stopping:
-            key = f"{self._random.choice(NAMES)}/{self._number}"
-            try:
+            async with trio.open_nursery() as nursery:
+                for name in NAMES:
+                    nursery.start_soon(self._request, client, token, f"{name}/{self._number}")
+            await trio.sleep(self._random.random() * 0.2)
+
+    async def _request(self, client: Client, token: str, key: str) -> None:
+        is_read, is_revoked = self._random.random() < 0.5, token in self._workload.revoked
+        try:
+            if is_read:
+                await client.get(key, timeout_ms=1_000)
+            else:
                 await client.put(key, b"", timeout_ms=1_000)
                 self._workload.writes += 1
-            except TremulaError as error:
-                self._world.note(f"client-{self._number}", f"{key}: {error.code}")
-            await trio.sleep(self._random.random() * 0.1)
+        except TremulaError as error:
+            self._world.note(f"client-{self._number}", f"{key}: {error.code}")
+            return
+        if is_revoked:
+            self._workload.misuses.append(f"a revoked token {'read' if is_read else 'wrote'} {key}")

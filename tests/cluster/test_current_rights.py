@@ -1,0 +1,130 @@
+"""Rights are checked against the state that answers, not the one at which a request arrived."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+import pytest
+
+from cluster.access import secrets
+from cluster.machine.operations import pack
+from tests.cluster.raw_client import RawClient
+from tests.cluster.served_node import BOOKMARK, ERROR, OK, Port, served
+from tests.cluster.waiting import until
+
+TOKEN = secrets.make(bytes)
+
+
+def commit_elsewhere(port: Port, name: str, *args: Any) -> None:
+    """Have an operation come first in what the lagging node applies next."""
+    port.node.held = True
+    port.node.submit(pack(0, 0, name, list(args), "test"), lambda result: None)
+
+
+def create(port: Port, *grants: str, name: str = "t", token: str = TOKEN) -> None:
+    presented = secrets.take_apart(token)
+    assert presented is not None
+    commit_elsewhere(port, "access.create", name, *presented, list(grants), [], 0)
+
+
+async def connect(port: Port, *grants: str) -> RawClient:
+    create(port, *grants)
+    port.node.tick()
+    client = await port.connect()
+    client.send(["tremula", [1], {"token": TOKEN}])
+    assert (await client.receive())[1] == 1
+    return client
+
+
+async def catch_up_with(port: Port, client: RawClient, *request: Any) -> Any:
+    """Send a request while the node lags, and return its response."""
+    asked = port.node.asked
+    client.send([1, *request])
+    await until(lambda: port.node.asked > asked)
+    port.node.release()
+    return await client.receive()
+
+
+@pytest.mark.parametrize(
+    ("name", "args"),
+    [
+        ("get", ["k"]),
+        ("range", ["", "z"]),
+        ("count", ["", "z"]),
+        ("events.read", [1]),
+        ("token.list", []),
+        ("group.consume", ["g", "m", 1]),
+        ("member.promote", ["d"]),
+        ("put", ["k", b"v"]),
+        ("txn", [[], [["get", "k"]]]),
+        ("token.revoke", ["other"]),
+        ("series", ["put", msgpack.packb([["k", b"v"]])]),
+    ],
+)
+async def test_a_token_that_was_revoked_elsewhere_gets_and_changes_nothing(
+    name: str, args: list[Any]
+) -> None:
+    """A write is sent back to be repeated; its connection is closed, and the next one refused."""
+    async with served() as port:
+        client = await connect(port, "admin")
+        commit_elsewhere(port, "group.define", "g", "a", 1, "latest", 1)
+        commit_elsewhere(port, "group.join", "g", "m", 60_000)
+        commit_elsewhere(port, "token.revoke", "t")
+        _, status, error = await catch_up_with(port, client, name, args, [1, 1, 5_000])
+        assert status == ERROR
+        assert error[1] in ("unauthorized", "overloaded")
+        assert port.node.machine.get("k") is None
+        assert port.node.calls == []
+
+
+async def test_the_first_token_ends_anonymous_writes_on_a_lagging_node() -> None:
+    """From then on the cluster is closed."""
+    async with served() as port:
+        client = await port.open()
+        await client.ask(1, "session.open")
+        create(port, "admin")
+        client.send([2, "put", ["k", b"v"], None])
+        await until(lambda: port.node.waiting == 2)
+        port.node.release()
+        assert (await client.receive())[1] == ERROR
+        assert port.node.machine.get("k") is None
+
+
+async def test_other_tokens_do_not_disturb_a_write() -> None:
+    """Only the caller's own row and the roles are in its fingerprint."""
+    async with served() as port:
+        client = await connect(port, "keys.write:")
+        create(port, "admin", name="other", token=secrets.make(lambda size: b"1" * size))
+        assert (await catch_up_with(port, client, "put", ["k", b"v"], None))[1] == OK
+
+
+async def test_a_grant_that_was_given_elsewhere_is_not_refused() -> None:
+    """The client is sent away to connect again with its new rights."""
+    async with served() as port:
+        client = await connect(port, "observe")
+        commit_elsewhere(port, "access.change", "t", ["keys.read:"])
+        _, _, error = await catch_up_with(port, client, "get", ["k"], None)
+        assert error[1] == "stopping"
+        assert port.node.told == []
+
+
+async def test_a_node_without_a_leader_does_not_call_a_new_token_unknown() -> None:
+    """It cannot know, and the client would give up."""
+    async with served() as port:
+        port.node.leader = None
+        client = await port.connect()
+        client.send(["tremula", [1], {"token": TOKEN}])
+        assert (await client.receive())[2][1] == "no_leader"
+
+
+async def test_a_stream_gets_no_event_from_after_the_revocation() -> None:
+    """Not even from the entry that has both."""
+    async with served() as port:
+        client = await connect(port, "topics.read:a")
+        assert (await client.ask(1, "subscribe", "a", "latest", 10))[0] == BOOKMARK
+        commit_elsewhere(port, "token.revoke", "t")
+        commit_elsewhere(port, "publish", "a", None, b"secret")
+        port.node.release()
+        while (response := await client.receive()) is not None:
+            assert response[1] == BOOKMARK
