@@ -18,11 +18,13 @@ from pubsub.rejection import Rejection
 
 DEFINITE = 0
 UNKNOWN = 1
+ERROR_TEXT_MAX = 8_192  # characters of a message or a field that a node sends
 
 # Rejections that stand for errors of another kind.
 VETOED = "vetoed"
 VETOES_UNASKED = ("veto_unjudged", "veto_outdated")
 RIGHTS_CHANGED = "rights_changed"
+REPLACED_BYTES = "replaced_bytes"  # the limit that a smaller batch would keep
 
 
 class TremulaError(Exception):
@@ -45,8 +47,8 @@ class TremulaError(Exception):
     def to_wire(self) -> list[object]:
         """`[outcome, kind, message, fields]`: who does not know the kind can still act on it."""
         outcome = UNKNOWN if isinstance(self, OutcomeUnknown) else DEFINITE
-        values = {name: getattr(self, name) for name in field_names(type(self))}
-        return [outcome, self.kind, self.message(), values]
+        values = {name: _shortened(getattr(self, name)) for name in field_names(type(self))}
+        return [outcome, self.kind, _shortened(self.message()), values]
 
 
 class DefiniteError(TremulaError):
@@ -422,6 +424,14 @@ REGISTRY: dict[str, type[TremulaError]] = {
         RetryRefused, ActionFault, OtherDefinite, OtherUnknown,
     )
 }  # fmt: skip
+
+
+def _shortened(value: object) -> object:
+    """Cut the middle out of a text that quotes a huge argument."""
+    if not isinstance(value, str) or len(value) <= ERROR_TEXT_MAX:
+        return value
+    half = ERROR_TEXT_MAX // 2
+    return f"{value[:half]}[{len(value) - 2 * half} characters omitted]{value[-half:]}"
 
 
 def sole(error: BaseException) -> BaseException:

@@ -23,6 +23,8 @@ TTL_MS_MAX: Final = 100 * 365 * 86_400_000  # a hundred years; longer is no expi
 # The client port offers fewer by default (1000).
 BATCH_OPERATIONS_MAX: Final = 10_000
 TXN_COMPARES_MAX: Final = 10_000
+# Stored values that one batch or transaction overwrites, deletes or compares: 1.3 ms for each MiB.
+REPLACED_BYTES_MAX: Final = 32 * MIB
 EXPIRED_KEYS_MAX: Final = 1_000  # keys that one kv.expire removes ...
 EXPIRED_BYTES_MAX: Final = 16 * MIB  # ... and their values: each page of one is freed for itself
 

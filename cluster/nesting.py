@@ -18,14 +18,16 @@ Call = tuple[Any, Any]
 
 def walk(name: Any, args: Any) -> Iterator[tuple[Request, list[Any]]]:
     """Yield the row and the arguments of an operation, and of all that it contains."""
-    waiting = [(name, args)]
-    while waiting:
-        name, args = waiting.pop()
-        row = REQUESTS.get(name) if type(name) is str else None
-        if row is not None and type(args) is list:
-            yield row, args
-            if row.nests:
-                waiting += _CONTENTS[row.nests](args)
+    row = REQUESTS.get(name) if type(name) is str else None
+    if row is not None and type(args) is list:
+        yield row, args
+        for call in contents(row, args):
+            yield from walk(*call)
+
+
+def contents(row: Request, args: list[Any]) -> Iterable[Call]:
+    """Return the operations directly inside a request."""
+    return _CONTENTS[row.nests](args) if row.nests else ()
 
 
 def _lists(values: Iterable[Any]) -> Iterator[list[Any]]:
@@ -49,5 +51,6 @@ _CONTENTS: Final[dict[str, Callable[[list[Any]], Iterable[Call]]]] = {
     "branches": lambda args: ((item[0], item[1:]) for item in _lists(args[1:3])),
     "events": lambda args: (("publish", item) for item in _lists(args[:1])),
     "effects": _effects,
+    "schedule": lambda args: ((each[0], each[-1]) for each in _lists(args[2:3])),
     "request": lambda args: [(args[1], args[2])] if len(args) > 2 else [],
 }

@@ -95,7 +95,7 @@ class _Fields(NamedTuple):
     in_txn: bool = False  # a read that a transaction may contain
     also: str = ""  # what the state behind its name adds to `permission` (cluster/access/needs.py)
     redact: str = ""  # how its result, or [each row], is redacted (cluster/access/redaction.py)
-    is_local: bool = False  # an action on this node alone, which needs no leader
+    is_local: bool = False  # a task on this node alone, which needs no leader
 
 
 class Request(_Fields):
@@ -368,7 +368,8 @@ _ROWS: Final = (
 
     # schedules
     Request("schedule.add", DEED, "name:text timing:options effects:anything options:options?",
-            "cluster.node.schedules:add", "schedule()", GROWS, vetoed=_EFFECTS, also="effects"),
+            "cluster.node.schedules:add", "schedule()", GROWS, vetoed=_EFFECTS,
+            nests="schedule", also="effects"),
     Request("schedule.remove", MUTATION, "name",
             "hooks.replicated.schedules:remove", "schedules.write name", BOUNDED, since=6),
     Request("schedule.pause", MUTATION, "name",
@@ -546,8 +547,8 @@ _ROWS: Final = (
             "cluster.server.membership:remove", "admin", BOUNDED),
     Request("leader.transfer", DEED, "name:text?",
             "cluster.server.membership:transfer", "admin", BOUNDED),
-    Request("doctor.node", FACT, "",
-            "cluster.node.doctor:findings", "observe", BOUNDED, redact="[finding]"),
+    Request("doctor.node", QUESTION, "",
+            "cluster.node.doctor:findings", "observe", BOUNDED, is_local=True, redact="[finding]"),
     Request("doctor.scan", DEED, "",
             "cluster.node.doctor:scan", "admin", BOUNDED, is_local=True),
     Request("clock.correct", OWN, "offset_ms",

@@ -36,6 +36,7 @@ FAILING_ERROR_BYTES_MAX: Final = 512  # told of a receiver that fails: it ends a
 SCHEDULES_MAX: Final = 10_000
 SCHEDULE_BYTES_MAX: Final = 1 * MIB  # packed, with what it publishes or writes
 FIRINGS_MAX: Final = 100  # slots that fire in one operation; the next follows at once
+FIRED_DEFINITIONS_BYTES_MAX: Final = 32 * KIB  # of their schedules: 3,000 of the smallest effects
 FIRED_BYTES_MAX: Final = 4 * MIB  # of their events, beyond which no other slot begins
 
 # Webhooks that the cluster knows, and what became of their requests

@@ -104,6 +104,7 @@ JOBS_BYTES_MAX: Final = 4 * 1024 * 1024 * 1024  # of their contents
 JOBS_ENDED_MAX: Final = 1_000_000  # of one queue; what ends beyond that is forgotten at once
 JOBS_LOOKED_AT_MAX: Final = 2_000  # by one claim, held ones too
 JOBS_DUE_MAX: Final = 500  # that become ready, or are forgotten, by one command
+JOBS_FORGOTTEN_BYTES_MAX: Final = 16 * 1024 * 1024  # of the jobs that one command deletes
 JOBS_CHANGED_MAX: Final = 1_000  # by one command of an operator
 JOBS_FOUND_MAX: Final = 100_000  # ids that one answer has
 JOB_FAILURES_MAX: Final = 20  # attempts of a job that are told, the last ones

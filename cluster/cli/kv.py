@@ -6,6 +6,7 @@ from typing import Annotated, ClassVar
 
 import typer
 
+from cluster.cli.bulk import write_all
 from cluster.cli.files import standard_input
 from cluster.cli.handled import WaitFor, check_handlers, finish_write
 from cluster.cli.late import Group
@@ -126,7 +127,7 @@ async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> No
     deleted, after, more = 0, None, count > 0
     while more:
         page = await client.range(prefix=prefix, after=after, keys_only=True)
-        deleted += (await client.batch([delete(entry.key) for entry in page.entries])).number
+        deleted += await write_all(client, [delete(entry.key) for entry in page.entries])
         more, after = page.more, page.entries[-1].key if page.entries else None
     cli.out.say(f"{deleted} deleted", {"prefix": prefix, "deleted": deleted})
 

@@ -12,6 +12,7 @@ from typing import Annotated, Final
 import trio
 import typer
 
+from cluster.cli.bulk import write_all
 from cluster.cli.files import written
 from cluster.cli.importing import Encoding, Import, Restart, Way
 from cluster.cli.output import value_fields
@@ -57,9 +58,9 @@ class ClientTarget:
         self._client = client
 
     async def write(self, records: Sequence[Record]) -> None:
-        """One atomic request; the client repeats it safely until the timeout."""
+        """Write records; the client repeats a request safely until the timeout."""
         operations = [["put", record.key, record.value, record.ttl_ms, None] for record in records]
-        await self._client.batch(operations)
+        await write_all(self._client, operations)
 
     async def read(self, keys: Sequence[str]) -> list[Entry | None]:
         """What is there now, asked for all at once."""

@@ -541,8 +541,8 @@ def _refusal_of_built_in(name: Any) -> Rejection | None:
 
 
 def _unknown_role(connection: apsw.Connection, name: Any) -> Rejection | None:
-    roles = roles_of(connection)
-    if isinstance(name, str) and name in roles:
+    roles = [*BUILT_IN, *(row[0] for row in connection.execute("SELECT name FROM access_roles"))]
+    if name in roles:
         return None
     return Rejection("unknown_role", f'there is no role "{name}"{did_you_mean(name, roles)}')
 

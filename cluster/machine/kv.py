@@ -11,6 +11,7 @@ is exactly one event, and that event's revision becomes the key's `mod_revision`
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
@@ -179,6 +180,15 @@ def count(connection: apsw.Connection, start: str, end: str | None, over_ms: int
     )
     try:
         return int(connection.execute(statement, (*bindings, over_ms, *bindings)).get)
+    except apsw.Error as error:
+        raise storage_error(connection.filename, error) from error
+
+
+def stored_bytes(connection: apsw.Connection, keys: list[str]) -> int:
+    """Return the size of the values of some keys, without reading the values."""
+    query = "SELECT sum(length(value)) FROM kv WHERE key IN (SELECT value FROM json_each(?))"
+    try:
+        return int(connection.execute(query, (json.dumps(keys),)).get or 0)
     except apsw.Error as error:
         raise storage_error(connection.filename, error) from error
 

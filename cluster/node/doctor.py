@@ -7,7 +7,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import trio
+
 from cluster.errors import Overloaded
+from cluster.findings import Finding
 from cluster.machine import state
 from cluster.machine.corruption import RECOVERY, CorruptState
 from cluster.node.tokenfindings import certificate_role_finding
@@ -18,9 +21,12 @@ if TYPE_CHECKING:
     from cluster.node.node import Node
 
 
-def findings(node: Node) -> list[dict[str, Any]]:
+async def findings(node: Node) -> list[dict[str, Any]]:
     """`doctor.node`: everything that the node's checks find now."""
-    found = [finding for check in node.checks for finding in check()]
+    found: list[Finding] = []
+    for check in node.checks:
+        found += check()
+        await trio.lowlevel.checkpoint()
     found += permission_findings(_private_paths(node))
     if node.config.tls.enabled:
         found.append(certificate_role_finding(node.machine))

@@ -12,7 +12,7 @@ import msgpack
 from cluster.answer import answer_of
 from cluster.errors import Malformed, Rejected, TremulaError
 from cluster.vetoes.asked import NotYetHere, effects_of
-from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX
+from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.replicated import schedules
 from hooks.schedules.firing import MISSED, next_times
 from hooks.schedules.timing import Timing, parse, stored, upcoming
@@ -96,8 +96,7 @@ async def run(
         slots_ms = upcoming(timing, max(0, from_ms - 1), FIRINGS_MAX + 1, before_ms=end_ms)
         if len(slots_ms) > FIRINGS_MAX:
             raise Malformed(f"more than {FIRINGS_MAX} slots: ask for a shorter time")
-    # as many slots in one entry as a request could bring bytes
-    together = max(1, FIRED_BYTES_MAX // len(msgpack.packb(known.definition)))
+    together = max(1, FIRED_DEFINITIONS_BYTES_MAX // len(msgpack.packb(known.definition)))
     done, digest = 0, _digest(node, known)
     for batch in (slots_ms[at : at + together] for at in range(0, len(slots_ms), together)):
         done += await node.client.deed(principal, "schedule.act", [name, batch, *digest])

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from cluster.findings import Finding, in_words
 from cluster.machine import access
 from cluster.machine.machine import Machine
+from cluster.node.authorfindings import orphan_findings
 
 SOON_MS = 7 * 86_400_000
 SOON_SHARE = 10
@@ -36,6 +37,7 @@ class TokenFindings:
         if not self._leads():
             return
         machine = self._machine()
+        yield from orphan_findings(machine.connection)
         for row in access.rows(machine.connection):
             if row.over_ms is not None or row.expires_ms is None or row.lifetime_ms is None:
                 continue

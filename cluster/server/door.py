@@ -13,7 +13,6 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from cluster.errors import (
-    LimitExceeded,
     Malformed,
     Rejected,
     UnknownRequest,
@@ -22,6 +21,7 @@ from cluster.protocol import Meta
 from cluster.requests import REQUESTS, Growth, Kind, Request
 from cluster.server.arguments import checked, is_linearizable
 from cluster.server.caller import Caller, Read
+from cluster.server.cost import check_cost
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub.consumer_groups import membership
 from pubsub.limits import NAME_BYTES_MAX
@@ -65,17 +65,14 @@ def start_one_way(caller: Caller, name: str, args: list[Any]) -> None:
 
 
 def guard(server: Server, name: str, args: list[Any]) -> None:
-    """Refuse a mutation with too many items, and what would take events away from a handler: its
+    """Refuse a mutation that costs too much, and what would take events away from a handler: its
     group and the members of that are the nodes' own. What an operator may do to its place (pause,
     seek, skip ...) is open."""
     row = REQUESTS[name]
     what = row.guard
-    if row.nests and row.effect:
-        items_max = server.limits.batch_operations_max
-        for arg in args:
-            if isinstance(arg, list) and len(arg) > items_max:
-                raise LimitExceeded("batch_operations_max", len(arg), items_max)
-    elif what and args and type(args[0]) is str:
+    if row.nests:
+        check_cost(server.node.machine.connection, name, args, server.limits.batch_operations_max)
+    if what and args and type(args[0]) is str:
         groups = [args[0]]
         if what == "member":
             found = membership.groups_of(server.node.machine.connection, args[0])
@@ -142,11 +139,14 @@ def _task(server: Server, asked: Asked) -> None:
         found.insert(0, asked.caller.principal)
     if asked.row.growth is Growth.GROWS and (refusal := server.node.disk_refusal()):
         raise refusal
+    guard(server, asked.row.name, asked.args)
     server.begin_task(_answer, server, asked, found)
 
 
 async def _answer(server: Server, asked: Asked, found: list[Any]) -> None:
     try:
+        if asked.row.also and asked.row.kind is Kind.DEED:  # in the same turn as it reads the state
+            asked.caller.authorizer.check(asked.row.name, asked.args)
         result = await function_of(asked.row)(server.node, *found)
     except Exception as error:
         result = server.contain(asked.row.name, error)

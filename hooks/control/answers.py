@@ -6,6 +6,7 @@ dead letters) comes from replicated state; what only a node knows (its code, its
 as its own. Answers are plain values.
 """
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 from hooks.control.known import (
@@ -24,9 +25,9 @@ from pubsub.topics import is_reserved
 DEAD_LETTERS_SHOWN: Final = 100
 
 
-def list_handlers(service: HookService) -> list[dict[str, Any]]:
+def list_handlers(service: HookService) -> Iterator[dict[str, Any]]:
     """One row per handler that this node defines or that any node has registered."""
-    return [_row(service, handler) for handler in known_handlers(service).values()]
+    return (_row(service, handler) for handler in known_handlers(service).values())
 
 
 def handler_info(service: HookService, name: str) -> dict[str, Any] | Rejection:
@@ -68,27 +69,22 @@ def handler_info(service: HookService, name: str) -> dict[str, Any] | Rejection:
 
 def handler_metrics(
     service: HookService, name: str | None = None
-) -> list[dict[str, Any]] | Rejection:
+) -> Iterator[dict[str, Any]] | Rejection:
     """Counters of one handler or of all: those of the cluster, and those of this node."""
     handlers = known_handlers(service)
     if name is not None and name not in handlers:
         return unknown_handler(name, handlers)
-    rows: list[dict[str, Any]] = []
-    for each in handlers.values() if name is None else [handlers[name]]:
-        row = _row(service, each)
-        counters = (
-            "handler",
-            "queue",
-            "completed",
-            "dead_letters",
-            "dead_letters_held",
-            "lag",
-            "members",
-        )
-        cluster = {counter: row[counter] for counter in counters}
-        local = _node_metrics(service, each.name)
-        rows.append({**cluster, "node": service.port.node, "local": local})
-    return rows
+    chosen = handlers.values() if name is None else [handlers[name]]
+    return (_metrics_row(service, each) for each in chosen)
+
+
+def _metrics_row(service: HookService, handler: KnownHandler) -> dict[str, Any]:
+    row = _row(service, handler)
+    counters = (
+        "handler", "queue", "completed", "dead_letters", "dead_letters_held", "lag", "members",
+    )  # fmt: skip
+    cluster = {counter: row[counter] for counter in counters}
+    return {**cluster, "node": service.port.node, "local": _node_metrics(service, handler.name)}
 
 
 def handler_history(

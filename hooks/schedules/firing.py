@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 import apsw
+import msgpack
 
-from hooks.limits import FIRINGS_MAX
+from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.replicated import schedules
 from hooks.replicated.schedules import Schedule
 from hooks.schedules.timing import Timing, due_ms, following, moved, shown_ms, stored
@@ -31,12 +32,17 @@ def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
     """The argument of `schedule.fire` for what is due; empty if nothing is."""
     found: list[list[Any]] = []
     slots = searched_ms = 0
+    bytes_left = FIRED_DEFINITIONS_BYTES_MAX
     for schedule in schedules.due(connection, wall_ms):
         try:
             timing = stored(schedule.definition)
         except ValueError:
             continue  # this machine does not know its time zone; the next leader may
-        own = _firings(schedule, timing, wall_ms)
+        size = len(msgpack.packb(schedule.definition))
+        if found and size > bytes_left:
+            break
+        own = _firings(schedule, timing, wall_ms)[: max(1, bytes_left // size)]
+        bytes_left -= size * len(own)
         found += own
         slots += sum(1 + skipped for _, _, _, skipped, *_ in own)
         if timing.cron is not None:

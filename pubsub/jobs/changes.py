@@ -38,6 +38,7 @@ def pass_time(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
         " LIMIT ?",
         (min(up_to_steady_ms, apply.steady_ms), JOBS_DUE_MAX),
     ).fetchall()
+    rows = rows[: len(job_tables.deletable([Job(*row[1:]) for row in rows], apply.version))]
     queues: dict[int, Queue] = {}
     over: dict[int, list[int]] = {}
     for group_id, *row in rows:

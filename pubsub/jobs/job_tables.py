@@ -10,6 +10,7 @@ event as its cause.
 
 import json
 from collections.abc import Iterable
+from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -19,8 +20,9 @@ from pubsub.consumer_groups.failures import Failure
 from pubsub.events import Event, Meta, compress, expand
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.jobs.states import CANCELLED, COMPLETED, NAMES, PRIORITIES, READY, RUNNING, SCHEDULED
-from pubsub.limits import JOBS_CHANGED_MAX
+from pubsub.limits import JOBS_CHANGED_MAX, JOBS_FORGOTTEN_BYTES_MAX
 
+SLICED_BY_BYTES_SINCE: Final = 10
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS job_queues(
     group_id INTEGER PRIMARY KEY,
@@ -306,6 +308,14 @@ def event_of(connection: apsw.Connection, group: str, identity: int) -> Event | 
         identity, name, order_key, (payload, content_type, headers), *expand(meta), submitted_ms,
         0, 0, len(packed),
     )  # fmt: skip
+
+
+def deletable(jobs: list[Job], version: int) -> list[Job]:
+    """Return as many of the first jobs as one command may delete: each page of them is read."""
+    if version < SLICED_BY_BYTES_SINCE:
+        return jobs
+    sizes = accumulate(job.size_bytes for job in jobs)
+    return jobs[: 1 + sum(size < JOBS_FORGOTTEN_BYTES_MAX for size in sizes)]
 
 
 def delete(connection: apsw.Connection, group_id: int, identities: Iterable[int]) -> None:

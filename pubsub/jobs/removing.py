@@ -22,23 +22,24 @@ def remove(apply: Apply, queue: Any) -> int | Rejection:
         return unknown_queue(apply.connection, queue)
     connection = apply.connection
     jobs = connection.execute("SELECT jobs FROM job_queues WHERE group_id = ?", (found.id,)).get
-    if jobs <= JOBS_CHANGED_MAX:
+    rows: list[Any] = connection.execute(
+        f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND state != ? ORDER BY id LIMIT ?",
+        (found.id, RUNNING, JOBS_CHANGED_MAX),
+    ).fetchall()
+    chosen = job_tables.deletable([Job(*row) for row in rows], apply.version)
+    if jobs <= JOBS_CHANGED_MAX and len(chosen) == len(rows):
         job_tables.delete_queue(connection, found.id)
         row = group_tables.load_group(connection, found.name)
         assert row is not None, "loaded above"
         groups.forget(apply, row)
         return 0
-    rows: list[Any] = connection.execute(
-        f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND state != ? ORDER BY id LIMIT ?",
-        (found.id, RUNNING, JOBS_CHANGED_MAX),
-    ).fetchall()
     if not rows:
         return Rejection("limit_exceeded", f'{jobs} jobs of queue "{queue}" run: cancel them first')
-    for job in [Job(*row) for row in rows]:
+    for job in chosen:
         if job.state == DEAD:
             found.dead_held -= group_tables.delete_letter(connection, found.id, job.id)
         elif job.ended_ms is None:
             found.cancel(job)  # others may wait for its keys
-    job_tables.delete(connection, found.id, [row[0] for row in rows])
+    job_tables.delete(connection, found.id, [job.id for job in chosen])
     found.store()
-    return int(jobs) - len(rows)
+    return int(jobs) - len(chosen)

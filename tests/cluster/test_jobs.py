@@ -8,7 +8,7 @@ import pytest
 
 from cluster.machine import operations
 from pubsub import groups
-from pubsub.jobs import listing
+from pubsub.jobs import job_tables, listing
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 
@@ -407,3 +407,12 @@ def test_a_job_is_forgotten_after_its_time() -> None:
     assert queue.driver.do("group.discard", GROUP, [dead]) == 1
     assert not queue.driver.rows()["jobs"]
     assert queue.driver.rows()["job_queues"][0][1:4] == (0, 0, 0)
+
+
+def test_large_jobs_are_deleted_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Deleting a job reads all its pages, so a thousand large ones would stall every node."""
+    monkeypatch.setattr(job_tables, "JOBS_FORGOTTEN_BYTES_MAX", 3_000)
+    queue = Queue()
+    for _ in range(7):
+        queue.submit(b"x" * 1_200)
+    assert [queue.driver.do("queue.remove", "mail") for _ in range(3)] == [4, 1, 0]

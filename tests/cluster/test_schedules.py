@@ -273,3 +273,9 @@ def test_catching_up_is_planned_in_slices() -> None:
     for name in "abc":
         driver.do("schedule.define", name, definition, first_ms, first_ms)
     assert [later(driver, 10 * 3_600), *(later(driver, 0) for _ in range(3))] == [1, 1, 1, 0]
+
+
+def test_one_entry_fires_few_schedules_with_many_effects() -> None:
+    """Deletes of missing keys make no events, so the size of the events does not bound them."""
+    driver = defined([["batch", [[["delete", "missing"]] * 1_000]]], missed="all")
+    assert [later(driver, seconds) for seconds in (5, 0, 0, 0)] == [2, 2, 1, 0]

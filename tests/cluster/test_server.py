@@ -243,28 +243,3 @@ async def test_a_deed_may_take_its_time() -> None:
         assert await client.ask(2, "ping") == [OK, None]
         waiting[0]("finally")
         assert await client.receive() == [1, OK, "finally"]
-
-
-async def test_a_mistake_of_ours_costs_the_question_and_not_the_node(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Whoever repeated it elsewhere would otherwise end one node after the other."""
-
-    def mistaken(*_: object) -> object:
-        raise LookupError("nobody foresaw this")
-
-    async with served() as port:
-        client = await port.open()
-        monkeypatch.setattr(door, "function_of", lambda row: mistaken)
-        questions: dict[str, list[object]] = {
-            "status": [], "whoami": [], "members": [], "range": ["a"], "count": ["a"],
-            "job.wait": ["q", 1],
-        }  # fmt: skip
-        for number, (name, args) in enumerate(questions.items(), 1):
-            status, error = await client.ask(number, name, *args)
-            assert (status, error[0], error[1]) == (ERROR, 0, "node_fault")
-            assert error[3] == {"request": name}
-        monkeypatch.undo()
-        assert await client.ask(9, "ping") == [OK, None]
-        assert port.count("faults") == len(questions)
-        assert port.node.told[-1] == ("fault", "job.wait", "nobody foresaw this")

@@ -125,7 +125,7 @@ async def test_any_node_tells_how_every_handler_stands(clock: MockClock) -> None
         locals_: list[dict[str, Any]] = []
         for node in (a, b):
             answer = answers.handler_metrics(node.service, "h")
-            assert isinstance(answer, list)
+            assert not isinstance(answer, Rejection)
             locals_ += [row["local"] for row in answer]
         assert sum(local["completed"] for local in locals_) == 19
         assert sum(local["dead_letters"] for local in locals_) == 1

@@ -23,6 +23,7 @@ from hooks.events import catalogue
 from hooks.execution.service import HookService
 from hooks.ports import Unavailable
 from pubsub.events import Event
+from pubsub.rejection import Rejection
 
 if TYPE_CHECKING:
     from cluster.node.node import Node
@@ -32,7 +33,7 @@ PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one question loo
 
 async def list_(node: Node) -> object:
     """`hooks.list`."""
-    return answers.list_handlers(service_of(node))
+    return await _collect(answers.list_handlers(service_of(node)))
 
 
 async def info(node: Node, handler: str) -> object:
@@ -42,7 +43,8 @@ async def info(node: Node, handler: str) -> object:
 
 async def metrics(node: Node, handler: str | None) -> object:
     """`hooks.metrics [handler or nil]`."""
-    return answers.handler_metrics(service_of(node), handler)
+    rows = answers.handler_metrics(service_of(node), handler)
+    return rows if isinstance(rows, Rejection) else await _collect(rows)
 
 
 async def history(node: Node, handler: str, limit: int | None) -> object:
@@ -113,6 +115,15 @@ def service_of(node: Node) -> HookService:
     service = node.hooks.runtime.service
     assert service is not None, "requests come after the start"
     return service
+
+
+async def _collect(rows: Iterator[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Build the rows of handlers, and let the event loop run between two: each takes 0.5 ms."""
+    collected = []
+    for row in rows:
+        collected.append(row)
+        await trio.lowlevel.checkpoint()
+    return collected
 
 
 async def _published(node: Node, topic: str, revision: int) -> list[Event]:

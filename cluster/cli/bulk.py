@@ -1,0 +1,21 @@
+"""Write many keys when they need not change together."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from cluster.client import Client
+from cluster.errors import REPLACED_BYTES, LimitExceeded
+
+
+async def write_all(client: Client, operations: Sequence[Any]) -> int:
+    """Apply operations in one batch, or in several if they replace large values. Returns the number
+    of changes."""
+    try:
+        return (await client.batch(operations)).number
+    except LimitExceeded as error:
+        if error.limit != REPLACED_BYTES:
+            raise
+    half = len(operations) // 2
+    return await write_all(client, operations[:half]) + await write_all(client, operations[half:])

@@ -1,0 +1,58 @@
+"""Refuse a request that would take too long to apply: every node applies it without a pause.
+
+A few bytes can ask for much work, so the size of a request does not bound its cost.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import apsw
+
+from cluster.errors import REPLACED_BYTES, LimitExceeded
+from cluster.limits import REPLACED_BYTES_MAX, VALUE_BYTES_MAX
+from cluster.machine import kv, state
+from cluster.nesting import contents
+from cluster.requests import REQUESTS
+from pubsub.consumer_groups.cursor import steps_of
+from pubsub.limits import CHECKPOINT_STEPS_MAX
+
+_ON_KEYS = tuple(name for name, row in REQUESTS.items() if row.permission == "keys.write key")
+
+
+def check_cost(connection: apsw.Connection, name: str, args: list[Any], items_max: int) -> None:
+    """Raise LimitExceeded for a request with too many nested operations, or one that replaces too
+    many stored bytes. `items_max` bounds each list of a batch or a transaction."""
+    row = REQUESTS[name]
+    if row.effect:
+        for arg in args:
+            if isinstance(arg, list) and len(arg) > items_max:
+                raise LimitExceeded("batch_operations_max", len(arg), items_max)
+        if row.nests != "events":
+            _check_replaced_bytes(connection, args)
+        return
+    # Clients fill an acknowledgement up to the first; one transaction may have the second.
+    steps_max = max(CHECKPOINT_STEPS_MAX, 3 * items_max + 1)
+    inside = [arguments for _, arguments in contents(row, args) if type(arguments) is list]
+    if (steps := sum(map(steps_of, inside))) > steps_max:
+        raise LimitExceeded("nested_operations", steps, steps_max)
+    if row.nests == "request" and inside:
+        _check_replaced_bytes(connection, inside[0])
+
+
+def _check_replaced_bytes(connection: apsw.Connection, args: list[Any]) -> None:
+    """Freeing or comparing a stored value reads each of its pages."""
+    lists = [arg for arg in args if type(arg) is list]
+    if sum(map(len, lists)) * VALUE_BYTES_MAX <= REPLACED_BYTES_MAX:
+        return
+    if state.sizes(connection)[0] <= REPLACED_BYTES_MAX:
+        return
+    keys = [
+        item[1] if item[0] in _ON_KEYS else item[0]
+        for items in lists
+        for item in items
+        if type(item) is list and len(item) > 1 and (item[0] in _ON_KEYS or item[1] == "value")
+    ]
+    size = kv.stored_bytes(connection, [key for key in keys if type(key) is str])
+    if size > REPLACED_BYTES_MAX:
+        raise LimitExceeded(REPLACED_BYTES, size, REPLACED_BYTES_MAX)
