@@ -1,0 +1,221 @@
+"""One valid call of every request, and the state that makes it valid."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from enum import Enum
+from typing import Any
+
+Ask = Callable[..., Awaitable[Any]]
+
+HOUR_MS = 3_600_000
+JSON = "application/json"
+EVENT = ["orders.new", "k", b"{}", JSON, {"h": "v"}, {"message_id": "m", "schema_version": "1"}]
+JOB_OPTIONS = {
+    "priority": "high", "delay_ms": HOUR_MS, "key": "k", "concurrency_key": "c", "concurrency": 2,
+    "tenant": "t", "unique_key": "u", "unique_ms": HOUR_MS, "if_exists": "replace", "tags": ["a"],
+    "timeout_ms": HOUR_MS, "max_attempts": 3, "backoff_ms": [10], "max_age_ms": HOUR_MS,
+}  # fmt: skip
+JOB = ["mail", "send", b"{}", JSON, {"h": "v"}, JOB_OPTIONS]
+TXN = [
+    [["app/k", "version", ">", 0], ["app/k", "value", "!=", b"x"]],
+    [["put", "app/t", b"v", HOUR_MS], ["get", "app/k"], ["range", "app/", "app0", 5, None, False]],
+    [["publish", *EVENT], ["job.submit", *JOB], ["delete", "app/t", 0]],
+]
+EFFECTS = [["put", ["app/e", b"v"]], ["txn", TXN], ["job.submit", JOB], ["publish", EVENT]]
+TIMING = {"when": "0 3 * * *", "zone": "Europe/Paris", "jitter_ms": 5, "excluded": ["2030-01-01"]}
+GROUP_OPTIONS = {"mode": "competing", "lease_ms": HOUR_MS, "backoff_ms": [10], "ordered": False}
+RULE = {"name": "size", "keys": "app/", "require": "data.is_create || true", "mode": "enforce"}
+Id = Enum(
+    "Id", "DEAD EVENT JOB LEASE JOB_LEASE WAITING DELAYED REQUEST UNSENT HOOK TOKEN URL ADDRESS"
+)
+"""Placeholders for what is known only once the state exists."""
+WEBHOOK = {
+    "url": Id.URL, "pattern": "unused.>", "filter": 'event.key == "k"', "timeout": "1s",
+    "headers": {"x-a": "b"}, "body": '{"k": "{text}"}', "retry_pauses": ["1s"],
+    "final_statuses": [400], "rate_limit": "10/s", "disable_after": "1h", "start": "latest",
+    "order_by": "key", "concurrency": 2, "priority": 5, "token": "t", "on_failure": "skip",
+}  # fmt: skip
+LETTERS = [[Id.EVENT, 1, "failed"]]
+PROGRESS = [0, Id.TOKEN, 0, [Id.EVENT], False, 1, LETTERS, [], [[Id.EVENT, 1, 1, 1]]]
+ANSWERS = [[Id.EVENT, Id.LEASE, "ack", None], [Id.DEAD, Id.LEASE, "nack", [10, "why"]]]
+QUERY = {"pattern": "orders.>", "key": "k", "actor": "a", "correlation_id": 1, "from_ms": 1}
+JOBS = {"state": "ready", "name": "send", "tag": "a", "key": "k", "error": "e"}
+GRANTS = ["keys.read:app/", "topics.read:orders.>", "jobs.work:mail*"]
+EXAMPLES: dict[str, list[Any]] = {
+    "put": ["app/k", b"v", HOUR_MS, None],
+    "delete": ["app/gone", 0],
+    "batch": [[["put", "app/b", b"v", HOUR_MS, None], ["delete", "app/b"]]],
+    "txn": TXN,
+    "get": ["app/k", "local"],
+    "range": ["app/", "app0", 10, "app/a", False, "linearizable"],
+    "count": ["app/", "app0"],
+    "publish": EVENT,
+    "publish_batch": [[EVENT]],
+    "publish_later": [*EVENT, HOUR_MS, None],
+    "delayed.cancel": [Id.DELAYED],
+    "subscribe": ["hooks.kv.>", ["time", 1], 1, "app/"],
+    "credit": [1, 1],
+    "cancel": [1],
+    "events.read": [1, "orders.>", 10],
+    "events.get": [Id.EVENT],
+    "events.kept": [1, "orders.>"],
+    "events.query": [QUERY, 1, 10, True],
+    "events.trace": [Id.EVENT, 10],
+    "topics.list": ["a", 10],
+    "delayed.list": [0, 10],
+    "emit": [*EVENT, HOUR_MS],
+    "respond": [Id.REQUEST, b"{}", JSON, {"h": "v"}],
+    "reply.wait": [Id.EVENT, 1],
+    "reply.forget": [Id.EVENT, True],
+    "session.close": [99],
+    "group.define": ["spare", "orders.>", 1, ["time", 1], 1, GROUP_OPTIONS],
+    "group.remove": ["spare"],
+    "group.join": ["parts", "n", HOUR_MS, "o"],
+    "group.keepalive": ["m"],
+    "group.leave": ["n", "parts"],
+    "group.checkpoint": ["parts", "m", [PROGRESS], [[0, Id.DEAD, EFFECTS, [Id.EVENT]]]],
+    "group.consume": ["parts", "m", 1],
+    "group.fetch": ["shop", "m", 1, 1_000, 0, True],
+    "group.settle": ["shop", "m", ANSWERS, [[Id.EVENT, EFFECTS]]],
+    "group.seek": ["spare", ["time", 1]],
+    "group.pause": ["spare"],
+    "group.resume": ["spare"],
+    "group.skip": ["parts", Id.DEAD],
+    "group.discard": ["shop", [Id.EVENT]],
+    "group.describe": ["shop"],
+    "group.list": ["a", 10],
+    "dlq.list": ["shop", 0, 10],
+    "dlq.show": ["shop", Id.DEAD],
+    "dlq.edit": ["shop", Id.DEAD, b"{}", JSON, {"h": "v"}],
+    "dlq.redrive": ["shop", [Id.EVENT]],
+    "replay.start": ["shop", 1, Id.EVENT, {"pattern": "orders.>", "key": "k", "rate_per_s": 10}],
+    "replay.cancel": [1],
+    "retention.set": ["old.>", HOUR_MS, 1_000, 1 << 30],
+    "retention.delete": ["old.>"],
+    "retention.cap": [1 << 30, 1 << 40],
+    "capture.set": ["app/c", "truncated", 10],
+    "capture.delete": ["app/c"],
+    "job.submit": JOB,
+    "job.cancel": ["mail", [Id.WAITING], 10],
+    "job.retry": ["mail", [Id.WAITING]],
+    "job.change": ["mail", [Id.WAITING], {"priority": "low", "delay_ms": HOUR_MS}],
+    "job.move": ["mail", [Id.WAITING], "other"],
+    "job.note": ["mail", "m", Id.JOB, Id.JOB_LEASE, 50, "text"],
+    "job.show": ["mail", Id.JOB],
+    "job.list": ["mail", JOBS, 0, 10],
+    "job.find": ["mail", JOBS, 0],
+    "job.wait": ["mail", Id.JOB, 1],
+    "queue.define": [
+        "other",
+        {"backoff_ms": [10], "keep_ms": 10, "rate_jobs": 1, "rate_ms": 1},
+    ],
+    "queue.remove": ["other"],
+    "queue.show": ["mail"],
+    "queue.list": ["a"],
+    "schedule.add": [
+        "spare",
+        TIMING,
+        EFFECTS,
+        {"missed": "none", "times": 2, "pause_after": 1},
+    ],
+    "schedule.remove": ["spare"],
+    "schedule.pause": ["nightly"],
+    "schedule.resume": ["nightly"],
+    "schedule.run": ["nightly", 1, 86_400_000],
+    "schedule.list": ["a", 10],
+    "schedule.show": ["nightly"],
+    "schedule.next": ["nightly", 3],
+    "hook.settings": [{"publish_topics": [">"]}],
+    "hook.enable": [Id.HOOK, "latest"],
+    "hook.disable": [Id.HOOK, "why"],
+    "hook.forget": ["gone"],
+    "hooks.info": [Id.HOOK],
+    "hooks.metrics": [Id.HOOK],
+    "hooks.history": [Id.HOOK, 10],
+    "hooks.explain": [{"topic": "unused.a", "payload": {"a": 1}, "key": "k", "handler": Id.HOOK}],
+    "hooks.wait": [Id.HOOK, Id.EVENT, 1],
+    "hooks.test": [Id.HOOK, 1, Id.EVENT, {"run": False, "policy": {"retry_count": 2}, "limit": 5}],
+    "hooks.trigger": ["hooks.kv.write_committed", {"key": "k", "value": "v"}, "k", None],
+    "webhook.create": [WEBHOOK, {"name": "spare", "signature": "v1", "verify": False}],
+    "webhook.update": [Id.HOOK, WEBHOOK, {"verify": False}],
+    "webhook.rotate": [Id.HOOK, 0, "whsec_" + "A" * 32],
+    "webhook.enable": [Id.HOOK, "latest"],
+    "webhook.delete": ["ep_spare"],
+    "webhook.show": [Id.HOOK],
+    "webhook.test": [Id.HOOK, {"topic": "unused.a", "key": "k", "payload": {"a": 1}}],
+    "webhook.deliveries": [Id.HOOK, 5, 10],
+    "webhook.answer": [Id.HOOK, 1],
+    "webhook.resend": [Id.HOOK, Id.UNSENT],
+    "webhook.recover": [Id.HOOK, 1],
+    "veto.set": [{**RULE, "name": "spare", "keys": "none/", "reason": "no", "timeout": "1s"}],
+    "veto.remove": ["spare"],
+    "veto.enable": ["spare"],
+    "veto.disable": ["spare"],
+    "veto.override": ["why", "txn", TXN],
+    "token.create": ["new", GRANTS, ["reader"], HOUR_MS, False],
+    "token.change": ["spare", GRANTS, ["reader"], HOUR_MS],
+    "token.rotate": ["spare", HOUR_MS, HOUR_MS],
+    "token.revoke": ["new"],
+    "token.list": ["a"],
+    "token.show": ["spare"],
+    "role.set": ["spare", GRANTS],
+    "role.remove": ["spare"],
+    "certificate_role.set": ["reader"],
+    "member.add": ["b", Id.ADDRESS, "why"],
+    "member.promote": ["b"],
+    "member.remove": ["b", ["solo", "b"]],
+    "leader.transfer": ["b"],
+}
+
+
+async def prepare(ask: Ask, address: str) -> dict[str, list[Any]]:
+    """Fill a new cluster with one of everything, and return the arguments for each request."""
+    url = f"http://{address}"
+    await ask("put", "app/k", b"v")
+    await ask("group.define", "parts", "orders.>", 1, "latest", 1)
+    await ask("group.define", "shop", "orders.>", 1, "latest", 1, GROUP_OPTIONS)
+    dead, event = [await ask("publish", *EVENT[:5]) for _ in range(2)]
+    job, _ = await ask("job.submit", *JOB[:5])
+    await ask("queue.define", "mail", {"lease_ms": HOUR_MS})
+    await ask("queue.define", "other")
+    for group in ("parts", "shop", "job.mail"):
+        await ask("group.join", group, "m", HOUR_MS)
+    lease, *_ = await ask("group.fetch", "shop", "m", 2, 1_000)
+    job_lease, *_ = await ask("group.fetch", "job.mail", "m", 1, 1_000)
+    await ask("group.settle", "shop", "m", [[dead, lease, "dead", "no"]], [])
+    (partition,) = (await ask("group.describe", "parts"))["partitions"]
+    waiting, _ = await ask("job.submit", *JOB)
+    delayed = await ask("publish_later", *EVENT[:5], None, HOUR_MS)
+    request = await ask("emit", "prices.get", *EVENT[1:5], None, HOUR_MS)
+    unsent = await ask("publish", "unused.a", None, b"")
+    await ask("schedule.add", "nightly", TIMING, EFFECTS[:1])
+    hook = (await ask("webhook.create", {**WEBHOOK, "url": url}, {"name": "w"}))["webhook"]
+    await ask("role.set", "spare", ["observe"])
+    await ask("token.create", "spare", ["observe"])
+    await ask("retention.set", "old.>", HOUR_MS)
+    token = partition["token"]
+    values = (
+        dead,
+        event,
+        job,
+        lease,
+        job_lease,
+        waiting,
+        delayed,
+        request,
+        unsent,
+        hook,
+        token,
+        url,
+        address,
+    )
+    return _filled(EXAMPLES, dict(zip(Id, values, strict=True)))
+
+
+def _filled(value: Any, ids: dict[Id, Any]) -> Any:
+    if isinstance(value, list):
+        return [_filled(each, ids) for each in value]
+    if isinstance(value, dict):
+        return {key: _filled(each, ids) for key, each in value.items()}
+    return ids[value] if isinstance(value, Id) else value

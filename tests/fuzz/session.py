@@ -1,0 +1,221 @@
+"""Send damaged requests to a live node, and report crashes, faults and changes after a refusal."""
+
+from __future__ import annotations
+
+import io
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import msgpack
+import trio
+
+from cluster.config import load
+from cluster.logs import NodeLog
+from cluster.machine import operations
+from cluster.net.network import TcpNetwork
+from cluster.node.daemon import RealPorts
+from cluster.node.node import Node
+from cluster.protocol import ERROR, OK
+from cluster.requests import REQUESTS, Kind
+from tests.cluster.raw_client import RawClient
+from tests.cluster.waiting import until
+from tests.fuzz.examples import RULE, prepare
+from tests.fuzz.values import damage, encode
+from tests.real.ports import HOST, free_ports
+
+TIMEOUT_MS = 20_000
+NARROW = ["keys.write:app/", "topics.publish:orders.>", "groups.use:shop", "jobs.work:mail"]
+CALLERS = ("operator@solo", "token:developer", "token:narrow")
+BOOKKEEPING = ("meta", "sessions", "session_results", "event_batches")
+"""Tables that change with every entry; the revision stands for the events."""
+WAITS = {"job.wait": 2, "reply.wait": 1, "hooks.wait": 2, "group.fetch": 4}
+"""Where a request has the time that it may wait."""
+
+
+class StepTimer(trio.abc.Instrument):
+    """Measures for how much CPU time one task of the node holds the event loop."""
+
+    def __init__(self) -> None:
+        self.longest_s = 0.0
+        self._ignored = trio.lowlevel.current_task()
+        self._began = 0.0
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self._began = time.thread_time()
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
+        if task is not self._ignored:
+            self.longest_s = max(self.longest_s, time.thread_time() - self._began)
+
+
+@dataclass
+class Report:
+    """What a run found."""
+
+    problems: list[str] = field(default_factory=list)
+    steps: list[tuple[float, str]] = field(default_factory=list)  # the longest of each request
+    accepted: int = 0
+    refused: int = 0
+
+
+class Session:
+    """A node with one of everything in it, and a connection for each caller."""
+
+    def __init__(self, node: Node, log: io.StringIO, network: TcpNetwork) -> None:
+        self.node = node
+        self.timer = StepTimer()
+        self._log = log
+        self._network = network
+        operator = (node.directory.path / "operator-token").read_text().strip()
+        self._tokens = {CALLERS[0]: operator}
+        self._clients: dict[str, RawClient] = {}
+        self._last_id = 0
+        self._actors: set[str] = set()  # of the operations applied since the last request
+        self._apply = node.machine.apply
+        node.machine.apply = self._note_actors
+
+    async def fill(self, has_rules: bool) -> dict[str, list[Any]]:
+        """Create the state, and return valid arguments for each request."""
+        for name, grants, roles in (("developer", [], ["developer"]), ("narrow", NARROW, [])):
+            created = await self.ask("token.create", name, grants, roles)
+            self._tokens[f"token:{name}"] = created["token"]
+        examples = await prepare(self.ask, f"{HOST}:{free_ports().http}")
+        if has_rules:
+            await self.ask("veto.set", RULE)
+            await self.ask("veto.set", {"name": "jobs", "queues": "mail", "require": "true"})
+            await self.ask("veto.set", {"name": "s", "topics": ">", "schema": {"type": "object"}})
+        return examples
+
+    async def ask(self, name: str, *args: Any) -> Any:
+        """Return the result of a request that must succeed."""
+        status, result = await self.send(CALLERS[0], name, list(args))
+        assert status == OK, (name, result)
+        return result
+
+    async def send(self, caller: str, name: str, args: list[Any]) -> tuple[int, Any]:
+        """Return the first response to a request."""
+        client = self._clients.get(caller) or await self._connect(caller)
+        self._last_id = request_id = self._last_id + 1
+        if REQUESTS[name].kind is Kind.ONE_WAY:
+            client.session.send_nowait(encode([0, name, args, None]))
+            name, args = "ping", []
+        client.session.send_nowait(encode([request_id, name, args, [0, 0, TIMEOUT_MS]]))
+        response = await client.receive()
+        assert response is not None, "the node closed the connection without a reason"
+        if response[0] == 0 or response[1] not in (OK, ERROR):  # a violation, or a stream
+            self._clients.pop(caller).session.close()
+        return response[1], response[2]
+
+    async def check(
+        self, caller: str, name: str, args: list[Any], label: str, report: Report
+    ) -> None:
+        """Send a request, and add to the report what is wrong with its outcome."""
+        before, logged = self._state(), self._log.tell()
+        self._actors.clear()
+        self.timer.longest_s = 0.0
+        status, result = await self.send(caller, name, args)
+        report.steps.append((self.timer.longest_s, label))
+        if "Traceback" in (lines := self._log.getvalue()[logged:]):
+            report.problems.append(f"{label}: {lines[-700:]}")
+        elif status != ERROR:
+            report.accepted += 1
+        elif result[0] != 0:
+            report.problems.append(f"{label}: the outcome is unknown: {result[2][:200]}")
+        else:
+            report.refused += 1
+            if len(result[2]) > 20_000:
+                report.problems.append(f"{label}: an error of {len(result[2])} characters")
+            # A veto is an event, and timers and handlers change the state by themselves.
+            is_quiet = result[1] != "vetoed" and self._actors <= {caller}
+            if is_quiet and (changed := {key for key, _ in before.items() ^ self._state().items()}):
+                report.problems.append(f"{label}: {result[2][:200]}, but changed {changed}")
+
+    def close(self) -> None:
+        for client in self._clients.values():
+            client.session.close()
+
+    async def _connect(self, caller: str) -> RawClient:
+        port = self.node.config.listen.client.port
+        client = self._clients[caller] = RawClient(await self._network.connect(HOST, port, None))
+        client.send(["tremula", [1], {"token": self._tokens[caller]}])
+        greeting = await client.receive()
+        assert greeting[1] == 1, greeting
+        return client
+
+    def _state(self) -> dict[str, int]:
+        self.node.machine.commit()  # it keeps some rows in memory until then
+        execute = self.node.machine.connection.execute
+        tables = [
+            name for (name,) in execute("SELECT name FROM sqlite_schema WHERE type = 'table'")
+        ]
+        return {"revision": self.node.machine.revision} | {
+            name: hash(tuple(execute(f"SELECT * FROM {name}")))
+            for name in tables
+            if name not in BOOKKEEPING
+        }
+
+    def _note_actors(self, index: int, term: int, command: bytes) -> Any:
+        for operation in operations.unseal(command[1:])[3] if command[0] == 0 else ():
+            reader = msgpack.Unpacker()
+            reader.feed(operation)
+            reader.read_array_header()
+            for _ in range(4):
+                reader.skip()
+            self._actors.add(reader.unpack())
+        return self._apply(index, term, command)
+
+
+@asynccontextmanager
+async def open_session(folder: Path) -> AsyncIterator[Session]:
+    """Run a cluster of one in this event loop; if the node crashes, the block does."""
+    file = folder / "node.toml"
+    listen = "".join(f'{key} = "{HOST}:{port}"\n' for key, port in free_ports()._asdict().items())
+    file.write_text(f'[node]\nname = "solo"\ndata_dir = "data"\n[listen]\n{listen}')
+    async with trio.open_nursery() as nursery:
+        ports, lines, stop = RealPorts(nursery), io.StringIO(), trio.Event()
+        log = NodeLog(lines, node="solo", level="error", format="text", wall_ms=ports.wall_ms)
+        node = Node(load(file, {}), ports, log)
+        async with trio.open_nursery() as running:
+            running.start_soon(node.run, stop)
+            await until(lambda: node.not_ready() is None)
+            session = Session(node, lines, TcpNetwork(nursery))
+            trio.lowlevel.add_instrument(session.timer)
+            yield session
+            trio.lowlevel.remove_instrument(session.timer)
+            session.close()
+            stop.set()
+        nursery.cancel_scope.cancel()
+
+
+async def run(folder: Path, seed: int, rounds: int, large_share: float, report: Report) -> None:
+    """Damage every request `rounds` times, or more often if it has many parts."""
+    random = Random(seed)
+    async with open_session(folder) as session:
+        examples = await session.fill(has_rules=seed % 2 == 1)
+        names = []
+        for name, row in REQUESTS.items():
+            assert name in examples or row.kind is Kind.OWN or not row.arguments, name
+            names += [name] * rounds * (1 + len(repr(examples.get(name))) // 60)
+        random.shuffle(names)
+        for name in names:
+            args, damaged = damage(examples.get(name, []), random, large_share)
+            if len(args) > (position := WAITS.get(name, len(args))) and _is_wait(args[position]):
+                args[position] = 1
+            elif position == len(args) and name in WAITS:
+                args.append(1)
+            caller = random.choices(CALLERS, (6, 1, 1))[0]
+            label = f"seed {seed}: {name} by {caller}: {damaged}"
+            try:
+                await session.check(caller, name, args, label, report)
+            except BaseException as error:
+                print("failed at", label)
+                raise error
+
+
+def _is_wait(value: object) -> bool:
+    return value is None or (type(value) is int and 0 <= value < 2**63)

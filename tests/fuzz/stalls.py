@@ -1,0 +1,266 @@
+"""Measure how long the largest valid requests hold the event loop, on state that is at its limits.
+
+Run `python -m tests.fuzz.stalls [SCENARIO ...]`. The figure is the CPU time of the longest step of
+any task of the node while the request is served.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import trio
+
+from cluster.node.process import COLLECTOR_THRESHOLDS
+from cluster.protocol import ERROR
+from tests.fuzz.examples import HOUR_MS, JOB_OPTIONS
+from tests.fuzz.session import CALLERS, open_session
+from tests.real.ports import HOST, free_ports
+
+BOUND_MS = 100
+SHOWN_FROM_MS = 25
+MIB = b"x" * 1_000_000
+HEADERS = {f"header-{n}": "v" * 80 for n in range(32)}
+COMPETING = {"mode": "competing", "lease_ms": HOUR_MS, "max_in_flight": 10_000}
+Ask = Callable[..., Awaitable[Any]]
+
+
+def puts(count: int, prefix: str = "k", size: int = 1) -> list[list[Any]]:
+    return [["put", f"{prefix}/{n:06}", b"v" * size, HOUR_MS] for n in range(count)]
+
+
+def jobs(count: int, prefix: str = "", queue: str = "q") -> list[list[Any]]:
+    def options(n: int) -> dict[str, Any]:
+        keys = dict.fromkeys(("key", "concurrency_key", "unique_key", "tenant"), f"{prefix}{n}")
+        return {**JOB_OPTIONS, **keys, "delay_ms": None, "tags": [f"t{t}" for t in range(16)]}
+
+    return [
+        ["job.submit", queue.format(n), "send", b"{}", None, None, options(n)] for n in range(count)
+    ]
+
+
+async def keys(ask: Ask) -> None:
+    for number in range(30):
+        await ask("batch", puts(1_000, f"k{number}", 4_000))
+    await ask("veto.override", "why", "batch", [puts(10_000)])
+    await ask("veto.override", "why", "batch", [puts(3_000)])
+    await ask("range", "", "z", 10_000)
+    await ask("txn", [], [["range", "", "z", 10_000, None, True]] * 2)
+    await ask("txn", [], [["range", "k1/000001", "k1/000021", 20, None, True]] * 1_000)
+    await ask("txn", [["k1/000001", "value", "!=", b""]] * 1_000, puts(1_000))
+
+
+async def large_values(ask: Ask) -> None:
+    for items in (puts(300), [["delete", item[1]] for item in puts(300)]):
+        for item in items:
+            await ask("put", item[1], MIB)
+        await ask("range", "", "z", 1_000, None, True)
+        await ask("txn", [[item[1], "version", ">", 0] for item in items], [])
+        await ask("txn", [[item[1], "value", "!=", b""] for item in items], [])
+        await ask("batch", items)
+        await ask("batch", items[:33])
+
+
+async def events(ask: Ask) -> None:
+    for number in range(100):
+        await ask("retention.set", f"t.*.{number}.>", HOUR_MS, 10**9)
+    for number in range(40):
+        options = [{"message_id": f"{number}-{n}"} for n in range(1_000)]
+        await ask(
+            "publish_batch",
+            [[f"t.{n}.{number}.x", "k", b"", None, HEADERS, options[n]] for n in range(1_000)],
+        )
+    await ask(
+        "txn", [], [["emit", f"e.{n}", None, b"", None, None, None, HOUR_MS] for n in range(1_000)]
+    )
+    await ask("events.read", 1, "none.>", 1_000)
+    await ask("events.read", 1, ">", 1_000)
+    await ask("events.query", {"pattern": "t.*.*.y"}, None, 1_000)
+    await ask("events.kept", 1, "t.>")
+    await ask("topics.list", "", 1_000)
+    await ask("retention.list")
+    await ask("hooks.explain", {"revision": 5})
+    await ask("group.define", "g", "none.>", 1, "earliest", 1, COMPETING)
+    await ask("group.describe", "g")
+    await ask("group.join", "g", "m", HOUR_MS)
+    await ask("group.fetch", "g", "m", 1_000, 1 << 20)
+    await ask("replay.start", "g", 1)
+    await ask("doctor.node")
+
+
+async def effects(ask: Ask) -> None:
+    await ask("group.define", "g", "t", 1, "latest", 1, COMPETING)
+    await ask("group.join", "g", "m", HOUR_MS)
+    one_job = [[["job.submit", job[1:]]] for job in jobs(1_000, "a")]
+    for units in (
+        one_job,
+        [[["batch", [puts(10_000)]]] * 3],
+        [[["batch", [puts(30)]]]] * 1_000,
+        [[["txn", [[], jobs(1_000, f"b{n}")]] for n in range(3)]],
+        [[["job.cancel", ["q", list(range(1_000 * n, 1_000 * n + 1_000))]] for n in range(100)]],
+        [[["delayed.cancel", [1]]] * 1_000] * 30,
+    ):
+        await ask("publish_batch", [["t", None, b""]] * len(units))
+        lease, _, leased, *_ = await ask("group.fetch", "g", "m", 1_000, 1 << 20)
+        revisions = [event[0] for _, event in leased]
+        answers = [[revision, lease, "ack", None] for revision in revisions]
+        await ask(
+            "group.settle", "g", "m", answers, [*map(list, zip(revisions, units, strict=False))]
+        )
+        await ask("group.settle", "g", "m", answers, [])
+
+
+async def queues(ask: Ask) -> None:
+    await ask("txn", [], jobs(900, queue="queue-{}"))
+    await ask("queue.list")
+    for number in range(10):
+        _, submitted = await ask("txn", [], jobs(1_000, f"{number}-"))
+    ids = [identity for identity, _ in submitted]
+    await ask("queue.list")
+    await ask("queue.show", "q")
+    await ask("job.change", "q", ids, {"priority": "low"})
+    await ask("job.move", "q", ids, "queue-1")
+    await ask("job.cancel", "queue-1", ids)
+    await ask("group.join", "job.q", "m", HOUR_MS)
+    for verdict, argument in (
+        ("ack", b"r" * 4_000),
+        ("nack", [0, "e" * 4_000]),
+        ("dead", "e" * 4_000),
+    ):
+        lease, _, leased, *_ = await ask("group.fetch", "job.q", "m", 1_000, 1 << 20)
+        ids = [event[0] for _, event in leased]
+        await ask("group.settle", "job.q", "m", [[n, lease, verdict, argument] for n in ids], [])
+    await ask("dlq.list", "job.q", 0, 1_000)
+    await ask("job.retry", "q", ids)
+    await ask("group.fetch", "job.q", "m", 1_000, 1 << 20)
+    await ask("group.leave", "m")
+    await ask("doctor.node")
+    await ask("queue.remove", "q")
+
+
+async def large_jobs(ask: Ask) -> None:
+    ids = [(await ask("job.submit", "q", "send", MIB))[0] for _ in range(300)]
+    await ask("queue.define", "other")
+    await ask("job.move", "q", ids, "other")
+    await ask("job.cancel", "other", ids)
+    await ask("queue.remove", "other")
+
+
+async def dead_letters(ask: Ask) -> None:
+    await ask("group.define", "g", "t", 1, "latest", 1, COMPETING)
+    await ask("group.join", "g", "m", HOUR_MS)
+    dead: list[int] = []
+    for _ in range(10):
+        await ask("publish_batch", [["t", None, b"x" * 4_000]] * 1_000)
+        lease, _, leased, *_ = await ask("group.fetch", "g", "m", 1_000, 1 << 20)
+        dead += [event[0] for _, event in leased]
+        answers = [[event[0], lease, "dead", "e" * 4_000] for _, event in leased]
+        await ask("group.settle", "g", "m", answers, [])
+    await ask("dlq.list", "g", 0, 1_000)
+    await ask("dlq.redrive", "g", dead[:1_000])
+    await ask("group.discard", "g", dead[-1_000:])
+    await ask("group.seek", "g", "earliest")
+    await ask("group.remove", "g")
+
+
+async def groups(ask: Ask) -> None:
+    for number in range(990):
+        await ask("group.define", f"{number:0200}", "t.>", 256, "latest", 1)
+        await ask("group.join", f"{number:0200}", "m", HOUR_MS)
+    for number in range(99):
+        await ask("group.join", f"{0:0200}", f"m{number}", HOUR_MS)
+    await ask("group.describe", "1" * 200)
+    await ask("group.describe", f"{0:0200}")
+    await ask("group.list")
+    await ask("group.keepalive", "m")
+    await ask("doctor.node")
+    await ask("group.leave", "m")
+
+
+async def schedules(ask: Ask) -> None:
+    for name, done in (
+        ("puts", [["batch", [puts(1_000)]]] * 2),
+        ("puts", [["batch", [puts(1_000)]]] * 20),
+        ("jobs", [["txn", [[], jobs(1_000)]]]),
+    ):
+        await ask("schedule.add", name, {"when": "0 0 1 1 *"}, done)
+        await ask("schedule.run", name)
+        await ask("schedule.run", name, 1)
+    await ask(
+        "schedule.add", "leap", {"when": "0 0 29 2 *", "zone": "Europe/Paris"}, [["delete", ["k"]]]
+    )
+    await ask("schedule.run", "leap", 1)
+    await ask("schedule.next", "leap", 1_000)
+    for number in range(1_000):
+        await ask("schedule.add", f"s{number}", {"when": "0 0 1 1 *"}, [["put", ["k", b"x" * 900]]])
+    await ask("schedule.list")
+    await ask("doctor.node")
+
+
+async def access(ask: Ask) -> None:
+    grants = [f"topics.read:{'x' * 50}.{n}.>" for n in range(100)]
+    for number in range(100):
+        await ask("role.set", f"r{number}", grants)
+    for number in range(990):
+        await ask("token.create", f"t{number}", grants[:50], [f"r{n}" for n in range(50)])
+    await ask("token.list")
+    await ask("role.list")
+    await ask("role.remove", "r1")
+    await ask("doctor.node")
+
+
+async def webhooks(ask: Ask) -> None:
+    url = f"http://{HOST}:{free_ports().http}"
+    for number in range(100):
+        await ask("webhook.create", {"url": url, "pattern": f"t.{number}"})
+    for name in ("webhook.list", "hooks.list", "hooks.metrics", "hooks.events", "doctor.node"):
+        await ask(name)
+    await ask("hooks.explain", {"topic": "t.1"})
+    await ask("hooks.trigger", "t", [[0] * 16_000] * 12)
+
+
+SCENARIOS = (
+    keys, large_values, events, effects, queues, large_jobs, dead_letters, groups, schedules,
+    access, webhooks,
+)  # fmt: skip
+
+
+async def measure(folder: Path, scenario: Callable[[Ask], Awaitable[None]]) -> float:
+    """Print the slow requests of a scenario, and return the longest step in milliseconds."""
+    longest: dict[str, float] = {}
+    async with open_session(folder) as session:
+
+        async def ask(name: str, *args: Any) -> Any:
+            session.timer.longest_s = 0.0
+            status, result = await session.send(CALLERS[0], name, list(args))
+            took_ms = session.timer.longest_s * 1_000
+            label = f"{name} {repr(args[:4])[:40] if took_ms > BOUND_MS else ''}"
+            label += f" -> {result[2][:60]}" if status == ERROR else ""
+            longest[label] = max(longest.get(label, 0), took_ms)
+            return result
+
+        await scenario(ask)
+    for label, took_ms in longest.items():
+        if took_ms >= SHOWN_FROM_MS or "->" in label:
+            print(f"{took_ms:6.0f} ms  {scenario.__name__}: {label}", flush=True)
+    return max(longest.values())
+
+
+def main(names: list[str]) -> int:
+    """Run the named scenarios, or all; returns 1 if a request exceeds the bound."""
+    gc.freeze()  # as a node's process does
+    gc.set_threshold(*COLLECTOR_THRESHOLDS)
+    longest_ms = 0.0
+    for scenario in SCENARIOS:
+        if not names or scenario.__name__ in names:
+            with TemporaryDirectory() as folder:
+                longest_ms = max(longest_ms, trio.run(measure, Path(folder), scenario))
+    return int(longest_ms > BOUND_MS)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
