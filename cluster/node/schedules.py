@@ -49,7 +49,7 @@ async def add(
         items = list(effects_of(effects, node.machine))
     except NotYetHere:
         raise Malformed("effects: there is no such request") from None
-    except (TypeError, ValueError, IndexError):
+    except (TypeError, ValueError, LookupError):
         raise Malformed("effects: a list of [name, arguments] is needed") from None
     await node.judge(items, principal)
     definition = {"timing": parsed.to_wire(), "effects": effects, **given}
@@ -97,9 +97,14 @@ async def run(
         if len(slots_ms) > FIRINGS_MAX:
             raise Malformed(f"more than {FIRINGS_MAX} slots: ask for a shorter time")
     together = max(1, FIRED_DEFINITIONS_BYTES_MAX // len(msgpack.packb(known.definition)))
-    done, digest = 0, _digest(node, known)
+    done, digest, refusal = 0, _digest(node, known), None
     for batch in (slots_ms[at : at + together] for at in range(0, len(slots_ms), together)):
-        done += await node.client.deed(principal, "schedule.act", [name, batch, *digest])
+        try:
+            done += await node.client.deed(principal, "schedule.act", [name, batch, *digest])
+        except Rejected as error:
+            refusal = error
+    if refusal is not None and not done:  # after a run, an error would say that nothing happened
+        raise refusal
     return done
 
 

@@ -37,7 +37,7 @@ WEBHOOK = {
     "order_by": "key", "concurrency": 2, "priority": 5, "token": "t", "on_failure": "skip",
 }  # fmt: skip
 LETTERS = [[Id.EVENT, 1, "failed"]]
-PROGRESS = [0, Id.TOKEN, 0, [Id.EVENT], False, 1, LETTERS, [], [[Id.EVENT, 1, 1, 1]]]
+PROGRESS = [0, Id.TOKEN, 0, [Id.DEAD, Id.EVENT], False, 1, LETTERS, [], [[Id.DEAD, 1, 1, 1]]]
 ANSWERS = [[Id.EVENT, Id.LEASE, "ack", None], [Id.DEAD, Id.LEASE, "nack", [10, "why"]]]
 QUERY = {"pattern": "orders.>", "key": "k", "actor": "a", "correlation_id": 1, "from_ms": 1}
 JOBS = {"state": "ready", "name": "send", "tag": "a", "key": "k", "error": "e"}

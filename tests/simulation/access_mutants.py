@@ -30,6 +30,7 @@ def nodes_do_not_hear_of_changes(patch: pytest.MonkeyPatch) -> None:
     class Deaf:
         """The module, whose number stands still."""
 
+        NO_ROLE = access.NO_ROLE
         standing = staticmethod(lambda connection: access.standing(connection)._replace(changes=0))
         changes = staticmethod(lambda connection: 0)
 
