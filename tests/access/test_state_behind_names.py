@@ -29,7 +29,7 @@ async def test_narrow_grants_cover_the_state_behind_a_name(tmp_path: Path) -> No
     """The steps share one node, because filling it takes seconds."""
     async with two_tenants(tmp_path) as tenants:
         for step in (
-            _redactions, _refusals, _groups, _members, _webhooks, _headers, _own_tasks,
+            _redactions, _refusals, _groups, _members, _webhooks, _headers, _own_tasks, _orphans,
         ):  # fmt: skip
             await step(tenants)
 
@@ -191,3 +191,15 @@ async def _own_tasks(tenants: Tenants) -> None:
     for grants, request in tasks:
         caller = await tenants.caller(*grants)
         assert REDACTED not in repr(await caller.do(*request)), request
+
+
+async def _orphans(tenants: Tenants) -> None:
+    """The doctor lists what a revoked token has left behind."""
+    author = await tenants.caller(*SHOP_GRANTS, "handlers")
+    await author.do("schedule.add", "shop-left", NEVER, [["put", ["shop/a", b""]]])
+    await author.do("webhook.update", "ep_shop", {"url": tenants.shop_url})
+    principal = (await author.do("whoami"))["principal"]
+    await tenants.admin.do("token.revoke", principal.removeprefix("token:"))
+    found = [each["detail"] for each in await tenants.admin.do("doctor.node")]
+    assert f"{principal} was revoked, but the schedules that it defined remain: shop-left" in found
+    assert f"{principal} was revoked, but the webhooks that it defined remain: ep_shop" in found
