@@ -39,7 +39,7 @@ _SAFEGUARDS: Final = {
     "GET": ("If-Match",),
     "PUT": _PRECONDITIONS,
     "DELETE": _PRECONDITIONS,
-    "POST": (*_PRECONDITIONS, "Idempotency-Key"),
+    "POST": _PRECONDITIONS,
 }
 """By method, the headers that a client relies on. A route that does not list one refuses it."""
 

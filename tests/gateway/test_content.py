@@ -111,8 +111,6 @@ def test_no_route_ignores_a_safeguard_or_a_body(live: Live) -> None:
                     "If-None-Match: *",
                     "If-Unmodified-Since: Sat, 01 Jan 2000 00:00:00 GMT",
                 ]
-            if method == "POST":
-                headers.append("Idempotency-Key: k")
             for header in headers:
                 if header.partition(":")[0] not in route.headers:
                     response = live.exchange(request(method, target, body, header))
