@@ -74,7 +74,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "group.join": ["parts", "n", HOUR_MS, "o"],
     "group.keepalive": ["m"],
     "group.leave": ["n", "parts"],
-    "group.checkpoint": ["parts", "m", [PROGRESS], [[0, Id.DEAD, EFFECTS, [Id.EVENT]]]],
+    "group.checkpoint": ["parts", "m", [PROGRESS], [[0, Id.DEAD, EFFECTS, []]]],
     "group.consume": ["parts", "m", 1],
     "group.fetch": ["shop", "m", 1, 1_000, 0, True],
     "group.settle": ["shop", "m", ANSWERS, [[Id.EVENT, EFFECTS]]],
@@ -167,6 +167,15 @@ EXAMPLES: dict[str, list[Any]] = {
     "member.remove": ["b", ["solo", "b"]],
     "leader.transfer": ["b"],
 }
+FOLLOW_UPS: dict[str, tuple[str, list[Any]]] = {
+    "webhook.create": ("publish", ["unused.a", "k", b"{}"]),
+    "webhook.update": ("publish", ["unused.a", "k", b"{}"]),
+    "schedule.add": ("schedule.run", ["spare"]),
+    "job.submit": ("job.list", ["mail"]),
+    "dlq.edit": ("dlq.list", ["shop"]),
+    "veto.set": ("put", ["none/k", b"{}"]),
+}
+"""What makes the node use an odd definition that it has accepted."""
 
 
 async def prepare(ask: Ask, address: str) -> dict[str, list[Any]]:

@@ -24,7 +24,7 @@ from cluster.protocol import ERROR, OK
 from cluster.requests import REQUESTS, Kind
 from tests.cluster.raw_client import RawClient
 from tests.cluster.waiting import until
-from tests.fuzz.examples import RULE, prepare
+from tests.fuzz.examples import FOLLOW_UPS, RULE, prepare
 from tests.fuzz.values import damage, encode
 from tests.real.ports import HOST, free_ports
 
@@ -210,8 +210,11 @@ async def run(folder: Path, seed: int, rounds: int, large_share: float, report: 
                 args.append(1)
             caller = random.choices(CALLERS, (6, 1, 1))[0]
             label = f"seed {seed}: {name} by {caller}: {damaged}"
+            accepted = report.accepted
             try:
                 await session.check(caller, name, args, label, report)
+                if report.accepted > accepted and name in FOLLOW_UPS:
+                    await session.check(CALLERS[0], *FOLLOW_UPS[name], f"after {label}", report)
             except BaseException as error:
                 print("failed at", label)
                 raise error
