@@ -76,8 +76,7 @@ class HookService:
             on_change=self._look_again,
         )
         self.session = self._make_session(predecessor)
-        self.router = Router(port.evaluator)
-        self._filters = Filters(port.evaluator, self._wake)
+        self.router, self._filters = Router(port.evaluator), Filters(port.evaluator, self._wake)
         self._lanes = Lanes(
             port,
             self.session,
