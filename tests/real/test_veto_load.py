@@ -9,6 +9,7 @@ from random import Random
 import pytest
 import trio
 
+from cluster.client import Client
 from cluster.errors import Malformed, Vetoed
 from hooks.effects import put
 from tests.real.processes import RealCluster
@@ -51,3 +52,19 @@ async def test_costly_rules_stall_no_node(tmp_path: Path) -> None:
             with pytest.raises(Vetoed, match="does not match"):
                 await client.put("slow/x", json.dumps(texts[0][:-1]))
             assert await client.count(prefix="slow/") == len(texts)
+            await refuse_hostile_rules(client)
+
+
+async def refuse_hostile_rules(client: Client) -> None:
+    """Check that oversized or costly rule tables get an error that names the cause."""
+    hostile: list[tuple[dict[str, object], str]] = [
+        ({"require": "(" * 1_000_000}, "bytes; at most"),
+        ({"schema": {"enum": list(range(10_000))}}, "bytes"),
+        ({f"key{number}": 0 for number in range(1_000)}, "at most .* keys"),
+        ({"require": "true", "operations": [["put"]]}, "operations"),
+        ({"schema": {"pattern": r"\p{L}{9999}"}}, "use maxLength"),
+    ]
+    for keys, cause in hostile:
+        with pytest.raises(Malformed, match=cause):
+            await client.request("veto.set", [{"name": "hostile", "keys": "k", **keys}])
+    assert len(await client.request("veto.list")) == 2
