@@ -37,6 +37,7 @@ from hooks.conditions.facts import INLINE_COST_MAX, Costly, Facts, Unknown
 from hooks.conditions.patterns import matches, regex_weight, without_case_folding
 from hooks.delivery import Delivery
 from hooks.limits import (
+    CONDITION_BYTES_MAX,
     CONDITION_COST_MAX,
     CONDITION_ERROR_BYTES_MAX,
     CONDITIONS_KEPT_MAX,
@@ -103,21 +104,30 @@ class Condition:
 
 def problem(text: str) -> str | None:
     """What is wrong with a condition, or None."""
-    try:
-        Condition(text)
-    except ValueError as error:
-        return str(error)
-    return None
+    found = _compiled(text)
+    return found if isinstance(found, str) else None
 
 
-@lru_cache(CONDITIONS_KEPT_MAX)
 def condition(text: str) -> Condition | ConditionFailed:
     """The condition of a registered handler, made once; why there is none where this release
     refuses it."""
+    found = _compiled(text)
+    if isinstance(found, str):
+        return ConditionFailed(short(f"not a condition for this release: {found}"))
+    return found
+
+
+def _compiled(text: str) -> Condition | str:
+    """Return a condition or its problem. An oversized text is not kept in the cache."""
+    return _kept(text) if len(text) <= CONDITION_BYTES_MAX else _kept.__wrapped__(text)
+
+
+@lru_cache(CONDITIONS_KEPT_MAX)
+def _kept(text: str) -> Condition | str:
     try:
         return Condition(text)
     except ValueError as error:
-        return ConditionFailed(short(f"not a condition for this release: {error}"))
+        return str(error)
 
 
 class _Compiled:

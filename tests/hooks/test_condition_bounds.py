@@ -291,7 +291,7 @@ def test_a_panic_of_the_library_is_a_failed_condition(monkeypatch: pytest.Monkey
         raise PanicException("parser")
 
     monkeypatch.setattr(cel, "compile", broken)
-    assert problem("data.is_create") == "parser"
+    assert problem("data.is_broken") == "parser"
 
 
 def test_names_that_only_the_library_sees_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -302,7 +302,7 @@ def test_names_that_only_the_library_sees_are_refused(monkeypatch: pytest.Monkey
             return ["data", "hidden"]
 
     monkeypatch.setattr(cel, "compile", lambda text: Other())
-    assert problem("data.is_create") == "the name 'hidden' is unknown"
+    assert problem("data.is_hidden") == "the name 'hidden' is unknown"
 
 
 def test_threads_may_ask_the_same_condition() -> None:

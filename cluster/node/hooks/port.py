@@ -19,6 +19,7 @@ from cluster.node.hooks.jobs import JobsOfNode
 from cluster.node.hooks.reload import HookReload
 from cluster.protocol import prefix_range
 from cluster.storage.backlogs import counting, of_group
+from hooks.conditions.condition import condition
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
 from hooks.configuration.config import HooksConfig
 from hooks.control.failing import failing
@@ -26,7 +27,7 @@ from hooks.control.waiters import Waiters
 from hooks.execution.generation import Surroundings
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import ClientFactory, Clients
-from hooks.replicated import deliveries
+from hooks.replicated import deliveries, endpoints
 from pubsub.events import Event
 
 if TYPE_CHECKING:
@@ -93,10 +94,19 @@ class HookPort:
         # before anything waits: the cluster may go over to newer entries at once
         machine = node.machine
         self.is_upgraded = machine.applied_index > 1 and machine.entry_version < FILE_NOTES_SINCE
+        await self._compile_filters()
         await self.runtime.serve()
         nursery.start_soon(self.evaluator.run)
         nursery.start_soon(self.reload.run)
         nursery.start_soon(self.waiters.run)
+
+    async def _compile_filters(self) -> None:
+        """Compile the filters of the cluster's webhooks one by one. The service would compile all
+        of them at once, which can take seconds."""
+        for endpoint in endpoints.load(self.connection):
+            if isinstance(text := endpoint.definition.get("filter"), str):
+                condition(text)
+                await trio.lowlevel.checkpoint()
 
     @property
     def is_running(self) -> bool:
