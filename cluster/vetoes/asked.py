@@ -76,7 +76,8 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
     try:
         if name == EACH:
             for call in _list(args[1]):
-                yield from _items_of(args[0], call, machine)
+                if item := _item(args[0], call, machine, call, 0, None):
+                    yield item
         elif name in WITH_EFFECTS:
             for number, unit in enumerate(_list(args[3])):
                 for item in effects_of(operations_of(unit), machine):
@@ -107,7 +108,7 @@ def _items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
         for number, calls in enumerate(args[:1] if nests == "items" else args[1:3]):
             branch = None if nests == "items" else (id(args), number)
             for call in _list(calls or []):
-                if call[0] in _PLAIN and (
+                if _list(call)[0] in _PLAIN and (
                     item := _item(call[0], call[1:], machine, call, 1, branch)
                 ):
                     yield item

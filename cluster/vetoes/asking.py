@@ -18,7 +18,7 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.sections import HooksConfig
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.effects import Effect
-from hooks.execution.attempt import Attempt, Failed, Outcome, Succeeded
+from hooks.execution.attempt import Attempt, Failed, Outcome, Succeeded, bounded
 from hooks.execution.runner import OnEnd, Runner, Tasks
 from hooks.limits import VETO_BUDGET_MS, VETO_REASON_BYTES_MAX
 from hooks.ports import Log
@@ -173,7 +173,7 @@ def reason_of(rule: Rule, outcome: Failed) -> str:
         text = text.partition(" answered ")[2]
     if rule.type in (HandlerType.SHELL, HandlerType.WEBHOOK):
         text = text.partition(": ")[2]
-    said = text.strip().encode(errors="replace")[-VETO_REASON_BYTES_MAX:].decode(errors="ignore")
+    said = bounded(text.strip(), VETO_REASON_BYTES_MAX)
     return said or rule.reason or "it gives no reason"
 
 

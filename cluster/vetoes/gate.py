@@ -44,7 +44,6 @@ from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import VETO_ASKED_MAX, VETO_NOTES_MAX, VETO_ROUNDS_MAX
 from hooks.replicated.vetoes import Objection, Standing
-from hooks.vetoes.rule import IN_PLACE
 from pubsub.consumer_groups.effect_unit import replace_operations
 from pubsub.rejection import Rejection
 
@@ -71,6 +70,8 @@ class Node(Protocol):
     def wall_ms(self) -> int: ...
 
     def submit(self, operation: bytes, done: Done) -> None: ...
+
+    def read_index(self, done: Callable[[TremulaError | None], None]) -> None: ...
 
 
 class OwnRules:
@@ -146,8 +147,7 @@ class Gate:
         """Entries were applied: there may be rules now, or none any more."""
         standing = self._node.machine.vetoes
         self.is_on = bool(standing and standing.operations) or self._own.has_news
-        rules = standing.rules if standing else ()
-        asks_code = any(rule.type not in IN_PLACE for rule in rules)
+        asks_code = standing is not None and self._rules_of(standing).has_code
         self.calls_max = _CALLS_ASKED_TOGETHER if asks_code else EACH_CALLS_MAX
         self._new_slice.renew()
 
@@ -165,8 +165,9 @@ class Gate:
             self._node.submit(_wrapped(request, [None, [], [], request.name, request.args]), done)
 
     async def judge_deed(self, items: Sequence[Item], actor: str) -> None:
-        """Evaluate the rules for a request that is not an operation of the log; raises Vetoed. The
-        caller has passed a read barrier, so this node knows every earlier change of the rules."""
+        """Evaluate the rules for a request that is not an operation of the log; raises Vetoed."""
+        if isinstance(error := await answer_of(self._node.read_index), TremulaError):
+            raise error  # without the barrier, a lagging node could miss a rule
         request = _Request(b"", 0, 0, REFUSE, list(_NO_OBJECTION), actor, None)
         originals = [(part, list(part)) for item in items for part in (item.args, item.holder)]
         spent_s = 0.0
@@ -192,12 +193,15 @@ class Gate:
                 part[:] = original
         raise _too_many_rounds()
 
+    def _rules_of(self, standing: Standing) -> Rules:
+        if self._rules is None or self._rules.standing is not standing:
+            self._rules = Rules(standing)
+        return self._rules
+
     def _prepare(
         self, request: _Request, done: Done, standing: Standing, items: list[Item], spent_s: float
     ) -> _Asked:
         """Start a round of evaluation. Hot path."""
-        if self._rules is None or self._rules.standing is not standing:
-            self._rules = Rules(standing)
         node, keys = self._node, KeyStates(self._machine)
         now_ms = max(node.machine.wall_ms, node.wall_ms())  # an idle cluster's clock stands still
         if request.name in WITH_EFFECTS:
@@ -205,7 +209,7 @@ class Gate:
             verdicts = [Verdict(list(each), keys, request.actor, now_ms) for _, each in units]
         else:
             verdicts = [Verdict(items, keys, request.actor, now_ms)]
-        return _Asked(request, done, self._rules, verdicts, 0, spent_s)
+        return _Asked(request, done, self._rules_of(standing), verdicts, 0, spent_s)
 
     def _judge(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
         """One round of asking. HOT."""
@@ -363,10 +367,11 @@ def _advance(asked: _Asked, steps: Steps, time: TimeSlice) -> Evaluation | None:
     """Run steps until they are _FINISHED, an evaluation is costly, or the slice ends. Hot path."""
     if time.left_s <= 0:
         return None
-    now = started = trio.current_time()
+    clock = time.clock
+    now = started = clock()
     end = started + time.left_s
     for step in steps:
-        now = trio.current_time()
+        now = clock()
         if step is not None or now >= end:
             break
     else:
@@ -390,10 +395,10 @@ def _with_verdict(asked: _Asked) -> bytes:
                 return _wrapped(request, [version, cause, [], REFUSE, refusal])
             # None of them is done, and the event becomes a dead letter that says why.
             replace_operations(request.args[3][verdict.items[0].unit], [[REFUSE, refusal]])
-        seen.update(verdict.seen)
-        notes += [(mode, *objection) for mode, objection in verdict.notes]
-    state = [version, list(seen.items()), notes[:VETO_NOTES_MAX]]
-    return _wrapped(request, [*state, request.name, request.args])
+        seen |= verdict.seen
+        notes += verdict.notes
+    del notes[VETO_NOTES_MAX:]
+    return _wrapped(request, [version, list(seen.items()), notes, request.name, request.args])
 
 
 def _wrapped(request: _Request, args: list[Any]) -> bytes:

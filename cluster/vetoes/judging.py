@@ -24,6 +24,7 @@ from hooks.vetoes.rule import IN_PLACE, Mode, OnFailure, Rule, Scope
 
 Steps = Iterator[Evaluation | None]
 
+_SCOPES_PER_STEP: Final = 8  # with so few rules, a write outside their scopes is no step
 _OF_THE_KEY: Final = frozenset(
     ("is_create", "version", "create_revision", "previous_revision", "existed")
 )
@@ -44,7 +45,7 @@ class Verdict:
         self.actor = actor  # who asks
         self.now_ms = now_ms
         self.refusal: Objection | None = None
-        self.notes: list[tuple[str, Objection]] = []
+        self.notes: list[tuple[str, ...]] = []  # the mode and the objection
         self.seen: dict[str, int] = {}  # key -> the revision by which it was judged
         self.code: dict[str, list[int]] = {}  # rule with code -> indexes of the items in its scope
         self.end_s = 0.0  # when the time of all code is over; 0: none was asked yet
@@ -67,7 +68,7 @@ class Verdict:
             self.refusal = found
             return True
         if len(self.notes) < VETO_NOTES_MAX:
-            self.notes.append((str(rule.mode), found))
+            self.notes.append((str(rule.mode), *found))
         return False
 
     def fail(self, rule: Rule, item: Item, reason: str) -> bool:
@@ -127,10 +128,11 @@ class Rules:
             if any(verdict.code for verdict in verdicts):
                 return
         for verdict in verdicts:
-            if self._reads_keys:
+            is_ordered = self._reads_keys and (len(verdicts) > 1 or len(verdict.items) > 1)
+            if is_ordered:
                 yield from verdict.keys.put_in_order(verdict.items)
             yield from self.judge(verdict)
-            if self._reads_keys and verdict.refusal is None:
+            if is_ordered and verdict.refusal is None:
                 verdict.keys.keep()
 
     def judge(self, verdict: Verdict) -> Steps:
@@ -152,7 +154,7 @@ class Rules:
                 yield None
                 if found is not True and each.object(verdict, item, found):
                     return
-            if delivery is None:
+            if delivery is None and len(self._conditions) > _SCOPES_PER_STEP:
                 yield None
 
     def code_for(

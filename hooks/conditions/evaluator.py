@@ -7,7 +7,8 @@ libraries hold the GIL. The worker starts with the first costly evaluation and s
 import os
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import cached_property
 from subprocess import PIPE
 from typing import Final
 
@@ -30,6 +31,11 @@ class TimeSlice:
     def __init__(self) -> None:
         self.left_s = SLICE_S
         self._turns = trio.Lock()
+
+    @cached_property
+    def clock(self) -> Callable[[], float]:
+        """The function behind `trio.current_time`, which is twice as fast when called directly."""
+        return trio.lowlevel.current_clock().current_time
 
     def renew(self) -> None:
         """Start a new slice. The caller knows that other tasks have run."""

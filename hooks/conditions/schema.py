@@ -55,6 +55,7 @@ class Schema:
             )
         if self._cost.comparisons and has_extreme_numbers(json.dumps(self._root).encode()):
             self._cost.compile_us = inf
+        self._cheap_bytes = self._cost.bytes_within(INLINE_NS_MAX)
         self._validator: jsonschema_rs.Validator | SchemaError | None = None
 
     def compile(self, inline: bool = False) -> "jsonschema_rs.Validator | SchemaError":
@@ -74,7 +75,11 @@ class Schema:
         payload = delivery.event.data[0]
         if not isinstance(payload, bytes) or len(payload) > CONDITION_JSON_BYTES_MAX:
             payload = b""  # `Facts` rejects it below
-        if inline and self._cost.validation_ns(payload) > INLINE_NS_MAX:
+        if (
+            inline
+            and len(payload) > self._cheap_bytes
+            and self._cost.validation_ns(payload) > INLINE_NS_MAX
+        ):
             raise Costly
         try:
             found: Any = Facts(delivery).value("json")

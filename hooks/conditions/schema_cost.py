@@ -69,6 +69,13 @@ class Cost:
             value_ns += (self.comparisons + self.unique * _UNIQUE_COMPARISONS) * _NUMBER_NS
         return values * value_ns + len(payload) * self.byte_ns
 
+    def bytes_within(self, limit_ns: int) -> int:
+        """Return a size up to which no payload's `validation_ns` exceeds a limit."""
+        worst = b"," * (size := 4_096) + b"0e000"
+        while size and self.validation_ns(worst[-size - 5 :]) > limit_ns:
+            size //= 2
+        return size
+
     def error_ns(self, payload: bytes) -> float:
         """Estimate the time to build the error of a schema that `has_branches`."""
         failures = _count_values(payload) * self.value_ns / _LOOKUP_NS

@@ -41,7 +41,7 @@ class Filters:
             return found
         if self.time.left_s <= 0 or definition.name in self.waiting:
             return None
-        started = trio.current_time()
+        started = self.time.clock()
         try:
             return routing.decide_filter(definition, delivery, inline=True)
         except Costly:
@@ -50,7 +50,7 @@ class Filters:
             self._nursery.start_soon(self._evaluate, definition, delivery)
             return None
         finally:
-            self.time.left_s -= trio.current_time() - started
+            self.time.left_s -= self.time.clock() - started
 
     def decide_and_keep(self, definition: HandlerDefinition, delivery: Delivery) -> Decision | None:
         """Like `decide`, for a caller that polls with the same event."""
@@ -109,12 +109,12 @@ class Router:
     async def _evaluate(self, evaluation: Evaluation) -> None:
         if self._time.left_s <= 0:
             await self._time.wait()
-        started = trio.current_time()
+        started = self._time.clock()
         try:
             evaluation.run(inline=True)
             return
         except Costly:
             pass  # repeated below, outside of the time slice
         finally:
-            self._time.left_s -= trio.current_time() - started
+            self._time.left_s -= self._time.clock() - started
         await self._evaluator.evaluate(evaluation)

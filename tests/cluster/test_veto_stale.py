@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import trio
 
 from cluster.answer import answer_of
 from cluster.errors import Malformed, Vetoed
@@ -99,13 +98,18 @@ async def test_schedules_and_members_are_not_refused_by_an_outdated_rule(change:
             await rule(cluster, **NEVER, require="false")
             with pytest.raises(Vetoed):
                 await gate.judge_deed(items, "test")
-            cluster.node.held = True
             commit_elsewhere(cluster, *change)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(gate.judge_deed, items, "test")
-                await until(lambda: cluster.node.waiting == 2)
-                cluster.node.release()
+            await gate.judge_deed(items, "test")
             assert counts(cluster) in ([], [(1, "mode" in change[1])])
+
+
+async def test_a_schedule_does_not_pass_a_rule_that_the_node_has_not_applied() -> None:
+    """Not even the first rule of the cluster."""
+    async with cluster_of(1) as cluster:
+        effects = list(effects_of([["put", ["k", b""]]], cluster.node.machine))
+        commit_elsewhere(cluster, "veto.define", {**NEVER, "require": "false"})
+        with pytest.raises(Vetoed):
+            await cluster.servers[0].gate.judge_deed(effects, "test")
 
 
 async def test_all_rules_see_the_same_revision(monkeypatch: pytest.MonkeyPatch) -> None:
