@@ -323,7 +323,8 @@ async def _verified(node: Node, principal: str, webhook: str) -> dict[str, Any]:
         problem = await _challenge(node, known)
         if problem is None:
             await node.client.deed(principal, "webhook.verified", [webhook, known.version])
-            known = endpoints.find(connection, webhook) or known
+            # a snapshot may have replaced the connection during the challenge
+            known = endpoints.find(node.machine.connection, webhook) or known
     return {**_facts(node, known), "problem": problem}
 
 
