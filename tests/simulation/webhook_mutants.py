@@ -2,45 +2,28 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable
-
 import pytest
 
 from cluster.client import Client
-from cluster.gateway import deliveries
+from cluster.gateway import deliveries, incoming
 from cluster.gateway.deliveries import Published
+from cluster.node import webhooks
+from hooks.configuration import webhook_settings
 from hooks.effects import Effect, put
-from hooks.replicated import failing
-from hooks.webhooks import signing
-from hooks.webhooks.exchange import Answer
-from tests.simulation.mutant import Mutant
+from hooks.execution.shaping import Shaping
+from hooks.execution.work import HandlerWork
+from hooks.replicated import deliveries as history
+from hooks.replicated import endpoints, failing
+from hooks.webhooks import delivering, forms, kept, senders
+from tests.simulation.mutant import Mutant, edit
 
-WEBHOOKS = {"workloads": ("webhooks",)}
-DELIVERIES = {"workloads": ("deliveries",)}
-
-
-def the_signature_is_of_another_spelling(patch: pytest.MonkeyPatch) -> None:
-    """The body is read and written again before it is signed: the same document, other bytes."""
-    headers = signing.headers
-
-    def sign(
-        secrets: Iterable[str], message_id: str, now_s: int, body: bytes, endpoint_id: str = ""
-    ) -> dict[str, str]:
-        again = json.dumps(json.loads(body), separators=(",", ":")).encode()
-        return headers(secrets, message_id, now_s, again, endpoint_id)
-
-    patch.setattr(signing, "headers", sign)
-
-
-def one_failure_disables(patch: pytest.MonkeyPatch) -> None:
-    """Nobody looks how long a receiver has failed."""
-    patch.setattr(failing, "_step", lambda *times: failing._Step.DISABLE)
-
-
-def every_answer_is_a_yes(patch: pytest.MonkeyPatch) -> None:
-    """As long as the receiver does not say that it has failed itself."""
-    patch.setattr(Answer, "is_taken", property(lambda answer: answer.status < 500))
+QUIET = {
+    "faults": {}, "membership_rate": 0.0, "safety_s": 2.0, "clients": 1, "think_s": 0.1,
+    "write_share": 0.1, "compact_entries": 0, "clocks_off_ms": 0,
+}  # fmt: skip
+"""A short run without faults, for bugs that need none."""
+WEBHOOKS = {**QUIET, "workloads": ("webhooks",)}
+DELIVERIES = {**QUIET, "workloads": ("deliveries",)}
 
 
 def a_replay_is_looked_for_first(patch: pytest.MonkeyPatch) -> None:
@@ -49,14 +32,14 @@ def a_replay_is_looked_for_first(patch: pytest.MonkeyPatch) -> None:
     async def publish_in_two_steps(
         client: Client, path: str, known_by: str, event: Effect, *, timeout_ms: int | None = None
     ) -> Published:
-        place = f"{deliveries.RECEIVED}{known_by}"
+        place = f"{deliveries.RECEIVED}{path}/{known_by}"
         found = await client.get(place, timeout_ms=timeout_ms)
         if found is not None:
             return Published(found.create_revision + 1, place, None)
         done = await client.txn([], [put(place, b""), event], timeout_ms=timeout_ms)
         return Published(int(done.results[1]), place, None)
 
-    patch.setattr(deliveries, "publish_once", publish_in_two_steps)
+    patch.setattr(incoming, "publish_once", publish_in_two_steps)
 
 
 def replays_are_forgotten_soon(patch: pytest.MonkeyPatch) -> None:
@@ -65,9 +48,155 @@ def replays_are_forgotten_soon(patch: pytest.MonkeyPatch) -> None:
 
 
 WEBHOOK_MUTANTS = [
-    Mutant(the_signature_is_of_another_spelling, "without a signature", pinned=WEBHOOKS),
-    Mutant(one_failure_disables, "was left alone|Webhooks are done", pinned=WEBHOOKS),
-    Mutant(every_answer_is_a_yes, "arrived wrongly, or never", pinned=WEBHOOKS),
-    Mutant(a_replay_is_looked_for_first, "was published twice", pinned=DELIVERIES),
-    Mutant(replays_are_forgotten_soon, "was published twice", pinned=DELIVERIES),
+    Mutant(
+        edit("a_retired_secret_still_signs", kept.lines, "now_ms < until_ms", "True"),
+        "active secrets|did not happen",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit("a_rotation_has_no_overlap", webhooks.rotate, "if until > now_ms", "if False"),
+        "active secrets|did not happen",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit("a_batch_has_the_id_of_its_last_event", forms.message_id, "count == 1", "True"),
+        "reuses the webhook-id",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit(
+            "a_key_has_no_queue",
+            HandlerWork.offer,
+            '"" if self._by_handler else key',
+            "str(revision)",
+        ),
+        "overtakes",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit("a_final_status_is_retried", webhook_settings.is_final, "status in finals or ", ""),
+        "which ended the event",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit(
+            "a_lost_connection_is_final",
+            delivering.Webhooks.run,
+            "TryAgain(str(error))",
+            "Refused(str(error))",
+        ),
+        "gave up",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit(
+            "retry_after_is_ignored",
+            delivering._refused,
+            "TryAgain(what, after_ms,",
+            "TryAgain(what, None,",
+        ),
+        "comes too soon",
+        pinned=WEBHOOKS,
+        begin=2,
+    ),
+    Mutant(
+        edit(
+            "an_overloaded_receiver_gets_more",
+            delivering._refused,
+            "answer.status in _SLOWER",
+            "False",
+        ),
+        "ignores the hold",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit("a_receiver_cannot_disable", delivering.Webhooks.run, 'wish == "disable"', "False"),
+        "stayed enabled",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit(
+            "a_new_url_needs_no_proof",
+            webhooks.update,
+            'merged["url"] != known.definition["url"]',
+            "False",
+        ),
+        "verification|no valid proof",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit("the_breaker_never_opens", Shaping.end, "self.definition.breaker_failures", "0"),
+        "ignores the breaker",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit(
+            "a_success_does_not_end_the_count",
+            failing.note,
+            '"DELETE FROM failing_handlers WHERE name = ?"',
+            '"SELECT ?"',
+        ),
+        "after a success",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit("the_warning_gives_no_time", failing._step, "now_ms - warned_ms >= notice_ms", "True"),
+        "timely warning",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit("recover_skips_its_first_millisecond", webhooks.recover, ">= since_ms", "> since_ms"),
+        "left dead letter",
+        pinned=WEBHOOKS,
+        begin=2,
+    ),
+    Mutant(
+        edit(
+            "enable_ignores_its_start",
+            webhooks.enable,
+            '"hook.enable", [webhook, start]',
+            '"hook.enable", [webhook, None]',
+        ),
+        "the start",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit(
+            "the_history_outlives_its_webhook",
+            endpoints.delete,
+            "deliveries.forget(connection, endpoint)",
+            "pass",
+        ),
+        "was not made",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit("pages_of_the_history_overlap", history.page, "number < ?", "number <= ?"),
+        "the history",
+        pinned=WEBHOOKS,
+    ),
+    Mutant(
+        edit(
+            "an_old_request_is_taken", senders._is_recent, "abs(now - int(sent))", "int(sent) - now"
+        ),
+        "a forged request",
+        pinned=DELIVERIES,
+    ),
+    Mutant(
+        edit(
+            "only_the_first_secret_counts",
+            senders.is_from,
+            "map(holds, secrets)",
+            "map(holds, [*secrets][:1])",
+        ),
+        "is genuine",
+        pinned=DELIVERIES,
+    ),
+    Mutant(
+        edit("a_repetition_gets_no_reply", incoming.Receiver._ask, "keep=True", "keep=False"),
+        "would get no reply",
+        pinned=DELIVERIES,
+    ),
+    Mutant(a_replay_is_looked_for_first, "was published twice", pinned=DELIVERIES, begin=1),
+    Mutant(replays_are_forgotten_soon, "twice|four days", pinned=DELIVERIES),
 ]

@@ -1,133 +1,216 @@
-"""A webhook whose receiver is slow, flaky and lying: each write of a key arrives, in order per key.
+"""Outgoing webhooks while nodes die, checked against the promises of docs/webhooks.md.
 
-The receiver knows the secret, and looks at the bytes as they came. It is gone for a while now and
-then, says that it failed when it has taken an event, and wants pauses.
+A shop publishes events. Owners create and manage webhooks through the API (`webhook_owner.py`).
+One more webhook is defined in the nodes' files, and its receiver is gone for long again and again.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from hooks.configuration.definition import HandlerType, group_name
+from hooks.configuration.definition import HandlerType
+from hooks.effects import publish
 from hooks.registry import Registry
-from hooks.webhooks import signing
-from hooks.webhooks.delivering import Webhooks as Runner
-from hooks.webhooks.exchange import Answer, NotSent, Sender
 from pubsub.events import Event
+from simulation.history import Outcome
 from simulation.node.machine import Machine
-from simulation.node.workloads import Workload
-from simulation.node.workloads.judging import WRITES, are_past_writes, refuse_disorder
+from simulation.node.workloads import webhook_checks as checks
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.node.workloads.committed import committed_entries
+from simulation.node.workloads.health import Health
+from simulation.node.workloads.webhook_model import TOPICS, Secret, State, Version, Webhook
+from simulation.node.workloads.webhook_owner import Owner
+from simulation.node.workloads.webhook_receiver import Network, Outlet, Request
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
+    from cluster.client import Client
     from simulation.node.world import World
 
-NAME: Final = "tell"
-SECRET: Final = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
-TABLE: Final = f"""
+NUMBER_FROM: Final = 1_300
+"""Their hosts are not those of other clients."""
+OWNERS: Final = 2
+KEYS: Final = 4
+POISONED: Final = 0.06
+ALERT: Final = "shop.alert"
+FILE_SECRETS: Final = (
+    "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw",
+    "whsec_c2Vjb25kIHNlY3JldCBvZiB0aGUgZmlsZQ==",
+)
+DISABLE_AFTER_S: Final = 1.5
+REPORTED_S: Final = 0.25
+"""A healthy cluster learns of a success within this time."""
+IN_FILE: Final = {
+    "url": "https://alerts.example/",
+    "pattern": ALERT,
+    "order_by": "handler",
+    "on_failure": "block",
+    "retry_pauses": ["30ms"],
+    "breaker_failures": 3,
+    "breaker_open_ms": 150,
+    "disable_after_ms": int(DISABLE_AFTER_S * 1000),
+}
+TABLE: Final = """
 [[hooks.handlers]]
-name = "{NAME}"
+name = "alerts"
 type = "webhook"
-pattern = "{WRITES}"
 start = "earliest"
-url = "https://receiver.example/"
 secret_file = "receiver.secret"
-timeout = "1s"
-retry_pauses = ["50ms", "200ms"]
-on_failure = "block"
-breaker_failures = 5
-breaker_open = "300ms"
-"""
-TAKES_S: Final = 0.05
-GONE_EVERY_S, GONE_S = 5.0, 2.0
-STATUSES: Final = (500, 503, 429, 404, 302)
+""" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in IN_FILE.items())
 
 
-class Receiver(Sender):
-    """Implements `Sender` for one machine: nothing leaves the run."""
-
-    def __init__(self, workload: Webhooks, machine: Machine) -> None:
-        self._workload = workload
-        self._machine = machine
-
-    async def post(
-        self, url: str, headers: Mapping[str, str], body: bytes, rest_s: float | None = None
-    ) -> Answer:
-        """Take a request, or not, and say so, or not."""
-        workload, random, life = self._workload, self._workload.random, self._machine.lives
-        await trio.sleep(random.random() * TAKES_S)
-        if workload.is_gone or not self._machine.is_connected or self._machine.lives != life:
-            raise NotSent("nobody is there")
-        mood = 1.0 if workload.is_good else random.random()
-        if mood < 0.1:
-            status = random.choice(STATUSES)
-            pause = {"retry-after": "1"} if status in (429, 503) else {}
-            return Answer(status, pause, b"not now")
-        if not workload.take(headers, body):
-            return Answer(401, {}, b"")
-        if mood < 0.15:
-            raise NotSent("the connection was reset")
-        if mood < 0.17:
-            await trio.sleep_forever()
-        return Answer(500 if mood < 0.2 else 204, {}, b"")
-
-
-class Webhooks(Workload):
-    """What has arrived, judged."""
+class Webhooks(ClientsWorkload):
+    """Runs the clients and the receivers, and checks what they recorded."""
 
     def __init__(self, world: World, random: Random) -> None:
-        super().__init__(world, random)
-        self.arrived: dict[tuple[str, int], None] = {}  # by key and revision, as they came first
-        self.forged = 0
-        self.is_good = False  # the faults are over
-        self.is_gone = False
+        super().__init__(world, random, Shop, [NUMBER_FROM])
+        self.health = Health(world)
+        self.network = Network(random)
+        self.outlets: dict[str, Outlet] = {}  # by machine
+        self.secrets = list(FILE_SECRETS)  # and tokens
+        self.shown: list[str] = []  # responses that must have none of them
+        self.owners = [
+            Owner(world, NUMBER_FROM + 2 + number, Random(random.getrandbits(64)), self)
+            for number in range(OWNERS)
+        ]
+        self.outage = Outage(world, NUMBER_FROM + 1, Random(random.getrandbits(64)), self)
+        self.clients += [*self.owners, self.outage]
+        self._known = 0
+
+    @property
+    def is_published(self) -> bool:
+        """Return whether the shop has published its last event."""
+        return self.clients[0].stopped
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
-        (self.world.site.folder / machine.name / "receiver.secret").write_text(SECRET)
         machine.handlers += TABLE
-        registry.built_in[HandlerType.WEBHOOK] = Runner(Receiver(self, machine))
+        self.outage.write_secrets(machine.name)
+        outlet = self.outlets[machine.name] = Outlet(self.world, machine, self.network)
+        registry.built_in[HandlerType.WEBHOOK] = outlet
 
     def begin(self, nursery: trio.Nursery) -> None:
         """See `Workload`."""
-        nursery.start_soon(self._come_and_go)
+        super().begin(nursery)
+        nursery.start_soon(self.health.run)
 
     def stop(self) -> None:
-        """See `Workload`."""
-        self.is_good, self.is_gone = True, False
+        """Let the clients stop by themselves: some promises need a healthy cluster."""
 
-    def is_done(self) -> bool:
-        """See `Workload`."""
-        return bool(self.forged) or are_past_writes(self.world.any_node(), [group_name(NAME)])
-
-    def take(self, headers: Mapping[str, str], body: bytes) -> bool:
-        """Note a request, if it is from somebody who knows the secret."""
-        if not signing.holds([SECRET], headers, int(headers[signing.TIMESTAMP]), body):
-            self.forged += 1
-            return False
-        revision = int(headers[signing.ID].rpartition("-")[2])
-        self.arrived.setdefault((json.loads(body)["data"]["key"], revision))
-        return True
+    def payload(self, random: Random) -> str:
+        """Make the payload of an event. `known` is a revision that all nodes act on by now."""
+        members = [self.outlets[machine.name] for machine in self.world.members()]
+        known = min((each.known[0] for each in members if each.machine.is_alive), default=0)
+        self._known = max(self._known, known)
+        event = {"total": random.randrange(100), "note": '"{token}" \\ é', "known": self._known}
+        return json.dumps({**event, "poison": random.random() < POISONED})
 
     def check(self, events: Sequence[Event]) -> None:
-        """Hold what has arrived against the log."""
-        if self.forged:
-            raise Violation(f"{self.forged} requests without a signature that holds")
-        if any(event.topic == "hooks.hook.disabled" for event in events):
-            raise Violation("a receiver that came back was left alone")
-        wanted = {(event.key, event.revision) for event in events if event.topic == WRITES}
-        if wanted != self.arrived.keys():
-            raise Violation(f"{len(wanted ^ self.arrived.keys())} events arrived wrongly, or never")
-        refuse_disorder(NAME, self.arrived)
+        """See `Workload`."""
+        node = self.world.any_node()
+        assert node is not None, "all nodes agree"
+        for receiver in self.network.receivers.values():
+            receiver.webhook.follow(events)
+            checks.check_requests(receiver, str(node.cluster_id))
+            checks.check_disabling(receiver, self.network.receivers.values())
+            for owner in self.owners:
+                if receiver.webhook.name.startswith(f"ep_{owner.number}"):
+                    owner.check_enabling(receiver.webhook)
+        checks.check_breaker(self.outage.receiver, self.health.since_s)
+        checks.check_long_failure(self.outage.receiver.webhook, committed_entries(self.world))
+        logs = (machine.log.getvalue() for machine in self.world.machines.values())
+        public = "".join((repr(events), *logs, *self.shown))
+        if any(secret in public for secret in self.secrets):
+            raise Violation("a secret or a token is in an event, a log line or a listing")
 
-    async def _come_and_go(self) -> None:
-        while not self.is_good:
-            await trio.sleep(self.random.random() * GONE_EVERY_S)
-            self.is_gone = not self.is_good
-            await trio.sleep(self.random.random() * GONE_S)
-            self.is_gone = False
+
+class Shop(LoopingClient[Webhooks]):
+    """Publishes events until the owners have taken all their steps."""
+
+    async def operate(self, client: Client) -> None:
+        random, workload = self.random, self.workload
+        if not any(owner.steps for owner in workload.owners):
+            self.stopping = True
+            return
+        events = [
+            publish(
+                random.choice(TOPICS), workload.payload(random), key=f"o{random.randrange(KEYS)}"
+            )
+            for _ in range(random.randint(1, 2 + round(10 * self.world.options.think_s)))
+        ]
+        await self.ask("publish orders", client.txn([], events))
+        await trio.sleep(0.1)
+
+
+class Outage(LoopingClient[Webhooks]):
+    """Lets the receiver of the webhook in the files fail until the webhook is disabled.
+
+    The receiver takes one event in the middle of each outage, which must restart the count. The
+    last outage happens in a healthy cluster.
+    """
+
+    def __init__(self, world: World, number: int, random: Random, workload: Webhooks) -> None:
+        super().__init__(world, number, random, workload)
+        self._version = Version(IN_FILE, [Secret(FILE_SECRETS[0])])
+        webhook = Webhook("alerts", "alerts.example", [self._version], 0, [State(0, 0, True)])
+        self.receiver = workload.network.add(webhook)
+        self.receiver.is_flaky, self.receiver.in_file = False, self._version
+
+    def write_secrets(self, machine: str) -> None:
+        """Write the current secrets to the file of a machine."""
+        lines = (f"{secret.text}\n" for secret in self._version.secrets)
+        (self.world.site.folder / machine / "receiver.secret").write_text("".join(lines))
+
+    def _rotate(self) -> None:
+        lines = self.random.sample(FILE_SECRETS, self.random.randint(1, 2))
+        self._version = self.receiver.in_file = Version(IN_FILE, [Secret(line) for line in lines])
+        for machine in self.world.machines:
+            self.write_secrets(machine)
+
+    def _is_enabled(self) -> bool:
+        self.receiver.webhook.follow(self.world.archive.events)
+        return self.receiver.webhook.state.is_enabled
+
+    async def operate(self, client: Client) -> None:
+        receiver, health = self.receiver, self.workload.health
+        receiver.is_gone, first = True, len(receiver.requests)
+        alerts = [publish(ALERT, self.workload.payload(self.random), key=key) for key in "abc"]
+        if (await self.ask("publish alerts", client.txn([], alerts))).outcome is not Outcome.OK:
+            return
+        await self._wait_while_failing(first, 0.6 * DISABLE_AFTER_S)
+        self._rotate()
+        receiver.exceptions, first = 1, len(receiver.requests)
+        await self._wait_while_failing(first, DISABLE_AFTER_S + 1)
+        success = next((each for each in receiver.requests[first - 1 :] if each.is_taken), None)
+        is_healthy = success is not None and health.since_s <= success.sent_s
+        if success is not None and is_healthy:
+            if self._is_enabled():
+                raise Violation("alerts is still enabled after its receiver has failed for long")
+            disabled = receiver.webhook.about("hooks.hook.disabled")[-1]
+            after_s = self.world.archive.seen_s[disabled.revision - 1] - self._time_s(success)
+            if REPORTED_S < after_s < DISABLE_AFTER_S - 0.01:
+                raise Violation(f"alerts was disabled {after_s:.2f} s after a success")
+        receiver.is_gone, receiver.exceptions = False, 0
+        while not self._is_enabled() or checks.missing(receiver):
+            if not self._is_enabled():
+                await self.ask("enable alerts", client.hooks.enable("alerts"))
+            await trio.sleep(0.1)
+        self.stopping = is_healthy
+
+    def _time_s(self, request: Request) -> float:
+        return request.ended_s + self.world.observer.sky.slept_ms / 1000
+
+    async def _wait_while_failing(self, first: int, seconds: float) -> None:
+        """Wait until the webhook is disabled, or until one node has failed for so long."""
+        while self._is_enabled():
+            requests = self.receiver.requests[first:]
+            token = requests[-1].context.fencing_token if requests else None
+            times = [each.sent_s for each in requests if each.context.fencing_token == token]
+            if times and times[-1] - times[0] >= seconds:
+                return
+            await trio.sleep(0.05)

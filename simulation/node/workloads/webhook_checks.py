@@ -1,0 +1,316 @@
+"""The promises of docs/webhooks.md that the recorded requests and the log must keep."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
+from typing import Any, Final
+
+from pubsub.events import Event
+from simulation.node.workloads.committed import Committed
+from simulation.node.workloads.webhook_model import (
+    Version,
+    Webhook,
+    is_body_of,
+    own_headers,
+    signature,
+)
+from simulation.node.workloads.webhook_receiver import Receiver, Request
+from simulation.violation import Violation
+
+ROUNDING_S: Final = 0.003
+"""Nodes count in whole milliseconds."""
+HISTORY_MS: Final = 30 * 86_400_000
+OVERLOADED: Final = (429, 502, 503, 504)
+FAILED_FOR_LONG: Final = "its receiver has failed for long"
+
+
+def check_requests(receiver: Receiver, cluster_id: str) -> None:
+    """Check every request of one webhook by itself, and against the earlier ones."""
+    webhook, attempts = receiver.webhook, receiver.attempts
+    for request in attempts:
+        _check_content(receiver, request, cluster_id)
+    _check_ids(webhook, attempts)
+    _check_given_up(webhook, attempts)
+    _check_order(webhook, attempts)
+    _check_retries(webhook, attempts)
+    _check_holds(webhook, attempts)
+
+
+def _check_content(receiver: Receiver, request: Request, cluster_id: str) -> None:
+    webhook = receiver.webhook
+    states = webhook.states_between(*request.known)
+    versions = [webhook.versions[each.version] for each in states if each.version is not None]
+    if not any(state.is_enabled and state.version is not None for state in states):
+        raise _broken(webhook, request, "was sent while the webhook was disabled or deleted")
+    if request.in_file is not None:
+        versions = [request.in_file]
+    versions = [version for version in versions if _has_settings(request, version.settings)]
+    if not versions:
+        raise _broken(webhook, request, "has the URL or headers of other settings")
+    proofs = receiver.proofs[request.url]
+    if all(each.needs_proof for each in versions) and min(proofs, default=math.inf) > request.began:
+        raise _broken(webhook, request, "was sent before the receiver passed the verification")
+    if not any(is_signed(webhook, request, version) for version in versions):
+        raise _broken(webhook, request, "is not signed with exactly the active secrets")
+    positions = request.positions
+    if positions != sorted(positions) or len(positions) > webhook.settings.get("batch_max", 1):
+        raise _broken(webhook, request, "is a batch that is too large or out of order")
+    if any(each not in webhook.events for each in positions):
+        raise _broken(webhook, request, "has an event from outside the life of the webhook")
+    events = [webhook.events[position] for position in positions]
+    if any(True not in webhook.verdicts(event) for event in events):
+        raise _broken(webhook, request, "has an event that the pattern or filter excludes")
+    headers, body = request.headers, request.body
+    if not any(is_body_of(events, each.settings, cluster_id, headers, body) for each in versions):
+        raise _broken(webhook, request, f"has a wrong body: {body!r}")
+
+
+def _has_settings(request: Request, settings: Mapping[str, Any]) -> bool:
+    wanted = own_headers(settings)
+    found = {name: request.headers.get(name) for name in wanted}
+    return request.url == settings["url"] and found == wanted
+
+
+def is_signed(webhook: Webhook, request: Request, version: Version) -> bool:
+    """Return whether a request has the time, and one signature for each active secret."""
+    if request.headers["webhook-timestamp"] != str(request.wall_ms // 1000):
+        return False
+    shown, unknown = request.headers.get("webhook-signature", "").split(), 0
+    for text, earliest_end_ms, latest_end_ms in version.secrets:
+        if request.wall_ms >= latest_end_ms:
+            continue
+        if text is None:
+            unknown += 1
+        elif (right := signature(text, webhook.name, request.headers, request.body)) in shown:
+            shown.remove(right)
+        elif request.wall_ms < earliest_end_ms:
+            return False
+    return len(shown) <= unknown
+
+
+def _check_ids(webhook: Webhook, attempts: list[Request]) -> None:
+    """Check that two requests have the same `webhook-id` exactly if they have the same events."""
+    ids: dict[tuple[int, ...], str] = {}
+    contents: dict[str, tuple[int, ...]] = {}
+    for request in attempts:
+        identity = request.headers["webhook-id"]
+        content = tuple(webhook.events[position].revision for position in request.positions)
+        if ids.setdefault(content, identity) != identity:
+            raise _broken(webhook, request, "has another webhook-id than the earlier attempt")
+        if contents.setdefault(identity, content) != content:
+            raise _broken(webhook, request, f"reuses the webhook-id of {contents[identity]}")
+
+
+def _check_order(webhook: Webhook, attempts: list[Request]) -> None:
+    """Check that no event is sent before the earlier ones of its key are taken or given up."""
+    settled: dict[int, float] = {}
+    for request in attempts:
+        if request.is_taken or _may_give_up(webhook, request):
+            for position in request.positions:
+                settled[position] = min(request.ended, settled.get(position, math.inf))
+    queues: defaultdict[str | None, list[int]] = defaultdict(list)
+    for position, event in webhook.wanted().items():
+        queues[_order_key(webhook, event)].append(position)
+    for request in attempts:
+        positions = request.positions
+        for position in positions:
+            for earlier in queues[_order_key(webhook, webhook.events[position])]:
+                if earlier >= position:
+                    break
+                if earlier not in positions and settled.get(earlier, math.inf) > request.began:
+                    raise _broken(webhook, request, f"overtakes event {earlier}")
+
+
+def _order_key(webhook: Webhook, event: Event) -> str | None:
+    return None if webhook.settings.get("order_by") == "handler" else event.key
+
+
+def _is_final(webhook: Webhook, request: Request) -> bool:
+    answer = request.answer
+    return answer is not None and (
+        request.wish == "abort-message" or webhook.is_final(answer.status)
+    )
+
+
+def _may_give_up(webhook: Webhook, request: Request) -> bool:
+    """Return whether a failure of this request ends the attempts at its event."""
+    is_last = request.context.attempt > len(webhook.settings["retry_pauses"])
+    is_alone = len(request.positions) == 1
+    return webhook.on_failure != "block" and is_alone and (is_last or _is_final(webhook, request))
+
+
+def _check_retries(webhook: Webhook, attempts: list[Request]) -> None:
+    """Check which answers are retried, and how soon, while a partition keeps its owner."""
+    pauses_s = [int(text.removesuffix("ms")) / 1000 for text in webhook.settings["retry_pauses"]]
+    wanted = webhook.wanted()
+    previous: dict[tuple[int, int], Request] = {}  # by fencing token and position
+    for request in attempts:
+        number = request.context.attempt
+        for position in request.positions:
+            before = previous.get((request.context.fencing_token, position))
+            previous[request.context.fencing_token, position] = request
+            if position in wanted and number > (
+                1 if before is None else before.context.attempt + 1
+            ):
+                raise _broken(webhook, request, "skips an attempt")
+            if before is None:
+                continue
+            if before.is_complete and (before.is_taken or _may_give_up(webhook, before)):
+                raise _broken(webhook, request, f"repeats {before}, which ended the event")
+            if number == before.context.attempt + 1:
+                pause_s = pauses_s[min(number - 1, len(pauses_s)) - 1]
+                if before.is_complete:
+                    pause_s = max(pause_s, before.retry_after_s)
+                if request.sent_s < before.ended_s + pause_s - ROUNDING_S:
+                    raise _broken(webhook, request, f"comes too soon after {before}")
+
+
+def _check_holds(webhook: Webhook, attempts: list[Request]) -> None:
+    """Check that a node sends nothing for a while after the receiver said it is overloaded."""
+    by_service: defaultdict[int, list[Request]] = defaultdict(list)
+    for request in attempts:
+        by_service[id(request.context.clients)].append(request)  # a reload makes another one
+    for requests in by_service.values():
+        failures = [request for request in requests if not request.is_taken or request.wish]
+        for held in failures:
+            if held.answer is None or held.answer.status not in OVERLOADED or not held.is_complete:
+                continue
+            earlier = (each for each in failures if each.ended < held.ended)
+            if any(each.ended_tick >= held.sent_tick - 1 for each in earlier):
+                continue  # attempts that were running when the breaker opened do not count
+            until_s = held.ended_s + (held.retry_after_s or _breaker_open_s(webhook)) - ROUNDING_S
+            for request in requests:
+                if request.sent_tick > held.ended_tick + 1 and request.sent_s < until_s:
+                    raise _broken(webhook, request, f"ignores the hold after {held}")
+
+
+def _breaker_open_s(webhook: Webhook) -> float:
+    return int(webhook.settings["breaker_open_ms"]) / 1000
+
+
+def _check_given_up(webhook: Webhook, attempts: list[Request]) -> None:
+    """Check that an event is given up only after a final answer or its last attempt."""
+    wanted = webhook.wanted()
+    verdict = "skipped" if webhook.on_failure == "skip" else "dead_letter"
+    last = {
+        (request.positions[0], request.context.attempt)
+        for request in attempts
+        if _may_give_up(webhook, request) and not (request.is_taken and request.is_complete)
+    }
+    for event in webhook.about("hooks.hook.failed"):
+        _, position, _, _, number, error, _, outcome = event.data
+        if position not in wanted and "does not match the current pattern" in error:
+            continue
+        if (position, number) not in last or outcome != verdict:
+            raise Violation(f"{webhook.name} gave up {position} at attempt {number}: {error}")
+
+
+def check_disabling(receiver: Receiver, receivers: Iterable[Receiver]) -> None:
+    """Check that the header `webhook-delivery: disable` disables the webhook, and only that. The
+    last answer to a deleted webhook may disable its successor of the same name."""
+    webhook = receiver.webhook
+    asked = [request for request in receiver.attempts if request.wish == "disable"]
+    for request in asked:
+        states = webhook.states_between(request.known[1], request.ended_revision)
+        if request.is_complete and all(
+            each.is_enabled and each.version is not None for each in states
+        ):
+            raise _broken(webhook, request, "asked to disable the webhook, which stayed enabled")
+    reasons = [str(event.data[1]) for event in webhook.about("hooks.hook.disabled")]
+    namesakes = (each for each in receivers if each.webhook.name == webhook.name)
+    wishes = sum(request.wish == "disable" for each in namesakes for request in each.attempts)
+    if sum("webhook-delivery" in reason for reason in reasons) > wishes:
+        raise Violation(f"{webhook.name} was disabled by an answer that did not ask for it")
+    if "disable_after_ms" not in webhook.settings and any(
+        FAILED_FOR_LONG in each for each in reasons
+    ):
+        raise Violation(f"{webhook.name} was disabled before it had failed for five days")
+
+
+def check_breaker(receiver: Receiver, healthy_since_s: float) -> None:
+    """Check when the breaker opens, for a webhook that sends one request at a time."""
+    webhook = receiver.webhook
+    failures, is_exact = 0, False  # in a row; whether the breaker has counted the same
+    for before, request in pairwise(receiver.attempts):
+        if not before.is_complete or before.context.fencing_token != request.context.fencing_token:
+            failures, is_exact = 0, False
+            continue
+        failures, is_exact = (0, True) if before.is_taken else (failures + 1, is_exact)
+        is_open = request.sent_s >= before.ended_s + _breaker_open_s(webhook) - ROUNDING_S
+        is_retry = request.context.attempt == before.context.attempt + 1
+        if failures >= webhook.settings["breaker_failures"]:
+            if not is_open:
+                raise _broken(webhook, request, f"ignores the breaker after {failures} failures")
+        elif is_open and is_exact and is_retry and before.sent_s > healthy_since_s:
+            raise _broken(webhook, request, f"was held back after only {failures} failures")
+
+
+def check_long_failure(webhook: Webhook, entries: Mapping[int, Committed]) -> None:
+    """Check that a warning comes after four fifths of `disable_after`, and a fifth before."""
+    limit_ms = webhook.settings["disable_after_ms"]
+    counted_from, warning = webhook.news[0], None
+
+    def elapsed_ms(first: Event, last: Event) -> float:
+        if first.log_index not in entries or last.log_index not in entries:
+            return math.inf
+        return entries[last.log_index].elapsed_ms - entries[first.log_index].elapsed_ms
+
+    for event in webhook.news:
+        if event.topic == "hooks.hook.enabled":
+            counted_from, warning = event, None
+        elif event.topic == "hooks.webhook.disabling":
+            warning, (_, since_ms, until_ms, _) = event, event.data
+            failed_ms = min(event.wall_ms - since_ms, elapsed_ms(counted_from, event))
+            if failed_ms < limit_ms * 4 // 5 or until_ms != event.wall_ms + limit_ms // 5:
+                raise Violation(f"{webhook.name} has an early or wrong warning: {event.data}")
+        elif event.topic == "hooks.hook.disabled" and (
+            warning is None or elapsed_ms(warning, event) < limit_ms // 5
+        ):
+            raise Violation(f"{webhook.name} was disabled without a timely warning")
+
+
+def missing(receiver: Receiver) -> list[int]:
+    """Return the positions of wanted events that were neither taken nor given up."""
+    done = {event.data[1] for event in receiver.webhook.about("hooks.hook.failed")}
+    done.update(*(request.positions for request in receiver.attempts if request.is_taken))
+    return [position for position in receiver.webhook.wanted() if position not in done]
+
+
+def check_history(receiver: Receiver, rows: Sequence[Mapping[str, Any]], now_ms: int) -> list[int]:
+    """Check that each row of `deliveries` is one real attempt, the newest first. Return the
+    positions of the wanted events whose last attempt has no row yet."""
+    webhook = receiver.webhook
+    numbers = [row["number"] for row in rows]
+    is_whole = all(each.wall_ms > now_ms - HISTORY_MS for each in receiver.attempts)  # clocks jump
+    if numbers != (list(range(len(rows), 0, -1)) if is_whole else sorted(set(numbers))[::-1]):
+        raise Violation(f"the history of {webhook.name} has a gap, a repetition or a wrong order")
+    requests: defaultdict[tuple[object, ...], list[Request]] = defaultdict(list)
+    for request in receiver.attempts:
+        identity, context = request.headers["webhook-id"], request.context
+        status = request.answer and request.answer.status
+        requests[identity, context.event.revision, context.attempt, status].append(request)
+    recorded: set[int] = set()
+    matched: defaultdict[tuple[object, ...], int] = defaultdict(int)
+    for row in rows:
+        if "status" not in row:  # no answer came
+            continue
+        key = (row["id"], row["revision"], row["attempt"], row["status"])
+        matched[key] += 1
+        if matched[key] > len(requests[key]):
+            raise Violation(
+                f"the history of {webhook.name} has an attempt that was not made: {row}"
+            )
+        recorded.update(*(request.positions for request in requests[key] if request.is_taken))
+    attempts = {(row["revision"], row["attempt"]) for row in rows if "error" in row}
+    for event in webhook.about("hooks.hook.failed"):
+        _, position, _, _, number, *_ = event.data
+        if (webhook.events[position].revision, number) in attempts:
+            recorded.add(position)
+    return [position for position in webhook.wanted() if is_whole and position not in recorded]
+
+
+def _broken(webhook: Webhook, request: Request, what: str) -> Violation:
+    return Violation(f"{webhook.name}: {request} {what}")

@@ -1,0 +1,232 @@
+"""What docs/webhooks.md says a webhook must send, given what its owner requested and the log.
+
+The model calls no code of the product. It has its own patterns, signatures and bodies.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from hmac import digest
+from typing import Any, Final, NamedTuple
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from pubsub.events import Event
+
+TOPICS: Final = (
+    "shop.order.created", "shop.order.paid", "shop.refund.created", "shop.order.item.added",
+)  # fmt: skip
+FILTER: Final = "json.total > 30"
+TEMPLATE: Final = '{"what": "{event.topic}: {json.note:9}", "sum": "{json.total}", "k": "{token}"}'
+GATEWAY: Final = "https://gateway.example"
+AGAIN: Final = ("hooks.group.event_replayed", "hooks.group.event_redriven")
+ABOUT: Final = ("hooks.hook.", "hooks.webhook.")
+DEFINITIONS: Final = ("webhook.create", "webhook.update", "webhook.rotate")
+
+
+class Secret(NamedTuple):
+    """A secret signs until a time that lies between two bounds, by the sending node's clock."""
+
+    text: str | None  # None: the cluster drew it, and the response was lost
+    earliest_end_ms: float = math.inf
+    latest_end_ms: float = math.inf
+
+
+@dataclass
+class Version:
+    """One definition of a webhook."""
+
+    settings: Mapping[str, Any]  # with `url` and `pattern`
+    secrets: list[Secret]
+    needs_proof: bool = False
+
+    def matches(self, event: Event) -> bool:
+        """Return whether an event passes the pattern and the filter."""
+        pattern = re.escape(self.settings["pattern"]).replace(r"\*", "[^.]+").replace(">", ".+")
+        if not re.fullmatch(pattern, event.topic):
+            return False
+        return not self.settings.get("filter") or json.loads(event.payload)["total"] > 30
+
+
+class State(NamedTuple):
+    """What holds for a webhook from a revision on."""
+
+    revision: int
+    version: int | None  # index into `Webhook.versions`; None before creation and after deletion
+    is_enabled: bool
+
+
+@dataclass
+class Webhook:
+    """One webhook from its creation to its deletion. A later one may have the same name."""
+
+    name: str
+    host: str  # of its receiver, and of no other webhook's
+    versions: list[Version]  # the last one may be requested and not committed
+    read_up_to: int  # revision
+    states: list[State] = field(default_factory=lambda: [State(0, None, True)])
+    news: list[Event] = field(default_factory=list)  # the cluster's own events about it
+    events: dict[int, Event] = field(default_factory=dict)  # by position: what it may be sent
+    skipped_below: int = 0  # `enable` with a start may have skipped the positions below this
+    is_deleted: bool = False
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """Return the first settings. Form, order, batches and retries never change."""
+        return self.versions[0].settings
+
+    @property
+    def state(self) -> State:
+        return self.states[-1]
+
+    @property
+    def on_failure(self) -> str:
+        return str(self.settings.get("on_failure", "dead_letter"))
+
+    def follow(self, log: Sequence[Event]) -> None:
+        """Read the events that are new since the last call."""
+        for event in log[self.read_up_to :]:
+            if not event.is_system:
+                was_created = self.is_deleted or self.state.version is not None
+                if was_created and event.topic.startswith("shop."):
+                    self.events[event.revision] = event
+            elif self.is_deleted:
+                continue
+            elif event.topic in AGAIN and event.data[0] == f"hook.{self.name}":
+                self.news.append(event)
+                self.events[event.revision] = log[event.data[1] - 1]
+            elif event.topic == "hooks.audit.changed" and event.data[2] == self.name:
+                self._note_request(event.revision, event.data[1])
+            elif event.topic.startswith(ABOUT) and event.data[0] == self.name:
+                self._note_news(event)
+        self.read_up_to = len(log)
+
+    def _note_request(self, revision: int, request: str) -> None:
+        version = self.state.version
+        if request in DEFINITIONS:
+            version = 0 if version is None else version + 1
+        elif request == "webhook.delete" and version is not None:
+            version, self.is_deleted = None, True
+        self.states.append(State(revision, version, self.state.is_enabled))
+
+    def _note_news(self, event: Event) -> None:
+        self.news.append(event)
+        if event.topic in ("hooks.hook.enabled", "hooks.hook.disabled"):
+            is_enabled = event.topic == "hooks.hook.enabled"
+            self.states.append(State(event.revision, self.state.version, is_enabled))
+
+    def about(self, *topics: str) -> list[Event]:
+        """Return the cluster's events of these topics about this webhook."""
+        return [event for event in self.news if event.topic in topics]
+
+    def states_between(self, first: int, last: float) -> list[State]:
+        """Return every state that holds at some revision from `first` to `last`."""
+        before = [state for state in self.states if state.revision <= first]
+        return [before[-1], *(state for state in self.states if first < state.revision <= last)]
+
+    def verdicts(self, event: Event) -> set[bool]:
+        """Return whether the event matches, by every version that a node may have read it with."""
+        states = self.states_between(json.loads(event.payload)["known"], math.inf)
+        versions = {state.version for state in states if state.version is not None}
+        return {self.versions[version].matches(event) for version in versions}
+
+    def wanted(self) -> dict[int, Event]:
+        """Return the events that the webhook must be sent, by position."""
+        return {
+            position: event
+            for position, event in self.events.items()
+            if position >= self.skipped_below and self.verdicts(event) == {True}
+        }
+
+    def is_final(self, status: int) -> bool:
+        """Return whether a status ends the attempts at an event."""
+        listed = self.settings.get("final_statuses", [410])
+        is_of_class = "4xx" in listed and 400 <= status < 500 and status not in (408, 425, 429)
+        return status in listed or is_of_class
+
+
+def signature(secret: str, webhook: str, headers: Mapping[str, str], body: bytes) -> str:
+    """Sign a request as Standard Webhooks specifies."""
+    signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
+    if secret.startswith("whsec_"):
+        return "v1," + b64encode(digest(b64decode(secret[6:]), signed, sha256)).decode()
+    hashed = sha256(f"{webhook}.".encode() + signed).digest()
+    return "v2a," + b64encode(_private_key(secret).sign(hashed)).decode()
+
+
+def proof(secret: str, webhook: str, challenge: str) -> str:
+    """Answer the challenge of an endpoint verification."""
+    scheme, key = "v1", b64decode(secret.partition("_")[2])
+    if secret.startswith("whsk_"):
+        scheme, key = "v2a", public_key(secret) + f".{webhook}".encode()
+    signed = digest(digest(key, b"wev-v1", sha256), challenge.encode(), sha256)
+    return f"{scheme},{b64encode(signed).decode()}"
+
+
+def public_key(secret: str) -> bytes:
+    """Return the public half of a key pair."""
+    return _private_key(secret).public_key().public_bytes_raw()
+
+
+def _private_key(secret: str) -> Ed25519PrivateKey:
+    return Ed25519PrivateKey.from_private_bytes(b64decode(secret[5:]))
+
+
+def own_headers(settings: Mapping[str, Any]) -> dict[str, str | None]:
+    """Return the headers that the settings ask for; None for one that must be absent."""
+    token, given = settings.get("token", ""), settings.get("headers", {})
+    is_placed = "body" in settings or any("{token}" in text for text in given.values())
+    authorization = f"Bearer {token}" if token and not is_placed else None
+    if "basic_auth" in settings:
+        authorization = f"Basic {b64encode(settings['basic_auth'].encode()).decode()}"
+    filled = {name: text.replace("{token}", token) for name, text in given.items()}
+    return {"Authorization": authorization, "X-Version": None, **filled}
+
+
+def is_body_of(
+    events: Sequence[Event],
+    settings: Mapping[str, Any],
+    cluster_id: str,
+    headers: Mapping[str, str],
+    body: bytes,
+) -> bool:
+    """Return whether a request carries exactly these events, in the form of the settings."""
+    form, is_batch = settings.get("form", "standard"), settings.get("batch_max", 1) > 1
+    if form == "cloudevents-binary":
+        (event,) = events
+        named = (headers.get("ce-id"), headers.get("ce-type"))
+        return body == event.payload and named == (f"{cluster_id}-{event.revision}", event.topic)
+    content_type = "application/json"
+    if form == "cloudevents":
+        content_type = f"application/cloudevents{'-batch' if is_batch else ''}+json"
+    found = json.loads(body)
+    if headers["Content-Type"] != content_type or isinstance(found, list) != is_batch:
+        return False
+    documents = found if is_batch else [found]
+    if form == "cloudevents":  # which has further attributes
+        names = ("id", "type", "time", "data", "dataref")
+        documents = [{name: each[name] for name in names if name in each} for each in documents]
+    return documents == [_document(event, settings, cluster_id) for event in events]
+
+
+def _document(event: Event, settings: Mapping[str, Any], cluster_id: str) -> dict[str, Any]:
+    data, identity = json.loads(event.payload), f"{cluster_id}-{event.revision}"
+    if "body" in settings:
+        what = f"{event.topic}: {data['note'][:9]}"
+        return {"what": what, "sum": data["total"], "k": settings["token"]}
+    at = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=event.wall_ms)
+    time = at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    url = f"{GATEWAY}/api/v1/events/{event.revision}" if "gateway_url" in settings else None
+    if settings.get("form") == "cloudevents":
+        content = {"dataref": url} if url else {"data": data}
+        return {"id": identity, "type": event.topic, "time": time, **content}
+    own_id = {"id": identity} if settings.get("batch_max", 1) > 1 else {}
+    data = {"id": identity, "url": url} if url else data
+    return {**own_id, "type": event.topic, "timestamp": time, "data": data}

@@ -1,0 +1,265 @@
+"""The receivers of a run's webhooks: slow, flaky and lying. They record every request."""
+
+from __future__ import annotations
+
+import json
+import math
+from bisect import bisect_left
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from email.utils import formatdate
+from itertools import count, cycle
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from hooks.registry import HookContext, Refused, TryAgain
+from hooks.webhooks.delivering import Webhooks as Runner
+from hooks.webhooks.exchange import Answer, NotSent, Sender
+from simulation.node.machine import Machine, SimulatedPorts
+from simulation.node.workloads.webhook_model import Version, Webhook, proof
+
+if TYPE_CHECKING:
+    from simulation.node.world import World
+
+TICK_S: Final = 0.1
+STALE_TICKS: Final = 4
+"""A node may send by the previous settings for a quarter of a second (docs/adr/0028)."""
+TAKES_S: Final = 0.04
+FAILS: Final = 0.25
+SUCCESSES: Final = (200, 202, 204, 204, 299)
+FAILURES: Final = (
+    *((status, "") for status in (300, 302, 400, 408, 410, 425, 429, 499, 501, 502, 503, 504)),
+    (429, "seconds"), (500, "seconds"), (503, "date"), (500, "abort-message"), (500, "disable"),
+    (204, "disable"), (0, "reset"), (0, "hang"),
+)  # fmt: skip
+"""Receivers take these in turn, so that a run has nearly all of them."""
+CONTROL: Final = "webhook-delivery"
+
+
+@dataclass
+class Request:
+    """One request and its result. `began` and `ended` order the requests of a run."""
+
+    url: str
+    headers: Mapping[str, str]
+    body: bytes
+    context: HookContext
+    node: str
+    known: tuple[int, int]  # the node acts on its state at one of these revisions or between them
+    wall_ms: int  # of the node
+    began: int
+    sent_s: float
+    sent_tick: int
+    ended: float = math.inf
+    ended_s: float = math.inf
+    ended_tick: float = math.inf
+    ended_revision: float = math.inf  # the newest of the cluster
+    in_file: Version | None = None  # of a webhook in a file: what the file said
+    answer: Answer | None = None
+    retry_after_s: float = 0.0  # what the answer asked for
+    is_complete: bool = False  # the node has learned the result; else the attempt was cancelled
+
+    @property
+    def positions(self) -> list[int]:
+        """Return where its events stand in the log; for a resent event, where it was resent."""
+        return [delivery.revision for delivery in self.context.deliveries]
+
+    @property
+    def is_taken(self) -> bool:
+        return self.answer is not None and self.answer.status in SUCCESSES
+
+    @property
+    def wish(self) -> str | None:
+        return None if self.answer is None else self.answer.headers.get(CONTROL)
+
+    def __str__(self) -> str:
+        result = "no answer" if self.answer is None else self.answer.status
+        return (
+            f"attempt {self.context.attempt} at {self.positions} by {self.node}"
+            f" at {self.sent_s:.3f} s ({result})"
+        )
+
+
+@dataclass
+class Receiver:
+    """The receiver of one webhook."""
+
+    webhook: Webhook
+    random: Random
+    failures: Iterator[tuple[int, str]]
+    requests: list[Request] = field(default_factory=list)
+    proofs: defaultdict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
+    """By URL: the requests whose challenge it answered correctly."""
+    is_gone: bool = False  # it fails every request
+    exceptions: int = 0  # but for this many
+    in_file: Version | None = None
+    is_flaky: bool = True
+
+    @property
+    def attempts(self) -> list[Request]:
+        """Return the requests without tests and challenges."""
+        return [request for request in self.requests if not request.context.dry_run]
+
+    async def answer(self, request: Request) -> Answer:
+        """Respond to a request, fail, or hang."""
+        random = self.random
+        await trio.sleep(random.random() * TAKES_S)
+        if "webhook-challenge" in request.headers:
+            return await self._answer_challenge(request)
+        body = b"answer %d" % request.began
+        if self.exceptions:
+            self.exceptions -= 1
+        elif self.is_gone or self._is_poisoned(request):
+            return Answer(500, {}, body)
+        if not self.is_flaky or random.random() >= FAILS:
+            return Answer(random.choice(SUCCESSES), {}, body)
+        status, detail = next(self.failures)
+        if detail == "reset":
+            raise NotSent("the connection was reset")
+        if detail == "hang":
+            await trio.sleep_forever()
+        headers = {}
+        if detail == "seconds":
+            headers["retry-after"], request.retry_after_s = "1", 1.0
+        elif detail == "date":
+            now_s = request.wall_ms / 1000 + trio.current_time() - request.sent_s
+            until_s = math.floor(now_s + 1.5)
+            headers["retry-after"] = formatdate(until_s, usegmt=True)
+            request.retry_after_s = until_s - now_s
+        elif detail:
+            headers[CONTROL] = detail
+        return Answer(status, headers, body)
+
+    def _is_poisoned(self, request: Request) -> bool:
+        """Return whether an event of the request always fails, until it is sent again."""
+        return self.webhook.on_failure != "block" and any(
+            not delivery.replayed and json.loads(delivery.event.payload).get("poison")
+            for delivery in request.context.deliveries
+        )
+
+    async def _answer_challenge(self, request: Request) -> Answer:
+        await trio.sleep(0.2)
+        webhook, challenge = self.webhook, request.headers["webhook-challenge"]
+        secret = webhook.versions[-1].secrets[0].text
+        assert secret is not None, "the owner of a verified webhook chooses its secrets"
+        status, shown = 204, proof(secret, webhook.name, challenge)
+        lie = self.random.randrange(8) if self.is_flaky else None
+        if lie == 0:
+            return Answer(204, {}, b"")
+        if lie == 1:
+            status = 500
+        elif lie == 2:
+            shown = proof(secret, webhook.name, "another challenge")
+        else:
+            self.proofs[request.url].append(request.began)
+        return Answer(status, {"webhook-challenge-response": shown}, b"")
+
+
+class Outlet:
+    """Runs the production sender of one machine, and hands its requests to the receivers.
+
+    It ticks on the machine, so ticks stand still while the node is frozen or waits for its disk.
+    """
+
+    def __init__(self, world: World, machine: Machine, network: Network) -> None:
+        self.machine = machine
+        self.network = network
+        self.ticks = 0
+        self.world = world
+        self._wall_ms = SimulatedPorts(machine, world.site, Random(0)).wall_ms
+        self._readings = [(0.0, self._wall_ms())]  # of the wall clock, with their times
+        self._revisions: deque[int] = deque([0], STALE_TICKS)  # applied at the last ticks
+        with world.site.scheduler.on(machine.name):
+            world.site.nursery.start_soon(self._tick)
+
+    @property
+    def known(self) -> tuple[int, int]:
+        """Return the oldest and the newest revision whose state the node may act on."""
+        node = self.machine.node
+        newest = 0 if node is None or node.storage is None else node.machine.revision
+        return min(*self._revisions, newest), newest
+
+    def wall_range_ms(self, since_s: float) -> tuple[int, int]:
+        """Return bounds for what the machine's wall clock, which may jump, showed since a time."""
+        first = bisect_left(self._readings, (since_s,))
+        readings = [wall_ms for _, wall_ms in self._readings[max(first - 1, 0) :]]
+        readings.append(self._wall_ms())
+        return min(readings) - int(TICK_S * 1000), max(readings) + int(TICK_S * 1000)
+
+    async def _tick(self) -> None:
+        while True:
+            await trio.sleep(TICK_S)
+            self.ticks += 1
+            self._readings.append((trio.current_time(), self._wall_ms()))
+            self._revisions.append(self.known[1])
+
+    async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
+        """Make one attempt; implements `BuiltIn`."""
+        connection = _Connection(self, context, self._wall_ms())
+        try:
+            await Runner(connection, connection.wall_s).run(context, settings)
+        except (Refused, TryAgain):
+            connection.complete()
+            raise
+        connection.complete()
+
+
+class Network:
+    """The receivers by host."""
+
+    def __init__(self, random: Random) -> None:
+        self.receivers: dict[str, Receiver] = {}
+        self.steps = count()
+        self._random = random
+        self._failures = cycle(random.sample(FAILURES, len(FAILURES)))
+
+    def add(self, webhook: Webhook) -> Receiver:
+        """Start the receiver of a webhook."""
+        receiver = self.receivers[webhook.host] = Receiver(webhook, self._random, self._failures)
+        return receiver
+
+
+class _Connection(Sender):
+    """Implements `Sender` for one attempt. The node's clock does not jump within it."""
+
+    def __init__(self, outlet: Outlet, context: HookContext, wall_ms: int) -> None:
+        self._outlet = outlet
+        self._context = context
+        self._wall_ms = wall_ms
+        self._began_s = trio.current_time()
+        self._request: Request | None = None
+
+    def wall_s(self) -> float:
+        return self._wall_ms / 1000 + (trio.current_time() - self._began_s)
+
+    async def post(
+        self, url: str, headers: Mapping[str, str], body: bytes, rest_s: float | None = None
+    ) -> Answer:
+        outlet = self._outlet
+        if not outlet.machine.is_connected:
+            raise NotSent("the node is dead")
+        receiver = outlet.network.receivers[url.split("/")[2]]
+        request = self._request = Request(
+            url, headers, body, self._context, outlet.machine.name, outlet.known, self._wall_ms,
+            next(outlet.network.steps), trio.current_time(), outlet.ticks, in_file=receiver.in_file,
+        )  # fmt: skip
+        receiver.requests.append(request)
+        try:
+            request.answer = await receiver.answer(request)
+            return request.answer
+        finally:
+            self._end(request)
+
+    def complete(self) -> None:
+        """Record that the attempt has ended with the result of its request."""
+        if self._request is not None:
+            self._request.is_complete = self._outlet.machine.is_connected
+            self._end(self._request)
+
+    def _end(self, request: Request) -> None:
+        request.ended, request.ended_s = next(self._outlet.network.steps), trio.current_time()
+        request.ended_tick = self._outlet.ticks
+        request.ended_revision = len(self._outlet.world.archive.events)
