@@ -1,27 +1,40 @@
-"""Requests, over askers and answerers whose nodes die: one reply counts, and everybody hears it.
+"""Request and reply while nodes die, checked against the promises of docs/request-reply.md.
 
-Of all replies to a request at most one is accepted. Whoever asked gets that one, or hears that
-there is none and never was. When all is over nothing waits any more.
+Clients and a handler compete to reply, often within milliseconds of the deadline. The model finds
+each reply in the committed entries, whose clocks decide which reply was the first one in time.
 """
 
 from __future__ import annotations
 
+import math
+import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
+from cluster.client.answers import Reply
 from cluster.errors import TremulaError
+from hooks import effects
+from hooks.configuration.definition import group_name
+from hooks.registry import HookContext, Registry, hook
 from pubsub.events import Event
 from simulation.history import Outcome
+from simulation.node.machine import Machine
 from simulation.node.workloads.clients import (
     TIMEOUTS_MS,
+    Answer,
     ClientsWorkload,
     FollowingClient,
     LoopingClient,
 )
+from simulation.node.workloads.committed import Committed, committed_entries
+from simulation.node.workloads.health import Health
+from simulation.node.workloads.judging import floor_of, work
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
@@ -31,95 +44,373 @@ if TYPE_CHECKING:
 
 NUMBER_FROM: Final = 1_100
 """Their hosts are not those of other clients."""
-ASKERS, ANSWERERS = 3, 3
-TOPIC: Final = "questions"
-WITHIN_MS: Final = (200, 1_000, 3_000)
-THINKS_S: Final = (0.0, 0.05, 0.5, 2.0)
-"""Some answers come too late."""
+REQUESTERS, RESPONDERS = 2, 2
+STRANGER: Final = NUMBER_FROM + REQUESTERS + RESPONDERS
+HANDLER: Final = "responder"
+FOR_CLIENTS, FOR_ALL, IGNORED = "questions.clients", "questions.all", "questions.ignored"
+HANDLED: Final = "responded"
+"""The handler publishes its reply here too, in the same effects."""
+WITHIN_MS: Final = (30, 100, 100, 300, 2_000)
+KEPT_MS: Final = 15_000
+PROMPT_S: Final = 0.7
+"""In a healthy cluster a waiter gets its result within this time."""
+FORGET_S: Final = 0.3
+"""And within this time all nodes know that the reply was fetched."""
+HEALTHY_S: Final = 2.0
+"""Requests go on until the cluster has been healthy for this long."""
+_REPLY: Final = re.compile(rb"<reply \d+>")
+
+
+class Fetch(NamedTuple):
+    """The result of one wait for a reply, with the commit index before and after it."""
+
+    reply: Reply | None
+    began_index: int
+    ended_index: int
+
+
+@dataclass
+class Offer:
+    """One reply that a responder sent."""
+
+    actor: str | None  # None: the handler
+    is_accepted: bool | None = None  # None: unknown
+
+
+@dataclass
+class Question:
+    """What the clients did and saw for one request."""
+
+    within_ms: int
+    offers: dict[bytes, Offer] = field(default_factory=dict)
+    fetches: list[Fetch] = field(default_factory=list)
+    accepted_s: float = math.inf  # when a responder learned that its reply was accepted
+
+
+class Position(NamedTuple):
+    """Where an operation stands in the Raft log."""
+
+    log_index: int
+    ordinal: int
+    steady_ms: int
 
 
 class Requests(ClientsWorkload):
-    """What was asked, and which replies were accepted."""
+    """Records requests, replies and results, and compares them with the log."""
 
     def __init__(self, world: World, random: Random) -> None:
-        numbers = range(NUMBER_FROM, NUMBER_FROM + ASKERS)
-        super().__init__(world, random, Asker, numbers)
-        self.is_over = False
-        self.told: dict[bytes, bytes | None] = {}  # by question: the reply that its asker got
-        self.accepted: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        first = NUMBER_FROM + ASKERS
-        self.answerers = [
-            Answerer(world, first + number, Random(random.getrandbits(64)), self)
-            for number in range(ANSWERERS)
+        numbers = range(NUMBER_FROM, NUMBER_FROM + REQUESTERS)
+        super().__init__(world, random, Requester, numbers)
+        self.health = Health(world)
+        self.questions: dict[bytes, Question] = {}
+        self.wants_late_fetch = random.random() < 0.5  # it makes the run longer
+        self.late_fetches = 0  # under way
+        self._replies = 0
+        self._responders = [
+            Responder(world, number, Random(random.getrandbits(64)), self)
+            for number in range(numbers.stop, STRANGER)
         ]
 
+    def register(self, machine: Machine, registry: Registry) -> None:
+        """See `Workload`."""
+
+        @hook(FOR_ALL, name=HANDLER, start="earliest", on_failure="block", partitions=4)
+        async def respond(context: HookContext) -> list[effects.Effect]:
+            await work(self.random, 0.02, 0.1)
+            reply = self.offer(context.event, None)
+            return [
+                effects.respond(context.event, reply, **_metadata(reply)),
+                effects.publish(HANDLED, reply, key=context.key),
+            ]
+
+        registry.add(respond)
+
     def begin(self, nursery: trio.Nursery) -> None:
+        """See `Workload`."""
+        self.world.site.links.has_certificates = True  # each host is a principal
         super().begin(nursery)
-        for answerer in self.answerers:
-            nursery.start_soon(answerer.run)
+        for responder in self._responders:
+            nursery.start_soon(responder.run)
+        nursery.start_soon(self.health.run)
+        nursery.start_soon(self._stop_when_healthy)
 
     def stop(self) -> None:
+        """Go on for a while: some promises need a healthy cluster."""
+
+    async def _stop_when_healthy(self) -> None:
+        await self.health.wait(HEALTHY_S)
         super().stop()
-        self.is_over = True
 
     def is_done(self) -> bool:
-        """Whether nothing waits any more."""
+        """See `Workload`."""
         node = self.world.any_node()
-        if node is None or not super().is_done():
+        if node is None or not super().is_done() or self.late_fetches:
             return False
-        left = node.machine.connection.execute("SELECT count(*) FROM reply_waits").get
-        totals = node.machine.connection.execute("SELECT requests, bytes FROM reply_totals").get
-        return not left and totals == (0, 0)
+        requests = [event for event in self.world.archive.events if _is_request(event)]
+        for_all = max((each.revision for each in requests if each.topic == FOR_ALL), default=0)
+        newest = requests[-1].revision if requests else 0
+        return floor_of(node, group_name(HANDLER)) >= for_all and all(
+            responder.newest >= newest for responder in self._responders
+        )
+
+    def offer(self, request: Event, actor: str | None) -> bytes:
+        """Record a new reply to a request and return its unique payload."""
+        self._replies += 1
+        reply = b"<reply %d>" % self._replies
+        self.questions[request.payload].offers[reply] = Offer(actor)
+        return reply
 
     def check(self, events: Sequence[Event]) -> None:
-        for question, replies in self.accepted.items():
-            if len(replies) > 1:
-                raise Violation(f"{question!r}: {len(replies)} replies were accepted: {replies}")
-        for question, reply in self.told.items():
-            accepted = self.accepted.get(question)
-            if accepted and accepted != [reply]:
-                raise Violation(f"{question!r}: {accepted[0]!r} was accepted, {reply!r} was told")
+        """See `Workload`."""
+        entries = committed_entries(self.world)
+        positions: defaultdict[bytes, list[Position]] = defaultdict(list)
+        for index, entry in entries.items():
+            for ordinal, reply in enumerate(_REPLY.findall(entry.operations)):
+                positions[reply].append(Position(index, ordinal, entry.steady_ms))
+        handled = {event.payload: event.log_index for event in events if event.topic == HANDLED}
+        requests = [event for event in events if _is_request(event)]
+        if len({request.payload for request in requests}) != len(requests):
+            raise Violation("a request with a message id was published twice")
+        for responder in self._responders:
+            if responder.seen != [request.revision for request in requests]:
+                raise Violation(f"client {responder.number} did not get exactly the requests")
+        ends = {}
+        for request in requests:
+            question = self.questions[request.payload]
+            if request.headers["reply-until"] != str(request.wall_ms + question.within_ms):
+                raise Violation(f"request {request.revision} has a wrong reply-until header")
+            by_handler = [reply for reply in question.offers if reply in handled]
+            if len(by_handler) != (request.topic == FOR_ALL):
+                raise Violation(f"request {request.revision}: the handler replied {by_handler}")
+            if request.log_index not in entries:
+                continue
+            for reply, offer in question.offers.items():
+                if offer.actor is None:  # other checkpoints that carried it were fenced
+                    committed = handled.get(reply)
+                    positions[reply] = [at for at in positions[reply] if at.log_index == committed][
+                        :1
+                    ]
+            due_ms = entries[request.log_index].steady_ms + question.within_ms
+            winner = _check_replies(request.revision, question, positions, due_ms)
+            _check_fetches(request.revision, question, winner, due_ms, entries)
+            ends[request.revision] = due_ms + KEPT_MS
+        self._check_cleanup(ends, entries[max(entries)].steady_ms)
+
+    def _check_cleanup(self, ends_ms: dict[int, int], now_ms: int) -> None:
+        """Check that expired requests are gone, and that the totals count exactly the others."""
+        node = self.world.any_node()
+        assert node is not None, "all nodes agree"
+        execute = node.machine.connection.execute
+        rows: list[Any] = execute(
+            "SELECT id, coalesce(length(reply), 0) FROM reply_waits"
+        ).fetchall()
+        totals = execute("SELECT requests, bytes FROM reply_totals").get
+        if totals != (len(rows), sum(size for _, size in rows)):
+            raise Violation(f"the totals {totals} do not match the {len(rows)} stored requests")
+        overdue = [row for row, _ in rows if ends_ms.get(row, now_ms) + 1_000 < now_ms]
+        if overdue and self.health.has_lasted(1.0):
+            raise Violation(f"requests {overdue[:10]} are stored after they expired")
 
 
-class Asker(LoopingClient[Requests]):
-    """Asks one thing after the other, and waits for each."""
+def _check_replies(
+    request: int, question: Question, positions: dict[bytes, list[Position]], due_ms: int
+) -> bytes | None:
+    """Check that exactly the first reply in time was accepted, and return it."""
+    in_time = [
+        (position, reply)
+        for reply in question.offers
+        for position in positions[reply]
+        if position.steady_ms <= due_ms
+    ]
+    winner = min(in_time)[1] if in_time else None
+    for reply, offer in question.offers.items():
+        if offer.is_accepted and reply != winner:
+            reason = "after its deadline" if winner is None else f"after {winner!r}"
+            raise Violation(f"request {request}: {reply!r} was accepted {reason}")
+        if offer.is_accepted is False and reply == winner:
+            raise Violation(f"request {request}: the first reply in time was refused")
+    return winner
+
+
+def _check_fetches(
+    request: int,
+    question: Question,
+    winner: bytes | None,
+    due_ms: int,
+    entries: dict[int, Committed],
+) -> None:
+    """Check that every waiter got the accepted reply, or None if there is none any more."""
+    for reply, _, ended_index in question.fetches:
+        if reply is None:
+            first_index = min(fetch.began_index for fetch in question.fetches)
+            if first_index not in entries or ended_index not in entries:
+                continue
+            first_ms, ended_ms = entries[first_index].steady_ms, entries[ended_index].steady_ms
+            if winner is None and ended_ms <= due_ms:
+                raise Violation(f"request {request}: a waiter got None before the deadline")
+            if winner is not None and ended_ms <= min(due_ms, first_ms) + KEPT_MS:
+                raise Violation(f"request {request}: {winner!r} was accepted, a waiter got None")
+            continue
+        if reply.payload != winner:
+            raise Violation(f"request {request}: a waiter got {reply.payload!r}, not {winner!r}")
+        actor = question.offers[reply.payload].actor
+        metadata = {"content_type": reply.content_type, "headers": reply.headers}
+        if metadata != _metadata(reply.payload) or not (reply.actor or "").endswith(actor or ""):
+            raise Violation(f"request {request}: the reply has wrong metadata: {reply}")
+
+
+def _is_request(event: Event) -> bool:
+    return event.topic.startswith("questions.") and event.payload != b"plain"
+
+
+def _metadata(reply: bytes) -> Any:
+    return {"content_type": "text/plain", "headers": {"number": reply[7:-1].decode()}}
+
+
+class Requester(LoopingClient[Requests]):
+    """Sends requests, and waits for the replies in every documented way."""
 
     async def operate(self, client: Client) -> None:
-        question = f"{self.number}.{self.random.getrandbits(40):x}".encode()
-        within_ms = self.random.choice(WITHIN_MS)
-        request = client.emit_and_wait(TOPIC, question, timeout_ms=within_ms)
-        answer = await self.ask(f"ask {question.decode()} for {within_ms} ms", request)
+        workload, random = self.workload, self.random
+        payload = f"{self.number}.{len(workload.questions)}".encode()
+        question = workload.questions[payload] = Question(random.choice(WITHIN_MS))
+        topic = random.choice((FOR_CLIENTS, FOR_CLIENTS, FOR_ALL, FOR_ALL, IGNORED))
+        key, kind = f"question/{random.randrange(4)}", random.random()
+        if topic == IGNORED:
+            question.within_ms = min(question.within_ms, 300)
+        if workload.wants_late_fetch and trio.current_time() < 4.0:
+            topic, question.within_ms, kind = FOR_CLIENTS, 1_000, 1.0
+        if kind < 0.05:
+            await self.ask("publish an event that is no request", client.publish(IGNORED, "plain"))
+        elif kind < 0.5:
+            message_id = payload.decode() if kind < 0.25 else None
+            for _ in range(2 if message_id else 1):
+                waiting = client.emit_and_wait(
+                    topic, payload, key=key, message_id=message_id, timeout_ms=question.within_ms
+                )
+                await self._fetch(question, f"request {payload.decode()}", waiting)
+        else:
+            request = client.emit(topic, payload, key=key, reply_within_ms=question.within_ms)
+            answer = await self.ask(f"emit {payload.decode()}", request)
+            if answer.outcome is not Outcome.OK:
+                return
+            if kind == 1.0:
+                workload.wants_late_fetch = False
+                workload.late_fetches += 1
+                self.world.site.nursery.start_soon(self._fetch_late, question, answer.result)
+            elif kind < 0.7:
+                await self._fetch_once(question, answer.result)
+            else:
+                async with trio.open_nursery() as nursery:
+                    for _ in range(3):
+                        nursery.start_soon(self._wait, question, answer.result)
+
+    def _connect(self, number: int) -> AbstractAsyncContextManager[Client]:
+        """Open a client that prefers one of two members, so that waiters often share a node."""
+        names = [machine.name for machine in self.world.members()[:2]] or self.world.names
+        return self.world.open_client(number, self.random, first=self.random.choice(names))
+
+    async def _fetch(self, question: Question, what: str, waiting: Awaitable[Any]) -> Answer:
+        invariants = self.world.observer.invariants
+        began = invariants.committed_index
+        answer = await self.ask(what, waiting)
         if answer.outcome is Outcome.OK:
-            reply = answer.result
-            self.workload.told[question] = None if reply is None else reply.payload
+            question.fetches.append(Fetch(answer.result, began, invariants.committed_index))
+        return answer
+
+    async def _wait(self, question: Question, request: int, *, keep: bool = True) -> Answer:
+        """Wait for the reply on a new connection; a healthy cluster must not delay it."""
+        began_s = trio.current_time()
+        async with self._connect(self.number) as client:
+            waiting = client.reply(request, keep=keep)
+            answer = await self._fetch(question, f"wait for {request}", waiting)
+            decided_s = min(question.accepted_s, began_s + question.within_ms / 1000)
+            late_s = trio.current_time() - max(began_s, decided_s)
+            if self.workload.health.since_s <= began_s and late_s > PROMPT_S:
+                raise Violation(f"request {request}: a waiter was woken {late_s:.1f} s late")
+            await trio.sleep(FORGET_S)
+        return answer
+
+    async def _fetch_once(self, question: Question, request: int) -> None:
+        """Check that only the requester can fetch or discard the reply, and only once."""
+        async with self._connect(STRANGER) as client:
+            stolen = await self.ask(f"another client waits for {request}", client.reply(request))
+            if stolen.result is not None:
+                raise Violation(f"request {request}: another client fetched the reply")
+            await self.ask(f"and discards {request}", client.request("reply.forget", [request]))
+        if (await self._wait(question, request, keep=False)).result is not None:
+            await self._expect_gone(request, "after it was fetched", FORGET_S + PROMPT_S)
+
+    async def _fetch_late(self, question: Question, request: int) -> None:
+        """Check that a reply stays for fifteen seconds, and no longer."""
+        entry = committed_entries(self.world).get(self.world.archive.events[request - 1].log_index)
+        if entry is not None:
+            end_ms = entry.steady_ms + question.within_ms + KEPT_MS
+            await self._wait_for_clock(end_ms - 750)
+            await self._wait(question, request)
+            await self.workload.health.wait()
+            await self._wait_for_clock(end_ms + 500)
+            await self._expect_gone(request, "after it expired", 0)
+        self.workload.late_fetches -= 1
+
+    async def _expect_gone(self, request: int, when: str, healthy_s: float) -> None:
+        if not self.workload.health.has_lasted(healthy_s):
+            return
+        async with self._connect(self.number) as client:
+            again = await self.ask(f"wait for {request} again", client.reply(request))
+        if again.result is not None and self.workload.health.has_lasted(healthy_s):
+            raise Violation(f"request {request}: the reply is still there {when}")
+
+    async def _wait_for_clock(self, steady_ms: int) -> None:
+        while True:
+            leader = self.world.leader()
+            if leader is not None and leader.core.clock.shown(trio.current_time()) >= steady_ms:
+                return
+            await trio.sleep(0.25)
 
 
-class Answerer(FollowingClient):
-    """Answers each question that it hears of, sooner or later, and some of them twice."""
+class Responder(FollowingClient):
+    """Replies to requests at once or close to their deadline, and to some of them twice."""
 
     def __init__(self, world: World, number: int, random: Random, workload: Requests) -> None:
         super().__init__(world, number, random)
+        self.seen: list[int] = []
         self._workload = workload
-        self._replies = 0
+
+    async def run(self) -> None:
+        async with (
+            self.world.open_client(self.number, self.random) as self._client,
+            trio.open_nursery() as self._nursery,
+        ):
+            await super().run()
 
     def subscribe(self, client: Client) -> Subscription:
-        self._client = client
-        return client.requests(TOPIC, self.newest + 1)
+        return client.requests("questions.*", self.newest + 1)
 
     async def saw(self, event: Event, before: int) -> None:
-        await trio.sleep(self.random.choice(THINKS_S) * self.random.random())
-        for _ in range(self.random.choice((1, 1, 2))):
-            if self._workload.is_over:
-                return
-            self._replies += 1
-            reply = f"{self.number}.{self._replies}".encode()
-            timeout_ms = self.random.choice(TIMEOUTS_MS)
-            if await self._respond(event, reply, timeout_ms):
-                self._workload.accepted[event.payload].append(reply)
+        self.seen.append(event.revision)
+        if event.topic != IGNORED:
+            for _ in range(self.random.choice((1, 1, 2))):
+                self._nursery.start_soon(self._respond, event)
 
-    async def _respond(self, event: Event, reply: bytes, timeout_ms: int) -> bool:
+    async def _respond(self, request: Event) -> None:
+        random, world = self.random, self.world
+        question = self._workload.questions[request.payload]
+        due_s = world.archive.seen_s[request.revision - 1] + question.within_ms / 1000
+        if question.within_ms < 1_000 and random.random() < 0.8:
+            round_trip_s = 4 * sum(world.options.latency_s)
+            aim_s = due_s + random.uniform(-round_trip_s, 0.003)
+            await trio.sleep(max(0.0, aim_s - world.time_s()))
+        else:
+            await trio.sleep(random.random() * 0.3)
+        reply = self._workload.offer(request, f"client-{self.number}")
         try:
-            return await self._client.respond(event.revision, reply, timeout_ms=timeout_ms)
+            is_accepted = await self._client.respond(
+                request.revision, reply, timeout_ms=random.choice(TIMEOUTS_MS), **_metadata(reply)
+            )
         except TremulaError as error:
-            self.world.note(f"client-{self.number}", f"reply {reply.decode()}: {error.code}")
-            return False
+            world.note(f"client-{self.number}", f"{reply.decode()}: {error.code}")
+            return
+        question.offers[reply].is_accepted = is_accepted
+        if is_accepted:
+            question.accepted_s = trio.current_time()
