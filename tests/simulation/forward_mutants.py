@@ -10,9 +10,10 @@ from cluster.node.hooks import forwarded, forwarding
 from cluster.node.hooks.forwarded import Place
 from hooks import effects
 from hooks.delivery import Delivery
-from tests.simulation.mutant import Mutant
+from tests.simulation.mutant import Mutant, edit
+from tests.simulation.webhook_mutants import QUIET
 
-FORWARDS = {"workloads": ("forwards",)}
+FORWARDS = {**QUIET, "safety_s": 6.0, "workloads": ("forwards",)}
 
 
 def a_forward_doubles_after_a_crash(patch: pytest.MonkeyPatch) -> None:
@@ -34,4 +35,56 @@ def a_late_request_still_counts(patch: pytest.MonkeyPatch) -> None:
 FORWARD_MUTANTS = [
     Mutant(a_forward_doubles_after_a_crash, "forwarded twice", pinned=FORWARDS),
     Mutant(a_late_request_still_counts, "forwarded twice", pinned=FORWARDS),
+    Mutant(
+        edit("an_event_goes_in_a_circle", forwarded.published, "target in path or ", ""),
+        "forwarded twice or in vain",
+        pinned=FORWARDS,
+    ),
+    Mutant(
+        edit(
+            "a_replay_is_deduplicated",
+            forwarded.published,
+            "None if delivery.replayed else origin",
+            "origin",
+        ),
+        "forward forwarded Event",
+        pinned=FORWARDS,
+        begin=2,
+    ),
+    Mutant(
+        edit("a_change_is_sent_back", forwarding._mirror, " or target_id in path", ""),
+        "mirror forwarded twice or in vain",
+        pinned=FORWARDS,
+    ),
+    Mutant(
+        edit(
+            "a_mirrored_key_never_expires",
+            forwarded._put,
+            "put(key, value, ttl_ms=left_ms)",
+            "put(key, value)",
+        ),
+        "mirror forwarded Event",
+        pinned=FORWARDS,
+    ),
+    Mutant(
+        edit(
+            "the_copy_skips_new_keys",
+            forwarded.missing,
+            "other is None or other.value != each.value or not _end_alike(other, each)",
+            "other is not None and other.value != each.value",
+        ),
+        "left out",
+        pinned=FORWARDS,
+        begin=3,
+    ),
+    Mutant(
+        edit(
+            "a_trigger_copies_nothing",
+            forwarding._mirror,
+            " or any(each.triggered for each in new)",
+            "",
+        ),
+        "Forwards are done",
+        pinned=FORWARDS,
+    ),
 ]

@@ -1,177 +1,331 @@
-"""Another cluster that gets events and keys as well: each event once, in order, and the same keys.
+"""Forwarding to another cluster, checked against the promises of docs/forwarding.md.
 
-The other cluster is far away. A request may get lost, its answer too, and it may arrive when its
-sender has long given up or died.
+Each transaction there moves the position of a handler. The model derives from the log what the
+transaction must contain: exactly the events or changes between the old and the new position.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+import json
+from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.client import Entry
-from cluster.client.answers import Decided, Page
-from cluster.node.hooks.forwarded import ORIGIN
 from cluster.node.hooks.forwarding import Forwards as Runner
-from hooks.configuration.definition import HandlerType, group_name
-from hooks.effects import Effect
+from hooks.configuration.definition import HandlerType
+from hooks.effects import Effect, delete, emit, publish, put
 from hooks.registry import Registry
 from pubsub.events import Event
+from simulation.history import Outcome
 from simulation.node.machine import Machine
-from simulation.node.workloads import Workload
-from simulation.node.workloads.judging import WRITES, are_past_writes
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.node.workloads.elsewhere import POISON, Commit, Elsewhere, RemoteClient
+from simulation.node.workloads.health import wait_until
+from simulation.node.workloads.judging import WRITES
 from simulation.sky import EPOCH_MS
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
+    from cluster.client import Client
     from simulation.node.world import World
 
-EVENTS, KEYS = "forward", "mirror"
-PREFIX: Final = "k"  # of the registers
+NUMBER: Final = 1_400
+"""Its host is not that of another client."""
+EVENTS, AUDIT, KEYS = "forward", "forward-audit", "mirror"
+DELETES, REPLAYED = "hooks.kv.delete_committed", "hooks.group.event_replayed"
+ORIGIN, PATH = "tremula-origin", "tremula-path"
+POSITIONS: Final = "tremula/forwarded/"
+PREFIX: Final = "site/"
+HIDDEN: Final = "site/hidden"
+"""The log does not keep its values."""
+THEIRS: Final = "site/theirs"
+"""Its changes come from the other cluster."""
+DAMAGED, THEIR_OWN = "site/damaged", "site/only-there"
 COMMON: Final = """
 type = "forward"
 target_cluster = "elsewhere.example:7470"
 timeout = "2s"
 """
 TABLES: Final = f"""
+[[hooks.capture]]
+prefix = "{HIDDEN}"
+mode = "hash"
+
 [[hooks.handlers]]
 name = "{EVENTS}"
-pattern = "{WRITES}"
+pattern = "exports.>"
 start = "earliest"
 target_topic = "east.>"
 batch_max = 8
+{COMMON}
+[[hooks.handlers]]
+name = "{AUDIT}"
+pattern = "{DELETES}"
+start = "earliest"
+target_topic = "audit"
 {COMMON}
 [[hooks.handlers]]
 name = "{KEYS}"
 keys = "{PREFIX}"
 {COMMON}
 """
-TAKES_S: Final = 0.05
-LATE: Final = 0.03
-LATE_S: Final = 4.0
-LOST: Final = 0.05
 
 
-class Elsewhere:
-    """As much of a client, and of the cluster behind it, as a forward needs."""
-
-    cluster_id = "elsewhere"
-
-    def __init__(self, random: Random) -> None:
-        self.nursery: trio.Nursery | None = None
-        self.is_good = False  # nothing gets lost any more
-        self.keys: dict[str, Entry] = {}
-        self.published: list[str] = []  # by origin
-        self._random = random
-        self._revision = 0
-
-    def with_meta(self, **meta: object) -> Elsewhere:
-        """Who caused it is nobody's business here."""
-        return self
-
-    async def get(self, key: str) -> Entry | None:
-        return cast("Entry | None", await self._ask(lambda: self.keys.get(key)))
-
-    async def range(self, start: str, end: str, limit: int) -> Page:
-        def find() -> Page:
-            found = [self.keys[key] for key in sorted(self.keys) if start <= key < end]
-            return Page(found[:limit], len(found) > limit, self._revision)
-
-        return cast("Page", await self._ask(find))
-
-    async def txn(self, compares: Sequence[Sequence[Any]], then: Iterable[Effect]) -> Decided:
-        def do() -> Decided:
-            for key, _, _, revision in compares:
-                entry = self.keys.get(key)
-                if revision != (0 if entry is None else entry.mod_revision):
-                    return Decided(False, [])
-            return Decided(True, [self._do(effect) for effect in then])
-
-        return cast("Decided", await self._ask(do))
-
-    def _do(self, effect: Effect) -> int:
-        self._revision += 1
-        if effect.name == "publish":
-            self.published.append(cast("dict[str, str]", effect.arguments[4])[ORIGIN])
-            return self._revision
-        key = cast("str", effect.arguments[0])
-        if effect.name == "delete":
-            self.keys.pop(key, None)
-        else:
-            value = cast("bytes", effect.arguments[1])
-            self.keys[key] = Entry(key, value, 1, self._revision, 1, None)
-        return self._revision
-
-    async def _ask(self, do: Callable[[], Any]) -> Any:
-        """The request goes its way, whatever becomes of the one who waits for the answer."""
-        assert self.nursery is not None, "the run has begun"
-        answers: list[Any] = []
-        is_over = trio.Event()
-
-        async def travel() -> None:
-            random = self._random
-            late_s = LATE_S if not self.is_good and random.random() < LATE else 0.0
-            await trio.sleep(random.random() * (TAKES_S + late_s))
-            if self.is_good or random.random() >= LOST:
-                answer = do()
-                if self.is_good or random.random() >= LOST:
-                    answers.append(answer)
-            is_over.set()
-
-        self.nursery.start_soon(travel)
-        await is_over.wait()
-        if not answers:
-            raise ConnectionError("the connection broke")
-        return answers[0]
-
-
-class Forwards(Workload):
-    """What the other cluster has in the end, judged."""
+class Forwards(ClientsWorkload):
+    """Runs the other cluster and its operator, and checks every transaction there."""
 
     def __init__(self, world: World, random: Random) -> None:
-        super().__init__(world, random)
-        self.elsewhere = Elsewhere(random)
+        super().__init__(world, random, Exporter, [NUMBER])
+        self.there = Elsewhere(random, self._now_ms)
+        self.written: set[tuple[str, bytes]] = set()  # keys and values that were ever sent here
+        self.is_reopened = False
+        self._readings: set[int] = set()  # that handlers took of their clock
+
+    def _now_ms(self) -> int:
+        return EPOCH_MS + self.world.options.clocks_off_ms + int(trio.current_time() * 1000)
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
-        machine.handlers += TABLES
-        registry.built_in[HandlerType.FORWARD] = Runner(
-            self._client_of,
-            lambda: EPOCH_MS + int(trio.current_time() * 1000),
-        )
 
-    async def _client_of(self, settings: object) -> Any:
-        return self.elsewhere
+        async def connect(settings: object) -> Any:
+            return RemoteClient(self.there)
+
+        def read_clock() -> int:
+            self._readings.add(self._now_ms())
+            return self._now_ms()
+
+        machine.handlers += TABLES
+        registry.built_in[HandlerType.FORWARD] = Runner(connect, read_clock)
 
     def begin(self, nursery: trio.Nursery) -> None:
         """See `Workload`."""
-        self.elsewhere.nursery = nursery
+        super().begin(nursery)
+        self.there.nursery = nursery
+        self.there.put(THEIR_OWN, b"stays")
+        nursery.start_soon(self._operate_there)
+
+    async def _operate_there(self) -> None:
+        """Come up late, so that the first copy finds keys. Close the mirror for a while."""
+        there, random = self.there, self.random
+        await trio.sleep(random.uniform(1.0, 2.0))
+        there.is_reachable = True
+        await trio.sleep(random.uniform(2.0, 4.0))
+        for key in [key for key in there.keys if key.endswith(f"/{KEYS}")]:
+            there.put(key, b"closed\n")
+            await trio.sleep(0.7)
+            await wait_until(lambda: not there.in_flight)  # one from before the key was first there
+            del there.keys[key]
+        self.is_reopened = True
 
     def stop(self) -> None:
-        """See `Workload`."""
-        self.elsewhere.is_good = True
+        """Let the client stop by itself, after it has asked for a last comparison of the keys."""
+        self.there.is_good = True
 
     def is_done(self) -> bool:
         """See `Workload`."""
-        return are_past_writes(self.world.any_node(), map(group_name, (EVENTS, KEYS)))
+        node, log = self.world.any_node(), self.world.archive.events
+        if node is None or not super().is_done():
+            return False
+        for handler in (EVENTS, AUDIT, KEYS):
+            entry = self.there.keys.get(f"{POSITIONS}{node.cluster_id}/{handler}")
+            if _due(handler, log, _revision(entry and entry.value), len(log)):
+                return False
+        lasting: list[Any] = node.machine.connection.execute(
+            "SELECT key, value FROM kv WHERE key GLOB ? AND expires_ms IS NULL", (f"{PREFIX}*",)
+        ).fetchall()
+        there = {key: (entry.value, entry.expires_ms) for key, entry in self.there.keys.items()}
+        return all(there.get(key) == (value, None) for key, value in lasting if key != THEIRS)
 
     def check(self, events: Sequence[Event]) -> None:
-        """Hold what is there against the log."""
-        wanted = [event.revision for event in events if event.topic == WRITES]
-        found = [int(origin.rpartition("-")[2]) for origin in self.elsewhere.published]
-        if twice := [revision for revision, times in Counter(found).items() if times > 1]:
-            raise Violation(f"forwarded twice: revisions {twice[:10]}")
-        if found != wanted:
-            raise Violation(f"not forwarded in order: {sorted(set(wanted) ^ set(found))[:10]}")
-        written = {str(each.key): each.data[0] for each in events if each.topic == WRITES}
-        here = {key: value for key, value in written.items() if key.startswith(PREFIX)}
-        there = {
-            key: entry.value for key, entry in self.elsewhere.keys.items() if key.startswith(PREFIX)
-        }
-        if here != there:
-            differing = [key for key in here | there if here.get(key) != there.get(key)]
-            raise Violation(f"mirrored wrongly: {differing}")
+        """See `Workload`."""
+        node = self.world.any_node()
+        assert node is not None, "all nodes agree"
+        cluster_id = str(node.cluster_id)
+        for commit in self.there.commits:
+            handler = commit.position_key.removeprefix(f"{POSITIONS}{cluster_id}/")
+            if commit.before == b"closed\n":
+                raise Violation(f"{handler} wrote to a cluster that takes no more")
+            first, last = _revision(commit.before), _revision(commit.after)
+            if handler == KEYS and (commit.before is None or first == last):
+                self._check_copy(commit, events)
+                continue
+            due = _due(handler, events, first, last)
+            if len(commit.effects) != len(due) or last <= first:
+                what = "too few" if len(commit.effects) < len(due) else "twice or in vain"
+                raise Violation(f"{handler} forwarded {what} from {first} to {last}: {commit[3]}")
+            is_right = self._is_change if handler == KEYS else _is_publication
+            for effect, (event, is_replayed) in zip(commit.effects, due, strict=True):
+                if not is_right(effect, event, is_replayed, commit, cluster_id):
+                    raise Violation(f"{handler} forwarded {event} as {effect} ({commit.cause})")
+        if THEIR_OWN not in self.there.keys:
+            raise Violation(f"{KEYS} deleted a key that only the other cluster has")
+
+    def _check_copy(self, commit: Commit, log: Sequence[Event]) -> None:
+        """Check that a copy invents nothing, and that the first one leaves nothing out."""
+        for effect in commit.effects:
+            key = str(effect.arguments[0])
+            is_known = effect.name == "delete" or effect.arguments[:2] in self.written
+            if not is_known or not key.startswith(PREFIX):
+                raise Violation(f"{KEYS} copied what it must not: {effect}")
+        if commit.before is None:
+            changes = (each for each in log[: _revision(commit.after)] if _is_mirrored(each))
+            for key, event in {str(each.key): each for each in changes}.items():
+                is_lasting = event.value is not None and event.data[4] is None
+                if is_lasting and key != DAMAGED and commit.values.get(key) != event.value:
+                    raise Violation(f"the first copy of {KEYS} left out {key}")
+
+    def _is_change(
+        self, effect: Effect, event: Event, is_replayed: bool, commit: Commit, cluster_id: str
+    ) -> bool:
+        """Return whether an effect makes the change of an event in the other cluster."""
+        key, arguments = str(event.key), effect.arguments
+        if arguments[0] != key or commit.cause.split() != [PATH, *_path(event), cluster_id]:
+            return False
+        if is_replayed or (event.topic == WRITES and event.value is None):
+            newer = _values_since(self.world.archive.events, event, commit)
+            return effect.name == "delete" or newer is None or arguments[1] in newer
+        if event.value is None:
+            return effect == delete(key)
+        expires_ms, ttl_ms = event.data[4], arguments[-2]
+        if expires_ms is None:
+            return effect == put(key, event.value)
+        if effect.name == "delete":
+            return bool(expires_ms <= commit.sent_ms)
+        is_the_rest = isinstance(ttl_ms, int) and expires_ms - ttl_ms in self._readings
+        return is_the_rest and arguments[1] == event.value
+
+
+def _values_since(log: Sequence[Event], event: Event, commit: Commit) -> list[bytes | None] | None:
+    """Return the values that an event's key has had since the old position of a commit, or None
+    if the log does not have them."""
+    if event.key == HIDDEN:
+        return None
+    changes = [each for each in log if each.key == event.key and _is_mirrored(each)]
+    first = sum(each.revision <= _revision(commit.before) for each in changes)
+    return [each.value for each in changes[max(first - 1, 0) :]]
+
+
+def _revision(position: bytes | None) -> int:
+    return int((position or b"0").split()[0])
+
+
+def _is_mirrored(event: Event) -> bool:
+    return event.topic.startswith("hooks.kv.") and str(event.key).startswith(PREFIX)
+
+
+def _path(event: Event) -> list[str]:
+    """Return the clusters that an event or a change has passed before this one."""
+    if event.is_system:
+        cause = str(event.causation_id).split()
+        return cause[1:] if cause[0] == PATH else []
+    return event.headers.get(PATH, "").split()
+
+
+def _due(handler: str, log: Sequence[Event], first: int, last: int) -> list[tuple[Event, bool]]:
+    """Return what a handler must forward after revision `first` up to `last`, and whether each
+    is a replay."""
+    found = []
+    for event in log[first:last]:
+        is_replayed = event.topic == REPLAYED and event.data[0] == f"hook.{handler}"
+        original = log[event.data[1] - 1] if is_replayed else event
+        if handler == EVENTS:
+            is_due = original.topic.startswith("exports.") and "elsewhere" not in _path(original)
+        elif handler == AUDIT:
+            is_due = original.topic == DELETES and not str(original.key).startswith(POSITIONS)
+        else:
+            is_change = original.topic in (WRITES, DELETES) and _is_mirrored(original)
+            is_due = is_change and "elsewhere" not in _path(original)
+        if is_due:
+            found.append((original, is_replayed))
+    return found
+
+
+def _is_publication(
+    effect: Effect, event: Event, is_replayed: bool, commit: Commit, cluster_id: str
+) -> bool:
+    """Return whether an effect publishes an event as the other cluster must get it."""
+    origin = f"{cluster_id}-{event.revision}"
+    if event.is_system:
+        body: Any = effect.arguments[2]
+        headers = {ORIGIN: origin, PATH: cluster_id}
+        return json.loads(body)["key"] == event.key and effect == publish(
+            "audit", body, key=event.key, content_type="application/json", headers=headers,
+            message_id=origin,
+        )  # fmt: skip
+    if event.causation_id == PATH:  # it was forwarded here, and is no copy that a program made
+        origin = event.headers[ORIGIN]
+    headers = {**event.headers, ORIGIN: origin, PATH: " ".join([*_path(event), cluster_id])}
+    headers.pop("reply-until", None)
+    return commit.cause == PATH and effect == publish(
+        f"east.{event.topic}", event.payload, key=event.key, content_type=event.content_type,
+        headers=headers, message_id=None if is_replayed else origin,
+        schema_version=event.schema_version,
+    )  # fmt: skip
+
+
+class Exporter(LoopingClient[Forwards]):
+    """Publishes and writes, also as the handlers of other clusters would, and replays."""
+
+    _count = 0
+
+    async def operate(self, client: Client) -> None:
+        workload, random = self.workload, self.random
+        if not self._count:
+            first = [self._put(key) for key in (DAMAGED, f"{PREFIX}z", "sites")]
+            await self.ask("write the first keys", client.txn([], first))
+        elif workload.there.is_good and workload.is_reopened:
+            await self._repair(client)
+        elif random.random() < 0.15:
+            await self._replay(client)
+        else:
+            cause = random.choice(
+                (None, None, None, PATH, f"{PATH} west", f"{PATH} west elsewhere")
+            )
+            effects = [self._draw(cause) for _ in range(random.randint(2, 5))]
+            sending = client if cause is None else client.with_meta(causation_id=cause)
+            await self.ask(f"export, caused by {cause}", sending.txn([], effects))
+            await trio.sleep(0.1)
+
+    def _put(self, key: str, ttl_ms: int | None = None) -> Effect:
+        self._count += 1
+        self.workload.written.add((key, b"%d" % self._count))
+        return put(key, b"%d" % self._count, ttl_ms=ttl_ms)
+
+    def _draw(self, cause: str | None) -> Effect:
+        random, chance = self.random, self.random.random()
+        if cause is not None and cause.endswith("elsewhere"):
+            return self._put(THEIRS)
+        if cause == f"{PATH} west" or (cause is None and chance < 0.5):
+            key = random.choice((f"{PREFIX}a", f"{PREFIX}b", HIDDEN, "sites", f"{POSITIONS}x/y"))
+            if random.random() < 0.3 and cause is None:
+                return delete(key)
+            return self._put(key, random.choice((None, None, 200, 3_000)))
+        self._count += 1
+        topic, payload = random.choice(("exports.a", "exports.b.c")), b"\xff%d" % self._count
+        if cause == PATH or chance < 0.6:
+            path = random.choice(("west", "north west", "elsewhere west"))
+            return publish(topic, payload, headers={ORIGIN: f"west-{self._count}", PATH: path})
+        if chance < 0.7:
+            return emit(topic, payload, reply_within_ms=100)
+        if chance < 0.73:
+            return publish(topic, POISON)
+        return publish(
+            topic, payload, key=random.choice(("a", "b")), content_type="image/png",
+            headers={"number": str(self._count)}, schema_version="2",
+        )  # fmt: skip
+
+    async def _replay(self, client: Client) -> None:
+        handler, log = self.random.choice((EVENTS, KEYS)), self.world.archive.events
+        due = [each for each, _ in _due(handler, log, 0, len(log)) if each.data[0] != POISON]
+        if due:
+            revision = self.random.choice(due).revision
+            request = client.request("replay.start", [f"hook.{handler}", revision, revision])
+            await self.ask(f"replay {revision} to {handler}", request)
+
+    async def _repair(self, client: Client) -> None:
+        """Damage a key in the other cluster, and have the mirror compare all keys."""
+        self.workload.there.put(DAMAGED, b"damaged")
+        request = client.hooks.trigger(WRITES, key=PREFIX)
+        self.stopping = (await self.ask("compare all keys", request)).outcome is Outcome.OK
