@@ -197,6 +197,6 @@ WEBHOOK_MUTANTS = [
         "would get no reply",
         pinned=DELIVERIES,
     ),
-    Mutant(a_replay_is_looked_for_first, "was published twice", pinned=DELIVERIES, begin=1),
+    Mutant(a_replay_is_looked_for_first, "twice|different replies", pinned=DELIVERIES),
     Mutant(replays_are_forgotten_soon, "twice|four days", pinned=DELIVERIES),
 ]

@@ -242,7 +242,9 @@ class Owner(LoopingClient["Webhooks"]):
         if (current := self._current()) is None:
             return
         headers = {**current.settings.get("headers", {}), "X-Version": str(self._revision)}
-        changes: dict[str, Any] = {"headers": headers, "pattern": self.random.choice(PATTERNS)}
+        changes: dict[str, Any] = {"headers": headers}
+        if self.webhook.on_failure != "block":  # a resent event of the old pattern would block
+            changes["pattern"] = self.random.choice(PATTERNS)
         changes["filter"] = None if current.settings.get("filter") else FILTER
         if "token" in current.settings:
             changes["token"] = self._draw_secret("token_")
