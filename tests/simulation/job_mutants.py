@@ -172,7 +172,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("max_age_ignores_the_pause", Queue._is_too_late,
              "age_ms + delay_ms", "age_ms"),
-        "expected .*'dead'", pinned=QUEUES,
+        "expected .*'dead'", pinned=QUEUES, begin=1,
     ),
     Mutant(
         edit("a_snooze_counts_as_an_attempt", Queue.put_off,
@@ -207,7 +207,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("a_late_answer_counts", competing_leases.lasting,
              "member, apply.elapsed_ms", "member, 0"),
-        "refused answers|without a lease", pinned=QUEUES,
+        "refused answers|without a lease", pinned=QUEUES, begin=2,
     ),
     Mutant(
         edit("a_group_ignores_max_in_flight", competing._Fetch.__init__,

@@ -18,7 +18,7 @@ SCHEDULE_MUTANTS = [
     Mutant(
         edit("a_stale_firing_counts", schedules._fire,
              "schedule.slot_ms != slot_ms", "False"),
-        "paused or over|or its pause|went from slot", pinned=SCHEDULES,
+        "paused or over|or its pause|went from slot", pinned=SCHEDULES, begin=1,
     ),
     Mutant(
         edit("a_missed_slot_is_lost", firing._firings,
@@ -68,7 +68,7 @@ SCHEDULE_MUTANTS = [
     Mutant(
         edit("a_pause_comes_one_failure_late", schedules._count,
              "if failures ==", "if failures - 1 =="),
-        "is_paused|or its pause", pinned=SCHEDULES,
+        "is_paused|or its pause", pinned=SCHEDULES, begin=1,
     ),
     Mutant(
         edit("a_success_keeps_the_failures", schedules._count,

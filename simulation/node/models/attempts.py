@@ -13,6 +13,7 @@ from simulation.node.models import Step, expect
 from simulation.violation import Violation
 
 SNOOZE_MS: Final = 300
+TIMEOUT_MS_MIN: Final = 200  # of the workload's jobs
 VERDICTS: Final = {
     "result": "ack", "effects": "ack", "fail": "nack", "snooze": "later", "give up": "dead",
 }  # fmt: skip
@@ -40,7 +41,7 @@ class AttemptsModel:
     def __init__(self, queues: Iterable[str]) -> None:
         self._groups = [f"job.{queue}" for queue in queues]
         self._runs: dict[tuple[int, int], Run] = {}  # by job and token
-        self._attempts: dict[tuple[int, int], int] = {}  # that the cluster counted
+        self._fetched: dict[tuple[int, int], tuple[int, int]] = {}  # (attempt, steady_ms)
         self._cancelled: set[int] = set()
         self._as_expected: Counter[tuple[str, str, bool]] = Counter()  # (queue, outcome, whether)
 
@@ -57,14 +58,11 @@ class AttemptsModel:
             return
         if step.name == "group.fetch":
             token, _, delivered = step.result
-            self._attempts |= {(job_id, token): attempt for job_id, attempt in delivered}
+            self._fetched |= {(job, token): (count, step.steady_ms) for job, count in delivered}
         elif step.name == "group.settle":
             for job_id, token, verdict, argument in step.args[2]:
-                run = self._runs.get((job_id, token))
-                if run is None and verdict not in ("later", "extend"):
-                    raise Violation(f"job {job_id} did not run, and was answered with {verdict}")
-                if run is not None and verdict != "extend":
-                    self._check_answer(run, verdict, argument, job_id in dict(step.args[3]))
+                if verdict != "extend":
+                    self._check_answer(step, job_id, token, verdict, argument)
 
     def check(self) -> None:
         """Check that no outcome was replaced by a stop every time."""
@@ -73,8 +71,16 @@ class AttemptsModel:
             if count >= RACES_MAX and not counts[queue, outcome, True]:
                 raise Violation(f"queue {queue} never heard of the outcome {outcome!r}")
 
-    def _check_answer(self, run: Run, verdict: str, argument: Any, has_effects: bool) -> None:
-        expect(f"the attempt of {run}", run.attempt, self._attempts[run.job, run.token])
+    def _check_answer(self, step: Step, job: int, token: int, verdict: str, argument: Any) -> None:
+        run, (attempt, fetched_ms) = self._runs.get((job, token)), self._fetched[job, token]
+        # a worker that freezes before the call may find the job's timeout over
+        timeout_ms = TIMEOUT_MS_MIN if run is None else run.timeout_ms
+        is_overdue = timeout_ms is not None and step.steady_ms - fetched_ms >= timeout_ms
+        if run is None:
+            if verdict != "later" and not (verdict == "nack" and is_overdue):
+                raise Violation(f"job {job} did not run, and was answered with {verdict}")
+            return
+        expect(f"the attempt of {run}", run.attempt, attempt)
         has_timed_out = run.timeout_ms is not None and run.took_ms >= run.timeout_ms - 1
         if run.outcome is None:
             outcome = "timeout" if has_timed_out else "stopped"
@@ -82,7 +88,7 @@ class AttemptsModel:
         else:
             outcome = run.outcome
             details = {
-                "result": argument == str(run.job), "effects": has_effects,
+                "result": argument == str(run.job), "effects": job in dict(step.args[3]),
                 "snooze": argument == SNOOZE_MS, "fail": verdict == "nack" and argument[0] is None,
             }  # fmt: skip
             is_expected = verdict == VERDICTS[outcome] and details.get(outcome, True)
@@ -90,6 +96,6 @@ class AttemptsModel:
         if not is_cancelled:
             self._as_expected[run.queue, outcome, is_expected] += 1
         is_given_back = (verdict, argument) == ("later", 0)
-        is_failed = verdict == "nack" and (has_timed_out or is_cancelled)
+        is_failed = verdict == "nack" and (has_timed_out or is_overdue or is_cancelled)
         if not (is_expected or is_given_back or is_failed):
             raise Violation(f"{run} was answered with {verdict} {argument}")

@@ -19,6 +19,7 @@ from simulation.violation import Violation
 
 LATE_MS: Final = 60_000  # with missed = "none", a later slot is left out
 MISSED_MAX: Final = 1_000  # if more were missed, none is caught up
+HANDOVER_MS: Final = 500  # a new leader's clock may be behind that of the one that planned
 JITTERS_MIN: Final = 6  # so many equal amounts of jitter in a row are no accident
 
 
@@ -176,7 +177,7 @@ class SchedulesModel:
                 continue
             if schedule.next_ms is None:
                 raise Violation(f"schedule {name} fired or moved on while it was paused or over")
-            if step.wall_ms < max([schedule.due_ms, *units]):
+            if step.wall_ms < max([schedule.next_ms, schedule.due_ms - HANDOVER_MS, *units]):
                 raise Violation(f"schedule {name} fired early, at {step.wall_ms}")
             _check_policy(schedule, list(units), row.slot_ms, step.wall_ms)
             for slot_ms, unit in units.items():

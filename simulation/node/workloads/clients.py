@@ -36,6 +36,8 @@ PACE_S = 0.02
 HANGS_UP = 0.1
 """So many requests of some clients are not waited for: they hang up while these are under way."""
 HANGS_UP_S = 0.05
+OVERTIME_S = 6.0
+"""So long do clients play rounds after the faults; the rest of the recovery time is to finish."""
 TIMEOUTS_MS = (1_000, 10_000)
 """What clients wait; after the shorter one more outcomes are unknown."""
 
@@ -114,7 +116,8 @@ class LoopingClient(ABC, Generic[W]):
 
 class RoundsClient(LoopingClient[W]):
     """Plays a fixed number of rounds, so that a run covers and costs about the same whatever the
-    faults are. Rounds are spread over the safety phase; those left over follow after it."""
+    faults are. Rounds are spread over the safety phase; those left over follow after it,
+    for a bounded time."""
 
     ROUNDS: int
 
@@ -136,7 +139,8 @@ class RoundsClient(LoopingClient[W]):
 
     async def operate(self, client: Client) -> None:
         """Play the next round, or try to finish."""
-        if self._rounds < self.ROUNDS:
+        is_over = trio.current_time() > self.world.options.safety_s + OVERTIME_S
+        if self._rounds < self.ROUNDS and not is_over:
             self._rounds += 1
             await self.play_round(client)
         elif self.stopping:

@@ -99,7 +99,7 @@ class JobHandlers(ClientsWorkload):
         return handle
 
     async def _work(self, number: int, random: Random) -> None:
-        """Run one worker process after the other; each is told to stop after a while."""
+        """Run one worker process after the other; while faults last, each is told to stop."""
 
         async def function(job: Job) -> object:
             plan = job.payload()
@@ -108,11 +108,13 @@ class JobHandlers(ClientsWorkload):
             return await self._run(run, plan, 2, job.cancelling.is_set)
 
         how: Any = {"concurrency": 2, "grace": f"{CANCEL_TICKS * TICK_MS}ms"}
-        while not self.is_done():
+        while True:
             await trio.sleep(0.2)
             if self.is_defined:
                 stop = trio.Event()
-                self.world.site.scheduler.after(random.uniform(1, 6), stop.set)
+                life_s = random.uniform(1, 6)
+                if trio.current_time() + life_s < self.world.options.safety_s:
+                    self.world.site.scheduler.after(life_s, stop.set)
                 async with self.world.open_client(number, random) as client:
                     await working.work(client, ON_CLIENTS, function, stop, how)
 

@@ -37,6 +37,7 @@ OPTIONS: Final[dict[str, tuple[object, ...]]] = {
     "rate_jobs": (4, 10),
     "rate_ms": (0, 0, 500, 1_000),
 }
+UNLIMITED: Final = {"rate_ms": 0, "concurrency": 10_000}
 JOB_OPTIONS: Final[dict[str, tuple[object, ...]]] = {
     "max_attempts": (1, 2, 4),
     "backoff_ms": ([20, 200], [150, 10, 60], [0], []),
@@ -63,11 +64,12 @@ class QueuesClient(RoundsClient[Queues]):
 
     def __init__(self, world: World, number: int, random: Random, workload: Queues) -> None:
         super().__init__(world, number, random, workload)
-        self._workers = [
+        self._unfinished = list(QUEUES)
+        self._workers = {
             # tenants take turns in the order in which jobs return, which a leave does not define
-            PlainWorker(self, f"job.{queue}", may_leave=queue != FAIR)
+            queue: PlainWorker(self, f"job.{queue}", may_leave=queue != FAIR)
             for queue in QUEUES
-        ]
+        }
 
     async def play_round(self, client: Client) -> None:
         """See `RoundsClient`."""
@@ -81,22 +83,27 @@ class QueuesClient(RoundsClient[Queues]):
             nursery.start_soon(self._submit, client)
             for _ in range(2):
                 nursery.start_soon(self._give_command, client)
-            for worker in self._workers:
+            for worker in self._workers.values():
                 nursery.start_soon(worker.work, client)
 
     async def finish(self, client: Client) -> bool:
         """Complete what is left: a job that stays held for ever would show here."""
-        left = 0
-        for queue, worker in zip(QUEUES, self._workers, strict=True):
-            shown = (await self.send(client, "queue.show", queue)).result
-            if shown is None or shown["waiting"] + shown["running"]:
-                left += 1
-                if shown is None or shown["paused"]:
-                    await self.send(client, "group.resume", f"job.{queue}")
-                elif shown["options"]["rate_ms"] or shown["options"]["concurrency"] < 100:
-                    await self.send(client, "queue.define", queue, _UNLIMITED)
-                await worker.drain(client)
-        return not left
+        async with trio.open_nursery() as nursery:
+            for queue in self._unfinished:
+                nursery.start_soon(self._drain, client, queue)
+        return not self._unfinished
+
+    async def _drain(self, client: Client, queue: str) -> None:
+        answer = await self.send(client, "queue.show", queue)
+        shown = answer.result
+        if answer.error == "unknown_queue" or (shown and not shown["waiting"] + shown["running"]):
+            self._unfinished.remove(queue)
+        elif shown:
+            if shown["paused"]:
+                await self.send(client, "group.resume", f"job.{queue}")
+            if any(shown["options"][name] != value for name, value in UNLIMITED.items()):
+                await self.send(client, "queue.define", queue, UNLIMITED)
+            await self._workers[queue].drain(client)
 
     async def _submit(self, client: Client) -> None:
         random = self.random
@@ -177,6 +184,3 @@ class QueuesClient(RoundsClient[Queues]):
         elif verb == "pause":
             await self.send(client, "group.pause", f"job.{queue}")
             await self.send(client, "group.resume", f"job.{queue}")
-
-
-_UNLIMITED: Final = {"rate_ms": 0, "concurrency": None}

@@ -157,7 +157,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             await node.client.propose("schedule.fire", [firings])
 
     async def _add(self, client: Client, name: str) -> None:
-        random, before_ms = self.random, self.world.wall_ms()
+        random, before_ms = self.random, self._earliest_now_ms()
         self._firings.pop(name, None)
         when = {"every_ms": random.choice((1_000, 1_000, 1_500, 4_000))}
         if random.random() < 0.15:
@@ -182,7 +182,7 @@ class SchedulesClient(RoundsClient[Schedules]):
             from_ms = stored["timing"].get("from_ms", 0)
             if not before_ms <= from_ms <= self._latest_now_ms():
                 raise Violation(f"schedule {name} counts from {from_ms}, not from its addition")
-            if shown["slot_ms"] is not None and from_ms > self.world.wall_ms() - when["every_ms"]:
+            if shown["last_ms"] is None and not (shown["skipped"] or shown["is_paused"]):
                 expect(f"the first slot of {name}", shown["slot_ms"], from_ms + when["every_ms"])
 
     async def _resume(self, client: Client, name: str) -> None:
@@ -203,7 +203,7 @@ class SchedulesClient(RoundsClient[Schedules]):
 
     async def _run(self, client: Client, name: str) -> None:
         """Backfill from one slot up to before another, or run it now if it has none yet."""
-        now_ms, when = self.world.wall_ms(), self._schedules[name]["timing"]
+        now_ms, when = self._earliest_now_ms(), self._schedules[name]["timing"]
         past = list(islice(takewhile(lambda slot_ms: slot_ms < now_ms, slots(when, 0)), 4))
         if len(past) < 2:
             await self.send(client, "schedule.run", name)
@@ -241,6 +241,10 @@ class SchedulesClient(RoundsClient[Schedules]):
             with trio.move_on_after(1), suppress(TremulaError):
                 await node.client.deed("operator", "schedule.define", arguments)
             await trio.sleep(0.1)
+
+    def _earliest_now_ms(self) -> int:
+        """Return a time that the cluster's clock has reached."""
+        return max((event.wall_ms for event in self.world.archive.events[-1:]), default=0)
 
     def _latest_now_ms(self) -> int:
         """Return a time that no clock is ahead of, as far as the faults of this run allow."""
