@@ -1,16 +1,37 @@
-"""Bugs planted into the veto rules, each of which lets something pass that is forbidden."""
+"""Bugs planted into the veto rules, at least one for each promise of docs/veto.md."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
+import trio
 
+from cluster.machine import machine as machine_module
 from cluster.machine import vetoes
 from cluster.machine.machine import Machine
-from tests.simulation.mutant import Mutant
+from cluster.machine.operations import EACH, REFUSE
+from cluster.node.vetoes import Vetoes
+from cluster.vetoes import asking, gate, judging
+from cluster.vetoes.asked import Item
+from cluster.vetoes.key_states import KeyStates
+from hooks.conditions.evaluation import Evaluation
+from hooks.conditions.evaluator import Evaluator
+from hooks.replicated import vetoes as rules
+from hooks.vetoes import rule as rule_module
+from hooks.vetoes.rule import Mode, OnFailure, Rule
+from tests.simulation.mutant import Mutant, Plant
 
 VETOES = {"workloads": ("vetoes",)}
+QUIET = {
+    **VETOES,
+    **{"faults": {"transfer": 1.0}, "membership_rate": 0.0, "compact_entries": 0},
+    **{"safety_s": 2.0, "think_s": 0.05, "clients": 1},
+}
+"""A short run, for bugs that need no fault."""
+FORBIDS, NO_CAUSE = "the veto rule .* forbids", "refused without cause|not active"
 
 
 def a_new_leader_forgets_the_rules(patch: pytest.MonkeyPatch) -> None:
@@ -31,7 +52,7 @@ def a_verdict_is_good_for_every_revision(patch: pytest.MonkeyPatch) -> None:
 
 def a_verdict_is_good_for_every_rule(patch: pytest.MonkeyPatch) -> None:
     """Also for one that nobody had made then."""
-    patch.setattr(vetoes, "_is_overtaken", lambda standing, version: False)
+    patch.setattr(vetoes, "_is_overtaken", lambda standing, version: not version)
 
 
 def what_nobody_judged_passes(patch: pytest.MonkeyPatch) -> None:
@@ -39,11 +60,188 @@ def what_nobody_judged_passes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(vetoes, "is_concerned", lambda standing, name, args: False)
 
 
+def a_lagging_node_refuses_by_a_stale_key(patch: pytest.MonkeyPatch) -> None:
+    """A refusal is proposed without the revision of its key."""
+    wrapped = gate._wrapped
+
+    def without_key(request: Any, args: list[Any]) -> bytes:
+        return wrapped(request, [args[0], [], *args[2:]] if args[3] == REFUSE else args)
+
+    patch.setattr(gate, "_wrapped", without_key)
+
+
+def a_lagging_node_refuses_by_a_stale_rule(patch: pytest.MonkeyPatch) -> None:
+    """A refusal is proposed without the version of the rules."""
+    wrapped = gate._wrapped
+
+    def without_version(request: Any, args: list[Any]) -> bytes:
+        return wrapped(request, [None, *args[1:]] if args[3] == REFUSE and args[0] else args)
+
+    patch.setattr(gate, "_wrapped", without_version)
+
+
+def _overlooks(what: str, is_hidden: Callable[[str, int, Item], bool]) -> Plant:
+    """Hide items from the rules, by the name of their request and their position in it."""
+
+    def plant(patch: pytest.MonkeyPatch) -> None:
+        items_of = gate.items_of
+
+        def some(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
+            found = enumerate(items_of(name, args, machine))
+            return (item for index, item in found if not is_hidden(name, index, item))
+
+        patch.setattr(gate, "items_of", some)
+
+    plant.__name__ = f"rules_overlook_{what}"
+    return plant
+
+
+def _misreads(what: str, change: Callable[[Rule], dict[str, Any]]) -> Plant:
+    """Load the rules with other fields."""
+
+    def plant(patch: pytest.MonkeyPatch) -> None:
+        unpacked = rules._unpacked
+        patch.setattr(
+            rules, "_unpacked", lambda packed: replace(rule := unpacked(packed), **change(rule))
+        )
+
+    plant.__name__ = f"rules_ignore_{what}"
+    return plant
+
+
+def schedules_and_members_pass(patch: pytest.MonkeyPatch) -> None:
+    """Requests that are not operations of the log are not evaluated."""
+
+    async def nothing(*arguments: object) -> None:
+        pass
+
+    patch.setattr(gate.Gate, "judge_deed", nothing)
+
+
+def a_request_does_not_see_its_own_writes(patch: pytest.MonkeyPatch) -> None:
+    """It can create one key twice."""
+    patch.setattr(KeyStates, "put_in_order", lambda keys, items: iter(()))
+
+
+def refused_effects_are_done(patch: pytest.MonkeyPatch) -> None:
+    """The refusal does not take their place."""
+    patch.setattr(gate, "replace_operations", lambda unit, operations: None)
+
+
+def a_costly_condition_is_true(patch: pytest.MonkeyPatch) -> None:
+    """The result of the worker is lost."""
+
+    async def true(evaluator: Evaluator, evaluation: Evaluation) -> None:
+        evaluation.result = True
+
+    patch.setattr(Evaluator, "evaluate", true)
+
+
+def a_node_keeps_its_first_rules(patch: pytest.MonkeyPatch) -> None:
+    """A changed condition stays compiled under the rule's name."""
+    compiled: dict[str, Any] = {}
+    make = judging._Condition
+    patch.setattr(judging, "_Condition", lambda rule: compiled.setdefault(rule.name, make(rule)))
+
+
+def a_disabled_rule_stays_active(patch: pytest.MonkeyPatch) -> None:
+    """Until another change loads the rules again."""
+    switch = rules._switch
+
+    def unnoticed(apply: Any, name: Any, enabled: bool) -> Any:
+        before = apply.vetoes
+        result = switch(apply, name, enabled)
+        if not enabled:
+            apply.vetoes = before
+        return result
+
+    patch.setattr(rules, "_switch", unnoticed)
+
+
+def a_node_writes_before_its_rules_are_declared(patch: pytest.MonkeyPatch) -> None:
+    """It declares them a moment after it has begun to serve."""
+    declare = Vetoes._declare
+
+    async def late(own: Vetoes) -> float:
+        own.has_news = False
+        own._look_at_gate()
+        await trio.sleep(2)
+        return await declare(own)
+
+    patch.setattr(Vetoes, "_declare", late)
+
+
+def notes_of_clusters_are_refused(patch: pytest.MonkeyPatch) -> None:
+    """Rules see the keys below tremula/."""
+    patch.setattr(rule_module, "OWN_KEYS", "nothing/")
+
+
+def handlers_are_refused(patch: pytest.MonkeyPatch) -> None:
+    """Their clients are treated like any other."""
+    patch.setattr(gate.Gate, "submit_exempt", gate.Gate.submit)
+
+
+def a_rewritten_value_is_not_written(patch: pytest.MonkeyPatch) -> None:
+    """What the rule returns is dropped."""
+    patch.setattr(asking, "_rewritten", lambda item, effects: None)
+
+
+def an_override_leaves_no_event(patch: pytest.MonkeyPatch) -> None:
+    """It is logged under another topic."""
+    patch.setattr(machine_module, "VETO_OVERRIDDEN", "overridden")
+
+
+def warnings_are_not_counted(patch: pytest.MonkeyPatch) -> None:
+    """Nor are the objections of audits."""
+    patch.setattr(rules, "note_all", lambda apply, notes: None)
+
+
+def each_refusal_is_an_event(patch: pytest.MonkeyPatch) -> None:
+    """There is no pause between the events of a rule."""
+    patch.setattr(rules, "VETO_EVENT_EVERY_MS", 0)
+
+
+def _quiet(plant: Plant, by: str = FORBIDS, begin: int = 0) -> Mutant:
+    return Mutant(plant, by, pinned=QUIET, begin=begin)
+
+
 VETO_MUTANTS = [
-    Mutant(a_new_leader_forgets_the_rules, "the veto rule .* forbids", pinned=VETOES),
-    Mutant(
-        a_verdict_is_good_for_every_revision, "the veto rule once forbids", pinned=VETOES, begin=2
+    Mutant(a_new_leader_forgets_the_rules, FORBIDS, pinned=VETOES),
+    Mutant(a_lagging_node_refuses_by_a_stale_key, "refused without cause", pinned=VETOES, begin=2),
+    _quiet(a_lagging_node_refuses_by_a_stale_rule, "not active"),
+    _quiet(a_verdict_is_good_for_every_rule, f"{FORBIDS}|{NO_CAUSE}"),
+    _quiet(what_nobody_judged_passes),
+    _quiet(a_verdict_is_good_for_every_revision, f"{FORBIDS}|{NO_CAUSE}"),
+    _quiet(_overlooks("the_else_branch", lambda _, __, item: (item.branch or (0, 0))[1] == 1)),
+    _quiet(_overlooks("the_rest_of_a_batch", lambda name, at, _: "batch" in name and at > 0)),
+    _quiet(_overlooks("the_rest_of_a_series", lambda name, at, _: name == EACH and at > 0)),
+    _quiet(_overlooks("later_effects", lambda _, __, item: item.unit > 0)),
+    _quiet(_overlooks("deletes", lambda _, __, item: item.operation == "delete")),
+    _quiet(_overlooks("jobs", lambda _, __, item: item.operation == "job"), begin=1),
+    _quiet(_overlooks("replies", lambda name, _, __: name == "respond")),
+    _quiet(
+        _overlooks("delayed_events", lambda name, _, __: name == "publish_later"),
+        f"{FORBIDS}|counts",
+        2,
     ),
-    Mutant(a_verdict_is_good_for_every_rule, "the veto rule .* forbids", pinned=VETOES, begin=8),
-    Mutant(what_nobody_judged_passes, "the veto rule .* forbids", pinned=VETOES, begin=5),
+    _quiet(
+        _misreads("their_keys", lambda rule: {"keys": rule.keys and "veto/"}), "wrongly|without"
+    ),
+    _quiet(_misreads("their_mode", lambda _: {"mode": Mode.ENFORCE}), "reported wrongly"),
+    _quiet(_misreads("allow", lambda _: {"on_failure": OnFailure.REFUSE}), NO_CAUSE),
+    _quiet(_misreads("failures", lambda _: {"on_failure": OnFailure.ALLOW}), begin=2),
+    _quiet(_misreads("their_priority", lambda _: {"priority": 0}), NO_CAUSE),
+    _quiet(schedules_and_members_pass, begin=1),
+    _quiet(a_request_does_not_see_its_own_writes, f"{FORBIDS}|{NO_CAUSE}"),
+    _quiet(refused_effects_are_done),
+    _quiet(a_costly_condition_is_true, f"{FORBIDS}|{NO_CAUSE}", 4),
+    _quiet(a_node_keeps_its_first_rules, f"{FORBIDS}|{NO_CAUSE}", 4),
+    _quiet(a_disabled_rule_stays_active, NO_CAUSE),
+    _quiet(a_node_writes_before_its_rules_are_declared, f"{FORBIDS}|what the veto rules made"),
+    _quiet(notes_of_clusters_are_refused, "refused without cause|reported wrongly"),
+    _quiet(handlers_are_refused, "Vetoes are done|job of a node"),
+    _quiet(a_rewritten_value_is_not_written, f"what the veto rules made|{FORBIDS}"),
+    _quiet(an_override_leaves_no_event, "an override has no event"),
+    _quiet(warnings_are_not_counted, "the veto rule .* counts"),
+    _quiet(each_refusal_is_an_event, "reported twice"),
 ]

@@ -1,94 +1,469 @@
-"""Veto rules that come and go while nodes crash and leaders change, and clients that write against
-them: nothing is ever committed that a rule in force forbids.
+"""Veto rules that come and go while nodes fail, and clients that write against them in every way.
 
-What a rule says stands in its name, so that the log alone tells what was in force at each write.
+The invariants follow docs/veto.md, with the model in veto_model.py:
+
+- What is in the log was allowed at that position, apart from overrides and writes of handlers.
+- Each refusal and each success is correct for some position between the request and its response.
+- A refused request writes nothing, and an accepted one writes everything, as rules rewrote it.
+- Refusals, warnings, audits and overrides are counted and reported.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
+import trio
+
+from cluster.errors import DefiniteError, Vetoed
+from hooks import effects
+from hooks.registry import Registry
+from hooks.replicated.vetoes import listing
+from pubsub.consumer_groups import dead_letters
 from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.node.workloads.veto_model import (
+    CHANGING,
+    CODE_FLAWS,
+    CODE_KEY,
+    DELETED,
+    FILE_RULES,
+    FLAWS,
+    GROUP,
+    KEYS,
+    NO_ANSWER,
+    ODD_KEYS,
+    QUEUE,
+    RULES,
+    SET_RULES,
+    TARGETS,
+    TOPIC,
+    TRIGGER,
+    WORK,
+    WRITTEN,
+    State,
+    Write,
+    table_of,
+    veto_code,
+    veto_handler,
+    veto_job,
+    veto_rewrite,
+    veto_tolerant,
+    without,
+)
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
+    import apsw
+
     from cluster.client import Client
+    from simulation.node.machine import Machine
     from simulation.node.world import World
 
 NUMBER_FROM: Final = 1_400
-CLIENTS: Final = 5  # the first one changes the rules
-PREFIX: Final = "veto/"
-KEYS: Final = tuple(f"{PREFIX}{number}" for number in range(4))
-LARGEST: Final = 9
-ONCE: Final = "once"
-RULES: Final[dict[str, dict[str, Any]]] = {
-    ONCE: {"require": "data.is_create", "reason": "is written once"},
-    **{f"up-to-{most}": {"require": f"json.number <= {most}"} for most in (3, 6)},
-    "fits-5": {"schema": {"properties": {"number": {"maximum": 5}}}},
-}
+CLIENTS: Final = 4  # the first one changes the rules
+CHANGES: Final = (
+    ("set",), ("set", "enable"), ("disable", "enable"), ("disable", "enable"), ("remove", "set"),
+    ("disable",), ("remove",),
+)  # fmt: skip
+PAUSE_S: Final = 0.08  # added to what writers think: each step is several requests
+
+
+@dataclass(slots=True)
+class Request:
+    """Writes that are accepted or refused together, and what the client was told."""
+
+    way: str
+    lines: list[list[Write]]  # the branches of a transaction, or one line; the first one is taken
+    first: int  # the newest revision when it was sent
+    last: int = 0  # and when it was answered
+    outcome: Outcome = Outcome.INFO
+    refusal: Vetoed | None = None
+    event: int = 0  # the revision whose effects it is
+
+    @property
+    def writes(self) -> list[Write]:
+        """Return the writes of all branches."""
+        return [write for line in self.lines for write in line]
 
 
 class Vetoes(ClientsWorkload):
     """One client that changes the rules, and several that write."""
 
     def __init__(self, world: World, random: Random) -> None:
-        self.refused: set[str] = set()  # writes that certainly did not happen
-        self.written = 0
+        self.requests: list[Request] = []
+        self.ids = 0
         super().__init__(world, random, VetoClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
 
+    def register(self, machine: Machine, registry: Registry) -> None:
+        """Put the rules of files into each node's file."""
+        for function in (veto_rewrite, veto_tolerant, veto_code, veto_handler, veto_job):
+            registry.add(function)
+        for name in FILE_RULES:
+            keys = (f"{key} = {json.dumps(value)}\n" for key, value in table_of(name).items())
+            machine.handlers += f"[[hooks.veto]]\n{''.join(keys)}"
+
+    def is_done(self) -> bool:
+        """Check that the handler has written for each of its events, in spite of the rules."""
+        if not super().is_done():
+            return False
+        events = self.world.archive.events
+        wanted = {f"handled.{event.revision}" for event in events if event.topic == TRIGGER}
+        return wanted <= set(map(_id_of, events))
+
     def check(self, events: Sequence[Event]) -> None:
-        """Each write is one that the rules of that moment allow, and none that was refused."""
-        in_force: set[str] = set()
+        """See the module's docstring."""
+        states = [State(dict.fromkeys(FILE_RULES, True), {}, 0)]
+        logged: dict[str, Event] = {}
         for event in events:
-            if event.topic == "hooks.veto.changed":
-                name, change, _ = event.data
-                (in_force.add if change in ("set", "enabled") else in_force.discard)(name)
-            elif event.topic == "hooks.kv.write_committed" and (event.key or "").startswith(PREFIX):
-                value, previous_revision = event.data[0], event.data[3]
-                written = json.loads(value)
-                if written["id"] in self.refused:
-                    raise Violation(f"a refused write was done: {event}")
-                for name in sorted(in_force):
-                    is_allowed = (
-                        not previous_revision
-                        if name == ONCE
-                        else written["number"] <= int(name.rpartition("-")[2])
-                    )
-                    if not is_allowed:
-                        raise Violation(f"the veto rule {name} forbids {event}")
+            _check_event(event, states[-1])
+            states.append(states[-1].after(event))
+            logged.setdefault(_id_of(event), event)
+        logged.pop("", None)
+        for request in self.requests:
+            _check_writes(request, logged, states)
+            _check_response(request, states[request.first : request.last + 1])
+        node = self.world.any_node()
+        assert node is not None, "all nodes agree by now"
+        self._check_reports(events, node.machine.connection)
+        self._check_dead_letters(node.machine.connection)
+
+    def _check_dead_letters(self, connection: apsw.Connection) -> None:
+        letters = dead_letters.listing(connection, GROUP) or ()
+        errors = {letter["revision"]: letter["error"] for letter in letters}
+        for request in self.requests:
+            refusal = request.refusal
+            if request.event and refusal and refusal.rule not in errors.get(request.event, ""):
+                raise Violation(f"refused effects left no dead letter: {request}")
+
+    def _check_reports(self, events: Sequence[Event], connection: apsw.Connection) -> None:
+        shown = {each.rule.name: each for each in listing(connection)}
+        reports = [event for event in events if event.topic == "hooks.veto.refused"]
+        repeated = Counter((event.data[0], event.log_index) for event in reports)
+        if max(repeated.values(), default=0) > 1:
+            raise Violation(
+                f"a veto rule was reported twice at one time: {repeated.most_common(1)}"
+            )
+        unknown = sum(not each.refusal and each.outcome is not Outcome.OK for each in self.requests)
+        for name in shown.keys() & {CHANGING, *FILE_RULES}:
+            rule, mode = RULES[name], RULES[name].table.get("mode")
+            least = sum(bool(each.refusal and each.refusal.rule == name) for each in self.requests)
+            most, counted = least + unknown, shown[name].refused + shown[name].passed
+            if mode:
+                objected = [
+                    request.outcome
+                    for request in self.requests
+                    for write in request.writes
+                    if request.way != "override" and rule.is_about(write) and write.flaw == mode
+                ]
+                least, most = objected.count(Outcome.OK), len(objected)
+            if not least <= counted <= most or bool(shown[name].passed) != bool(mode and counted):
+                raise Violation(f"the veto rule {name} counts {counted}, not {least} to {most}")
+            if any(event.data[0] == name for event in reports) != (counted > 0 and mode != "audit"):
+                raise Violation(f"the events of the veto rule {name} do not match its count")
+        reasons = Counter(each.data[2] for each in events if each.topic == "hooks.veto.overridden")
+        for request in self.requests:
+            is_done = request.way == "override" and request.outcome is Outcome.OK
+            if is_done and reasons[request.writes[0].id] != 1:
+                raise Violation(f"an override has no event of its own: {request}")
+
+
+def _id_of(event: Event) -> str:
+    """Return the id of the write that an event stands for, if it is one of this workload."""
+    if event.topic == "hooks.job.submitted" and event.data[0] == QUEUE:
+        return str(event.data[2])
+    is_ours = event.topic == TOPIC or (
+        event.topic == WRITTEN and event.key in (*KEYS, *ODD_KEYS, "veto/handler")
+    )
+    return json.loads(event.data[0])["id"] if is_ours else ""
+
+
+def _check_event(event: Event, state: State) -> None:
+    """Check deletes, which have no id, the jobs of nodes, and the reports of refusals."""
+    if event.topic == DELETED and event.key in KEYS:
+        for name in state.objections([[Write("delete", event.key)]]):
+            raise Violation(f"the veto rule {name} forbids {event}")
+    is_dead = event.topic == "hooks.job.dead" and event.data[0] == QUEUE
+    if is_dead and any(f"{name}: {name}" in str(event.data) for name in RULES):
+        raise Violation(f"a veto rule refused the job of a node: {event}")
+    if event.topic == "hooks.veto.refused":
+        name, operation, about, _, mode, _ = event.data
+        if not state.enabled.get(name):
+            raise Violation(f"a refusal by a veto rule that is not active: {event}")
+        rule = RULES[name]
+        if not rule.is_about(Write(operation, about)) or mode != rule.table.get("mode", "enforce"):
+            raise Violation(f"the veto rule {name} is reported wrongly: {event}")
+
+
+def _check_writes(request: Request, logged: dict[str, Event], states: list[State]) -> None:
+    """Compare a request with what the log has of it."""
+    found = [(write, logged[write.id]) for write in request.writes if write.id in logged]
+    if found and request.outcome is Outcome.FAIL:
+        raise Violation(f"a refused write was done: {request}")
+    if request.way in ("later", "schedule", "respond", "member"):  # no event follows at once
+        return
+    if request.outcome is Outcome.OK and len(found) != sum(bool(w.id) for w in request.lines[0]):
+        raise Violation(f"an accepted write is missing: {request}")
+    if not found or request.way == "override":
+        return
+    for write, event in found:
+        if write.operation == "put" and event.data[0] != write.rewritten.value:
+            raise Violation(f"a value is not what the veto rules made of it: {event}")
+    if request.lines[0][0].id:  # or it begins with a delete, and its position is not known
+        before = states[found[0][1].revision - 1]
+        for name in before.objections(request.lines):
+            raise Violation(f"the veto rule {name} forbids {request}")
+
+
+def _check_response(request: Request, states: list[State]) -> None:
+    """Check that a response is correct for one of the states while the request was in flight."""
+    refusal = request.refusal
+    if request.way == "override":
+        if refusal is not None:
+            raise Violation(f"an override was refused: {request}")
+        return
+    verdicts = [list(state.objections(request.lines)) for state in states]
+    if request.outcome is Outcome.OK and all(verdicts):
+        raise Violation(f"the veto rule {verdicts[0][0]} forbids {request}")
+    if refusal is None:
+        return
+    if refusal.rule in ("code", "rewrite") and refusal.reason.startswith(NO_ANSWER):
+        if any(write.about == CODE_KEY for write in request.writes):
+            return
+    elif any(refusal.rule in verdict for verdict in verdicts):
+        reasons = ("flawed", "it failed") if refusal.rule == "code" else (refusal.rule, "cannot be")
+        if refusal.reason.startswith(reasons):
+            return
+    raise Violation(f"refused without cause: {request}; the rules said {verdicts}")
 
 
 class VetoClient(LoopingClient[Vetoes]):
-    """Changes the rules, or writes and deletes keys."""
+    """Changes the rules, or writes in one of many ways."""
+
+    _has_rules = _has_group = False
 
     async def operate(self, client: Client) -> None:
         if self.number == NUMBER_FROM:
             await self._change(client)
-        else:
-            await self._write(client)
+            return
+        ways = (
+            self._single, self._single, self._batch, self._txn, self._txn, self._series,
+            self._race, self._rare, self._rare, self._ack, self._code,
+        )  # fmt: skip
+        for way in self.random.sample(ways, 2):
+            await way(client)
+        await trio.sleep(PAUSE_S)
 
     async def _change(self, client: Client) -> None:
-        name, timeout_ms = self.random.choice(tuple(RULES)), self.timeout_ms()
-        what = self.random.choice(("set", "set", "remove", "disable", "enable"))
-        arguments: list[Any] = [name]
-        if what == "set":
-            arguments = [{"name": name, "keys": PREFIX, **RULES[name]}]
-        request = client.request(f"veto.{what}", arguments, timeout_ms=timeout_ms)
-        await self.ask(f"{what} {name}", request)
+        random = self.random
+        if not self._has_rules:
+            for name in SET_RULES:
+                if await self._set(client, name, "even") is not Outcome.OK:
+                    return
+            self._has_rules = True
+        name = random.choice((*SET_RULES, CHANGING, CHANGING, "keep", "keep"))
+        for what in random.choice(CHANGES):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._write_against, client, name)
+                if what == "set" or (name, what) == (CHANGING, "remove"):
+                    await self._set(client, name, random.choice(("even", "odd")))
+                else:
+                    await self.ask(f"{what} {name}", self._call(client, f"veto.{what}", name))
+            if name == "keep":
+                await self._alone(client, self._draw("put", about=TARGETS[name].about))
 
-    async def _write(self, client: Client) -> None:
-        key, timeout_ms = self.random.choice(KEYS), self.timeout_ms()
-        if self.random.random() < 0.2:
-            await self.ask(f"delete {key}", client.delete(key, timeout_ms=timeout_ms))
+    async def _write_against(self, client: Client, name: str) -> None:
+        """Write what a rule forbids while it changes, so that the verdict may be outdated."""
+        await trio.sleep(self.random.random() * self.world.options.latency_s[1])
+        write = TARGETS[name]
+        if write.operation == "put":
+            write = write._replace(id=self._draw("put").id)
+        await self._alone(client, write)
+
+    async def _set(self, client: Client, name: str, flaw: str) -> Outcome:
+        table = table_of(name, **without(flaw, "many") if name == CHANGING else {})
+        request = client.request("veto.set", [table], timeout_ms=self.timeout_ms())
+        return (await self.ask(f"set {name} {flaw}", request)).outcome
+
+    def _draw(self, *operations: str, about: str = "", flaws: Sequence[str] = FLAWS) -> Write:
+        """Return a new write. Those that are rare have a flaw more often."""
+        random, operation = self.random, self.random.choice(operations)
+        if operation in ("put", "delete"):
+            about = about or random.choice((*KEYS, "veto/a", CODE_KEY))
+        else:
+            about = QUEUE if operation == "job" else TOPIC
+        if operation == "delete":
+            return Write(operation, about if about in KEYS[:3] else random.choice(KEYS[:3]))
+        self.workload.ids += 1
+        if about == CODE_KEY:
+            flaws = CODE_FLAWS
+        flaw = random.choice(flaws) if random.random() < (0.35 if flaws is FLAWS else 0.65) else ""
+        return Write(operation, about, f"w{self.workload.ids}", flaw)
+
+    def _begin(self, way: str, *lines: list[Write]) -> Request:
+        request = Request(way, list(lines), len(self.world.archive.events))
+        self.workload.requests.append(request)
+        return request
+
+    def _end(self, request: Request, outcome: Outcome, refusal: Vetoed | None = None) -> None:
+        request.last = len(self.world.archive.events)
+        request.outcome, request.refusal = Outcome.FAIL if refusal else outcome, refusal
+
+    async def _send(self, request: Request, call: Awaitable[Any]) -> Any:
+        """Make a request and record its response. Returns the result, if there is one."""
+
+        async def refusal_as_result() -> Any:
+            try:
+                return await call
+            except Vetoed as refusal:
+                return refusal
+
+        answer = await self.ask(f"{request.way} {request.lines}", refusal_as_result())
+        if answer.error == "malformed":
+            raise Violation(f"a valid request is called malformed: {request}")
+        refusal = answer.result if isinstance(answer.result, Vetoed) else None
+        self._end(request, answer.outcome, refusal)
+        return None if refusal else answer.result
+
+    def _call(self, client: Client, name: str, *args: Any) -> Awaitable[Any]:
+        return client.request(name, list(args), timeout_ms=self.timeout_ms())
+
+    async def _alone(self, client: Client, write: Write, way: str = "single") -> None:
+        effect = write.effect
+        await self._send(
+            self._begin(way, [write]), self._call(client, effect.name, *effect.arguments)
+        )
+
+    async def _single(self, client: Client) -> None:
+        await self._alone(client, self._draw("put", "put", "delete", "publish", "job"))
+
+    async def _code(self, client: Client) -> None:
+        await self._alone(client, self._draw("put", about=CODE_KEY))
+
+    async def _race(self, client: Client) -> None:
+        """Delete a key and create it again through another connection, whose node may lag."""
+        key = self.random.choice(KEYS[:3])
+        async with self.world.open_client(self.number, self.random) as other:
+            await self._alone(other, self._draw("put", about=key))
+            await self._alone(client, Write("delete", key))
+            await self._alone(other, self._draw("put", about=key))
+
+    def _line(self, *operations: str) -> list[Write]:
+        """Return a few writes, often of one key."""
+        key = self.random.choice((*KEYS[:3], "", "", ""))
+        return [self._draw(*operations, about=key) for _ in range(self.random.randint(1, 3))]
+
+    async def _batch(self, client: Client) -> None:
+        if self.random.random() < 0.3:
+            line = self._line("publish")
+            call = self._call(client, "publish_batch", [list(w.effect.arguments) for w in line])
+        else:
+            line = self._line("put", "put", "delete")
+            call = self._call(client, "batch", effects.items(write.effect for write in line))
+        await self._send(self._begin("batch", line), call)
+
+    async def _txn(self, client: Client) -> None:
+        """The compare is constant, so the client knows which branch is taken."""
+        operations = ("put", "put", "delete", "publish", "job")
+        taken, other = self._line(*operations), self._line(*operations)[: self.random.randint(0, 1)]
+        holds = self.random.random() < 0.5
+        branches = [[w.effect for w in line] for line in (taken, other)][:: 1 if holds else -1]
+        txn = effects.txn([effects.compare("veto/absent", "exists", "=", not holds)], *branches)
+        await self._send(
+            self._begin("txn", taken, other), self._call(client, "txn", *txn.arguments)
+        )
+
+    async def _series(self, client: Client) -> None:
+        """Requests that are sent together. The retry of a series counts its warnings again."""
+        operation, key = self.random.choice(("put", "publish")), self.random.choice((*KEYS[:4], ""))
+        async with trio.open_nursery() as nursery:
+            for _ in range(4):
+                write = self._draw(operation, about=key, flaws=FLAWS[:-2])
+                nursery.start_soon(self._alone, client, write, "series")
+
+    async def _rare(self, client: Client) -> None:
+        way = self.random.choice(
+            ("override", "later", "schedule", "respond", "respond", "member", "odd key", "handler")
+        )
+        write = self._draw("publish", flaws=("many", "many", "warn"))
+        if way == "override":
+            write = self._draw("put", "publish")._replace(flaw="many")
+            await self._alone(client.breaking_glass(write.id), write, way)
+        elif way == "later":
+            call = self._call(
+                client, "publish_later", TOPIC, None, write.value, None, None, None, 9
+            )
+            await self._send(self._begin(way, [write]), call)
+        elif way == "schedule":
+            arguments = "veto", {"when": "1000h"}, [write.effect.to_wire()]
+            await self._send(
+                self._begin(way, [write]), self._call(client, "schedule.add", *arguments)
+            )
+        elif way == "respond":
+            await self._respond(client)
+        elif way == "member":
+            await self._member(client)
+        elif way == "odd key":
+            await self._alone(client, self._draw("put", about=self.random.choice(ODD_KEYS)))
+        else:
+            await self.ask("trigger", client.publish(TRIGGER, b"", timeout_ms=self.timeout_ms()))
+
+    async def _respond(self, client: Client) -> None:
+        write = self._draw("publish")
+        call = self._call(client, "emit", TOPIC, None, write.value, None, None, None, 2_000)
+        if identity := await self._send(self._begin("emit", [write]), call):
+            reply = self._draw("respond", flaws=("many",))
+            request = self._begin("respond", [reply])
+            if (
+                await self._send(request, self._call(client, "respond", identity, reply.value))
+                is False
+            ):
+                request.outcome = Outcome.FAIL  # too late, so no rule was evaluated
+
+    async def _member(self, client: Client) -> None:
+        """A rejection of the unknown member means that the request has passed the rule."""
+
+        async def add() -> object:
+            try:
+                return await self._call(client, "member.add", "veto", "veto:1")
+            except DefiniteError as error:
+                if error.kind != "rejected":
+                    raise
+                return error.code
+
+        await self._send(self._begin("member", [Write("member", "veto")]), add())
+
+    async def _ack(self, client: Client) -> None:
+        """Acknowledge a few events in one request, each with its own effects."""
+        member = f"m{self.number}"
+
+        async def fetch() -> Any:
+            if not self._has_group:
+                await client.group(GROUP).create(WORK, start="earliest", mode="competing")
+                self._has_group = True
+            await self._call(client, "publish_batch", [[WORK, None, b""]] * 2)
+            await self._call(client, "group.join", GROUP, member, 5_000)
+            return await self._call(client, "group.fetch", GROUP, member, 2, 1_000)
+
+        token, _, leased, *_ = (await self.ask("fetch", fetch())).result or (0, 0, [])
+        if not leased:
             return
-        self.workload.written += 1
-        identity = f"{self.number}.{self.workload.written}"
-        value = json.dumps({"number": self.random.randint(0, LARGEST), "id": identity})
-        answer = await self.ask(f"put {key} {value}", client.put(key, value, timeout_ms=timeout_ms))
-        if answer.outcome is Outcome.FAIL:
-            self.workload.refused.add(identity)
+        requests = {
+            event[0]: self._begin("ack", self._line("put", "put", "delete", "publish", "job"))
+            for _, event in leased
+        }
+        answers = [[revision, token, "ack", None] for revision in requests]
+        units = [[at, [w.effect.to_wire() for w in each.writes]] for at, each in requests.items()]
+        settle = self._call(client, "group.settle", GROUP, member, answers, units)
+        answer = await self.ask(f"ack {list(requests.values())}", settle)
+        failed = {revision: (code, detail) for revision, code, detail in answer.result or ()}
+        for revision, request in requests.items():
+            request.event = revision
+            code, detail = failed.get(revision, ("", ""))
+            refusal = Vetoed(*detail.split(": ", 1)) if code == "vetoed" else None
+            self._end(request, Outcome.FAIL if code else answer.outcome, refusal)

@@ -1,0 +1,232 @@
+"""The rules of the veto workload, the writes that it makes, and a model of the verdicts.
+
+Each written value has an id and names its flaw, so the model needs no evaluator to say which rule
+objects to it. The log tells the model which rules were active and what state each key had.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from hooks import effects
+from hooks.effects import Effect
+from hooks.registry import HookContext, Veto, hook, job
+from pubsub.events import Event
+
+CODE_KEY: Final = "veto/code"
+KEYS: Final = ("veto/k0", "veto/k1", "veto/k2", "veto/a", "veto/b", CODE_KEY, "unruled/a")
+ODD_KEYS: Final = ("veto/banned", "tremula/banned")
+TOPIC, QUEUE, GROUP, WORK, TRIGGER = "veto.a", "veto", "veto", "vetowork", "vetotrigger"
+WRITTEN, DELETED = "hooks.kv.write_committed", "hooks.kv.delete_committed"
+VALUES: Final = {
+    "operations": ["put", "publish", "respond", "job"],
+    **{"keys": "veto/", "topics": "veto.*", "queues": QUEUE},
+}
+"""The scope of most rules."""
+NO_ANSWER: Final = ("no answer", "not asked", "this node does not", "the hooks of this node")
+"""How a refusal begins if the code of a rule did not respond, which faults can always cause."""
+REWRITTEN: Final = {"raw": "", "hidden": "code"}
+FLAWS: Final = (
+    "even", "odd", "schema", "costly", "lenient", "absent", "many", "many", "warn", "audit",
+)  # fmt: skip
+CODE_FLAWS: Final = ("code", "crash", "slow", "tolerated", *REWRITTEN, "raw")
+
+
+class Write(NamedTuple):
+    """One thing that a request would do."""
+
+    operation: str
+    about: str
+    id: str = ""
+    flaw: str = ""
+
+    @property
+    def value(self) -> bytes:
+        """Return the JSON that is sent."""
+        extra = {} if self.flaw == "absent" else {"extra": self.flaw != "lenient"}
+        return json.dumps({"id": self.id, "flaw": self.flaw, **extra}).encode()
+
+    @property
+    def rewritten(self) -> Write:
+        """Return what rules evaluate and the cluster stores."""
+        flaw = REWRITTEN.get(self.flaw, self.flaw) if self.about == CODE_KEY else self.flaw
+        return self._replace(flaw=flaw)
+
+    @property
+    def effect(self) -> Effect:
+        """Return it as an item of a batch, a transaction or an acknowledgement."""
+        if self.operation == "put":
+            return effects.put(self.about, self.value)
+        if self.operation == "delete":
+            return effects.delete(self.about)
+        if self.operation == "job":
+            return effects.submit(self.about, self.id, self.value)
+        return effects.publish(self.about, self.value)
+
+
+class Rule(NamedTuple):
+    """A rule, and its model: a function of a write, its key's version, and the rule's changes."""
+
+    table: dict[str, Any]
+    objects: Callable[[Write, int, int], bool]
+
+    def is_about(self, write: Write) -> bool:
+        """Check the scope."""
+        prefix = self.table.get("keys", "") if write.operation in ("put", "delete") else "veto"
+        return (
+            write.operation in self.table.get("operations", ["put"])
+            and write.about.startswith(prefix)
+            and not write.about.startswith("tremula/")
+        )
+
+
+def _flawed(*flaws: str) -> Callable[[Write, int, int], bool]:
+    return lambda write, version, changes: write.flaw in flaws
+
+
+def without(*flaws: str) -> dict[str, Any]:
+    """Return the keys of a rule that objects to these flaws."""
+    return {**VALUES, "require": f"!(json.flaw in {json.dumps(flaws)})"}
+
+
+CHANGING: Final = "changing"
+"""This rule alternates between two conditions, so its events tell which one is active."""
+SET_RULES: Final = {  # in the order of their priorities, which is not that of their names
+    "strict": Rule({**VALUES, "require": "json.extra == json.extra"}, _flawed("absent")),
+    "schema": Rule(
+        {**VALUES, "schema": {"properties": {"flaw": {"not": {"enum": ["schema", "many"]}}}}},
+        _flawed("schema", "many"),
+    ),
+    "once": Rule(
+        {"keys": "veto/k", "require": "data.is_create"}, lambda write, version, _: version > 0
+    ),
+    "lenient": Rule({**VALUES, "require": "json.extra", "on_failure": "allow"}, _flawed("lenient")),
+    "keep": Rule(
+        {"keys": "veto/k0", "operations": ["delete"], "require": "data.version == 0"},
+        lambda write, version, _: version > 0,
+    ),
+    "costly": Rule(  # too slow to compile for the event loop, so its requests are delayed
+        {"keys": "veto/a", "require": r"!json.flaw.matches(r'(?i)^(costly|man\S)$')"},
+        _flawed("costly", "many"),
+    ),
+    CHANGING: Rule(
+        VALUES, lambda write, _, changes: write.flaw in ("many", ("even", "odd")[changes % 2])
+    ),
+    "all-keys": Rule(
+        {"operations": ["put"], "require": '!data.key.endsWith("/banned")'},
+        lambda write, version, _: write.about.endswith("/banned"),
+    ),
+}
+FILE_RULES: Final = {
+    "members": Rule(
+        {"operations": ["member"], "require": '!data.node.startsWith("veto")'}, lambda *_: True
+    ),
+    "warn": Rule({**without("warn"), "mode": "warn"}, _flawed("warn")),
+    "audit": Rule({**without("audit"), "mode": "audit"}, _flawed("audit")),
+    "rewrite": Rule({"keys": CODE_KEY, "handler_id": "veto_rewrite", "transform": True}, _flawed()),
+    "tolerant": Rule(
+        {"keys": CODE_KEY, "handler_id": "veto_tolerant", "on_failure": "allow"}, _flawed()
+    ),
+    "code": Rule({"keys": CODE_KEY, "handler_id": "veto_code"}, _flawed("code", "crash", "slow")),
+}
+RULES: Final = SET_RULES | FILE_RULES
+TARGETS: Final = {
+    "strict": Write("put", "veto/b", flaw="absent"),
+    "schema": Write("put", "veto/b", flaw="schema"),
+    "once": Write("put", "veto/k1"),
+    "lenient": Write("put", "veto/b", flaw="lenient"),
+    "keep": Write("delete", "veto/k0"),
+    "costly": Write("put", "veto/a", flaw="costly"),
+    CHANGING: Write("put", "veto/b", flaw="odd"),
+    "all-keys": Write("put", "veto/banned"),
+}
+"""For each rule that clients set, a write that only this rule objects to."""
+
+
+@hook()
+async def veto_rewrite(context: HookContext) -> Effect | None:
+    """Replace some flaws."""
+    sent = json.loads(context.payload()["value"])
+    write = Write("put", CODE_KEY, sent["id"], sent["flaw"])
+    return write.rewritten.effect if write.flaw in REWRITTEN else None
+
+
+@hook()
+async def veto_tolerant(context: HookContext) -> None:
+    """Fail for one flaw."""
+    if json.loads(context.payload()["value"])["flaw"] == "tolerated":
+        raise RuntimeError("tolerated")
+
+
+@hook()
+async def veto_code(context: HookContext) -> None:
+    """Refuse, fail or hang."""
+    flaw = json.loads(context.payload()["value"])["flaw"]
+    if flaw == "slow":
+        await trio.sleep(60)
+    if flaw in ("code", "crash"):
+        raise Veto("flawed") if flaw == "code" else RuntimeError("crash")
+
+
+@hook(TRIGGER, start="earliest", on_failure="block", partitions=1, timeout_ms=2_000)
+async def veto_handler(context: HookContext) -> Effect:
+    """Write what rules forbid, through the handler's client and as an effect."""
+    await context.client.put("veto/handler", Write("put", "", flaw="many").value)
+    return Write("put", "veto/handler", f"handled.{context.revision}", "many").effect
+
+
+@job(QUEUE, ">")
+async def veto_job(context: HookContext) -> Effect:
+    """Write what rules forbid as the effect of a job that a node works on."""
+    return Write("put", "veto/handler", flaw="many").effect
+
+
+class State(NamedTuple):
+    """What rules depend on, after one revision."""
+
+    enabled: dict[str, bool]
+    versions: dict[str, int]  # of keys
+    changes: int  # of the rule CHANGING since it was created
+
+    def after(self, event: Event) -> State:
+        """Apply an event."""
+        key = event.key or ""
+        if event.topic in (WRITTEN, DELETED) and key in KEYS:
+            version = self.versions.get(key, 0) + 1 if event.topic == WRITTEN else 0
+            return self._replace(versions={**self.versions, key: version})
+        if event.topic != "hooks.veto.changed":
+            return self
+        (name, change, _), enabled = event.data, dict(self.enabled)
+        changes = self.changes + (change == "set" and name == CHANGING and name in enabled)
+        if change == "removed":
+            del enabled[name]
+        else:
+            enabled[name] = enabled.get(name, True) if change == "set" else change == "enabled"
+        return State(enabled, self.versions, changes)
+
+    def objections(self, lines: Sequence[Sequence[Write]]) -> Iterator[str]:
+        """Yield for each forbidden write the first rule that forbids it."""
+        for line in lines:
+            versions = dict(self.versions)
+            for write in line:
+                version = versions.get(write.about, 0)
+                for name, rule in RULES.items():
+                    is_enforced = self.enabled.get(name) and "mode" not in rule.table
+                    if (
+                        is_enforced
+                        and rule.is_about(write)
+                        and rule.objects(write.rewritten, version, self.changes)
+                    ):
+                        yield name
+                        break
+                versions[write.about] = version + 1 if write.operation == "put" else 0
+
+
+def table_of(name: str, **keys: Any) -> dict[str, Any]:
+    """Return a rule as it is configured. Its name is also its reason."""
+    priority = list(RULES).index(name)
+    return {"name": name, "reason": name, "priority": priority, **RULES[name].table, **keys}
