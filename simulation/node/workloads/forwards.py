@@ -326,6 +326,11 @@ class Exporter(LoopingClient[Forwards]):
 
     async def _repair(self, client: Client) -> None:
         """Damage a key in the other cluster, and have the mirror compare all keys."""
-        self.workload.there.put(DAMAGED, b"damaged")
+        there = self.workload.there
+        entry = there.keys.get(DAMAGED)
+        if entry is None or self.random.random() < 0.5:
+            there.put(DAMAGED, b"damaged")
+        else:
+            there.put(DAMAGED, entry.value or b"", ttl_ms=60_000)
         request = client.hooks.trigger(WRITES, key=PREFIX)
         self.stopping = (await self.ask("compare all keys", request)).outcome is Outcome.OK

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, Final
@@ -32,6 +32,9 @@ def check_requests(receiver: Receiver, cluster_id: str) -> None:
     webhook, attempts = receiver.webhook, receiver.attempts
     for request in attempts:
         _check_content(receiver, request, cluster_id)
+    replayed = Counter(event.data[1] for event in webhook.about("hooks.group.event_replayed"))
+    if unrequested := replayed - Counter(webhook.resends):
+        raise Violation(f"{webhook.name} resent events {list(unrequested)} without a request")
     _check_ids(webhook, attempts)
     _check_given_up(webhook, attempts)
     _check_order(webhook, attempts)

@@ -74,6 +74,7 @@ class Webhook:
     states: list[State] = field(default_factory=lambda: [State(0, None, True)])
     news: list[Event] = field(default_factory=list)  # the cluster's own events about it
     events: dict[int, Event] = field(default_factory=dict)  # by position: what it may be sent
+    resends: list[int] = field(default_factory=list)  # the events that the owner asked for again
     skipped_below: int = 0  # `enable` with a start may have skipped the positions below this
     is_deleted: bool = False
 

@@ -81,7 +81,7 @@ class Owner(LoopingClient["Webhooks"]):
         if random.random() < 0.5:
             at = random.randint(2, 5)
             self.steps[at:at] = [self._delete, self._create]
-        self.steps += [self._resend, self._recover]
+        self.steps += [self._create_again, self._resend, self._recover]
 
     @property
     def webhook(self) -> Webhook:
@@ -108,7 +108,7 @@ class Owner(LoopingClient["Webhooks"]):
         answer = await super().ask(f"{what} {self._name}", request)
         if answer.outcome is Outcome.OK and what not in ("create", "rotate"):
             self.workload.shown.append(repr(answer.result))
-        if answer.error in ("malformed", "definition_conflict", "webhook_exists"):
+        if answer.error in ("malformed", "definition_conflict"):
             raise Violation(f"{what} {self._name} was refused: {answer.error}")
         if answer.error == "unknown_webhook" and what != "delete":
             raise Violation(f"{what}: a node does not know {self._name}, which exists")
@@ -141,12 +141,19 @@ class Owner(LoopingClient["Webhooks"]):
             url, pattern, settings, name=self._name, secret=secret, signature=scheme, verify=verify
         )
         answer = await self.ask("create", request)
+        if answer.error == "webhook_exists":
+            raise Violation(f"the name {self._name} is free, and create refused it")
         if answer.outcome is Outcome.OK:
             self._learn_secret(version, answer.result)
             self._check_verification(answer.result)
         elif answer.outcome is Outcome.INFO:
             await self._wait_for(lambda: self.webhook.state.version is not None)
         return self.webhook.state.version is not None
+
+    async def _create_again(self, client: Client) -> None:
+        request = client.webhooks.create("https://other.example/", "shop.>", name=self._name)
+        if (await self.ask("create", request)).outcome is Outcome.OK:
+            raise Violation(f"create replaced {self._name}, which existed")
 
     async def _wait_for(self, condition: Callable[[], bool]) -> None:
         """Wait until a request with an unknown outcome takes effect, or most likely never will."""
@@ -291,7 +298,9 @@ class Owner(LoopingClient["Webhooks"]):
     async def _enable(self, client: Client, start: int | None = None) -> Answer:
         window = [self._revision, math.inf]
         self.enables.append(window)
-        answer = await self.ask("enable", client.webhooks.enable(self._name, start))
+        is_as_handler = start is None and len(self.steps) % 3 == 1  # that sends no challenge
+        enable = client.hooks.enable if is_as_handler else client.webhooks.enable
+        answer = await self.ask("enable", enable(self._name, start))
         if answer.outcome is Outcome.INFO:
             self._is_certain = False
         else:
@@ -356,6 +365,7 @@ class Owner(LoopingClient["Webhooks"]):
             return
         revision = self.random.choice(dead[-1:] + revisions[-4:] + revisions[-1:])
         before, is_certain = self._revision, self._is_certain
+        self.webhook.resends.append(revision)
         answer = await self.ask("resend", client.webhooks.resend(self._name, revision))
         self._is_certain &= answer.outcome is not Outcome.INFO
         if answer.error in ("unknown_event", "unknown_handler"):
