@@ -6,7 +6,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgpack
 
+from cluster.errors import VETOES_UNASKED
+from cluster.machine import state
+from cluster.machine.machine import Machine
 from cluster.machine.operations import REGULAR
+from pubsub.rejection import Rejection
 
 if TYPE_CHECKING:
     from simulation.node.world import World
@@ -28,4 +32,22 @@ def committed_entries(world: World) -> dict[int, Committed]:
             _, steady_ms, elapsed_ms, *rest = msgpack.unpackb(command[1:])
             operations = b"".join(rest[0]) if command[0] == REGULAR else b""
             found[index] = Committed(steady_ms, elapsed_ms, operations)
+    return found
+
+
+def without_outdated_verdicts(world: World, entries: dict[int, Committed]) -> dict[int, Committed]:
+    """Drop the operations that were not executed because veto rules had to be evaluated again."""
+    if "vetoes" not in world.options.workloads:
+        return entries
+    found, machine = dict(entries), Machine(state.open_state(state.MEMORY))
+    while logged := world.archive.commands.get(index := machine.applied_index + 1):
+        term, command = logged
+        results = machine.apply(index, term, command).results
+        if index in found and command[0] == REGULAR:
+            executed = (
+                operation
+                for operation, result in zip(msgpack.unpackb(command[1:])[3], results, strict=True)
+                if not (isinstance(result, Rejection) and result.code in VETOES_UNASKED)
+            )
+            found[index] = found[index]._replace(operations=b"".join(executed))
     return found

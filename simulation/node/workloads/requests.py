@@ -32,7 +32,11 @@ from simulation.node.workloads.clients import (
     FollowingClient,
     LoopingClient,
 )
-from simulation.node.workloads.committed import Committed, committed_entries
+from simulation.node.workloads.committed import (
+    Committed,
+    committed_entries,
+    without_outdated_verdicts,
+)
 from simulation.node.workloads.health import Health
 from simulation.node.workloads.judging import floor_of, work
 from simulation.violation import Violation
@@ -162,7 +166,7 @@ class Requests(ClientsWorkload):
 
     def check(self, events: Sequence[Event]) -> None:
         """See `Workload`."""
-        entries = committed_entries(self.world)
+        entries = without_outdated_verdicts(self.world, committed_entries(self.world))
         positions: defaultdict[bytes, list[Position]] = defaultdict(list)
         for index, entry in entries.items():
             for ordinal, reply in enumerate(_REPLY.findall(entry.operations)):
