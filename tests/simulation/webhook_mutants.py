@@ -97,7 +97,6 @@ WEBHOOK_MUTANTS = [
         ),
         "comes too soon",
         pinned=WEBHOOKS,
-        begin=2,
     ),
     Mutant(
         edit(
@@ -148,7 +147,6 @@ WEBHOOK_MUTANTS = [
         edit("recover_skips_its_first_millisecond", webhooks.recover, ">= since_ms", "> since_ms"),
         "left dead letter",
         pinned=WEBHOOKS,
-        begin=2,
     ),
     Mutant(
         edit(

@@ -298,9 +298,11 @@ class Owner(LoopingClient["Webhooks"]):
     async def _enable(self, client: Client, start: int | None = None) -> Answer:
         window = [self._revision, math.inf]
         self.enables.append(window)
-        is_as_handler = start is None and len(self.steps) % 3 == 1  # that sends no challenge
-        enable = client.hooks.enable if is_as_handler else client.webhooks.enable
-        answer = await self.ask("enable", enable(self._name, start))
+        answer = None
+        if start is None and self.webhook.versions[-1].needs_proof:  # this sends no challenge
+            answer = await self.ask("enable as a handler", client.hooks.enable(self._name))
+        if answer is None or answer.error == "webhook_unverified":
+            answer = await self.ask("enable", client.webhooks.enable(self._name, start))
         if answer.outcome is Outcome.INFO:
             self._is_certain = False
         else:

@@ -112,8 +112,8 @@ class Receiver:
         body = b"answer %d" % request.began
         if self.exceptions:
             self.exceptions -= 1
-        elif self.is_gone or self._is_poisoned(request):
-            return Answer(500, {}, body)
+        elif poison := 500 if self.is_gone else self._poison(request):
+            return Answer(poison, {}, body)
         if not self.is_flaky or random.random() >= FAILS:
             return Answer(random.choice(SUCCESSES), {}, body)
         status, detail = next(self.failures)
@@ -133,12 +133,11 @@ class Receiver:
             headers[CONTROL] = detail
         return Answer(status, headers, body)
 
-    def _is_poisoned(self, request: Request) -> bool:
-        """Return whether an event of the request always fails, until it is sent again."""
-        return self.webhook.on_failure != "block" and any(
-            not delivery.replayed and json.loads(delivery.event.payload).get("poison")
-            for delivery in request.context.deliveries
-        )
+    def _poison(self, request: Request) -> int | None:
+        """Return the status with which an event of the request always fails, if there is one."""
+        first = (each.event for each in request.context.deliveries if not each.replayed)
+        statuses = (json.loads(event.payload).get("status") for event in first)
+        return None if self.webhook.on_failure == "block" else next(filter(None, statuses), None)
 
     async def _answer_challenge(self, request: Request) -> Answer:
         await trio.sleep(0.2)

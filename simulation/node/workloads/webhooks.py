@@ -36,7 +36,9 @@ NUMBER_FROM: Final = 1_300
 """Their hosts are not those of other clients."""
 OWNERS: Final = 2
 KEYS: Final = 4
-POISONED: Final = 0.06
+POISONED: Final = 0.15
+POISONS: Final = (410, 410, 400, 408, 501)
+"""So many events always get one of these statuses, until they are sent again."""
 ALERT: Final = "shop.alert"
 FILE_SECRETS: Final = (
     "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw",
@@ -108,7 +110,9 @@ class Webhooks(ClientsWorkload):
         known = min((each.known[0] for each in members if each.machine.is_alive), default=0)
         self._known = max(self._known, known)
         event = {"total": random.randrange(100), "note": '"{token}" \\ é', "known": self._known}
-        return json.dumps({**event, "poison": random.random() < POISONED})
+        return json.dumps(
+            {**event, "status": random.choice(POISONS) if random.random() < POISONED else None}
+        )
 
     def check(self, events: Sequence[Event]) -> None:
         """See `Workload`."""
