@@ -66,6 +66,7 @@ class Schedule:
     last_ms: int = 0
     fired: int = 0
     failures: int = 0
+    shows_error: bool = False
     jitters: dict[int, int] = field(default_factory=dict)  # by slot
 
     @property
@@ -83,6 +84,8 @@ class Schedule:
 
     def count_outcome(self, *, has_failed: bool, wall_ms: int) -> None:
         """Count failures in a row, and pause after too many."""
+        if has_failed or self.failures:
+            self.shows_error = has_failed
         self.failures = self.failures + 1 if has_failed else 0
         if has_failed and self.failures == self.definition.get("pause_after"):
             self.pause(wall_ms)
@@ -127,7 +130,7 @@ class SchedulesModel:
             expect(f"whether schedule {name} is new", step.result, schedule is None)
             schedule = self._schedules.setdefault(name, Schedule(name))
             schedule.definition, schedule.fired, schedule.failures = step.args[1], 0, 0
-            schedule.actor, schedule.jitters = step.actor, {}
+            schedule.actor, schedule.jitters, schedule.shows_error = step.actor, {}, False
             if schedule.paused_ms is None:
                 _set_next(schedule, step.args[2], step.args[3], step.wall_ms)
         elif schedule is None:
@@ -278,3 +281,4 @@ def _check_row(schedule: Schedule, row: schedules.Schedule) -> None:
         "fired": schedule.fired, "failures": schedule.failures,
     }  # fmt: skip
     expect(f"schedule {row.name} shows", {name: getattr(row, name) for name in expected}, expected)
+    expect(f"whether schedule {row.name} shows an error", bool(row.error), schedule.shows_error)

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 NUMBERS: Final = (800, 801)
 PREFIX: Final = "slots."
 QUEUE: Final = "slots"
+FLAKY_QUEUE: Final = "flaky"  # comes and goes, so that an effect on it is refused now and then
 QUEUE_OPTIONS: Final = {"lease_ms": 1_000, "max_attempts": 1, "keep_ms": 500}
 MISSED: Final = ("all", "latest", "none", None)
 OVERLAPS: Final[tuple[dict[str, str], ...]] = (
@@ -97,6 +98,9 @@ class SchedulesClient(RoundsClient[Schedules]):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._worker.work, client)
             nursery.start_soon(self._give_command, client)
+            if self.random.random() < 0.25:
+                verb = self.random.choice(("queue.define", "queue.remove"))
+                nursery.start_soon(self.send, client, verb, FLAKY_QUEUE)
             if self.workload.outages and self.random.random() < 0.5:
                 nursery.start_soon(self._define_in_the_past, self.workload.outages.pop())
 
@@ -120,8 +124,11 @@ class SchedulesClient(RoundsClient[Schedules]):
         publish = ["publish", [f"{PREFIX}due", None, b""]]
         submit = ["job.submit", [QUEUE, "run", b"", None, None, random.choice(OVERLAPS)]]
         refused = ["job.submit", [QUEUE, "run", b"", None, None, OVERLAPS[-1]]]
-        choices = ([publish], [submit], [submit], [publish, submit], [publish, refused, refused])
-        return random.choice(choices)
+        flaky = ["job.cancel", [FLAKY_QUEUE, []]]
+        return random.choice((
+            [publish], [submit], [submit], [publish, submit], [publish, refused, refused],
+            [publish, flaky],
+        ))  # fmt: skip
 
     async def _give_command(self, client: Client) -> None:
         random = self.random
@@ -150,11 +157,11 @@ class SchedulesClient(RoundsClient[Schedules]):
         for name, definition in self._schedules.items():
             when = definition["timing"]
             if name not in self._firings and "every_ms" in when and "jitter_ms" not in when:
-                slot_ms, next_ms = islice(slots(when, node.machine.wall_ms), 2)
-                self._firings[name] = [name, slot_ms, slot_ms, 0, next_ms, next_ms, None]
-        firings = [each for name, each in self._firings.items() if name in self._schedules]
+                skipped = 0 if definition.get("missed") == "all" else self.random.randrange(2)
+                *passed, next_ms = islice(slots(when, node.machine.wall_ms), skipped + 2)
+                self._firings[name] = [name, passed[0], passed[-1], skipped, next_ms, next_ms, None]
         with trio.move_on_after(0.5):
-            await node.client.propose("schedule.fire", [firings])
+            await node.client.propose("schedule.fire", [list(self._firings.values())])
 
     async def _add(self, client: Client, name: str) -> None:
         random, before_ms = self.random, self._earliest_now_ms()
