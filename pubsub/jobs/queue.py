@@ -32,6 +32,8 @@ from pubsub.limits import JOB_FAILURES_MAX, JOBS_ENDED_MAX, JOBS_LOOKED_AT_MAX
 
 FROM_THE_END: Final = 10
 """Every so many-th job is the least important one that waits."""
+DELAY_FREES_KEY_SINCE: Final = 10
+"""The entry version from which on delaying any job wakes the next one of its key."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
 _KEYED: Final = ""
@@ -280,6 +282,8 @@ class Queue(CompetingGroup):
         self._wait(job, delay_ms, job.attempt)
         if not job.attempt:
             self._apply.connection.execute("UPDATE jobs SET leads = 0 WHERE id = ?", (job.id,))
+        # A failed job that came from another queue may be next without having that place.
+        if not job.attempt or self._apply.version >= DELAY_FREES_KEY_SINCE:
             self.free(job.order_key, None)
 
     def change(self, job: Job, priority: str | None = None, delay_ms: int | None = None) -> bool:

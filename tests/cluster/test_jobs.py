@@ -203,6 +203,23 @@ def test_a_unique_window_may_be_longer_than_keep(version: int, is_kept: bool) ->
     assert isinstance(listing.show(driver.connection, "mail", first), Rejection)
 
 
+def test_delaying_a_moved_job_wakes_the_next_of_its_key() -> None:
+    """It failed in another queue, so it has no place to keep in this one."""
+    queue = Queue()
+    do = queue.driver.do
+    moved, _ = do("job.submit", "other", "send", b"", None, None, {"key": "k"})
+    do("group.join", "job.other", WORKER, 3_600_000)
+    token, *_ = do("group.fetch", "job.other", WORKER, 1, 1 << 20)
+    do("group.settle", "job.other", WORKER, [[moved, token, "nack", [0, "failed"]]], [])
+    first, second = queue.submit(key="k"), queue.submit(key="k")
+    assert queue.claim(2) == [first]
+    assert do("job.move", "other", [moved], "mail") == 1
+    assert queue.claim(2) == []
+    assert queue.say(first, "ack") == []
+    assert do("job.change", "mail", [moved], {"delay_ms": 60_000}) == 1
+    assert queue.claim(2) == [second]
+
+
 def test_a_second_submission_replaces_or_moves_the_first() -> None:
     """As long as it has not begun."""
     queue = Queue()
