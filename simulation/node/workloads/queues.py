@@ -152,6 +152,9 @@ class QueuesClient(RoundsClient[Queues]):
         random = self.random
         queue = random.choice(QUEUES)
         recent = [(job_id, o) for home, job_id, o in self.workload.jobs[-80:] if home == queue]
+        if state := random.choice((None, "ready", "ready", "running", "running")):
+            found = (await self.send(client, "job.find", queue, {"state": state})).result or ()
+            recent = [(job_id, o) for _, job_id, o in self.workload.jobs if job_id in found]
         chosen = random.sample(recent, min(len(recent), random.choice((1, 3, 6))))
         ids = [job_id for job_id, _ in chosen]
         verb = random.choice((
