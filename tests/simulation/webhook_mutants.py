@@ -97,6 +97,7 @@ WEBHOOK_MUTANTS = [
         ),
         "comes too soon",
         pinned=WEBHOOKS,
+        begin=2,
     ),
     Mutant(
         edit(
@@ -140,13 +141,14 @@ WEBHOOK_MUTANTS = [
     ),
     Mutant(
         edit("the_warning_gives_no_time", failing._step, "now_ms - warned_ms >= notice_ms", "True"),
-        "timely warning",
+        "timely warning|after a success",
         pinned=WEBHOOKS,
     ),
     Mutant(
         edit("recover_skips_its_first_millisecond", webhooks.recover, ">= since_ms", "> since_ms"),
         "left dead letter",
         pinned=WEBHOOKS,
+        begin=3,
     ),
     Mutant(
         edit(
