@@ -93,7 +93,7 @@ def the_first_file_without_it_ends_a_schedule(patch: pytest.MonkeyPatch) -> None
 
 JOB_MUTANTS = [
     Mutant(any_worker_ends_a_job, "under a token of the past|refused answers", pinned=JOBS),
-    Mutant(a_unique_key_is_never_free, "a submission with unique key", pinned=QUEUES),
+    Mutant(a_unique_key_is_never_free, "a submission with unique key", pinned=QUEUES, begin=1),
     Mutant(a_key_is_never_free, "could start|started before|not woken", pinned=QUEUES),
     Mutant(a_snapshot_forgets_leases, "are leased|the state", pinned=CUT, begin=1),
     Mutant(jobs_leave_the_cursor_behind, "not exactly one job", pinned=EVENT_JOBS),
@@ -172,7 +172,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("max_age_ignores_the_pause", Queue._is_too_late,
              "age_ms + delay_ms", "age_ms"),
-        "expected .*'dead'", pinned=QUEUES, begin=1,
+        "expected .*'dead'", pinned=QUEUES,
     ),
     Mutant(
         edit("a_snooze_counts_as_an_attempt", Queue.put_off,
@@ -197,7 +197,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("a_move_ignores_unique_keys", moving.move,
              "other is not None", "False"),
-        "a move of unique jobs", pinned=QUEUES, begin=1,
+        "a move of unique jobs", pinned=QUEUES,
     ),
     Mutant(
         edit("refused_effects_complete_a_job", competing_settle.settle,
