@@ -5,7 +5,7 @@ only for a free place, so what waits can go to another node. What becomes of a j
 attempt, its pauses, the dead letters) is decided in the cluster, as for every worker.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import trio
@@ -34,7 +34,9 @@ class Pool:
         queue: str,
         handlers: Sequence[HandlerDefinition],
         places_max: int,
+        free: Mapping[str, trio.CapacityLimiter],
     ) -> None:
+        """`free` limits the attempts of each handler, in this pool and in those that drain."""
         self.queue = queue
         self.handlers = tuple(handlers)
         self.in_hand: dict[JobInHand, trio.CancelScope] = {}
@@ -42,7 +44,7 @@ class Pool:
         self._port = port
         self._attempts = attempts
         self._places = min(sum(handler.concurrency for handler in handlers), places_max)
-        self._free = {each.name: trio.CapacityLimiter(each.concurrency) for each in handlers}
+        self._free = {each.name: free[each.name] for each in handlers}
         self._taking = trio.CancelScope()
         self._retired = trio.Event()
         self._changed = trio.Event()
@@ -62,7 +64,7 @@ class Pool:
             self.ended.set()
 
     def running(self) -> dict[str, int]:
-        """How many jobs each handler is at."""
+        """How many jobs each handler is at, in any pool."""
         return {name: places.borrowed_tokens for name, places in self._free.items()}
 
     def retire(self) -> None:

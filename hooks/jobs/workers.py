@@ -1,5 +1,7 @@
 """The queues that a node works on, by the handlers that it has for their jobs."""
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
@@ -23,7 +25,10 @@ class Workers:
         runners: Mapping[HandlerType, Runner],
         limits: HookLimits,
         history: History,
+        predecessor: Workers | None = None,
     ) -> None:
+        """Jobs that `predecessor` still runs after a reload count toward `concurrency`."""
+        self._free: dict[str, trio.CapacityLimiter] = predecessor._free if predecessor else {}
         self._port = port
         self._attempts = JobAttempts(port, runners, limits, history)
         self._places_max = limits.attempts_in_flight_max
@@ -40,7 +45,8 @@ class Workers:
         """How many jobs each handler is at, those that are at none among them."""
         found = Counter({each.name: 0 for some in self._wanted.values() for each in some})
         for pool in self._pools:
-            found.update(pool.running())
+            for name, count in pool.running().items():
+                found[name] = count
         return found
 
     def follow(self, handlers: Iterable[HandlerDefinition], nursery: trio.Nursery) -> None:
@@ -58,7 +64,10 @@ class Workers:
                 pool.retire()
         for queue, some in wanted.items():
             if self._wanted.get(queue) != some:
-                pool = Pool(self._port, self._attempts, queue, some, self._places_max)
+                for each in some:
+                    free = self._free.setdefault(each.name, trio.CapacityLimiter(each.concurrency))
+                    free.total_tokens = each.concurrency
+                pool = Pool(self._port, self._attempts, queue, some, self._places_max, self._free)
                 self._pools.append(pool)
                 nursery.start_soon(self._run, pool)
         self._wanted = wanted

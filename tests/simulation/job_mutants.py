@@ -11,6 +11,7 @@ from cluster.client.working import Work
 from hooks.execution.checkpoints import Checkpoints
 from hooks.jobs.attempts import JobAttempts
 from hooks.jobs.pool import Pool
+from hooks.jobs.workers import Workers
 from hooks.replicated import schedule_files
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing, competing_leases, competing_settle
@@ -25,6 +26,7 @@ EVENT_JOBS = {"workloads": ("event_jobs",)}
 QUEUES = {"workloads": ("queues",)}
 HANDLERS = {"workloads": ("job_handlers",)}
 CUT_OFF = {**HANDLERS, "faults": {"absence": 1.0}, "fault_rate": 1.0}
+RELOADS = {"workloads": ("job_handlers", "schedule_files"), "faults": {}, "membership_rate": 0.0}
 REDELIVERIES = {"workloads": ("redeliveries",)}
 CUT = {**JOBS, "compact_entries": 20}
 FILES = {"workloads": ("schedule_files",), "membership_rate": 0.0}
@@ -228,6 +230,11 @@ JOB_MUTANTS = [
         edit("a_handler_ignores_its_concurrency", JobAttempts.make,
              "free[handler.name], ", ""),
         "jobs at a time", pinned=HANDLERS,
+    ),
+    Mutant(
+        edit("a_reload_doubles_the_concurrency", Workers.__init__,
+             "if predecessor else", "if False else"),
+        "jobs at a time", pinned=RELOADS, begin=1,
     ),
     Mutant(
         edit("a_handler_ignores_the_timeout_of_its_job", JobAttempts._run,
