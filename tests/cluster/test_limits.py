@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
@@ -35,6 +36,19 @@ def documented() -> dict[str, int]:
 
 
 LIMITS = constants(cluster_limits) | constants(pubsub_limits) | constants(hooks_limits)
+BESIDE_THEIR_CODE = (
+    "pubsub.durations:DURATION_CHARS_MAX",
+    "hooks.schedules.timing:WHEN_CHARS_MAX",
+    "hooks.schedules.timing:ZONE_CHARS_MAX",
+    "cluster.cli.crontab:FILE_BYTES_MAX",
+    "hooks.schedules.crontab:LINE_CHARS_MAX",
+    "hooks.schedules.crontab:ENVIRONMENT_CHARS_MAX",
+    "hooks.webhooks.filling:TEMPLATE_CHARS_MAX",
+    "hooks.webhooks.filling:TEMPLATE_DEPTH_MAX",
+    "cluster.gateway.bodies:JSON_DEPTH_MAX",
+    "cluster.gateway.bodies:JSON_VALUES_MAX",
+)
+LIMITS |= {name.partition(":")[2]: resolve_name(name) for name in BESIDE_THEIR_CODE}
 
 
 @pytest.mark.parametrize("name", LIMITS)
