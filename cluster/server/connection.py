@@ -46,6 +46,7 @@ from cluster.server.admission import Credentials, Rights
 from cluster.server.arguments import SCALARS, check_structure, is_linearizable
 from cluster.server.authorizer import Authorizer, LoggedMeta
 from cluster.server.caller import Read
+from cluster.server.cost import check_counts
 from cluster.server.door import guard, start, start_one_way
 from cluster.server.handshake import DISMISS_S, dismiss, greet
 from cluster.server.keys import get
@@ -343,6 +344,7 @@ class Connection:
                     raise Stopping
                 is_get = name == GET and args and type(args[0]) is str
                 if not is_get and not SCALARS.issuperset(map(type, args)):
+                    check_counts(name, args, server.limits.batch_operations_max)
                     check_structure(args)
                 if is_limited and not self.authorizer.may_start(name, args):
                     self._confirm(request_id, name, args, meta)

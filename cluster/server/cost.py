@@ -12,6 +12,7 @@ import apsw
 from cluster.errors import REPLACED_BYTES, LimitExceeded
 from cluster.limits import REPLACED_BYTES_MAX, VALUE_BYTES_MAX
 from cluster.machine import kv, state
+from cluster.machine.operations import unwrapped
 from cluster.nesting import contents
 from cluster.requests import REQUESTS
 from pubsub.consumer_groups.cursor import steps_of
@@ -20,28 +21,30 @@ from pubsub.limits import CHECKPOINT_STEPS_MAX
 _ON_KEYS = tuple(name for name, row in REQUESTS.items() if row.permission == "keys.write key")
 
 
-def check_cost(connection: apsw.Connection, name: str, args: list[Any], items_max: int) -> None:
-    """Raise LimitExceeded for a request with too many nested operations, or one that replaces too
-    many stored bytes. `items_max` bounds each list of a batch or a transaction."""
-    row = REQUESTS[name]
+def check_counts(name: str, args: list[Any], items_max: int) -> None:
+    """Refuse a request with too many nested operations, before anything looks at each of them.
+    `items_max` bounds each list of a batch or a transaction."""
+    row = REQUESTS.get(name)
+    if row is None or not row.nests:
+        return
     if row.effect:
         for arg in args:
             if isinstance(arg, list) and len(arg) > items_max:
                 raise LimitExceeded("batch_operations_max", len(arg), items_max)
-        if row.nests != "events":
-            _check_replaced_bytes(connection, args)
         return
     # Clients fill an acknowledgement up to the first; one transaction may have the second.
     steps_max = max(CHECKPOINT_STEPS_MAX, 3 * items_max + 1)
-    inside = [arguments for _, arguments in contents(row, args) if type(arguments) is list]
+    inside = (arguments for _, arguments in contents(row, args) if type(arguments) is list)
     if (steps := sum(map(steps_of, inside))) > steps_max:
         raise LimitExceeded("nested_operations", steps, steps_max)
-    if row.nests == "request" and inside:
-        _check_replaced_bytes(connection, inside[0])
 
 
-def _check_replaced_bytes(connection: apsw.Connection, args: list[Any]) -> None:
-    """Freeing or comparing a stored value reads each of its pages."""
+def check_replaced_bytes(connection: apsw.Connection, name: str, args: list[Any]) -> None:
+    """Refuse a batch or a transaction that frees or compares too many stored bytes: either reads
+    each page of a value."""
+    name, args = unwrapped(name, args)
+    if name not in REQUESTS or REQUESTS[name].nests not in ("items", "branches"):
+        return
     lists = [arg for arg in args if type(arg) is list]
     if sum(map(len, lists)) * VALUE_BYTES_MAX <= REPLACED_BYTES_MAX:
         return

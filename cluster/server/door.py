@@ -21,7 +21,7 @@ from cluster.protocol import Meta
 from cluster.requests import REQUESTS, Growth, Kind, Request
 from cluster.server.arguments import checked, is_linearizable
 from cluster.server.caller import Caller, Read
-from cluster.server.cost import check_cost
+from cluster.server.cost import check_replaced_bytes
 from hooks.configuration.definition import GROUP_PREFIX
 from pubsub.consumer_groups import membership
 from pubsub.limits import NAME_BYTES_MAX
@@ -71,7 +71,7 @@ def guard(server: Server, name: str, args: list[Any]) -> None:
     row = REQUESTS[name]
     what = row.guard
     if row.nests:
-        check_cost(server.node.machine.connection, name, args, server.limits.batch_operations_max)
+        check_replaced_bytes(server.node.machine.connection, name, args)
     if what and args and type(args[0]) is str:
         groups = [args[0]]
         if what == "member":
@@ -139,7 +139,6 @@ def _task(server: Server, asked: Asked) -> None:
         found.insert(0, asked.caller.principal)
     if asked.row.growth is Growth.GROWS and (refusal := server.node.disk_refusal()):
         raise refusal
-    guard(server, asked.row.name, asked.args)
     server.begin_task(_answer, server, asked, found)
 
 
