@@ -6,8 +6,9 @@ delayed event, a rule of retention, and a handler that was triggered, and is dis
 well; from format 4 on with a clock that was put right, an event for a named time and events that a
 group lost; from format 5 on with owners of sessions; from format 6 on with schedules; from format 7
 on with jobs; from format 8 on with tokens, and who did what; from format 9 on with requests that
-wait for a reply, a receiver that fails, and a webhook of the cluster. Never made again: what stands
-beside this file was written when its format landed.
+wait for a reply, a receiver that fails, and a webhook of the cluster; from format 10 on with a
+default role for certificates, and the authors of schedules and webhooks. Never made again: what
+stands beside this file was written when its format landed.
 """
 
 from __future__ import annotations
@@ -226,6 +227,7 @@ async def make_access(client: Client) -> str:
 
 async def make_tokens(client: Client) -> None:
     """Format 8: tokens in every state, and a certificate with rights of its own."""
+    await client.tokens.set_certificate_role("reader")  # format 10
     await client.tokens.create("ci", ["observe"], roles=["deploys"])
     await client.tokens.rotate("ci", overlap="30d")
     await client.tokens.create("old", ["observe"])

@@ -38,6 +38,7 @@ CLUSTER_IDS = {
     "format-7": "252c26d948ce7ae9bf951d7521429d2c",
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
+    "format-10": "573d617daaf48a23b9ccfc0fbfb72713",
 }
 LOST_EVENTS = 2  # that retention took
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -95,6 +96,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         assert (off.rule.mode, off.enabled, totals.refused) == ("warn", False, 1)
         assert machine.vetoes is not None
         assert [rule.name for rule in machine.vetoes.rules] == ["totals"]
+    check_authors_and_certificates(machine)
     storage.close()
     raft_log.close()
     directory.close()
@@ -164,6 +166,19 @@ def check_access(machine: Machine) -> None:
     assert isinstance(events, list)
     told = [event for event in events if event.topic == "hooks.audit.changed"]
     assert (told[-1].actor, told[-1].data[1:]) == ("token:operator", ("token.create", "web"))
+
+
+def check_authors_and_certificates(machine: Machine) -> None:
+    """Before format 10 no authors were recorded, and every certificate was an admin."""
+    authors = machine.connection.execute("SELECT kind, name, actor FROM authors").fetchall()
+    role = access.certificate_role(machine.connection)
+    if machine.entry_version < 10:
+        assert (authors, role) == ([], "admin")
+    else:
+        assert {("schedule", "yearly", "anonymous"), ("webhook", "ep_shop", "anonymous")} <= {
+            *authors
+        }
+        assert role == "reader"
 
 
 def check_requests(machine: Machine) -> None:
