@@ -88,7 +88,8 @@ class HookService:
             self._filters.decide,
         )
         self._attempts = Attempts(port, runners, limits, self.history, self._wake)
-        self._workers = Workers(port, runners, limits, self.history)
+        draining = None if predecessor is None else predecessor._workers
+        self._workers: Workers = Workers(port, runners, limits, self.history, draining)
         self._checkpoints = Checkpoints(
             port,
             self.member,
