@@ -68,7 +68,7 @@ CONDITION_BYTES_MAX: Final = 2 * KIB
 CONDITION_TOKENS_MAX: Final = 512  # a chain of so many operators takes the library half a MiB stack
 CONDITION_DEPTH_MAX: Final = 32  # brackets in brackets: some 8 KiB of stack each
 CONDITION_MACROS_MAX: Final = 8  # all, exists, exists_one; never one inside of another
-CONDITION_REGEXES_MAX: Final = 4  # each is compiled anew for each event
+CONDITION_REGEXES_MAX: Final = 4  # in one condition
 REGEX_WEIGHT_MAX: Final = 2_048  # some 2 ms to compile
 CONDITION_COST_MAX: Final = 32 * MIB  # units of at most some 10 ns, of one condition and event
 CONDITION_JSON_BYTES_MAX: Final = 64 * KIB  # of a value that a condition reads as JSON
@@ -79,7 +79,6 @@ CONDITIONS_KEPT_MAX: Final = 1_024  # ready to be asked, per process: more than 
 # Schemas of veto rules. What is judged has CONDITION_JSON_BYTES_MAX at most: some 1.4 ms.
 SCHEMA_BYTES_MAX: Final = 8 * KIB  # as JSON without spaces
 SCHEMA_PARTS_MAX: Final = 256  # schemas in it, each counted wherever something refers to it
-SCHEMA_REGEX_BYTES_MAX: Final = 64 * KIB  # of one regular expression once it is compiled
 SCHEMAS_KEPT_MAX: Final = VETOES_MAX  # ready to be asked, per process
 
 assert ENDPOINTS_MAX <= HOOKS_MAX, "each is one"

@@ -165,9 +165,8 @@ class Gate:
             self._node.submit(_wrapped(request, [None, [], [], request.name, request.args]), done)
 
     async def judge_deed(self, items: Sequence[Item], actor: str) -> None:
-        """Evaluate the rules for a request that is not an operation of the log; raises Vetoed."""
-        if isinstance(error := await answer_of(self._node.read_index), TremulaError):
-            raise error  # without the barrier, a lagging node could miss a rule
+        """Evaluate the rules for a request that is not an operation of the log; raises Vetoed.
+        The port starts such a request behind a read barrier, so no rule is missed."""
         request = _Request(b"", 0, 0, REFUSE, list(_NO_OBJECTION), actor, None)
         originals = [(part, list(part)) for item in items for part in (item.args, item.holder)]
         spent_s = 0.0

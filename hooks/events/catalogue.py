@@ -402,7 +402,9 @@ _VETO: Final = (
         {
             "rule": Field("string", "The rule's name."),
             "operation": Field(
-                "string", "What was asked for.", ("put", "delete", "publish", "job", "member")
+                "string",
+                "What was asked for.",
+                ("put", "delete", "publish", "respond", "job", "member"),
             ),
             "about": Field("string", "The key, the topic, the queue or the new member."),
             "reason": Field("string", "What the rule has against it."),

@@ -47,6 +47,12 @@ BESIDE_THEIR_CODE = (
     "hooks.webhooks.filling:TEMPLATE_DEPTH_MAX",
     "cluster.gateway.bodies:JSON_DEPTH_MAX",
     "cluster.gateway.bodies:JSON_VALUES_MAX",
+    "cluster.vetoes.gate:VETO_EVALUATION_MS_MAX",
+    "cluster.vetoes.gate:VETO_DELAYED_MAX",
+    "cluster.node.vetoes:RULE_REQUEST_BYTES_MAX",
+    "hooks.conditions.evaluator:EVALUATION_CPU_S_MAX",
+    "hooks.conditions.worker_main:WORKER_MEMORY_BYTES_MAX",
+    "hooks.conditions.schema:PATTERN_BYTES_MAX",
 )
 LIMITS |= {name.partition(":")[2]: resolve_name(name) for name in BESIDE_THEIR_CODE}
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+import trio
 
 from cluster.answer import answer_of
 from cluster.errors import Malformed, Vetoed
@@ -103,13 +104,21 @@ async def test_schedules_and_members_are_not_refused_by_an_outdated_rule(change:
             assert counts(cluster) in ([], [(1, "mode" in change[1])])
 
 
-async def test_a_schedule_does_not_pass_a_rule_that_the_node_has_not_applied() -> None:
+async def test_an_action_does_not_pass_a_rule_that_the_node_has_not_applied() -> None:
     """Not even the first rule of the cluster."""
-    async with cluster_of(1) as cluster:
-        effects = list(effects_of([["put", ["k", b""]]], cluster.node.machine))
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        cluster.node.judge = cluster.servers[0].gate.judge_deed
+        cluster.node.held = True
         commit_elsewhere(cluster, "veto.define", {**NEVER, "require": "false"})
-        with pytest.raises(Vetoed):
-            await cluster.servers[0].gate.judge_deed(effects, "test")
+
+        async def catch_up() -> None:
+            await until(lambda: cluster.node.barriers)
+            cluster.node.release()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(catch_up)
+            with pytest.raises(Vetoed):
+                await client.request("member.add", ["d", "127.0.0.1:1"])
 
 
 async def test_all_rules_see_the_same_revision(monkeypatch: pytest.MonkeyPatch) -> None:
