@@ -16,6 +16,7 @@ import trio
 from cluster.client.effects import publish
 from cluster.errors import TremulaError
 from pubsub.events import Event
+from pubsub.jobs import queues
 from simulation.history import Outcome
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
@@ -60,11 +61,12 @@ class Jobs(ClientsWorkload):
             nursery.start_soon(worker.run)
 
     def is_done(self) -> bool:
-        """Whether no job is left."""
+        """Whether no job is left in its own queue."""
         node = self.world.any_node()
         if node is None or not super().is_done():
             return False
-        return not node.machine.connection.execute("SELECT count(*) FROM jobs WHERE state < 4").get
+        found = [each for each in queues.listing(node.machine.connection) if each["queue"] == QUEUE]
+        return all(queue["waiting"] + queue["running"] == 0 for queue in found)
 
     def check(self, events: Sequence[Event]) -> None:
         submitted: dict[int, str] = {}
