@@ -62,6 +62,8 @@ class EventJobs(Workload):
             job_priority="high", timeout_ms=5_000,
         )  # fmt: skip
         async def in_jobs(context: HookContext) -> list[Effect]:
+            if context.triggered:  # by another workload: it is no write
+                return []
             await work(self.random, TAKES_S, FAILS)
             return [effects.publish(DONE, str(context.revision), key=context.key)]
 

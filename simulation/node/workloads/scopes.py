@@ -48,6 +48,8 @@ class Scopes(Workload):
 
         @hook(WRITES, name=LEADING, scope="leader", start="earliest", retry_count=10)
         async def leading(context: HookContext) -> list[Effect]:
+            if context.triggered:  # by another workload: it is no write
+                return []
             await work(self.random, TAKES_S, FAILS)
             return [effects.publish(f"done.{LEADING}", str(context.revision), key=context.key)]
 
