@@ -91,13 +91,9 @@ class HookService:
         draining = None if predecessor is None else predecessor._workers
         self._workers: Workers = Workers(port, runners, limits, self.history, draining)
         self._checkpoints = Checkpoints(
-            port,
-            self.member,
-            limits,
-            self.history,
-            on_fenced=self._on_fenced,
-            on_answer=self._look_again,
-        )
+            port, self.member, limits, self.history,
+            on_fenced=self._on_fenced, on_answer=self._look_again,
+        )  # fmt: skip
         self._reading = Reading(port, limits, self._filters)
         self._predecessors = Predecessors(port.node, self._filters.decide_and_keep)
         self._noted: dict[str, str] = {}  # see `note_problem`

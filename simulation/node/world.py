@@ -103,7 +103,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "webhooks": Webhooks,
 }
 """What a run may have beside the registers."""
-ROUND_SEEDS = 6
+ROUND_SEEDS = 8
 """Every workload runs in each round of this many consecutive seeds."""
 
 

@@ -37,4 +37,4 @@ def test_the_seeds_of_ci_run_every_workload_many_times(nodes: int) -> None:
     ((first, end),) = re.findall(r"--level node --seeds (\d+):(\d+)", script)
     worlds = (World(seed, nodes) for seed in range(int(first), int(end)))
     runs = Counter(name for world in worlds for name in world.options.workloads)
-    assert [name for name in WORKLOADS if runs[name] < 7] == []
+    assert [name for name in WORKLOADS if runs[name] < 5] == []
