@@ -152,7 +152,7 @@ class Admission:
     def _missing(self, rights: Rights, name: str, args: list[Any]) -> Need | None:
         row = REQUESTS.get(name)
         if row is None or rights.grants is None:
-            return None  # who asks for what there is not is told so
+            return None  # an unknown request is refused when it is started
         return missing(rights.grants, needs_of(row, args, self._node.machine.connection))
 
     def changed(self, connections: Iterable[Connection]) -> list[Connection]:

@@ -143,6 +143,8 @@ class Connection:
             # nothing that was sent behind it happened.
             error[3]["last_id"] = self._last_id
             await dismiss(self.session, pack((NO_REQUEST, ERROR, error)))
+        except Exception as error:  # a bug outside any one request costs only this connection
+            self._server.contain("a connection", error)
         finally:
             self._pending.clear()  # Answers still to come have no reader any more.
             for request_id in list(self._held):

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from cluster.errors import Malformed
-from cluster.limits import EACH_BYTES_MAX, EACH_CALLS_MAX
+from cluster.limits import EACH_BYTES_MAX, EACH_CALLS_MAX, INTEGER_MAX
 from cluster.machine.operations import EACH, UNPACK_ERRORS, pack
 from cluster.protocol import SERIES_NAMES, decode_meta
 
@@ -49,6 +49,8 @@ class Series(NamedTuple):
             raise Malformed("the arguments of a series are an array of arrays")
         if len(calls) > EACH_CALLS_MAX:
             raise Malformed(f"a series has at most {EACH_CALLS_MAX} requests")
+        if max(first_id, first_seq) + len(calls) > INTEGER_MAX:
+            raise Malformed(f"the ids and numbers of a series must be below {INTEGER_MAX}")
         ids = range(first_id, first_id + len(calls))
         return cls(ids, name, calls, client_id, first_seq, timeout_ms)
 

@@ -97,3 +97,31 @@ async def test_a_corrupt_state_still_stops_the_node() -> None:
     async with served() as port:
         with pytest.raises(CorruptState):
             port.server.contain("get", CorruptState("state.db", "a page is torn"))
+
+
+async def test_a_bug_between_requests_closes_only_that_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its client connects again."""
+    async with served() as port:
+        client, other = await port.open(), await port.open()
+        monkeypatch.setattr(port.node, "hasten", broken)
+        client.send([1, "put", ["k", b""], None])
+        while await client.receive() is not None:
+            pass
+        monkeypatch.undo()
+        assert await other.ask(1, "ping") == [OK, None]
+        assert port.count("faults") == 1
+
+
+@pytest.mark.parametrize(("first_id", "first_seq"), [(2**64 - 1, 1), (1, 2**64 - 1)])
+async def test_a_series_cannot_count_past_the_largest_integer(
+    first_id: int, first_seq: int
+) -> None:
+    """Its later requests could be neither logged nor answered."""
+    async with served() as port:
+        client = await port.open()
+        calls = msgpack.packb([["k", b""]] * 2)
+        client.send([first_id, "series", ["put", calls], [1, first_seq, 5_000]])
+        request_id, _, error = await client.receive()
+        assert (request_id, error[1], port.count("faults")) == (0, "malformed", 0)
