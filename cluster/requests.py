@@ -52,7 +52,7 @@ class Kind(Enum):
 
 
 class Growth(Enum):
-    """Whether a request is refused while the disks are nearly full (cluster/storage/room.py)."""
+    """Whether a request is refused while the disks are nearly full (`disk_space.py`)."""
 
     BOUNDED = "bounded"
     """Served: a read, a removal, or bookkeeping and repairs that need little space."""
@@ -81,19 +81,23 @@ class _Fields(NamedTuple):
     kind: Kind
     text: str  # its arguments
     function: str  # module:function
-    permission: str  # what a caller must be granted (cluster/access/needs.py); nothing: all may
+    permission: (
+        str  # what a caller must be granted (cluster/access/permissions.py); nothing: all may
+    )
     growth: Growth
     since: int = 3  # the entry version that introduced it; in older entries it is unknown
     effect: bool = False  # a handler may return it, to be done inside a checkpoint
     revocable: bool = False  # may be refused after it began to write: runs under a savepoint
-    guard: str = ""  # what the port looks into before it proposes it (cluster/server/door.py)
+    guard: str = ""  # what the port looks into before it proposes it (cluster/server/dispatch.py)
     told: str | None = None  # as which request `hooks.audit.changed` tells it; "": it does not
     nests: str = ""  # where it contains other operations (cluster/nesting.py)
     vetoed: str = ""  # the operations of veto rules that see it, separated by spaces
     wakes_fetches: bool = False  # may make events available to a group without adding an event
     in_series: bool = False  # a client may send several as one `series`
     in_txn: bool = False  # a read that a transaction may contain
-    also: str = ""  # what the state behind its name adds to `permission` (cluster/access/needs.py)
+    also: str = (
+        ""  # what the state behind its name adds to `permission` (cluster/access/permissions.py)
+    )
     redact: str = ""  # how its result, or [each row], is redacted (cluster/access/redaction.py)
     is_local: bool = False  # a task on this node alone, which needs no leader
 
@@ -292,7 +296,7 @@ _ROWS: Final = (
             "cluster.server.listings:letter", "group.read()", BOUNDED, also="letter",
             redact="letter"),
     Request("dlq.edit", MUTATION, "group revision payload content_type? headers?",
-            "cluster.machine.letters:edit", "letter.edit()", GROWS, revocable=True),
+            "cluster.machine.dead_letters:edit", "letter.edit()", GROWS, revocable=True),
     Request("dlq.redrive", MUTATION, "group revisions",
             "pubsub.consumer_groups.dead_letters:redrive", "group.manage()", GROWS, told="",
             wakes_fetches=True, also="letters"),
@@ -328,7 +332,7 @@ _ROWS: Final = (
 
     # jobs
     Request("job.submit", MUTATION, "queue name payload content_type? headers? options?",
-            "cluster.machine.jobs:submit", "jobs.submit queue", GROWS, since=7, effect=True,
+            "cluster.jobs.operations:submit", "jobs.submit queue", GROWS, since=7, effect=True,
             vetoed="job"),
     Request("job.cancel", MUTATION, "queue ids grace_ms?",
             "pubsub.jobs.changes:cancel", "jobs.manage queue", BOUNDED, since=7, effect=True,
@@ -355,7 +359,7 @@ _ROWS: Final = (
     Request("job.find", SEARCH, "queue:text filter:options? after:count?",
             "cluster.server.listings:job_ids", "jobs.read queue", BOUNDED, also="job filter"),
     Request("job.wait", QUESTION, "queue:text id:count timeout_ms:count?",
-            "cluster.server.job_ends:wait", "jobs.read queue", BOUNDED, also="moved job",
+            "cluster.jobs.waiting:wait", "jobs.read queue", BOUNDED, also="moved job",
             redact="job"),
     Request("queue.define", MUTATION, "queue options?",
             "pubsub.jobs.queues:define", "jobs.manage queue", BOUNDED, since=7, wakes_fetches=True),
@@ -368,34 +372,34 @@ _ROWS: Final = (
 
     # schedules
     Request("schedule.add", DEED, "name:text timing:options effects:anything options:options?",
-            "cluster.node.schedules:add", "schedule()", GROWS, vetoed=_EFFECTS,
+            "cluster.schedules.admin:add", "schedule()", GROWS, vetoed=_EFFECTS,
             nests="schedule", also="effects"),
     Request("schedule.remove", MUTATION, "name",
-            "hooks.replicated.schedules:remove", "schedules.write name", BOUNDED, since=6),
+            "hooks.schedules.state:remove", "schedules.write name", BOUNDED, since=6),
     Request("schedule.pause", MUTATION, "name",
-            "hooks.replicated.schedules:pause", "schedules.write name", BOUNDED, since=6),
+            "hooks.schedules.state:pause", "schedules.write name", BOUNDED, since=6),
     Request("schedule.resume", DEED, "name:text",
-            "cluster.node.schedules:resume", "schedules.write name", BOUNDED, also="effects"),
+            "cluster.schedules.admin:resume", "schedules.write name", BOUNDED, also="effects"),
     Request("schedule.run", DEED, "name:text from_ms:count? to_ms:count?",
-            "cluster.node.schedules:run", "schedules.write name", GROWS, also="effects"),
+            "cluster.schedules.admin:run", "schedules.write name", GROWS, also="effects"),
     Request("schedule.list", PAGE, "after:text? limit:count?",
             "cluster.server.listings:schedules_", "schedules()", BOUNDED, redact="schedules"),
     Request("schedule.show", READ, "name:text",
             "cluster.server.listings:schedule", "schedules.read name", BOUNDED, redact="schedule"),
     Request("schedule.next", QUESTION, "name:text number:count?",
-            "cluster.node.schedules:coming", "schedules.read name", BOUNDED),
+            "cluster.schedules.admin:coming", "schedules.read name", BOUNDED),
     Request("schedule.define", OWN, "name definition slot_ms due_ms shown_ms?",
-            "hooks.replicated.schedules:define", "", GROWS, since=6, told="schedule.add"),
+            "hooks.schedules.state:define", "", GROWS, since=6, told="schedule.add"),
     Request("schedule.declare", OWN, "node name definition slot_ms? due_ms? shown_ms?",
             "cluster.machine.machine:Machine.declare_schedule", "", BOUNDED, since=6),
     Request("schedule.restart", OWN, "name slot_ms due_ms shown_ms? digest?",
-            "hooks.replicated.schedules:restart", "", BOUNDED, since=6, told="schedule.resume"),
+            "hooks.schedules.state:restart", "", BOUNDED, since=6, told="schedule.resume"),
     Request("schedule.fire", OWN, "firings",
-            "hooks.replicated.schedules:fire", "", GROWS, since=6),
+            "hooks.schedules.state:fire", "", GROWS, since=6),
     Request("schedule.move", OWN, "moves",
-            "hooks.replicated.schedules:move", "", BOUNDED, since=6),
+            "hooks.schedules.state:move", "", BOUNDED, since=6),
     Request("schedule.act", OWN, "name slots_ms digest?",
-            "hooks.replicated.schedules:act", "", GROWS, since=6, told="schedule.run"),
+            "hooks.schedules.state:act", "", GROWS, since=6, told="schedule.run"),
 
     # handlers
     Request("hook.register", OWN, "node handlers",
@@ -409,7 +413,7 @@ _ROWS: Final = (
     Request("hook.forget", MUTATION, "handler",
             "hooks.replicated.switches:forget", "handlers", BOUNDED, also="handler contents"),
     Request("hook.failing", OWN, "handler limit_ms? error?",
-            "hooks.replicated.failing:note", "", BOUNDED, since=9),
+            "hooks.webhooks.failure_state:note", "", BOUNDED, since=9),
     Request("hook.trigger", OWN, "topic key payload content_type?",
             "hooks.replicated.trigger:trigger", "", GROWS),
     Request("hooks.list", QUESTION, "",
@@ -435,102 +439,102 @@ _ROWS: Final = (
 
     # webhooks that the cluster knows
     Request("webhook.create", DEED, "definition:options options:options?",
-            "cluster.node.webhooks:create", "webhook.create()", GROWS),
+            "cluster.webhooks.admin:create", "webhook.create()", GROWS),
     Request("webhook.update", DEED, "webhook:text definition:options options:options?",
-            "cluster.node.webhooks:update", "webhook()", GROWS, redact="webhook"),
+            "cluster.webhooks.admin:update", "webhook()", GROWS, redact="webhook"),
     Request("webhook.rotate", DEED, "webhook:text overlap_ms:count? secret:text?",
-            "cluster.node.webhooks:rotate", "webhook()", BOUNDED, redact="webhook"),
+            "cluster.webhooks.admin:rotate", "webhook()", BOUNDED, redact="webhook"),
     Request("webhook.enable", DEED, "webhook:text start:anything?",
-            "cluster.node.webhooks:enable", "handlers", BOUNDED, also="start", redact="webhook"),
+            "cluster.webhooks.admin:enable", "handlers", BOUNDED, also="start", redact="webhook"),
     Request("webhook.delete", MUTATION, "webhook",
-            "hooks.replicated.endpoints:delete", "handlers", BOUNDED, since=9, revocable=True,
+            "hooks.webhooks.state:delete", "handlers", BOUNDED, since=9, revocable=True,
             also="handler contents"),
     Request("webhook.list", PAGE, "",
-            "cluster.server.webhooks:list_", "observe", BOUNDED, redact="[webhook]"),
+            "cluster.webhooks.queries:list_", "observe", BOUNDED, redact="[webhook]"),
     Request("webhook.show", READ, "webhook:text",
-            "cluster.server.webhooks:show", "observe", BOUNDED, redact="webhook"),
+            "cluster.webhooks.queries:show", "observe", BOUNDED, redact="webhook"),
     Request("webhook.test", DEED, "webhook:text event:options?",
-            "cluster.node.webhooks:test", "webhook.test()", BOUNDED),
+            "cluster.webhooks.admin:test", "webhook.test()", BOUNDED),
     Request("webhook.deliveries", PAGE, "webhook:text before:count? limit:count?",
-            "cluster.server.webhooks:deliveries_", "observe", BOUNDED, redact="[delivery]"),
+            "cluster.webhooks.queries:deliveries_", "observe", BOUNDED, redact="[delivery]"),
     Request("webhook.answer", PAGE, "webhook:text number:count",
-            "cluster.server.webhooks:answer", "webhook.answer()", BOUNDED),
+            "cluster.webhooks.queries:answer", "webhook.answer()", BOUNDED),
     Request("webhook.resend", DEED, "webhook:text revision:count",
-            "cluster.node.webhooks:resend", "handlers", GROWS, also="handler contents"),
+            "cluster.webhooks.admin:resend", "handlers", GROWS, also="handler contents"),
     Request("webhook.recover", DEED, "webhook:text since_ms:count",
-            "cluster.node.webhooks:recover", "handlers", GROWS, also="handler contents"),
+            "cluster.webhooks.admin:recover", "handlers", GROWS, also="handler contents"),
     Request("webhook.add", OWN,
             "webhook node policy definition contents is_verified?",
-            "hooks.replicated.endpoints:define", "", GROWS, since=9, revocable=True,
+            "hooks.webhooks.state:define", "", GROWS, since=9, revocable=True,
             told="webhook.create"),
     Request("webhook.change", OWN,
             "webhook node policy definition contents is_verified?",
-            "hooks.replicated.endpoints:define", "", GROWS, since=9, revocable=True,
+            "hooks.webhooks.state:define", "", GROWS, since=9, revocable=True,
             told="webhook.update"),
     Request("webhook.rekey", OWN,
             "webhook node policy definition contents is_verified?",
-            "hooks.replicated.endpoints:define", "", BOUNDED, since=9, revocable=True,
+            "hooks.webhooks.state:define", "", BOUNDED, since=9, revocable=True,
             told="webhook.rotate"),
     Request("webhook.verified", OWN, "webhook version",
-            "hooks.replicated.endpoints:verified", "", BOUNDED, since=9, told="webhook.enable"),
+            "hooks.webhooks.state:verified", "", BOUNDED, since=9, told="webhook.enable"),
 
     # what may not be written
     Request("veto.set", DEED, "rule:options",
-            "cluster.node.vetoes:set_rule", "vetoes.write", GROWS, also="new rule"),
+            "cluster.vetoes.node_rules:set_rule", "vetoes.write", GROWS, also="new rule"),
     Request("veto.remove", MUTATION, "name",
-            "hooks.replicated.vetoes:remove", "vetoes.write", BOUNDED, since=9),
+            "hooks.vetoes.state:remove", "vetoes.write", BOUNDED, since=9),
     Request("veto.enable", MUTATION, "name",
-            "hooks.replicated.vetoes:enable", "vetoes.write", BOUNDED, since=9, also="stored rule"),
+            "hooks.vetoes.state:enable", "vetoes.write", BOUNDED, since=9, also="stored rule"),
     Request("veto.disable", MUTATION, "name",
-            "hooks.replicated.vetoes:disable", "vetoes.write", BOUNDED, since=9),
+            "hooks.vetoes.state:disable", "vetoes.write", BOUNDED, since=9),
     Request("veto.override", MUTATION, "reason name args",
             "cluster.machine.machine:Machine.override_vetoes", "override()", BY_CONTENT, since=9,
             nests="request"),
     Request("veto.list", PAGE, "",
             "cluster.server.listings:veto_rules", "observe", BOUNDED, redact="[rule]"),
     Request("veto.define", OWN, "rule",
-            "hooks.replicated.vetoes:define", "", GROWS, since=9, told="veto.set"),
+            "hooks.vetoes.state:define", "", GROWS, since=9, told="veto.set"),
     Request("veto.declare", OWN, "node rules",
             "cluster.machine.machine:Machine.declare_vetoes", "", BOUNDED, since=9),
     Request("veto.refuse", OWN, "rule operation about reason",
-            "hooks.replicated.vetoes:refuse", "", GROWS, since=9),
+            "hooks.vetoes.state:refuse", "", GROWS, since=9),
 
     # who may do what
     Request("whoami", SELF, "",
             "cluster.server.admission:whoami", "", BOUNDED),
     Request("token.create", DEED,
             "name:text grants:names? roles:names? lifetime_ms:count? is_certificate:boolean?",
-            "cluster.node.tokens:create", "admin", BOUNDED),
+            "cluster.access.admin:create", "admin", BOUNDED),
     Request("token.change", DEED, "name:text grants:names? roles:names? lifetime_ms:count?",
-            "cluster.node.tokens:change", "admin", BOUNDED),
+            "cluster.access.admin:change", "admin", BOUNDED),
     Request("token.rotate", DEED, "name:text overlap_ms:count? lifetime_ms:count?",
-            "cluster.node.tokens:rotate", "admin", BOUNDED),
+            "cluster.access.admin:rotate", "admin", BOUNDED),
     Request("token.revoke", MUTATION, "name",
-            "cluster.machine.access:revoke", "admin", BOUNDED, since=8),
+            "cluster.access.state:revoke", "admin", BOUNDED, since=8),
     Request("token.list", PAGE, "after:text?",
             "cluster.server.listings:tokens", "admin", BOUNDED),
     Request("token.show", READ, "name:text",
             "cluster.server.listings:token", "admin", BOUNDED),
     Request("role.set", DEED, "name:text grants:names",
-            "cluster.node.tokens:set_role", "admin", BOUNDED),
+            "cluster.access.admin:set_role", "admin", BOUNDED),
     Request("role.list", PAGE, "",
             "cluster.server.listings:roles", "admin", BOUNDED),
     Request("role.remove", MUTATION, "name",
-            "cluster.machine.access:remove_role", "admin", BOUNDED, since=8),
+            "cluster.access.state:remove_role", "admin", BOUNDED, since=8),
     Request("certificate_role.set", MUTATION, "role",
-            "cluster.machine.access:set_certificate_role", "admin", BOUNDED, since=10),
+            "cluster.access.state:set_certificate_role", "admin", BOUNDED, since=10),
     Request("certificate_role.show", READ, "",
             "cluster.server.admission:certificate_role", "admin", BOUNDED),
     Request("access.create", OWN, "name id hash grants roles lifetime_ms",
-            "cluster.machine.access:create", "", BOUNDED, since=8, told="token.create"),
+            "cluster.access.state:create", "", BOUNDED, since=8, told="token.create"),
     Request("access.change", OWN, "name grants? roles? lifetime_ms?",
-            "cluster.machine.access:change", "", BOUNDED, since=8, told="token.change"),
+            "cluster.access.state:change", "", BOUNDED, since=8, told="token.change"),
     Request("access.rotate", OWN, "name id hash overlap_ms lifetime_ms?",
-            "cluster.machine.access:rotate", "", BOUNDED, since=8, told="token.rotate"),
+            "cluster.access.state:rotate", "", BOUNDED, since=8, told="token.rotate"),
     Request("access.role", OWN, "name grants",
-            "cluster.machine.access:set_role", "", BOUNDED, since=8, told="role.set"),
+            "cluster.access.state:set_role", "", BOUNDED, since=8, told="role.set"),
     Request("access.expire", OWN, "steady_ms",
-            "cluster.machine.access:expire", "", BOUNDED, since=8),
+            "cluster.access.state:expire", "", BOUNDED, since=8),
 
     # the cluster itself
     Request("ping", FACT, "",

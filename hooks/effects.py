@@ -20,7 +20,7 @@ from pubsub.durations import in_ms
 from pubsub.limits import INTEGER_MAX
 
 if TYPE_CHECKING:  # every client imports this module
-    from hooks.job_options import JobOptions
+    from hooks.jobs.options import JobOptions
     from hooks.limits import HookLimits
     from pubsub.events import Event
 
@@ -131,7 +131,7 @@ def submit(
 ) -> Effect:
     """Give a job to a queue: submit("mail", "send", {"to": "ann"}, delay="10m"). The payload is
     stored as JSON, and bytes as they are."""
-    from hooks import job_options  # few need it
+    from hooks.jobs import options as job_options
 
     _text("queue", queue)
     _text("name", name)

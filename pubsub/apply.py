@@ -12,7 +12,7 @@ from typing import Any, Final
 import apsw
 import msgpack
 
-from pubsub.consumer_groups.outlines import Outlines
+from pubsub.consumer_groups.event_summaries import Outlines
 from pubsub.events import Event, Meta, array_header
 from pubsub.lookup import Lookup
 from pubsub.rejection import Rejection

@@ -16,9 +16,9 @@ from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups import (
     competing_tables,
+    dead_letter_copies,
     group_settings,
-    lending,
-    letter_copies,
+    leasing_groups,
     losses,
     membership,
     replays,
@@ -45,7 +45,7 @@ from pubsub.consumer_groups.membership import (
     next_rebalance,
     rebalance,
 )
-from pubsub.jobs import job_tables
+from pubsub.jobs import tables as job_tables
 from pubsub.limits import GROUPS_MAX, LETTERS_WRITTEN_MAX, PARTITIONS_MAX, READ_ROWS_MAX
 from pubsub.rejection import Rejection
 from pubsub.retention_rules import compacted
@@ -91,7 +91,7 @@ SCHEMA: Final = (
     + group_settings.SCHEMA
     + membership.SCHEMA
     + competing_tables.SCHEMA
-    + letter_copies.SCHEMA
+    + dead_letter_copies.SCHEMA
     + replays.SCHEMA
     + losses.SCHEMA
     + job_tables.SCHEMA
@@ -101,7 +101,7 @@ _TABLES_BY_GROUP: Final = (
     *group_settings.TABLES_BY_GROUP,
     *membership.TABLES_BY_GROUP,
     *competing_tables.TABLES_BY_GROUP,
-    *letter_copies.TABLES_BY_GROUP,
+    *dead_letter_copies.TABLES_BY_GROUP,
     *replays.TABLES_BY_GROUP,
     *losses.TABLES_BY_GROUP,
     *job_tables.TABLES_BY_GROUP,
@@ -246,7 +246,7 @@ def discard(apply: Apply, group: Any, revisions: Any) -> int | Rejection:
     apply.connection.execute(
         "UPDATE consumer_groups SET dead_held = dead_held - ? WHERE id = ?", (discarded, row.id)
     )
-    competing = lending.load(apply, row.name)
+    competing = leasing_groups.load(apply, row.name)
     if competing is not None:
         competing.bury_dying(LETTERS_WRITTEN_MAX)
         competing.store()

@@ -14,11 +14,11 @@ from functools import partial
 from random import Random
 from typing import NamedTuple
 
-from simulation import aimed
-from simulation.aimed import Script
-from simulation.ambush import Ambush
+from simulation import fault_scenarios
+from simulation.fault_scenarios import Script
 from simulation.options import Options
 from simulation.stage import Stage
+from simulation.triggered_faults import Ambush
 
 SCRIPT_STEP_S = 0.01
 CONDITION_S = 3.0
@@ -223,9 +223,9 @@ class Faults:
             return  # a script is mostly left alone
         victim = self._victim(random)
         self.stage.note(f"{strike.kind} {victim}")
-        if strike.kind in aimed.SCRIPTS:
+        if strike.kind in fault_scenarios.SCRIPTS:
             if (leader := self.stage.leader()) is not None:
-                self.play(aimed.SCRIPTS[strike.kind](self, random, leader))
+                self.play(fault_scenarios.SCRIPTS[strike.kind](self, random, leader))
         else:
             getattr(self, f"_{strike.kind}")(random, victim)
 
@@ -277,7 +277,7 @@ class Faults:
             self.later(back_s, partial(self.stage.start, name))
 
     def _hunt(self, random: Random, victim: str) -> None:
-        self.play(aimed.hunt(self, random))
+        self.play(fault_scenarios.hunt(self, random))
 
     def _freeze(self, random: Random, victim: str) -> None:
         """SIGSTOP, and later SIGCONT: the sessions stand."""

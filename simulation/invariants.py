@@ -13,7 +13,7 @@ from typing import Protocol
 from cluster.raft.core import Core
 from cluster.raft.log import Entry
 from cluster.raft.stock import Message
-from simulation.sky import Sky
+from simulation.true_time import Sky
 from simulation.violation import Violation
 
 CLOCK_TOLERANCE_MS = 1_000

@@ -32,22 +32,22 @@ DECIDING = (
     "hooks/effects.py",
     "hooks/handlers/frames.py",
     "hooks/handlers/renderers.py",
-    "hooks/configuration/jobs.py",
+    "hooks/jobs/config.py",
     "hooks/configuration/keys.py",
-    "hooks/configuration/locate.py",
+    "hooks/configuration/toml_lines.py",
     "hooks/configuration/parsers.py",
     "hooks/configuration/relations.py",
     "hooks/configuration/sections.py",
     "hooks/configuration/terms.py",
     "hooks/configuration/*_settings.py",
     "hooks/conditions/expression.py",
-    "hooks/conditions/facts.py",
+    "hooks/conditions/variables.py",
     "hooks/jobs/submission.py",
     "hooks/limits.py",
     "hooks/routing.py",
     "hooks/control/stage.py",
     "hooks/control/metrics.py",
-    "hooks/control/in_hand.py",
+    "hooks/control/in_flight.py",
     "hooks/execution/batches.py",
     "hooks/execution/breaker.py",
     "hooks/execution/coalescing.py",
@@ -60,25 +60,25 @@ DECIDING = (
     "hooks/execution/rates.py",
     "hooks/execution/retry.py",
     "hooks/execution/shaping.py",
-    "hooks/execution/starts.py",
+    "hooks/execution/start_queue.py",
     "hooks/replicated/*.py",
-    "hooks/webhooks/filling.py",
-    "hooks/webhooks/forms.py",
-    "hooks/webhooks/guard.py",
+    "hooks/webhooks/templating.py",
+    "hooks/webhooks/formats.py",
+    "hooks/webhooks/address_guard.py",
     "hooks/webhooks/signing.py",
     "hooks/execution/predecessors.py",
     "hooks/execution/work.py",
     "cluster/members/administration.py",
-    "cluster/members/belonging.py",
+    "cluster/members/bootstrap.py",
     "cluster/storage/divergence.py",
     "cluster/access/secrets.py",
-    "cluster/machine/access.py",
+    "cluster/access/state.py",
     "cluster/machine/entry.py",
     "cluster/machine/first_entries.py",
     "cluster/errors.py",
-    "cluster/node/hooks/forwarded.py",
+    "cluster/forwarding/plan.py",
     "cluster/machine/kv.py",
-    "cluster/machine/letters.py",
+    "cluster/machine/dead_letters.py",
     "cluster/limits.py",
     "cluster/machine/machine.py",
     "cluster/machine/operations.py",
@@ -97,7 +97,7 @@ DECIDING = (
     "cluster/raft/consensus.py",
     "cluster/raft/core.py",
     "cluster/raft/driver.py",
-    "cluster/raft/gathering.py",
+    "cluster/raft/batch_delay.py",
     "cluster/raft/membership.py",
     "cluster/raft/messages.py",
     "cluster/raft/peers.py",
@@ -127,7 +127,7 @@ RAFT_KNOWS = (
     "cluster.net.network",
     "cluster.machine.operations",
     "cluster.security.tls",
-    "cluster.net.silence",
+    "cluster.net.keepalive",
     "cluster.private_files",
 )
 
@@ -251,7 +251,7 @@ def test_nobody_knows_trios_private_names() -> None:
 
 
 def test_requests_leave_by_one_way() -> None:
-    """What is sent to people's receivers passes the guard of hooks/webhooks/exchange.py: no other
+    """Outgoing requests pass the address guard of hooks/webhooks/http_client.py: no other
     file has a client for HTTP or mail, and no other one below hooks/ opens a connection."""
     clients = {
         "aiohttp", "ftplib", "http.client", "httpcore", "httpcore2", "httpx", "httpx2", "requests",
@@ -264,7 +264,7 @@ def test_requests_leave_by_one_way() -> None:
         if not clients.isdisjoint(_imports(path))
         or (_name(path).startswith("hooks/") and calls.search(path.read_text()))
     ]
-    assert sending == ["hooks/webhooks/exchange.py"]
+    assert sending == ["hooks/webhooks/http_client.py"]
 
 
 def test_nothing_turns_data_into_code() -> None:

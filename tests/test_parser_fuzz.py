@@ -29,7 +29,7 @@ from hooks.schedules import timing
 from hooks.schedules.crontab import read_crontab
 from hooks.schedules.crontab_handlers import handlers_text, is_handler_of
 from hooks.schedules.firing import next_times
-from hooks.webhooks import filling
+from hooks.webhooks import templating
 from pubsub import exact_json, topics
 from pubsub.arguments import is_count
 from pubsub.durations import parse_duration, show_duration
@@ -199,22 +199,24 @@ TEMPLATES = st.recursive(
 )
 @example("[" * 1_500 + "]" * 1_500, b"")
 @example("[" * 600 + "]" * 600, b"")
-@example("[" * filling.TEMPLATE_DEPTH_MAX + "]" * filling.TEMPLATE_DEPTH_MAX, b"")
+@example("[" * templating.TEMPLATE_DEPTH_MAX + "]" * templating.TEMPLATE_DEPTH_MAX, b"")
 def test_an_accepted_template_can_be_filled(text: str, value: bytes) -> None:
     """The result is JSON for any event."""
     try:
-        template = filling.read(text)
+        template = templating.read(text)
     except ValueError:
         return
     given = dict.fromkeys(("id", "url", "token"), "x")
-    json.loads(exact_json.dumps(filling.fill(template, deliver(write_event(value=value)), given)))
+    json.loads(
+        exact_json.dumps(templating.fill(template, deliver(write_event(value=value)), given))
+    )
 
 
 def test_a_template_cannot_multiply_a_payload_without_bound() -> None:
     """Filling stops at the largest body, and does not build the 900 MB."""
-    template = filling.read(json.dumps(["{data}"] * 900))
+    template = templating.read(json.dumps(["{data}"] * 900))
     with pytest.raises(Refused, match="more than 8388608 bytes"):
-        filling.fill(template, deliver(write_event(value=b"x" * 10**6)), {})
+        templating.fill(template, deliver(write_event(value=b"x" * 10**6)), {})
 
 
 SEGMENTS = st.lists(st.sampled_from(["a", "b", "*", ">", "é+"]), min_size=1, max_size=4)
@@ -250,7 +252,7 @@ def test_a_suggestion_is_the_nearest_name(name: str, names: list[str]) -> None:
         (lambda text: timing.parse({"cron": text}), 512),
         (lambda text: timing.parse({"when": [text]}), 512),
         (lambda text: timing.parse({"when": "1s", "zone": text}), 64),
-        (filling.read, 65_536),
+        (templating.read, 65_536),
         (topics.Pattern, 4_111),
     ],
     ids=["duration", "when", "cron", "list", "zone", "template", "pattern"],

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from cluster.client.blocking import BlockingClient as Client
     from cluster.client.blocking import BlockingJob as Job
     from cluster.client.blocking import open_client
-    from cluster.client.job_in_hand import Job as TrioJob
+    from cluster.client.job_handle import Job as TrioJob
     from cluster.errors import DefiniteError, OutcomeUnknown, Rejected, TremulaError
     from cluster.security.tls import client_context
     from cluster.version import VERSION as __version__
@@ -94,7 +94,7 @@ _HOMES = {
     "TremulaError": "cluster.errors:TremulaError",
     "TrioClient": "cluster.client:Client",
     "Veto": "hooks.registry:Veto",
-    "TrioJob": "cluster.client.job_in_hand:Job",
+    "TrioJob": "cluster.client.job_handle:Job",
     "__version__": "cluster.version:VERSION",
     "client_context": "cluster.security.tls:client_context",
     "compare": "hooks.effects:compare",

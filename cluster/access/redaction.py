@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 import apsw
 import msgpack
 
-from cluster.access import group_needs
-from cluster.access.event_needs import (
+from cluster.access import group_permissions
+from cluster.access.event_permissions import (
     ALL_DATA,
     QUOTES,
     Needs,
@@ -27,14 +27,14 @@ from cluster.access.event_needs import (
     reading,
 )
 from cluster.access.grants import Grant, Need, missing
-from cluster.access.needs import of_effects
+from cluster.access.permissions import of_effects
 from cluster.errors import DefiniteError, Rejected, TremulaError
 from cluster.requests import Request
 from hooks.jobs.submission import EVENT_TYPE
 from hooks.replicated import registrations
 from pubsub import log
 from pubsub.events import Event
-from pubsub.jobs import job_tables
+from pubsub.jobs import tables
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.rejection import split_hint
 
@@ -92,7 +92,7 @@ def without_foreign_hint(error: TremulaError, grants: Grants | None) -> TremulaE
     if meant is None or grants is None:
         return error
     group = QUEUE_PREFIX + meant if error.code == "unknown_queue" else meant
-    options = Need("observe"), group_needs.by_name("read", group)
+    options = Need("observe"), group_permissions.by_name("read", group)
     if any(missing(grants, [need]) is None for need in options):
         return error
     return replace(error, detail=detail)
@@ -129,7 +129,7 @@ def _page(page: Sequence[Any], request: _Request) -> Any:
 def _fetched(result: list[Any], request: _Request) -> Any:
     """Leave out leased events that the caller may not read. They are delivered again when the lease
     expires, and become dead letters if no member may read them. HOT."""
-    has_jobs = job_tables.is_queue(request.connection, request.args[0])
+    has_jobs = tables.is_queue(request.connection, request.args[0])
     topics: dict[str, bool] = {}  # whether all events of the topic are readable
 
     def is_readable(event: Event | int) -> bool:
@@ -148,7 +148,7 @@ def _fetched(result: list[Any], request: _Request) -> Any:
 
 def _letter(letter: Row, request: _Request) -> Row:
     event = letter.get("event")
-    if not job_tables.is_queue(request.connection, request.args[0]):
+    if not tables.is_queue(request.connection, request.args[0]):
         needs = of_topic(letter["topic"], letter["key"]) if event is None else of_event(event)
     else:
         needs = _of_job_name(letter["topic"], request) if event is None else of_job(event)
@@ -180,10 +180,8 @@ def _listed_job(job: Row, request: _Request) -> Row:
 
 
 def _job(job: Row, request: _Request) -> Row:
-    home = job_tables.home_of(request.connection, *request.args[:2])
-    event = home and job_tables.event_of(
-        request.connection, QUEUE_PREFIX + home[1], request.args[1]
-    )
+    home = tables.home_of(request.connection, *request.args[:2])
+    event = home and tables.event_of(request.connection, QUEUE_PREFIX + home[1], request.args[1])
     if not event or request.allows(of_job(event)):
         return job
     return _without(job, "order_key", "held_by", "payload", "log", "result", "error", "failures")

@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar
 import typer
 
 from cluster.cli import coercion
-from cluster.cli.late import Group
+from cluster.cli.lazy_commands import Group
 from cluster.cli.outcome import Exit, Failure, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import with_units

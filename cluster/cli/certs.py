@@ -11,7 +11,7 @@ from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, finish, online
 from cluster.config import parse_address
 from cluster.security.certs import LEAF_DAYS_DEFAULT, Issued, create_authority, issue
-from cluster.security.holder import Kind
+from cluster.security.identity import Kind
 
 Directory = Annotated[Path, typer.Option("--dir", help="Where the authority is.")]
 

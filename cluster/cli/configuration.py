@@ -14,9 +14,9 @@ from cluster.cli.session import AsJson, finish
 from cluster.config import ConfigError, NodeConfig, load
 from cluster.config.validate import validate_hooks
 from cluster.security.credentials import credential_problems
-from cluster.security.holder import CertificateError
+from cluster.security.identity import CertificateError
 from hooks.configuration.discovery import read_directory
-from hooks.handlers.missing import missing
+from hooks.handlers.requirements import missing
 
 
 def register(app: typer.Typer) -> None:

@@ -19,7 +19,7 @@ from cluster.cli.output import Brief
 from cluster.cli.session import Cli, Wide, online
 from cluster.cli.times import show_time
 from cluster.client import Client
-from cluster.client.answers import event_from_wire
+from cluster.client.results import event_from_wire
 from cluster.errors import Rejected
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.events.publisher import cloud_event

@@ -13,15 +13,15 @@ from typing import Annotated
 import trio
 import typer
 
-from cluster.cli.devfile import DevCluster, note_path, read_note, remove_note, write_note
-from cluster.cli.devnodes import CLIENT, DevNode, prepare, program
+from cluster.cli.dev_file import DevCluster, note_path, read_note, remove_note, write_note
+from cluster.cli.dev_nodes import CLIENT, DevNode, prepare, program
 from cluster.cli.events import show_event
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, finish
 from cluster.client import Client, ClientOptions, open_client
 from cluster.diagnosis import load_problem
-from cluster.node.outlet import Outlets
+from cluster.node.nonblocking_output import Outlets
 from cluster.security.tls import client_context
 
 READY_S = 30.0

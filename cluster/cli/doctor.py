@@ -24,7 +24,7 @@ from cluster.node.installation import conflicts
 from cluster.private_files import permission_findings
 from cluster.security.certs import facts
 from cluster.security.credentials import lasting
-from cluster.security.holder import CertificateError
+from cluster.security.identity import CertificateError
 
 
 def register(app: typer.Typer) -> None:

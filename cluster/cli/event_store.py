@@ -9,7 +9,7 @@ import typer
 
 from cluster.cli import event_files
 from cluster.cli.events import event_line, show_event
-from cluster.cli.late import Group
+from cluster.cli.lazy_commands import Group
 from cluster.cli.outcome import Failure
 from cluster.cli.patterns import check_pattern
 from cluster.cli.session import Cli, online

@@ -74,7 +74,7 @@ async def _gateway(
 ) -> None:
     """Serve the HTTP API and the dashboard before the cluster, until Ctrl-C."""
     from cluster.config.gateway import Settings, problems
-    from cluster.gateway import serving
+    from cluster.gateway import server as gateway_server
     from cluster.gateway.nodes import Nodes
 
     try:
@@ -102,7 +102,7 @@ async def _gateway(
             threading.Thread(target=_end_with_input, daemon=True).start()
         nodes = Nodes(dict.fromkeys(cli.endpoints), cli.tls)
         try:
-            await serving.serve(settings, nodes, lambda: _started(cli, settings), stop)
+            await gateway_server.serve(settings, nodes, lambda: _started(cli, settings), stop)
         except OSError as error:
             raise Failure(f"--listen: {error.strerror or error}") from None
         nursery.cancel_scope.cancel()

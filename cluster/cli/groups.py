@@ -9,7 +9,7 @@ from cluster.cli.names import GroupName
 from cluster.cli.patterns import check_pattern, note_silent
 from cluster.cli.quantities import duration_option, durations_option, with_durations
 from cluster.cli.session import Cli, Wide, online
-from cluster.cli.start import START_HELP, parse_start
+from cluster.cli.start_position import START_HELP, parse_start
 from hooks.configuration.definition import handler_of
 from pubsub.limits import PARTITIONS_MAX, READ_ROWS_MAX
 from pubsub.topics import validate_name

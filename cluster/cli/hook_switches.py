@@ -9,7 +9,7 @@ import typer
 from cluster.cli.names import HandlerName
 from cluster.cli.outcome import Failure
 from cluster.cli.session import Cli, online
-from cluster.cli.start import START_HELP, parse_start
+from cluster.cli.start_position import START_HELP, parse_start
 from cluster.client import Client
 from cluster.diagnosis import load_problem
 from hooks.events.catalogue import publish_problem

@@ -9,7 +9,7 @@ import typer
 
 from cluster.cli.hook_attempts import note_silent
 from cluster.cli.kv import value_bytes
-from cluster.cli.late import Group
+from cluster.cli.lazy_commands import Group
 from cluster.cli.members import ask_all
 from cluster.cli.names import HandlerName
 from cluster.cli.output import Brief

@@ -19,11 +19,11 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, online
-from cluster.client.job_in_hand import Job
+from cluster.client.job_handle import Job
 from cluster.errors import Rejected, TremulaError
 from hooks.handlers.host_process import describe_status, signal_group
 from hooks.jobs import commands
-from hooks.jobs.notes import Notes
+from hooks.jobs.progress_reports import Notes
 from hooks.registry import Snooze
 from pubsub import exact_json
 from pubsub.limits import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX

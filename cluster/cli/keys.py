@@ -10,7 +10,7 @@ from cluster.cli.events import show_event
 from cluster.cli.kv import Local, entry_fields
 from cluster.cli.output import Brief
 from cluster.cli.session import Cli, online
-from cluster.cli.start import START_HELP, parse_start
+from cluster.cli.start_position import START_HELP, parse_start
 from cluster.client import Client, Entry
 from cluster.protocol import LINEARIZABLE, LOCAL, prefix_range
 

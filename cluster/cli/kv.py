@@ -8,12 +8,12 @@ import typer
 
 from cluster.cli.bulk import write_all
 from cluster.cli.files import standard_input
-from cluster.cli.handled import WaitFor, check_handlers, finish_write
-from cluster.cli.late import Group
+from cluster.cli.lazy_commands import Group
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import count_of, duration_option
 from cluster.cli.session import BreakGlass, Cli, online
+from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
 from cluster.client import Client, Entry
 from cluster.client.effects import delete
 from cluster.errors import LimitExceeded

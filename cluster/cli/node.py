@@ -21,10 +21,10 @@ from cluster.config import NodeConfig, load, located
 from cluster.machine.corruption import CorruptState, UnsupportedState
 from cluster.machine.operations import UnsupportedEntry
 from cluster.node.installation import conflicts
-from cluster.node.outlet import Outlets
-from cluster.node.unusable import Unusable
+from cluster.node.nonblocking_output import Outlets
+from cluster.node.startup_errors import Unusable
 from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
-from cluster.security.holder import CertificateError
+from cluster.security.identity import CertificateError
 from cluster.storage.datadir import IDENTITY, LOCK, DataDir, DataDirError, WrongDirectory
 from cluster.storage.divergence import Diverged
 from cluster.storage.scan import scan_stopped

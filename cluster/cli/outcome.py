@@ -25,7 +25,7 @@ from cluster.errors import (
     UnknownRequest,
     Unreachable,
 )
-from cluster.security.holder import CertificateError
+from cluster.security.identity import CertificateError
 
 
 class Exit(IntEnum):

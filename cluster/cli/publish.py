@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.handled import WaitFor, check_handlers, finish_write
 from cluster.cli.kv import value_bytes
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, online
+from cluster.cli.wait_for import WaitFor, check_handlers, finish_write
 from pubsub import exact_json
 from pubsub.topics import validate_topic
 from pubsub.traceparent import validate_traceparent

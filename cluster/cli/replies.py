@@ -12,8 +12,8 @@ from cluster.cli.patterns import check_pattern
 from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import BreakGlass, Cli, online
-from cluster.cli.start import START_HELP, parse_start
-from cluster.client.answers import Reply
+from cluster.cli.start_position import START_HELP, parse_start
+from cluster.client.results import Reply
 from cluster.errors import Timeout
 from pubsub.topics import validate_topic
 

@@ -19,7 +19,7 @@ from cluster.cli.times import parse_time
 from cluster.cli.zones import check_zone
 from cluster.errors import TremulaError
 from hooks import effects
-from hooks.job_options import target
+from hooks.jobs.options import target
 from hooks.schedules.firing import LATEST, MISSED
 from hooks.schedules.timing import Timing, parse, remark, stored
 from pubsub.durations import show_duration

@@ -17,7 +17,7 @@ from typing import Annotated, Any
 import trio
 import typer
 
-from cluster.cli.devfile import note_path, read_note
+from cluster.cli.dev_file import note_path, read_note
 from cluster.cli.outcome import FULL, Exit, Failure, failure_of, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option

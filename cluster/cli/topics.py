@@ -7,7 +7,7 @@ import typer
 from cluster.cli.events import show_event
 from cluster.cli.patterns import check_pattern, note_silent, note_unpublished
 from cluster.cli.session import Cli, online
-from cluster.cli.start import START_HELP, parse_start
+from cluster.cli.start_position import START_HELP, parse_start
 from pubsub.topics import Pattern, validate_pattern
 
 LISTED_DEFAULT = 1_000

@@ -19,9 +19,9 @@ from cluster.cli.output import Brief
 from cluster.cli.patterns import check_pattern, note_silent
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, Wide, online
-from cluster.cli.start import START_HELP, parse_start
+from cluster.cli.start_position import START_HELP, parse_start
 from cluster.cli.times import parse_time, show_time
-from hooks.configuration.endpoint_settings import kept_keys
+from hooks.webhooks.stored_settings import kept_keys
 from pubsub.encoding import NotText, decode_secret
 
 COLUMNS: Final = ("webhook", "events", "state", "last", "dead_letters", "url", "note")

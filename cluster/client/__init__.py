@@ -1,6 +1,5 @@
 """The Python client of a cluster."""
 
-from cluster.client.answers import DelayedEvent, Entry, Event, EventPage, Page
 from cluster.client.client import Client, open_client
 from cluster.client.connector import Endpoint
 from cluster.client.consumer import Consumer
@@ -9,6 +8,7 @@ from cluster.client.event_store import EventFilter
 from cluster.client.group import Group
 from cluster.client.hooks import Handled, Hooks
 from cluster.client.options import ClientOptions
+from cluster.client.results import DelayedEvent, Entry, Event, EventPage, Page
 from cluster.client.schedules import Schedules
 from cluster.client.subscription import Start, Subscription
 from cluster.client.tokens import Tokens

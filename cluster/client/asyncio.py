@@ -23,7 +23,6 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 import trio
 
-from cluster.client.answers import Event
 from cluster.client.client import Client
 from cluster.client.consumer import Consumer
 from cluster.client.delivery import Delivery as TrioDelivery
@@ -42,9 +41,10 @@ from cluster.client.facade import (
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
-from cluster.client.job_in_hand import Job
+from cluster.client.job_handle import Job
 from cluster.client.jobs import Function, JobHandle, Queue, Working
 from cluster.client.requesting import Waiting
+from cluster.client.results import Event
 from cluster.client.schedules import Schedules
 from cluster.client.stop_signals import HEAR_EVERY_S
 from cluster.client.tokens import Tokens
@@ -251,7 +251,7 @@ class AsyncioTokens(Facade[Tokens]):
 
 
 class AsyncioJob(JobFacade):
-    """One job in hand; see `cluster.client.job_in_hand.Job`."""
+    """One job in hand; see `cluster.client.job_handle.Job`."""
 
     complete = _awaited(Job.complete)
     fail = _awaited(Job.fail)
@@ -405,7 +405,7 @@ class AsyncioClient(
     ) -> None:
         """Run functions for the jobs of a queue; see `cluster.client.Client.work`. Async ones run
         in this loop, others in threads."""
-        from cluster.client import working  # most programs only submit
+        from cluster.client import job_worker
 
         portal, client = self._reach()
         stop, loop = trio.Event(), asyncio.get_running_loop()
@@ -414,8 +414,8 @@ class AsyncioClient(
             made = function(AsyncioJob(self._lifetime, portal, job))
             return await in_trio(asyncio.run_coroutine_threadsafe(made, loop))
 
-        with working.told_to_stop(lambda: portal.soon(stop.set)):
-            begun = partial(working.work, client, queue, functions, stop, how, call)
+        with job_worker.told_to_stop(lambda: portal.soon(stop.set)):
+            begun = partial(job_worker.work, client, queue, functions, stop, how, call)
             hearing = asyncio.ensure_future(_wake_again())
             try:
                 await asyncio.wrap_future(portal.call(begun))

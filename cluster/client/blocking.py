@@ -23,7 +23,6 @@ from typing import Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 import trio
 
-from cluster.client.answers import Event
 from cluster.client.client import Client
 from cluster.client.consumer import Consumer
 from cluster.client.delivery import Delivery as TrioDelivery
@@ -42,9 +41,10 @@ from cluster.client.facade import (
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
-from cluster.client.job_in_hand import Job
+from cluster.client.job_handle import Job
 from cluster.client.jobs import Function, JobHandle, Queue, Working
 from cluster.client.requesting import Waiting
+from cluster.client.results import Event
 from cluster.client.schedules import Schedules
 from cluster.client.stop_signals import HEAR_EVERY_S
 from cluster.client.tokens import Tokens
@@ -245,7 +245,7 @@ class BlockingTokens(Facade[Tokens]):
 
 
 class BlockingJob(JobFacade):
-    """One job in hand; see `cluster.client.job_in_hand.Job`."""
+    """One job in hand; see `cluster.client.job_handle.Job`."""
 
     complete = _blocking(Job.complete)
     fail = _blocking(Job.fail)
@@ -399,12 +399,12 @@ class BlockingClient(
     ) -> None:
         """Run functions for the jobs of a queue; see `cluster.client.Client.work`. They run in
         threads, async ones under trio."""
-        from cluster.client import working  # which needs this module
+        from cluster.client import job_worker
 
         portal, client = self._reach()
         stop = trio.Event()
-        with working.told_to_stop(lambda: portal.soon(stop.set)):
-            begun = portal.call(partial(working.work, client, queue, functions, stop, how))
+        with job_worker.told_to_stop(lambda: portal.soon(stop.set)):
+            begun = portal.call(partial(job_worker.work, client, queue, functions, stop, how))
             _wait(begun, HEAR_EVERY_S)
 
     def submit_many(

@@ -23,17 +23,6 @@ import outcome
 import trio
 
 from cluster.client import effects
-from cluster.client.answers import (
-    Decided,
-    Entry,
-    Event,
-    LogPage,
-    Member,
-    Page,
-    Written,
-    event_from_wire,
-)
-from cluster.client.asking import Asking
 from cluster.client.call import Done
 from cluster.client.connector import (
     ON_THIS_MACHINE,
@@ -50,7 +39,18 @@ from cluster.client.hooks import Handled, Hooks
 from cluster.client.jobs import Queueing
 from cluster.client.options import ClientOptions
 from cluster.client.publishing import Meta, Publishing, trace_of, with_defaults
+from cluster.client.request_reply import Asking
 from cluster.client.requesting import Waiting, in_ms, overriding
+from cluster.client.results import (
+    Decided,
+    Entry,
+    Event,
+    LogPage,
+    Member,
+    Page,
+    Written,
+    event_from_wire,
+)
 from cluster.client.schedules import Schedules
 from cluster.client.subscription import Start, Subscription
 from cluster.client.tokens import Tokens

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import trio
 
-from cluster.client.answers import event_from_wire
 from cluster.client.delivery import CLOSED, Delivery, Waiter
 from cluster.client.intake import Host
 from cluster.client.requesting import Requesting
+from cluster.client.results import event_from_wire
 from cluster.errors import (
     Closed,
     ConnectionLost,

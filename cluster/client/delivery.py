@@ -13,8 +13,8 @@ from typing import Any, Final, Protocol
 import msgpack
 import trio
 
-from cluster.client.answers import Event
 from cluster.client.requesting import in_ms
+from cluster.client.results import Event
 from cluster.errors import LimitExceeded, Malformed, TremulaError
 from hooks import effects
 from pubsub.consumer_groups.cursor import Verdict

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import TypedDict, Unpack
 
-from cluster.client.answers import Event, EventPage, Trace, event_from_wire
 from cluster.client.requesting import Requesting, Waiting
+from cluster.client.results import Event, EventPage, Trace, event_from_wire
 from cluster.protocol import LINEARIZABLE
 from pubsub.events import Identifier
 

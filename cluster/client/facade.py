@@ -11,7 +11,6 @@ from functools import partial
 from ssl import SSLContext
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
 
-from cluster.client.answers import Event
 from cluster.client.client import Client
 from cluster.client.connector import ON_THIS_MACHINE, Endpoints, parse_endpoints
 from cluster.client.consumer import Consumer, Consuming
@@ -19,12 +18,13 @@ from cluster.client.delivery import Delivery, Effect
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
-from cluster.client.job_in_hand import Job
+from cluster.client.job_handle import Job
 from cluster.client.jobs import JobHandle, Queue
 from cluster.client.lifetime import Lifetime
 from cluster.client.options import ClientOptions
 from cluster.client.portal import Arrivals, Portal
 from cluster.client.publishing import Meta, trace_of
+from cluster.client.results import Event
 from cluster.client.schedules import Schedules
 from cluster.client.subscription import Start, Subscription
 from cluster.client.tokens import Tokens
@@ -184,7 +184,7 @@ class GroupFacade(Facade[Group], Generic[C]):
 
 
 class JobFacade(Held[Job]):
-    """One job in hand; see `cluster.client.job_in_hand.Job`."""
+    """One job in hand; see `cluster.client.job_handle.Job`."""
 
     def __repr__(self) -> str:
         return repr(self._target)

@@ -21,7 +21,7 @@ from cluster.client.competing import CompetingIntake
 from cluster.client.consumer import Consumer
 from cluster.client.delivery import Delivery, Waiter
 from cluster.client.intake import Intake
-from cluster.client.job_in_hand import Job, log
+from cluster.client.job_handle import Job, log
 from cluster.client.requesting import Requesting
 from cluster.client.subscription import Subscription
 from cluster.errors import DiskFull, Fenced, Malformed, Rejected, TremulaError

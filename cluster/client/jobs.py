@@ -23,7 +23,7 @@ from hooks.effects import Effect, items
 
 if TYPE_CHECKING:  # most programs, and most commands, have nothing to do with jobs
     from cluster.client.job_consumer import Jobs
-    from hooks.job_options import JobOptions, QueueOptions
+    from hooks.jobs.options import JobOptions, QueueOptions
 
 COMPLETED: Final = "completed"
 SUBMITTED_TOGETHER_MAX: Final = 500
@@ -129,7 +129,7 @@ class Queue:
     async def define(self, **options: Unpack[QueueOptions]) -> None:
         """Change the options that are named, None to the default. Without such a queue there is one
         from now on."""
-        from hooks import job_options
+        from hooks.jobs import options as job_options
 
         args = [self.name, telling(job_options.of_queue)(options)]
         await self._requesting.request("queue.define", args)
@@ -276,11 +276,11 @@ class Queueing(Requesting):
         A function gets the job. Async ones run under trio, others in threads. docs/jobs.md says
         what follows from how they end.
         """
-        from cluster.client import working  # most programs only submit
+        from cluster.client import job_worker
 
         stop, token = trio.Event(), trio.lowlevel.current_trio_token()
-        with working.told_to_stop(lambda: token.run_sync_soon(stop.set)):
-            await working.work(self, queue, functions, stop, how)
+        with job_worker.told_to_stop(lambda: token.run_sync_soon(stop.set)):
+            await job_worker.work(self, queue, functions, stop, how)
 
 
 def _value(result: object) -> Any:

@@ -18,12 +18,12 @@ from typing import Any, Final
 
 import trio
 
-from cluster.client.answers import event_from_wire
 from cluster.client.delivery import CLOSED, Delivery, Waiter
 from cluster.client.dispatcher import Dispatcher
 from cluster.client.intake import Host
 from cluster.client.link import Link
-from cluster.client.sent_back import SentBack
+from cluster.client.redelivery_queue import SentBack
+from cluster.client.results import event_from_wire
 from cluster.errors import (
     Closed,
     ConnectionLost,

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, TypedDict, Unpack
 
 from cluster.client import effects
-from cluster.client.answers import DelayedEvent, DelayedPage, Topic, TopicPage, Written
 from cluster.client.requesting import Requesting, Waiting, in_ms
+from cluster.client.results import DelayedEvent, DelayedPage, Topic, TopicPage, Written
 from cluster.errors import Malformed
 from cluster.protocol import LINEARIZABLE
 from hooks.effects import Effect, several

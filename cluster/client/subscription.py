@@ -16,9 +16,9 @@ from typing import Any
 
 import trio
 
-from cluster.client.answers import Event, event_from_wire
 from cluster.client.dispatcher import Dispatcher
 from cluster.client.link import Link
+from cluster.client.results import Event, event_from_wire
 from cluster.errors import (
     Closed,
     NoLeader,

@@ -31,13 +31,13 @@ from cluster.config.models import (
 from cluster.config.problems import ConfigError, Located, dotted
 from cluster.config.relations import relation_problems, relation_warnings
 from cluster.config.values import Section
-from hooks.configuration import vetoes
 from hooks.configuration.assembly import at_folder
 from hooks.configuration.config import HooksConfig, parse_hooks
 from hooks.configuration.durations import translate, without_unit
-from hooks.configuration.locate import key_lines, line_of
 from hooks.configuration.retired import take_out
 from hooks.configuration.terms import Path, Problem
+from hooks.configuration.toml_lines import key_lines, line_of
+from hooks.vetoes import config as veto_config
 from pubsub.encoding import NotText, TooLarge, decode, read_whole
 from pubsub.topics import closest
 
@@ -324,7 +324,7 @@ def _absolute(config: NodeConfig, path: FilePath, places: _Places) -> NodeConfig
     hooks, folder = config.hooks, places.folder_of("hooks")
     directory = None if hooks.directory is None else str(folder / hooks.directory)
     handlers = tuple(at_folder(handler, str(folder)) for handler in hooks.handlers)
-    rules = tuple(vetoes.at_folder(veto, str(folder)) for veto in hooks.vetoes)
+    rules = tuple(veto_config.at_folder(veto, str(folder)) for veto in hooks.vetoes)
     schemas = tuple(places.schemas)
     return replace(
         config,

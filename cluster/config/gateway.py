@@ -23,7 +23,7 @@ class Incoming:
     """Where webhooks of one sender arrive, and what becomes of them."""
 
     path: str
-    sender: str  # of hooks.webhooks.senders
+    sender: str  # of hooks.webhooks.incoming_signatures
     secret_file: Path  # a secret on each line
     topic: str  # one that ends in ">" is followed by what the sender calls the event
     token_file: Path | None = None  # as whom they are published

@@ -24,12 +24,12 @@ from cluster.config.values import (
     Texts,
     to_tuple,
 )
-from cluster.config.webhooks import WebhooksSection
 from cluster.node.process import Scheduling
+from cluster.webhooks.incoming_config import WebhooksSection
 from hooks.configuration.config import HooksConfig
 
 if TYPE_CHECKING:
-    from cluster.access.foreign_tokens import Provider
+    from cluster.access.jwt_tokens import Provider
 
 
 class NodeSection(Section):
@@ -86,7 +86,7 @@ class JwtSection(Section):
         """Whose tokens are taken, if anybody's."""
         if not self.issuer:
             return None
-        from cluster.access.foreign_tokens import Provider
+        from cluster.access.jwt_tokens import Provider
 
         return Provider(
             self.issuer,

@@ -17,8 +17,8 @@ from cluster.config.models import (
 )
 from cluster.config.problems import dotted
 from cluster.config.values import Section
-from cluster.config.webhooks import WebhooksSection
 from cluster.gateway.limits import GatewayLimits
+from cluster.webhooks.incoming_config import WebhooksSection
 from hooks.configuration.terms import Path, Problem
 
 HEARTBEATS_IN_TIMEOUT_MIN = 3  # one lost heartbeat, or two, must not cost the cluster its leader

@@ -22,10 +22,10 @@ import trio
 
 from cluster.config.address import Address, parse_address
 from cluster.config.gateway import Incoming, Settings
-from cluster.gateway import serving
+from cluster.gateway import server as gateway_server
 from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.nodes import Names, Nodes
-from cluster.security.holder import CertificateError
+from cluster.security.identity import CertificateError
 from cluster.security.tls import client_context
 
 NICENESS: Final = 5
@@ -43,7 +43,7 @@ async def _run(told: dict[str, Any]) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_follow_input, nodes, own, stop)
         started = f"{json.dumps({'problem': None})}\n"
-        await serving.serve(settings, nodes, lambda: _tell(started), stop, _report_alive)
+        await gateway_server.serve(settings, nodes, lambda: _tell(started), stop, _report_alive)
         nursery.cancel_scope.cancel()
 
 

@@ -22,14 +22,14 @@ from cluster.gateway import openapi, pages, problems, reference
 from cluster.gateway.arguments import arguments_of
 from cluster.gateway.call import PREFIX, STREAM_PATH, Call, answer
 from cluster.gateway.checking import expected_by
-from cluster.gateway.door import Door
-from cluster.gateway.guest import guest
-from cluster.gateway.heads import header
-from cluster.gateway.incoming import Receiver
+from cluster.gateway.headers import header
+from cluster.gateway.incoming_webhooks import Receiver
+from cluster.gateway.middleware import Door
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.routes import BYTES, ROUTES, Route
 from cluster.gateway.service import Service
 from cluster.gateway.sockets import Socket
+from cluster.gateway.trio_guest import guest
 from pubsub.topics import did_you_mean
 
 

@@ -15,8 +15,8 @@ from cluster.errors import Malformed
 from cluster.gateway.arguments import number, truth
 from cluster.gateway.bodies import JSON, dumps, plain
 from cluster.gateway.callers import Caller
-from cluster.gateway.heads import headers_of, parse_query
-from cluster.gateway.received import Received
+from cluster.gateway.headers import headers_of, parse_query
+from cluster.gateway.request import Received
 from cluster.gateway.service import Service
 from cluster.protocol import LINEARIZABLE
 

@@ -28,7 +28,7 @@ from cluster.errors import (
     Unauthorized,
 )
 from cluster.gateway.fetching import Fetching
-from cluster.gateway.heads import header
+from cluster.gateway.headers import header
 
 NOBODY: Final = ""
 """The token of whoever sent none."""

@@ -18,7 +18,7 @@ from cluster.errors import LimitExceeded, Malformed
 from cluster.gateway.arguments import number, truth
 from cluster.gateway.bodies import loads
 from cluster.gateway.content import json_text
-from cluster.gateway.heads import BODY_HEADERS, headers_of
+from cluster.gateway.headers import BODY_HEADERS, headers_of
 from cluster.gateway.openapi import in_body, in_query
 from cluster.gateway.routes import BYTES, Route
 from cluster.gateway.schemas import NAMED, Schema, of_argument

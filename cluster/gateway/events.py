@@ -8,8 +8,8 @@ from typing import Final
 
 from starlette.responses import Response
 
-from cluster.client.answers import event_from_wire
 from cluster.client.asyncio import AsyncioSubscription
+from cluster.client.results import event_from_wire
 from cluster.gateway.arguments import number
 from cluster.gateway.call import Call, answer
 from cluster.gateway.problems import problem

@@ -23,7 +23,7 @@ from uvicorn.protocols.http.httptools_impl import (
 )
 
 from cluster.gateway.call import STREAM_PATH
-from cluster.gateway.heads import BODY_HEADERS, COMPLETE, TRAILERS
+from cluster.gateway.headers import BODY_HEADERS, COMPLETE, TRAILERS
 from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.problems import problem
 

@@ -12,7 +12,7 @@ from cluster.errors import Malformed, Rejected, TremulaError
 from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import JSON, bytes_of, text_of
 from cluster.gateway.call import Call, answer
-from cluster.gateway.heads import header
+from cluster.gateway.headers import header
 from cluster.gateway.problems import problem
 from cluster.protocol import prefix_range
 

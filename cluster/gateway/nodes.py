@@ -25,7 +25,7 @@ from cluster.diagnosis import agreement, handlers, own_findings
 from cluster.errors import Rejected, TremulaError
 from cluster.findings import Finding
 from cluster.gateway.call import Call, answer
-from cluster.gateway.guest import NearClient
+from cluster.gateway.trio_guest import NearClient
 from cluster.net.network import Dialer, Session, TcpNetwork
 from hooks.control.stage import merge
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from starlette.responses import Response
 
-from cluster.client.asking import LATE_MS
+from cluster.client.request_reply import LATE_MS
 from cluster.errors import Malformed, Timeout, TremulaError
 from cluster.gateway.arguments import number
 from cluster.gateway.call import Call, answer

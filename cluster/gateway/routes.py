@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from starlette.responses import Response
 
 from cluster.gateway import (
-    defining,
+    definitions,
     events,
     jobs,
     keys,
@@ -23,11 +23,11 @@ from cluster.gateway import (
     replies,
     streams,
     webhooks,
-    working,
+    workers,
 )
 from cluster.gateway.call import Call
 from cluster.requests import REQUESTS, Request
-from hooks.job_options import JobOptions, QueueOptions
+from hooks.jobs.options import JobOptions, QueueOptions
 
 Answer = Callable[[Call], Awaitable[Response]]
 
@@ -140,10 +140,10 @@ ROUTES: Final = (
           gives="List"),
     Route("GET", "/groups/{group}", "group.describe", "Everything about a consumer group.",
           "$api/groups/billing", errors="404"),
-    Route("PUT", "/groups/{group}", defining.define_group, "Define a consumer group.",
+    Route("PUT", "/groups/{group}", definitions.define_group, "Define a consumer group.",
           '-X PUT -d \'{"pattern": "orders.>", "mode": "competing", "start": "earliest"}\' '
           "$api/groups/billing", asks="group.define",
-          body="pattern " + " ".join(f"{name}?" for name in defining.GROUP[1:]), result="floor",
+          body="pattern " + " ".join(f"{name}?" for name in definitions.GROUP[1:]), result="floor",
           errors="409 410"),
     Route("DELETE", "/groups/{group}", "group.remove", "Forget a consumer group.",
           "-X DELETE $api/groups/billing", result="removed", errors="404 409"),
@@ -157,10 +157,10 @@ ROUTES: Final = (
     Route("POST", "/groups/{group}/replays", "replay.start", "Hand out a part of the log to a "
           "group again, without moving it.", '-d \'{"from_revision": LETTER, "options": '
           "{\"rate_per_s\": 100}}' $api/groups/billing/replays", result="id", errors="404 409"),
-    Route("POST", "/groups/{group}/fetch", working.fetch, "Lease events to a member, which joins "
+    Route("POST", "/groups/{group}/fetch", workers.fetch, "Lease events to a member, which joins "
           "with its first fetch.", '-d \'{"member": "w1", "wait": 30}\' $api/groups/billing/fetch',
           asks="group.fetch", body="member limit? wait?", gives="Fetched", errors="404 409"),
-    Route("POST", "/groups/{group}/settle", working.settle, "Answer for what was fetched.",
+    Route("POST", "/groups/{group}/settle", workers.settle, "Answer for what was fetched.",
           '-d \'{"member": "w1", "answers": [{"receipt": "RECEIPT", "verdict": "ack"}]}\' '
           "$api/groups/billing/settle", asks="group.settle", body="member answers",
           gives="Settled", errors="404 409"),
@@ -182,7 +182,7 @@ ROUTES: Final = (
     Route("GET", "/queues", "queue.list", "The queues of jobs.", "$api/queues", gives="List"),
     Route("GET", "/queues/{queue}", "queue.show", "A queue, its options and its jobs in numbers.",
           "$api/queues/mail", errors="404"),
-    Route("PUT", "/queues/{queue}", defining.define_queue, "Change the options that are named.",
+    Route("PUT", "/queues/{queue}", definitions.define_queue, "Change the options that are named.",
           "-X PUT -d '{\"rate\": \"100/1m\"}' $api/queues/mail", asks="queue.define",
           body=" ".join(f"{name}?" for name in QueueOptions.__annotations__)),
     Route("DELETE", "/queues/{queue}", "queue.remove", "Remove a queue, a thousand jobs at a time: "
@@ -192,10 +192,10 @@ ROUTES: Final = (
           '"$api/queues/mail/jobs?state=dead"', asks="job.list",
           query=" ".join(f"{name}?" for name in (*jobs.FILTERS, "after", "limit", "level")),
           gives="List", errors="404"),
-    Route("POST", "/queues/{queue}/jobs", defining.submit, "Submit a job.",
+    Route("POST", "/queues/{queue}/jobs", definitions.submit, "Submit a job.",
           '-d \'{"name": "send", "payload": {"to": "ann"}, "tags": ["news"]}\' '
           "$api/queues/mail/jobs", asks="job.submit",
-          body="name " + " ".join(f"{name}?" for name in (*defining.JOB[1:],
+          body="name " + " ".join(f"{name}?" for name in (*definitions.JOB[1:],
                                                            *JobOptions.__annotations__)),
           gives="Submitted", done="200 201", errors="409"),
     Route("GET", "/queues/{queue}/jobs/{id}", "job.show", "Everything about a job.",
@@ -210,10 +210,10 @@ ROUTES: Final = (
     Route("POST", "/queues/{queue}/move", "job.move", "Give jobs to another queue.",
           '-d \'{"ids": [JOB], "to": "urgent"}\' $api/queues/mail/move', result="moved",
           errors="404 409"),
-    Route("POST", "/queues/{queue}/fetch", working.fetch, "Lease jobs to a worker.",
+    Route("POST", "/queues/{queue}/fetch", workers.fetch, "Lease jobs to a worker.",
           '-d \'{"member": "w1", "wait": 30}\' $api/queues/mail/fetch', asks="group.fetch",
           body="member limit? wait?", gives="Fetched", errors="404 409"),
-    Route("POST", "/queues/{queue}/settle", working.settle, "Answer for jobs that were fetched.",
+    Route("POST", "/queues/{queue}/settle", workers.settle, "Answer for jobs that were fetched.",
           '-d \'{"member": "w1", "answers": [{"receipt": "RECEIPT", "verdict": "ack", '
           '"result": "sent"}]}\' $api/queues/mail/settle', asks="group.settle",
           body="member answers", gives="Settled", errors="404 409"),

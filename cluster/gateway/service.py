@@ -14,7 +14,7 @@ from starlette.types import Scope
 from cluster.config.gateway import Settings
 from cluster.errors import Overloaded, TremulaError, Unauthorized
 from cluster.gateway.callers import NOBODY, Callers, Visit, token_of
-from cluster.gateway.crowd import Crowd
+from cluster.gateway.rate_limiter import Crowd
 
 log: Final = logging.getLogger("tremula.http")
 PROBE_S: Final = 0.8

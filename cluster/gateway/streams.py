@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from starlette.responses import Response, StreamingResponse
 
-from cluster.client.answers import Event
 from cluster.client.asyncio import AsyncioClient, AsyncioSubscription
+from cluster.client.results import Event
 from cluster.errors import Compacted, Malformed, TremulaError, field_names
 from cluster.gateway.arguments import number
 from cluster.gateway.bodies import dumps, event_of, plain

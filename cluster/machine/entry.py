@@ -7,7 +7,8 @@ from typing import Any, Final
 
 import apsw
 
-from hooks.replicated import capture, vetoes
+from hooks.replicated import capture
+from hooks.vetoes import state as veto_state
 from pubsub.apply import Apply, Run
 from pubsub.rejection import Rejection
 from pubsub.wall_clock import correction_at
@@ -38,7 +39,7 @@ class Entry(Apply):
         # What the log keeps of values that are put; None: all of every value.
         self.capture: capture.Rules | None = capture.load(connection)
         # The rules by which requests must have been judged; None: there has never been one.
-        self.vetoes: vetoes.Standing | None = vetoes.load(connection)
+        self.vetoes: veto_state.Standing | None = veto_state.load(connection)
 
     @property
     def actor(self) -> str | None:

@@ -20,11 +20,11 @@ from typing import Any, Final
 import apsw
 import msgpack
 
+from cluster.access.fingerprints import Fingerprints
 from cluster.limits import DIGESTS_MAX, EACH_CALLS_MAX, INTEGER_MAX, KEY_BYTES_MAX
-from cluster.machine import kv, state, vetoes
+from cluster.machine import kv, state
 from cluster.machine.corruption import storage_error
 from cluster.machine.entry import Entry
-from cluster.machine.fingerprints import Fingerprints
 from cluster.machine.operations import (
     EACH,
     MEMBERSHIP,
@@ -41,10 +41,13 @@ from cluster.machine.operations import (
 from cluster.machine.publishing import publish_each
 from cluster.machine.registry import by_version, operations_of
 from cluster.machine.sessions import NEW, OWNED_SINCE, Sessions
+from cluster.vetoes import operations as veto_operations
 from hooks import routing
-from hooks.replicated import registrations, reports, schedule_files, schedules, settings
-from hooks.replicated import vetoes as veto_rules
+from hooks.replicated import registrations, reports, settings
 from hooks.replicated.reports import AUDITED_SINCE
+from hooks.schedules import file_state
+from hooks.schedules import state as schedule_state
+from hooks.vetoes import state as veto_rules
 from hooks.vetoes.rule import NO_REASON
 from pubsub import log
 from pubsub.apply import Terms
@@ -114,7 +117,7 @@ class Machine:
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self._sessions = Sessions(connection)
         self._apply = Entry(connection, self._run_nested)
-        self._apply.job_ended = schedules.job_ended
+        self._apply.job_ended = schedule_state.job_ended
         self.wall_ms = self._apply.correction.shows(self.steady_ms)
         self._registries = by_version(operations_of(self))
         self._registry = self._registries[VERSION]  # of the entry in progress
@@ -305,7 +308,7 @@ class Machine:
                 continue
             client_id, seq, name, args, apply.meta = operation
             if apply.vetoes is not None:
-                passed = vetoes.passed(apply, name, args)
+                passed = veto_operations.passed(apply, name, args)
                 if isinstance(passed, Rejection):
                     # Not remembered: the request comes again, judged anew.
                     known = recall(client_id, seq, apply.actor) if client_id else NEW
@@ -455,7 +458,7 @@ class Machine:
             emit(CLUSTER_NODE_REMOVED, None, (node,), None)
             reports.forget(self.connection, node)
             registrations.remove_node(self._apply, node)
-            schedule_files.forget_node(self.connection, node)
+            file_state.forget_node(self.connection, node)
             veto_rules.forget_node(self._apply, node)
         elif change.startswith("added_"):
             emit(CLUSTER_NODE_ADDED, None, (node, address, change.removeprefix("added_")), None)
@@ -523,9 +526,7 @@ class Machine:
     ) -> str | Rejection:
         """`schedule.declare [node, name, definition, slot_ms, due_ms, shown_ms]`."""
         times = (slot_ms, due_ms, shown_ms)
-        return self._is_no_member(node) or schedule_files.declare(
-            apply, node, name, definition, *times
-        )
+        return self._is_no_member(node) or file_state.declare(apply, node, name, definition, *times)
 
     def change_hook_settings(
         self, apply: Entry, values: Any, node: Any = None

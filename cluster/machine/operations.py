@@ -44,7 +44,7 @@ MEMBERSHIP: Final = 2
 
 EACH: Final = "each"
 JUDGED: Final = "veto.judged"
-"""An operation with the verdict of the veto rules around it (cluster/machine/vetoes.py)."""
+"""An operation with the verdict of the veto rules around it (cluster/vetoes/operations.py)."""
 OVERRIDE: Final = "veto.override"
 """One that somebody wants done without any."""
 REFUSE: Final = "veto.refuse"

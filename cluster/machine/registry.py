@@ -16,7 +16,7 @@ from cluster.requests import REQUESTS, Request
 
 OF_MACHINE: Final = "cluster.machine.machine:Machine."
 """Functions that need more than the state are methods of the machine."""
-OF_ACCESS: Final = "cluster.machine.access:"
+OF_ACCESS: Final = "cluster.access.state:"
 
 
 class Operation(NamedTuple):

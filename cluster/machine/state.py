@@ -20,21 +20,16 @@ import apsw
 import apsw.sqlite_extra
 import msgpack
 
-from cluster.machine import access, kv, sessions
+from cluster.access import state as access_state
+from cluster.machine import kv, sessions
 from cluster.machine.corruption import CorruptState, UnsupportedState, explained, storage_error
 from cluster.machine.operations import VERSION_MIN
 from cluster.private_files import create_private_database
-from hooks.replicated import (
-    capture,
-    deliveries,
-    endpoints,
-    failing,
-    registrations,
-    reports,
-    schedules,
-    settings,
-    vetoes,
-)
+from hooks.replicated import capture, registrations, reports, settings
+from hooks.schedules import state as schedule_state
+from hooks.vetoes import state as veto_state
+from hooks.webhooks import attempt_log, failure_state
+from hooks.webhooks import state as webhook_state
 from pubsub import groups, log, retention, wall_clock
 from pubsub.publishing import delayed, message_ids, replies, topic_tails
 
@@ -93,13 +88,13 @@ _SCHEMAS_ADDED: Final = (
     registrations.SCHEMA,
     settings.SCHEMA,
     wall_clock.SCHEMA,
-    schedules.SCHEMA,
-    access.SCHEMA,
+    schedule_state.SCHEMA,
+    access_state.SCHEMA,
     replies.SCHEMA,
-    failing.SCHEMA,
-    endpoints.SCHEMA,
-    deliveries.SCHEMA,
-    vetoes.SCHEMA,
+    failure_state.SCHEMA,
+    webhook_state.SCHEMA,
+    attempt_log.SCHEMA,
+    veto_state.SCHEMA,
 )
 """Tables that a state gets when it is opened without them, since some were thought of later: it has
 none of what stands in them, and without a row all is as it was."""

@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from cluster.jobs import operations as job_operations
 from cluster.limits import (
     BATCH_OPERATIONS_MAX,
     INTEGER_MAX,
@@ -39,7 +40,7 @@ from cluster.limits import (
     TXN_ROWS_MAX,
     VALUE_BYTES_MAX,
 )
-from cluster.machine import jobs, kv, replies
+from cluster.machine import kv, replies
 from cluster.machine.entry import Entry
 from cluster.machine.operations import is_text
 from cluster.machine.publishing import is_conditional, publish, publish_item_problem
@@ -230,7 +231,9 @@ _TXN_ITEMS: Final = {
     "publish": _Item(3, 6, publish_item_problem, lambda apply, budget, args: publish(apply, *args)),
     "get": _Item(1, 1, _get_problem, _get),
     "range": _Item(1, 5, _range_problem, _range),
-    _SUBMIT: _Item(3, 6, lambda args: None, lambda apply, budget, args: jobs.submit(apply, *args)),
+    _SUBMIT: _Item(
+        3, 6, lambda args: None, lambda apply, budget, args: job_operations.submit(apply, *args)
+    ),
     _EMIT: _Item(7, 7, lambda args: None, lambda apply, budget, args: replies.emit(apply, *args)),
 }
 _BEFORE_REQUESTS: Final = {name: item for name, item in _TXN_ITEMS.items() if name != _EMIT}

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal
 
-from cluster.answer import Done
+from cluster.callback_result import Done
 from cluster.config import parse_address
 from cluster.errors import LeaderChanged, NotLeader, Rejected, TremulaError, from_wire
 from cluster.raft.core import Core

@@ -15,11 +15,11 @@ import trio
 from cluster.config import Address, NodeConfig
 from cluster.findings import Finding
 from cluster.logs import NodeLog
-from cluster.members.acquaintances import Acquaintances
-from cluster.members.addressbook import AddressBook
+from cluster.members.address_book import AddressBook
 from cluster.members.administration import Administration
-from cluster.members.belonging import Gathering
+from cluster.members.bootstrap import Gathering
 from cluster.members.client_addresses import ClientAddresses
+from cluster.members.known_peers import Acquaintances
 from cluster.net.network import Network
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.raft import peers

@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 import trio
 
-from cluster.net.silence import Watch
-from cluster.security.holder import host_in_certificate
-from cluster.security.refusals import answer_in_plain, explained
+from cluster.net.keepalive import Watch
+from cluster.security.identity import host_in_certificate
 from cluster.security.tls import Subject, subject_of
+from cluster.security.tls_errors import answer_in_plain, explained
 
 RECEIVE_BYTES = 65_536  # Below glibc's mmap threshold: a larger buffer costs page faults per call.
 

@@ -65,7 +65,7 @@ class Session(Protocol):
 
     def is_silent(self) -> bool:
         """Whether the other machine no longer acknowledges what it was sent or asked. Call it every
-        `cluster.net.silence.LOOK_EVERY_S`. A process that is slow or stopped is no such case: its
+        `cluster.net.keepalive.LOOK_EVERY_S`. A process that is slow or stopped is no such case: its
         machine answers for it."""
 
     async def drain(self) -> None:

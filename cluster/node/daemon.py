@@ -22,9 +22,9 @@ from cluster.net.network import Network, TcpNetwork
 from cluster.node import process
 from cluster.node.children import Children
 from cluster.node.node import Node
-from cluster.node.outlet import Outlets
-from cluster.storage.room import Disk
-from hooks.handlers.strays import Strays
+from cluster.node.nonblocking_output import Outlets
+from cluster.storage.disk_space import Disk
+from hooks.handlers.orphans import Strays
 from hooks.ports import Spawn
 from hooks.registry import Registry
 

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from cluster.access.token_findings import certificate_role_finding
 from cluster.errors import Overloaded
 from cluster.findings import Finding
 from cluster.machine import state
 from cluster.machine.corruption import RECOVERY, CorruptState
-from cluster.node.tokenfindings import certificate_role_finding
 from cluster.private_files import permission_findings
 from cluster.raft.log import StorageFailed
 

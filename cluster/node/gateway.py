@@ -20,11 +20,11 @@ import trio
 from cluster.config import NodeConfig
 from cluster.config.address import Address
 from cluster.config.gateway import Settings, settings_of
-from cluster.config.webhooks import incoming_of
 from cluster.findings import Finding
 from cluster.logs import NodeLog
+from cluster.webhooks.incoming_config import incoming_of
 from hooks.handlers.host_process import describe_status, signal_group
-from hooks.handlers.printed import Printed
+from hooks.handlers.output_capture import Printed
 from hooks.ports import Spawn
 
 START_S: Final = 30.0

@@ -19,10 +19,12 @@ import trio
 
 from cluster import findings
 from cluster.access import operator_token, secrets
-from cluster.answer import Done, answer_of
+from cluster.access.token_findings import TokenFindings
 from cluster.blocking import Blocking
+from cluster.callback_result import Done, answer_of
 from cluster.config import NodeConfig
 from cluster.errors import Stopping, TremulaError
+from cluster.jobs.findings import JobFindings
 from cluster.logs import NodeLog
 from cluster.machine.machine import Applied, Each, Machine
 from cluster.members.administration import Administration, Request
@@ -30,22 +32,18 @@ from cluster.members.peering import ADDRESSES_NOTE, Peering
 from cluster.net import descriptors
 from cluster.net.network import Listener, Network
 from cluster.node.clocks import Clocks
-from cluster.node.declaring import Declaring
 from cluster.node.gateway import Gateway
-from cluster.node.groupfindings import GroupFindings
+from cluster.node.group_findings import GroupFindings
 from cluster.node.hooks.port import HookPort
 from cluster.node.http import HttpPages
-from cluster.node.jobfindings import JobFindings
+from cluster.node.local_client import OwnClient
 from cluster.node.metrics.node import publish_metrics, publish_strangers
 from cluster.node.metrics.registry import NodeMetrics
-from cluster.node.own_client import OwnClient
 from cluster.node.readiness import Readiness
 from cluster.node.reporting import Reporting
-from cluster.node.stopping import finish
-from cluster.node.timekeeper import Timekeeper
-from cluster.node.tokenfindings import TokenFindings
-from cluster.node.unusable import named_by
-from cluster.node.vetoes import Vetoes
+from cluster.node.shutdown import finish
+from cluster.node.startup_errors import named_by
+from cluster.node.timers import Timekeeper
 from cluster.raft.clock import ClusterClock
 from cluster.raft.consensus import Timing
 from cluster.raft.core import CLOCK_NOTE, Bounds, Core
@@ -53,16 +51,18 @@ from cluster.raft.driver import Driver
 from cluster.raft.engine import Engine
 from cluster.raft.membership import Membership
 from cluster.raft.sqlite_log import SqliteLog
+from cluster.schedules.file_sync import Declaring
 from cluster.security.credentials import Credentials
 from cluster.server import Server
 from cluster.server.admission import Admission
 from cluster.storage.datadir import DataDir
+from cluster.storage.disk_space import Disk, Room
 from cluster.storage.divergence import Divergence
 from cluster.storage.housekeeping import Housekeeping
 from cluster.storage.indexing import EventIndex, FollowedState, Parts
-from cluster.storage.room import Disk, Room
 from cluster.storage.storage import Storage
 from cluster.version import VERSION
+from cluster.vetoes.node_rules import Vetoes
 from hooks.ports import Spawn
 from hooks.registry import Registry
 from hooks.schedules import zone_data

@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from cluster.answer import Done, answer_of
+from cluster.callback_result import Done, answer_of
 from cluster.raft.core import Core
 from cluster.raft.transport import Transport
 

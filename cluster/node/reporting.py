@@ -18,8 +18,8 @@ from cluster.errors import TremulaError
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
 from cluster.members.reachability import Reachability
-from cluster.node.own_client import SYSTEM, OwnClient
-from cluster.node.tallies import Tallies
+from cluster.node.counters import Tallies
+from cluster.node.local_client import SYSTEM, OwnClient
 from cluster.raft.core import Core
 from hooks.events.catalogue import ABOUT_HOOKS, ABOUT_WHO
 from hooks.replicated import capture, reports

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 from cluster.errors import LeaderChanged, NoLeader, NotLeader, Rejected
 from cluster.machine.operations import VERSION, seal
+from cluster.raft.batch_delay import Gathering
 from cluster.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR, STALL_MAX_S
-from cluster.raft.gathering import Gathering
-from cluster.raft.leading import Leading
+from cluster.raft.leader import Leading
 from cluster.raft.log import Entry
 from cluster.raft.membership import CHANGES_SINCE, Change, Membership, is_member_text
 from cluster.raft.proposals import Done, Forwarded, Proposal, Proposals, overloaded

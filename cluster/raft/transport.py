@@ -19,10 +19,10 @@ from typing import Any, Protocol
 import msgpack
 import trio
 
+from cluster.net.keepalive import LOOK_EVERY_S
 from cluster.net.network import Listener, Network, Session
-from cluster.net.silence import LOOK_EVERY_S
-from cluster.raft import dialling, messages, peers
-from cluster.raft.dialling import Dialling
+from cluster.raft import dialer, messages, peers
+from cluster.raft.dialer import Dialling
 from cluster.raft.peers import Hello, Refusal
 from cluster.raft.stock import Message
 
@@ -33,7 +33,7 @@ HELD_MAX = 1000
 """Messages that wait for the other half of a link: a round trip's."""
 
 
-class Host(dialling.Host, Protocol):
+class Host(dialer.Host, Protocol):
     """What the transport asks and tells the node."""
 
     def whereabouts(self) -> Message:

@@ -20,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cluster.config.address import check_host, ip_address
 from cluster.private_files import make_private_directory
-from cluster.security.holder import CertificateError, Kind, host_in_certificate
+from cluster.security.identity import CertificateError, Kind, host_in_certificate
 
 CA_DAYS = 3650
 LEAF_DAYS_DEFAULT = 825  # the longest that Apple's verifier accepts for a private authority

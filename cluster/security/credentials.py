@@ -15,9 +15,9 @@ from typing import Final
 from cluster.config import NodeConfig
 from cluster.findings import Finding, Level
 from cluster.security.certs import facts
-from cluster.security.holder import CertificateError
+from cluster.security.identity import CertificateError
+from cluster.security.self_check import certificate_problems
 from cluster.security.tls import client_context, server_context
-from cluster.security.trial import certificate_problems
 
 ENDS_SOON: Final = timedelta(days=30)
 

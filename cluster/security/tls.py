@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from cluster.security.holder import CertificateError, Kind
+from cluster.security.identity import CertificateError, Kind
 
 # A port with TLS answers what is none with an alert in plain bytes: this is the first of them.
 ALERT: Final = 0x15  # RFC 8446, section 5.1

@@ -15,14 +15,14 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from cluster.access import secrets
+from cluster.access import state as access_state
 from cluster.access.grants import ADMIN, Grant, Need, missing
-from cluster.access.needs import needs_of
+from cluster.access.permissions import needs_of
 from cluster.errors import Forbidden, Unauthorized
-from cluster.machine import access
 from cluster.requests import REQUESTS
 
 if TYPE_CHECKING:
-    from cluster.access.foreign_tokens import Provider
+    from cluster.access.jwt_tokens import Provider
     from cluster.server.connection import Connection
     from cluster.server.node import ServedNode
     from cluster.server.server import Server
@@ -67,7 +67,7 @@ def whoami(connection: Connection) -> dict[str, Any]:
 
 def certificate_role(server: Server) -> dict[str, Any]:
     """`certificate_role.show`: return the role of certificates without an entry of their own."""
-    return access.describe_certificate_role(server.node.machine.connection)
+    return access_state.describe_certificate_role(server.node.machine.connection)
 
 
 class Admission:
@@ -80,7 +80,7 @@ class Admission:
         self._certificate_required = certificate_required
         self._provider = provider
         self._own: dict[secrets.Presented, tuple[str | None, bool]] = {}
-        self._standing: access.Standing | None = None
+        self._standing: access_state.Standing | None = None
         self._reviewed: object = None  # the machine's fingerprints when connections were reviewed
 
     def trust(self, token: str, principal: str | None = None, of_hooks: bool = False) -> None:
@@ -110,13 +110,13 @@ class Admission:
         holder = standing.certificates.get(name)
         if holder is None:
             role = standing.certificate_role
-            if role == access.NO_ROLE:
+            if role == access_state.NO_ROLE:
                 return None
             return Rights(_principal(name), None if role == ADMIN else standing.roles[role])
         is_valid = holder.is_valid(self._node.machine.steady_ms)
         return Rights(_principal(name), holder.grants if is_valid else ())
 
-    def _of_visitor(self, token: str, standing: access.Standing) -> Rights | None:
+    def _of_visitor(self, token: str, standing: access_state.Standing) -> Rights | None:
         visitor = None if self._provider is None else self._provider.check(token)
         if visitor is None:
             return None
@@ -163,10 +163,10 @@ class Admission:
         greeted = (each for each in connections if each.rights is not None)
         return [each for each in greeted if each.rights != self.rights(each.shown)]
 
-    def _now(self) -> access.Standing:
+    def _now(self) -> access_state.Standing:
         connection = self._node.machine.connection
-        if self._standing is None or self._standing.changes != access.changes(connection):
-            self._standing = access.standing(connection)
+        if self._standing is None or self._standing.changes != access_state.changes(connection):
+            self._standing = access_state.standing(connection)
         return self._standing
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from cluster.access.event_needs import of_event
+from cluster.access.event_permissions import of_event
+from cluster.access.fingerprints import FINGERPRINTS_SINCE
 from cluster.access.grants import concealed, missing
 from cluster.access.redaction import redact, restricted
 from cluster.errors import Forbidden, TremulaError
-from cluster.machine.fingerprints import FINGERPRINTS_SINCE
 from cluster.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
 from cluster.server.admission import Credentials, Rights
 from cluster.server.arguments import is_linearizable

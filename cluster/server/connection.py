@@ -47,11 +47,11 @@ from cluster.server.arguments import SCALARS, check_structure, is_linearizable
 from cluster.server.authorizer import Authorizer, LoggedMeta
 from cluster.server.caller import Read
 from cluster.server.cost import check_counts
-from cluster.server.door import guard, start, start_one_way
+from cluster.server.dispatch import guard, start, start_one_way
 from cluster.server.handshake import DISMISS_S, dismiss, greet
 from cluster.server.keys import get
+from cluster.server.large_writes import LARGE_BYTES, Submit
 from cluster.server.series import Series
-from cluster.server.turns import LARGE_BYTES, Submit
 from pubsub.limits import EFFECT_HOPS_MAX
 from pubsub.rejection import Rejection
 

@@ -30,7 +30,7 @@ from pubsub.consumer_groups.addressing import ADDRESSED, concerns, resolve
 from pubsub.consumer_groups.consumption import read_one
 from pubsub.events import JOB_SUBMITTED as _JOB_SUBMITTED
 from pubsub.events import SYSTEM_TOPICS, Event
-from pubsub.jobs.job_tables import event_of, is_queue
+from pubsub.jobs.tables import event_of, is_queue
 from pubsub.limits import BOOKMARK_REVISIONS
 from pubsub.rejection import Rejection
 from pubsub.topics import Pattern

@@ -8,7 +8,7 @@ import trio
 
 from cluster import protocol
 from cluster.access import secrets
-from cluster.answer import answer_of
+from cluster.callback_result import answer_of
 from cluster.errors import Malformed, NoLeader
 from cluster.net.network import Session
 from cluster.protocol import ProtocolViolation, Reader

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import apsw
 
+from cluster.access import state as access_state
 from cluster.errors import Rejected
-from cluster.machine import access
-from hooks.replicated import capture, schedules, vetoes
+from hooks.replicated import capture
+from hooks.schedules import state as schedule_state
+from hooks.vetoes import state as veto_state
 from pubsub import groups, retention
 from pubsub.consumer_groups import dead_letters, replays
 from pubsub.jobs import listing
@@ -114,17 +116,17 @@ def job_ids(
 
 def schedules_(server: Server, after: str | None, limit: int | None) -> list[dict[str, Any]]:
     """`schedule.list` -> maps, by name."""
-    found = schedules.page(server.node.machine.connection, after or "", rows(limit))
+    found = schedule_state.page(server.node.machine.connection, after or "", rows(limit))
     return [schedule._asdict() for schedule in found]
 
 
 def schedule(server: Server, name: str) -> dict[str, Any]:
     """`schedule.show` -> a map, with the nodes whose files have it."""
     connection = server.node.machine.connection
-    found = schedules.find(connection, name)
+    found = schedule_state.find(connection, name)
     if found is None:
-        raise Rejected.of(schedules.unknown(name))
-    return {**found._asdict(), "files": list(schedules.in_files(connection, name))}
+        raise Rejected.of(schedule_state.unknown(name))
+    return {**found._asdict(), "files": list(schedule_state.in_files(connection, name))}
 
 
 def retention_rules(server: Server) -> object:
@@ -139,12 +141,12 @@ def capture_rules(server: Server) -> list[dict[str, Any]]:
 
 def tokens(server: Server, after: str | None) -> object:
     """`token.list` -> maps, by name; never a secret, or the hash of one."""
-    return access.page(server.node.machine.connection, after or "")
+    return access_state.page(server.node.machine.connection, after or "")
 
 
 def token(server: Server, name: str) -> object:
     """`token.show` -> a map, as `token.list` has it."""
-    found = access.show(server.node.machine.connection, name)
+    found = access_state.show(server.node.machine.connection, name)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
     return found
@@ -152,9 +154,9 @@ def token(server: Server, name: str) -> object:
 
 def roles(server: Server) -> list[dict[str, Any]]:
     """`role.list` -> maps, the built-in ones first."""
-    found = access.roles_of(server.node.machine.connection).items()
+    found = access_state.roles_of(server.node.machine.connection).items()
     return [
-        {"name": name, "grants": grants, "built_in": name in access.BUILT_IN}
+        {"name": name, "grants": grants, "built_in": name in access_state.BUILT_IN}
         for name, grants in found
     ]
 
@@ -168,7 +170,7 @@ def veto_rules(server: Server) -> object:
     """`veto.list` -> maps, by name."""
     machine = server.node.machine
     found = []
-    for shown in vetoes.listing(machine.connection):
+    for shown in veto_state.listing(machine.connection):
         last = shown.last
         found.append(
             {
@@ -185,7 +187,7 @@ def veto_rules(server: Server) -> object:
                     "time_ms": machine.shown_at(last[3]),
                 },
                 "nodes": [node for node in shown.nodes if node],
-                "by_request": vetoes.BY_REQUEST in shown.nodes,
+                "by_request": veto_state.BY_REQUEST in shown.nodes,
                 "differing": [node or "a request" for node in shown.differing],
             }
         )

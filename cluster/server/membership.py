@@ -7,7 +7,7 @@ from cluster.errors import Malformed, TremulaError
 from cluster.machine.operations import is_text
 from cluster.members.administration import Request
 from cluster.server.node import ServedNode
-from cluster.vetoes.asked import Item
+from cluster.vetoes.proposed_changes import Item
 from hooks.vetoes.rule import NO_REASON, Operation
 from pubsub.limits import NAME_BYTES_MAX
 

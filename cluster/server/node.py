@@ -11,13 +11,13 @@ from typing import Any, Protocol
 
 import apsw
 
-from cluster.answer import Done
 from cluster.blocking import Blocking
+from cluster.callback_result import Done
 from cluster.errors import DiskFull, TremulaError
 from cluster.machine.machine import Machine
 from cluster.members.administration import Request
 from cluster.storage.indexing import Parts
-from cluster.vetoes.asked import Item
+from cluster.vetoes.proposed_changes import Item
 from pubsub.events import Event
 from pubsub.log import Compacted
 

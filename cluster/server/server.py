@@ -17,28 +17,28 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cluster.answer import Done
+from cluster.callback_result import Done
 from cluster.errors import ActionFault, LimitExceeded, NodeFault, Overloaded, TremulaError, sole
 from cluster.net import descriptors
 from cluster.net.network import Listener, Network, Session
-from cluster.node.unusable import named_by
+from cluster.node.startup_errors import named_by
 from cluster.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES
 from cluster.requests import REQUESTS, Kind
-from cluster.server import door
+from cluster.server import dispatch as server_dispatch
 from cluster.server.admission import Admission, Rights
 from cluster.server.caller import Caller, Read
 from cluster.server.connection import Connection
 from cluster.server.faults import is_storage_failure
 from cluster.server.fetching import Fetches
+from cluster.server.large_writes import Turns
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
 from cluster.server.replies import Replies
 from cluster.server.streams import Streams
-from cluster.server.turns import Turns
 from cluster.vetoes.gate import Gate, OwnRules
 
 if TYPE_CHECKING:
-    from cluster.access.foreign_tokens import Provider
+    from cluster.access.jwt_tokens import Provider
 
 LAST_ANSWERS_S = 0.5
 LIMIT = "limit_"  # how the counters of refusals for a limit's sake begin
@@ -56,7 +56,7 @@ class Server:
         provider: Provider | None = None,
         own_rules: OwnRules | None = None,
     ) -> None:
-        door.load_functions()
+        server_dispatch.load_functions()
         self.node = node
         self.limits = limits or ServerLimits()
         self.admission = Admission(

@@ -34,8 +34,8 @@ from cluster.server.faults import Contain
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
 from pubsub import log, retention
-from pubsub.interests import Interests
 from pubsub.limits import CREDITS_MAX, READ_BYTES_MAX
+from pubsub.reader_index import Interests
 from pubsub.subscription import Subscription
 from pubsub.topics import Pattern
 

@@ -1,6 +1,6 @@
 """Between the client port and the log: requests that veto rules are about are judged here.
 
-A request is proposed with its verdict (cluster/machine/vetoes.py), and so is a refusal in its
+A request is proposed with its verdict (cluster/vetoes/operations.py), and so is a refusal in its
 place. If a rule or a key has changed meanwhile, the rules are evaluated again. If the request is
 the retry of one that was applied, the client gets the first result.
 
@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgpack
 import trio
 
-from cluster.answer import Done, answer_of
+from cluster.callback_result import Done, answer_of
 from cluster.errors import (
     VETOES_UNASKED,
     LimitExceeded,
@@ -35,15 +35,15 @@ from cluster.errors import (
 from cluster.limits import EACH_CALLS_MAX
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, JUDGED, REFUSE, pack
-from cluster.machine.vetoes import OPERATIONS, WITH_EFFECTS, is_concerned
-from cluster.vetoes.asked import OF_KEYS, Item, NotYetHere, items_of
-from cluster.vetoes.judging import Rules, Steps, Verdict
+from cluster.vetoes.evaluation import Rules, Steps, Verdict
 from cluster.vetoes.key_states import KeyStates
+from cluster.vetoes.operations import OPERATIONS, WITH_EFFECTS, is_concerned
 from cluster.vetoes.ordering import Ticket, WriteOrder
+from cluster.vetoes.proposed_changes import OF_KEYS, Item, NotYetHere, items_of
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import VETO_ASKED_MAX, VETO_NOTES_MAX, VETO_ROUNDS_MAX
-from hooks.replicated.vetoes import Objection, Standing
+from hooks.vetoes.state import Objection, Standing
 from pubsub.consumer_groups.effect_unit import replace_operations
 from pubsub.rejection import Rejection
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from cluster.machine.machine import Machine
-from cluster.vetoes.asked import ABSENT, OF_KEYS, Before, Item
+from cluster.vetoes.proposed_changes import ABSENT, OF_KEYS, Before, Item
 from hooks.vetoes.rule import Operation
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 import trio
 
-from cluster.vetoes.asked import Item
+from cluster.vetoes.proposed_changes import Item
 
 _Places = dict[tuple[int, str], trio.Event]
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from hooks.conditions.clauses import VARIABLES, Clause
 from hooks.conditions.expression import read
-from hooks.conditions.facts import SMALL, Facts, Unknown
+from hooks.conditions.variables import SMALL, Facts, Unknown
 
 _Ask = Callable[[Any, Any], bool]
 _Value = bool | int | str

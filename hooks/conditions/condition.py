@@ -33,8 +33,8 @@ from hooks.conditions.clauses import (
 )
 from hooks.conditions.comparison import comparison
 from hooks.conditions.expression import ExpressionError
-from hooks.conditions.facts import INLINE_COST_MAX, Costly, Facts, Unknown
 from hooks.conditions.patterns import matches, regex_weight, without_case_folding
+from hooks.conditions.variables import INLINE_COST_MAX, Costly, Facts, Unknown
 from hooks.delivery import Delivery
 from hooks.limits import (
     CONDITION_BYTES_MAX,

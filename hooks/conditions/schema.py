@@ -12,8 +12,8 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from hooks.conditions.condition import ConditionFailed, raise_unless_of_library, short
-from hooks.conditions.facts import Costly, Facts, NotJson, Unknown
 from hooks.conditions.schema_cost import SchemaError, cost_of, escaped, has_extreme_numbers
+from hooks.conditions.variables import Costly, Facts, NotJson, Unknown
 from hooks.delivery import Delivery
 from hooks.limits import (
     CONDITION_JSON_BYTES_MAX,

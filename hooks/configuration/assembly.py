@@ -12,7 +12,6 @@ from hooks.configuration.handlers import parse_handler, unroutable
 from hooks.configuration.python_settings import PythonSettings
 from hooks.configuration.relations import DECORATOR_KEYS, cycles_of_after, unknown_after
 from hooks.configuration.retired import is_retired, warnings_of
-from hooks.configuration.schedules import DeclaredSchedule, parse_schedules
 from hooks.configuration.sections import (
     ENTRY_POINT,
     HooksConfig,
@@ -22,6 +21,7 @@ from hooks.configuration.sections import (
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.schedules.config import DeclaredSchedule, parse_schedules
 from pubsub.topics import closest
 
 _FILE_KEYS: Final = ("handlers", "hooks", "schedules")

@@ -15,7 +15,6 @@ from hooks.configuration.handlers import parse_handler, unroutable
 from hooks.configuration.keys import pattern_problem
 from hooks.configuration.parsers import TableReader, flag, text, texts, variables
 from hooks.configuration.relations import cycles_of_after, unknown_after
-from hooks.configuration.schedules import parse_schedules
 from hooks.configuration.sections import (
     CodeSources,
     HooksConfig,
@@ -25,10 +24,11 @@ from hooks.configuration.sections import (
     WebhookRules,
 )
 from hooks.configuration.terms import Path, Problem
-from hooks.configuration.vetoes import parse_vetoes
 from hooks.events.catalogue import publish_problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.webhooks.guard import networks
+from hooks.schedules.config import parse_schedules
+from hooks.vetoes.config import parse_vetoes
+from hooks.webhooks.address_guard import networks
 from pubsub.topics import Pattern, closest
 
 __all__ = [

@@ -5,15 +5,15 @@ from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from typing import Any, Final, Self
 
-from hooks.configuration.endpoint_settings import EndpointSettings
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.forward_settings import ForwardSettings
-from hooks.configuration.jobs import ABOUT_JOBS
 from hooks.configuration.python_settings import PythonSettings
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope, parse_rate
 from hooks.configuration.type_settings import TypeSettings
-from hooks.configuration.webhook_settings import WebhookSettings
+from hooks.jobs.config import ABOUT_JOBS
+from hooks.webhooks.settings import WebhookSettings
+from hooks.webhooks.stored_settings import EndpointSettings
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.limits import PARTITIONS_DEFAULT
 from pubsub.topics import Pattern

@@ -19,14 +19,14 @@ from typing import Final, NamedTuple, cast
 import tomli
 
 from hooks.configuration.assembly import HandlersFile, handlers_file
-from hooks.configuration.locate import key_lines, line_of
-from hooks.configuration.namesakes import import_named, spec_of
+from hooks.configuration.import_shadowing import import_named, spec_of
 from hooks.configuration.sections import (
     ENTRY_POINT,
     ENTRY_POINTS_GROUP,
     CodeSources,
     LoadProblem,
 )
+from hooks.configuration.toml_lines import key_lines, line_of
 from hooks.execution.attempt import Function, bounded
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.registry import Registry, is_marked, marked

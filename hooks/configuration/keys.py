@@ -9,7 +9,6 @@ import re
 from typing import Final
 
 from hooks.conditions import condition as conditions
-from hooks.configuration import jobs
 from hooks.configuration.definition import HandlerType
 from hooks.configuration.parsers import (
     Parser,
@@ -24,6 +23,7 @@ from hooks.configuration.parsers import (
 )
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Scope
 from hooks.events import catalogue
+from hooks.jobs import config as job_config
 from pubsub.jobs.states import PRIORITIES
 from pubsub.limits import INTEGER_MAX, PARTITIONS_MAX
 from pubsub.topics import closest, is_reserved
@@ -145,14 +145,14 @@ OF_ALL_TYPES: Final[dict[str, Parser]] = {
     "throttle_ms": _SHAPING_MS,
     "batch_max": number(1, lambda limits: limits.partition_events_max),
     "batch_wait_ms": _SHAPING_MS,
-    "timeout_ms": jobs.timeout,
+    "timeout_ms": job_config.timeout,
     "retry_count": number(0, lambda limits: limits.retry_count_max),
     "on_failure": choice(tuple(OnFailure), OnFailure),
     "breaker_failures": number(0, lambda limits: limits.breaker_failures_max),
     "breaker_open_ms": number(1, lambda limits: limits.shaping_ms_max),
     "report_executions": flag,
-    "queue": jobs.queue,
-    "job": jobs.names,
+    "queue": job_config.queue,
+    "job": job_config.names,
     "job_priority": choice(PRIORITIES, str),
     "enabled": flag,
     "required": flag,

@@ -7,7 +7,6 @@ defaults depend on other keys: they stand here too.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from hooks.configuration import jobs
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.durations import without_unit
 from hooks.configuration.keys import OF_ALL_TYPES
@@ -15,6 +14,7 @@ from hooks.configuration.parsers import TableReader
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import has_one_partition
 from hooks.events.catalogue import ABOUT_HOOKS
+from hooks.jobs import config as job_config
 from pubsub.topics import closest
 
 DECORATOR_KEYS: Final = tuple(
@@ -30,7 +30,7 @@ def complete(values: dict[str, Any]) -> None:
         kind.settings.complete(values)
     if has_one_partition(values):
         values.setdefault("partitions", 1)
-    jobs.complete(values)
+    job_config.complete(values)
 
 
 def relate(reader: TableReader, values: Mapping[str, Any]) -> None:
@@ -39,7 +39,7 @@ def relate(reader: TableReader, values: Mapping[str, Any]) -> None:
     if isinstance(kind, HandlerType):
         _relate_type(reader, kind)
         kind.settings.relate(reader, values)
-        jobs.relate(reader, values, kind.settings.parsers())
+        job_config.relate(reader, values, kind.settings.parsers())
     _relate_order(reader, values)
     _relate_shaping(reader, values)
     if values.get("report_executions") and str(values.get("pattern")).startswith(ABOUT_HOOKS):

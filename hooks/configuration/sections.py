@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.configuration.schedules import DeclaredSchedule
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.terms import Path
-from hooks.configuration.vetoes import DeclaredVeto
 from hooks.replicated.capture import Rule
+from hooks.schedules.config import DeclaredSchedule
+from hooks.vetoes.config import DeclaredVeto
 from pubsub.topics import Pattern, is_reserved
 
 ENTRY_POINTS_GROUP: Final = "tremula.hooks"

@@ -14,7 +14,7 @@ from typing import Any, Final
 import trio
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.control.known import find_handler, publish_topics
+from hooks.control.known_handlers import find_handler, publish_topics
 from hooks.control.stage import why
 from hooks.delivery import Delivery, deliver
 from hooks.execution.attempt import (

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from hooks.configuration.definition import HandlerDefinition
-from hooks.control.in_groups import (
+from hooks.control.group_state import (
     FAILED,
     Failures,
     again_or_plain,
@@ -15,9 +15,13 @@ from hooks.control.in_groups import (
     may_be_skipped,
     places,
 )
-from hooks.control.in_hand import in_hand
-from hooks.control.known import KnownHandler, known_handlers, publish_topics, unknown_handler
-from hooks.control.made_up import made_up, made_up_row
+from hooks.control.in_flight import in_hand
+from hooks.control.known_handlers import (
+    KnownHandler,
+    known_handlers,
+    publish_topics,
+    unknown_handler,
+)
 from hooks.control.stage import (
     InGroup,
     InHand,
@@ -30,6 +34,7 @@ from hooks.control.stage import (
     routed,
 )
 from hooks.control.stage import explain as explain_place
+from hooks.control.synthetic_events import made_up, made_up_row
 from hooks.delivery import Delivery, deliver
 from hooks.execution.service import HookService
 from hooks.replicated.settings import PUBLISH_TOPICS

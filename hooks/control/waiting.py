@@ -12,7 +12,7 @@ import trio
 
 from hooks import routing
 from hooks.control.explain import Published
-from hooks.control.in_groups import (
+from hooks.control.group_state import (
     FAILED,
     Failures,
     deliveries,
@@ -21,7 +21,7 @@ from hooks.control.in_groups import (
     may_be_skipped,
     places,
 )
-from hooks.control.known import KnownHandler, find_handler, publish_topics
+from hooks.control.known_handlers import KnownHandler, find_handler, publish_topics
 from hooks.control.stage import InGroup, Stage, is_settled, reaches, settled, why
 from hooks.control.waiters import LOG, Waiters
 from hooks.delivery import Delivery

@@ -7,7 +7,6 @@ from typing import Final
 import trio
 
 from hooks.configuration.definition import HandlerType
-from hooks.configuration.endpoint_settings import EndpointSettings
 from hooks.execution.attempt import (
     Attempt,
     Failed,
@@ -17,7 +16,6 @@ from hooks.execution.attempt import (
     Succeeded,
     bounded,
 )
-from hooks.execution.failing import Failing
 from hooks.execution.history import History
 from hooks.execution.partition import Item
 from hooks.execution.runner import Runner, Tasks
@@ -25,6 +23,8 @@ from hooks.execution.work import HandlerWork
 from hooks.jobs.submission import submission
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
 from hooks.ports import ClusterPort
+from hooks.webhooks.failure_reports import Failing
+from hooks.webhooks.stored_settings import EndpointSettings
 from pubsub.consumer_groups.failures import Failure, joined
 
 Blocked = Callable[[Item], bool]

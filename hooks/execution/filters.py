@@ -9,7 +9,7 @@ from hooks import routing
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
-from hooks.conditions.facts import Costly
+from hooks.conditions.variables import Costly
 from hooks.configuration.definition import HandlerDefinition
 from hooks.delivery import Delivery
 from hooks.routing import Decision, Verdict

@@ -13,21 +13,21 @@ import trio
 from hooks.configuration.config import HooksConfig, LoadProblem, as_problem, assemble
 from hooks.configuration.definition import BUILT_IN, HandlerDefinition, HandlerType
 from hooks.configuration.discovery import Directory, read_directory
-from hooks.configuration.schedules import DeclaredSchedule
 from hooks.configuration.terms import Problem
 from hooks.execution.attempt import bounded
 from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
+from hooks.handlers.file_runner import Aside, FileRunner
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.handlers.inprocess import InlineRunner
-from hooks.handlers.late_host import LateHost
-from hooks.handlers.missing import missing
-from hooks.handlers.rendered import Aside, FileRunner
+from hooks.handlers.lazy_host import LateHost
+from hooks.handlers.requirements import missing
 from hooks.handlers.shell import ShellRunner
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.ports import ClientFactory, Clients, ClusterPort, Spawn
 from hooks.registry import Registry
-from hooks.webhooks.rules import webhooks
+from hooks.schedules.config import DeclaredSchedule
+from hooks.webhooks.loader import webhooks
 
 _IN_HOST: Final = (HandlerType.IN_PROCESS, *BUILT_IN)
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from hooks.execution.partition import Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
 from hooks.limits import DELIVERIES_NOTED_BYTES_MAX, HookLimits
-from hooks.replicated.deliveries import ROW_ITEMS
+from hooks.webhooks.attempt_log import ROW_ITEMS
 from pubsub.consumer_groups.failures import size_of
 from pubsub.limits import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED_MAX
 

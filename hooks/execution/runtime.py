@@ -18,12 +18,12 @@ import trio
 
 from hooks.configuration.config import HooksConfig, LoadProblem
 from hooks.configuration.definition import HandlerType
-from hooks.configuration.schedules import DeclaredSchedule
 from hooks.execution.generation import Generation, HooksRefused, Surroundings
 from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.registry import Registry
+from hooks.schedules.config import DeclaredSchedule
 
 __all__ = ["HookRuntime", "HooksRefused"]
 

@@ -20,14 +20,13 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.terms import Scope
 from hooks.execution.attempts import Attempts, Blocked
 from hooks.execution.checkpoints import Checkpoints
-from hooks.execution.endpoints import Endpoints
 from hooks.execution.filters import Filters, Router
 from hooks.execution.history import History
 from hooks.execution.lane import Lane
 from hooks.execution.lanes import Lanes
 from hooks.execution.predecessors import Predecessors
-from hooks.execution.reading import Reading
-from hooks.execution.registering import Registering
+from hooks.execution.reader import Reading
+from hooks.execution.registration import Registering
 from hooks.execution.roster import Here, InForce, missing_types
 from hooks.execution.runner import Runner
 from hooks.execution.session import MemberSession
@@ -36,6 +35,7 @@ from hooks.jobs.workers import Workers
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
+from hooks.webhooks.stored_handlers import Endpoints
 from pubsub.topics import Pattern
 
 

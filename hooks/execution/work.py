@@ -28,7 +28,7 @@ from hooks.delivery import Delivery
 from hooks.execution.attempt import Failed, FailureKind, NotYet, Outcome, bounded
 from hooks.execution.partition import Held, Item, PartitionWork, State
 from hooks.execution.retry import JITTER, backoff_ms, is_last
-from hooks.execution.starts import Blocked, Starts
+from hooks.execution.start_queue import Blocked, Starts
 from hooks.limits import HookLimits
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.groups import Assignment

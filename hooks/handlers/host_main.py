@@ -24,7 +24,7 @@ import trio
 
 from hooks.callables import is_async
 from hooks.configuration.discovery import load_code
-from hooks.configuration.namesakes import join_namesakes
+from hooks.configuration.import_shadowing import join_namesakes
 from hooks.configuration.sections import CodeSources
 from hooks.delivery import Delivery
 from hooks.execution.attempt import Exchange, Function, NotYet, Outcome, Succeeded, bounded

@@ -29,8 +29,8 @@ from hooks.execution.attempt import (
     Succeeded,
 )
 from hooks.handlers import frames
-from hooks.handlers.asking import asking
-from hooks.handlers.printed import Printed, line_of
+from hooks.handlers.cancellation import asking
+from hooks.handlers.output_capture import Printed, line_of
 from hooks.limits import HookLimits
 from hooks.ports import Log, Spawn
 

@@ -33,9 +33,9 @@ from hooks.execution.attempt import (
     bounded,
 )
 from hooks.execution.runner import Runner
-from hooks.handlers.asking import asking
-from hooks.handlers.printed import JobLog
-from hooks.job_options import as_json
+from hooks.handlers.cancellation import asking
+from hooks.handlers.output_capture import JobLog
+from hooks.jobs.options import as_json
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import Clients, Log
 from hooks.registry import GiveUp, HookContext, Refused, Registry, Snooze, TryAgain, Veto

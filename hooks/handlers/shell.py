@@ -34,7 +34,7 @@ from hooks.execution.attempt import (
     bounded,
 )
 from hooks.execution.runner import Runner
-from hooks.handlers.asking import asking
+from hooks.handlers.cancellation import asking
 from hooks.handlers.host_process import describe_status, signal_group
 from hooks.jobs import commands
 from hooks.limits import DEFAULT_LIMITS, HookLimits

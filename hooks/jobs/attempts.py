@@ -19,7 +19,7 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.execution.attempt import Attempt, Failed, FailureKind, NotYet, Outcome, Succeeded
 from hooks.execution.history import History
 from hooks.execution.runner import Runner
-from hooks.jobs.notes import Notes
+from hooks.jobs.progress_reports import Notes
 from hooks.jobs.submission import delivery_of
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, JobInHand, JobLost, JobRefused

@@ -13,7 +13,7 @@ import trio
 from hooks.configuration.definition import HandlerDefinition
 from hooks.jobs.attempts import JobAttempts
 from hooks.ports import ClusterPort, JobInHand, JobLost, JobsOfQueue
-from pubsub.jobs import job_tables
+from pubsub.jobs import tables
 
 AGAIN_S: Final = 5.0
 """After so long a queue is tried again that was removed, or that an older release does not know."""
@@ -124,7 +124,7 @@ class Pool:
             next_end = min((job.until for job in self.in_hand), default=now + LOOK_S)
             await trio.sleep(min(max(next_end - LOST_S - now, LOST_S / 2), LOOK_S))
             for job, scope in self.in_hand.items():
-                is_running, is_cancelling = job_tables.standing(self._port.connection, job.id)
+                is_running, is_cancelling = tables.standing(self._port.connection, job.id)
                 if is_cancelling:
                     job.cancelling.set()
                 if not is_running or job.until <= trio.current_time() + LOST_S:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from hooks.configuration.definition import handler_of
 from hooks.delivery import Delivery, deliver, deliver_again
 from hooks.events.catalogue import ABOUT_HOOKS
-from hooks.replicated import deliveries
+from hooks.webhooks import attempt_log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint as checkpoints
 from pubsub.consumer_groups.addressing import meta_of_fact, recipient
@@ -33,15 +33,15 @@ def checkpoint(
 ) -> list[list[Any]] | Rejection:
     """Record progress as in any group, and say what a handler gave up, and what it handled."""
     handler = handler_of(group) if isinstance(group, str) else None
-    noted: list[deliveries.Noted] = []
+    noted: list[attempt_log.Noted] = []
     if handler is not None:
-        partitions, noted = deliveries.take_out(apply.version, partitions)
+        partitions, noted = attempt_log.take_out(apply.version, partitions)
     outcome = checkpoints.record(apply, group, member, partitions, effects)
     if isinstance(outcome, Rejection):
         return outcome
     if handler is not None:
         if noted:
-            deliveries.note(apply, handler, noted)
+            attempt_log.note(apply, handler, noted)
         node = member.rpartition("/")[0] or None
         given_up = [(letter, DEAD_LETTER) for letter in outcome.letters]
         given_up += [(letter, SKIPPED) for letter in outcome.skipped]

@@ -21,7 +21,7 @@ import msgpack
 from hooks.configuration.definition import HandlerType
 from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups, settings
-from hooks.replicated.reported import Reported, parse
+from hooks.replicated.registration_report import Reported, parse
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.events import HOOK_LOAD_FAILED, HOOK_REGISTERED, HOOK_REMOVED

@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from hooks import effects
-from hooks.replicated.schedules import HEADERS
 from hooks.schedules.crontab import Entry, Labels, program_of
+from hooks.schedules.state import HEADERS
 
 SOURCE_HEADER: Final = "crontab"
 """The job header that names the imported file. Schedules of earlier releases lack it."""

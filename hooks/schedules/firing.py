@@ -12,8 +12,8 @@ import apsw
 import msgpack
 
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
-from hooks.replicated import schedules
-from hooks.replicated.schedules import Schedule
+from hooks.schedules import state as schedule_state
+from hooks.schedules.state import Schedule
 from hooks.schedules.timing import Timing, due_ms, following, moved, shown_ms, stored
 
 LATEST, ALL, NONE = "latest", "all", "none"
@@ -33,7 +33,7 @@ def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
     found: list[list[Any]] = []
     slots = searched_ms = 0
     bytes_left = FIRED_DEFINITIONS_BYTES_MAX
-    for schedule in schedules.due(connection, wall_ms):
+    for schedule in schedule_state.due(connection, wall_ms):
         try:
             timing = stored(schedule.definition)
         except ValueError:
@@ -64,7 +64,7 @@ def moves(connection: apsw.Connection, after: str, wall_ms: int) -> tuple[list[l
     elsewhere by the time-zone data of this machine; and the last name that was looked at, "" at the
     end."""
     found: list[list[Any]] = []
-    looked_at = schedules.page(connection, after, FIRINGS_MAX)
+    looked_at = schedule_state.page(connection, after, FIRINGS_MAX)
     for schedule in looked_at:
         if schedule.slot_ms is None or schedule.shown_ms is None:
             continue

@@ -2,7 +2,7 @@
 
 A *slot* is an instant in UTC. Which slots a cron expression has depends on the rules of its time
 zone, and those on the machine's time-zone data: so the leader computes the next slot, and applying
-takes it as data (`hooks.replicated.schedules`).
+takes it as data (`hooks.schedules.state`).
 
 Cron is read as Debian's cron reads it, by cronsim: what falls into the hour that is skipped in
 spring runs right after it, what falls into the hour that is repeated in autumn runs once. With a

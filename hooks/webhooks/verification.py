@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from hooks.webhooks import signing
-from hooks.webhooks.exchange import NotSent, Sender
+from hooks.webhooks.http_client import NotSent, Sender
 
 TIMEOUT_S: Final = 15
 _BODY: Final = b"{}"

@@ -13,12 +13,12 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups import competing_tables as tables
-from pubsub.consumer_groups import lending
+from pubsub.consumer_groups import leasing_groups
 from pubsub.consumer_groups.competing_leases import expire, next_due
 from pubsub.consumer_groups.competing_settle import settle
 from pubsub.consumer_groups.competing_tables import CompetingGroup, Pending, PendingFields
+from pubsub.consumer_groups.event_summaries import BATCHES, Outline
 from pubsub.consumer_groups.group_settings import JOBS, stands_still
-from pubsub.consumer_groups.outlines import BATCHES, Outline
 from pubsub.jobs.queue import Queue, next_start_ms
 from pubsub.jobs.states import READY
 from pubsub.limits import (
@@ -97,7 +97,7 @@ def fetch(
         return malformed(f"events_max: from 1 to {FETCH_EVENTS_MAX} is needed")
     if not is_count(bytes_max, 1) or bytes_max > READ_BYTES_MAX:
         return malformed(f"bytes_max: from 1 to {READ_BYTES_MAX} is needed")
-    row = lending.load(apply, group)
+    row = leasing_groups.load(apply, group)
     if row is None:
         return tables.not_competing(apply.connection, group)
     if not _is_member(apply, row.id, member):

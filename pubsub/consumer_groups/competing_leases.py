@@ -15,7 +15,7 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups import competing_tables as tables
-from pubsub.consumer_groups import lending
+from pubsub.consumer_groups import leasing_groups
 from pubsub.consumer_groups.competing_tables import CompetingGroup, Pending
 from pubsub.limits import LEASES_ENDED_EVENTS_MAX
 from pubsub.rejection import Rejection
@@ -44,7 +44,7 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
         identity, group_id, member, blob = row
         group = groups.get(group_id)
         if group is None:
-            group = groups[group_id] = lending.load_by_id(apply, group_id)
+            group = groups[group_id] = leasing_groups.load_by_id(apply, group_id)
         execute("DELETE FROM competing_leases WHERE id = ?", (identity,))
         events = tables.unpack_events(blob)
         group.in_flight -= len(events)

@@ -13,7 +13,7 @@ import msgpack
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups import competing_tables as tables
-from pubsub.consumer_groups import lending
+from pubsub.consumer_groups import leasing_groups
 from pubsub.consumer_groups.competing_leases import lasting
 from pubsub.consumer_groups.competing_tables import CompetingGroup, Pending
 from pubsub.consumer_groups.effect_unit import apply_unit
@@ -59,7 +59,7 @@ def settle(
     units = _parse_effects(effects, items)
     if isinstance(units, Rejection):
         return units
-    row = lending.load(apply, group)
+    row = leasing_groups.load(apply, group)
     if row is None:
         return tables.not_competing(apply.connection, group)
     if not isinstance(row, Queue) and any(i[2] == "ack" and i[3] is not None for i in items):

@@ -12,14 +12,14 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
+from pubsub.consumer_groups import dead_letter_copies, leasing_groups
 from pubsub.consumer_groups import group_tables as tables
-from pubsub.consumer_groups import lending, letter_copies
 from pubsub.consumer_groups.addressing import meta_of_fact, redriven_data
+from pubsub.consumer_groups.dead_letter_copies import SCHEMA, Copy
 from pubsub.consumer_groups.failures import Failure
 from pubsub.consumer_groups.group_tables import unknown_group
-from pubsub.consumer_groups.letter_copies import SCHEMA, Copy
 from pubsub.events import GROUP_EVENT_REDRIVEN
-from pubsub.jobs import job_tables
+from pubsub.jobs import tables as job_tables
 from pubsub.jobs.queue import Queue
 from pubsub.limits import LETTER_COPIES_BYTES_MAX, READ_ROWS_MAX, REDRIVE_BYTES_MAX
 from pubsub.rejection import Rejection
@@ -41,7 +41,7 @@ def edit(
         return unknown_group(group)
     if not _is_held(apply.connection, row.id, revision):
         return _no_letter(group, revision)
-    copy = letter_copies.find(apply.connection, row.id, revision, apply.event_at)
+    copy = dead_letter_copies.find(apply.connection, row.id, revision, apply.event_at)
     if copy is None:
         return _gone(group, revision)
     event = copy.event
@@ -53,7 +53,7 @@ def edit(
         return True
     data = (payload, content_type, headers, *event.data[3:])
     edited = Copy(event._replace(data=data), copy.redrives, True)
-    if letter_copies.replace(apply.connection, row.id, revision, edited):
+    if dead_letter_copies.replace(apply.connection, row.id, revision, edited):
         return True
     return Rejection(
         "limit_exceeded", f'group "{group}": letters keep at most {LETTER_COPIES_BYTES_MAX} bytes'
@@ -72,7 +72,7 @@ def redrive(apply: Apply, group: Any, revisions: Any) -> list[list[int]] | Rejec
         return unknown_group(group)
     if not tables.are_revisions(revisions):
         return malformed(f"revisions: a list of at most {READ_ROWS_MAX} revisions is needed")
-    queue = lending.load(apply, group)
+    queue = leasing_groups.load(apply, group)
     if isinstance(queue, Queue):
         return queue.revive(revisions)
     redriven: list[list[int]] = []
@@ -80,7 +80,7 @@ def redrive(apply: Apply, group: Any, revisions: Any) -> list[list[int]] | Rejec
     for revision in dict.fromkeys(revisions):
         if not _is_held(apply.connection, row.id, revision):
             continue
-        copy = letter_copies.find(apply.connection, row.id, revision, apply.event_at)
+        copy = dead_letter_copies.find(apply.connection, row.id, revision, apply.event_at)
         if copy is None:
             continue
         size += copy.event.size_bytes
@@ -123,7 +123,7 @@ def show(connection: apsw.Connection, group: str, revision: int) -> dict[str, An
     ).fetchone()
     if letter is None:
         return _no_letter(group, revision)
-    copy = letter_copies.find(connection, row.id, revision)
+    copy = dead_letter_copies.find(connection, row.id, revision)
     return {
         "group": group,
         **_facts(connection, row.id, letter),
@@ -140,7 +140,7 @@ def _failures(connection: apsw.Connection, group_id: int, revision: int) -> list
 
 def _facts(connection: apsw.Connection, group_id: int, letter: Any) -> dict[str, Any]:
     revision, partition, attempts, wall_ms, error = letter
-    event = letter_copies.outline(connection, group_id, revision)
+    event = dead_letter_copies.outline(connection, group_id, revision)
     return {
         "revision": revision,
         "original_revision": event.original_revision if event else None,

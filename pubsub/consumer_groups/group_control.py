@@ -10,7 +10,7 @@ from typing import Any
 from pubsub import log
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_leases, group_settings, lending
+from pubsub.consumer_groups import competing_leases, group_settings, leasing_groups
 from pubsub.consumer_groups import group_tables as tables
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.consumer_groups.competing_tables import CompetingGroup
@@ -67,7 +67,7 @@ def skip(apply: Apply, group: Any, revision: Any) -> bool | Rejection:
         return refused
     if not is_count(revision, 1) or revision > log.last_revision(apply.connection):
         return malformed("revision: one that is in the log is needed")
-    competing = lending.load(apply, group)
+    competing = leasing_groups.load(apply, group)
     if competing is None:
         return _skip_partitioned(apply, row, revision)
     return _skip_competing(apply, competing, revision)

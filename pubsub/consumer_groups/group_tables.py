@@ -11,7 +11,7 @@ import msgpack
 
 from pubsub.apply import Apply
 from pubsub.arguments import is_count
-from pubsub.consumer_groups import letter_copies
+from pubsub.consumer_groups import dead_letter_copies
 from pubsub.consumer_groups.assignment import Partition
 from pubsub.consumer_groups.failures import TOLD_SINCE, Failure
 from pubsub.limits import ERROR_BYTES_MAX, READ_ROWS_MAX
@@ -158,7 +158,7 @@ def store_letters(
         )
         grown += 1 - apply.connection.changes()
         if apply.version > 1 and copy:
-            letter_copies.keep(apply, group_id, letter.revision)
+            dead_letter_copies.keep(apply, group_id, letter.revision)
         if apply.version >= TOLD_SINCE and copy:
             _store_failures(apply.connection, group_id, letter)
         apply.connection.execute(
@@ -181,7 +181,7 @@ def delete_letter(connection: apsw.Connection, group_id: int, revision: int) -> 
         "DELETE FROM dead_letters WHERE group_id = ? AND revision = ?", (group_id, revision)
     )
     was_held = connection.changes() > 0
-    letter_copies.drop(connection, group_id, revision)
+    dead_letter_copies.drop(connection, group_id, revision)
     _forget_failures(connection, group_id, revision)
     return was_held
 

@@ -15,7 +15,7 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.consumer_groups.addressing import ADDRESSED
 from pubsub.consumer_groups.assignment import partition_of
-from pubsub.consumer_groups.outlines import outline
+from pubsub.consumer_groups.event_summaries import outline
 from pubsub.limits import LOSERS_COUNTED_MAX
 from pubsub.log import Batch
 from pubsub.topics import Pattern

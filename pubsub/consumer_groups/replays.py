@@ -16,9 +16,9 @@ from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups import group_tables as tables
 from pubsub.consumer_groups.addressing import ADDRESSED, meta_of_fact
+from pubsub.consumer_groups.event_summaries import BATCHES
 from pubsub.consumer_groups.group_settings import refuse_queue
 from pubsub.consumer_groups.group_tables import unknown_group
-from pubsub.consumer_groups.outlines import BATCHES
 from pubsub.events import GROUP_EVENT_REPLAYED, Event, compress, expand
 from pubsub.limits import (
     READ_BYTES_MAX,

@@ -13,7 +13,7 @@ import apsw
 
 from pubsub import log
 from pubsub.consumer_groups.addressing import ADDRESSED, recipient
-from pubsub.consumer_groups.outlines import outline
+from pubsub.consumer_groups.event_summaries import outline
 from pubsub.events import Event
 from pubsub.index.event_query import Source, ranges
 from pubsub.index.event_terms import TOPIC, Term

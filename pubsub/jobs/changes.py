@@ -7,14 +7,14 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_leases, lending
+from pubsub.consumer_groups import competing_leases, leasing_groups
 from pubsub.events import JOB_CANCELLING, expand
-from pubsub.jobs import job_tables
-from pubsub.jobs.job_tables import Job
+from pubsub.jobs import tables
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.jobs.queue import Queue
 from pubsub.jobs.queues import unknown_queue
 from pubsub.jobs.states import DEAD, PRIORITIES, RUNNING, SCHEDULED
+from pubsub.jobs.tables import Job
 from pubsub.limits import (
     DELAY_MS_MAX,
     JOB_LOG_BYTES_MAX,
@@ -34,11 +34,11 @@ def pass_time(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
     if not is_count(up_to_steady_ms):
         return malformed("job.due: an integer from 0 is needed")
     rows: list[Any] = apply.connection.execute(
-        f"SELECT group_id, {job_tables.COLUMNS} FROM jobs WHERE due_ms <= ? ORDER BY due_ms, id"
+        f"SELECT group_id, {tables.COLUMNS} FROM jobs WHERE due_ms <= ? ORDER BY due_ms, id"
         " LIMIT ?",
         (min(up_to_steady_ms, apply.steady_ms), JOBS_DUE_MAX),
     ).fetchall()
-    rows = rows[: len(job_tables.deletable([Job(*row[1:]) for row in rows], apply.version))]
+    rows = rows[: len(tables.deletable([Job(*row[1:]) for row in rows], apply.version))]
     queues: dict[int, Queue] = {}
     over: dict[int, list[int]] = {}
     for group_id, *row in rows:
@@ -50,7 +50,7 @@ def pass_time(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
             queues[group_id] = _by_id(apply, group_id)
         queues[group_id].make_ready(job)
     for group_id, identities in over.items():
-        job_tables.delete(apply.connection, group_id, identities)
+        tables.delete(apply.connection, group_id, identities)
     return len(rows)
 
 
@@ -133,7 +133,7 @@ def cancel_one(apply: Apply, queue: Queue, job: Job, grace_ms: int = GRACE_MS) -
     correlation, hops = apply.connection.execute(
         "SELECT correlation, hops FROM jobs WHERE id = ?", (job.id,)
     ).get
-    meta = job_tables.meta_of_fact(expand(apply.meta)[0], job.id, correlation, hops)
+    meta = tables.meta_of_fact(expand(apply.meta)[0], job.id, correlation, hops)
     apply.emit(JOB_CANCELLING, str(job.id), (queue.queue, job.id, job.name), meta)
     return True
 
@@ -153,12 +153,12 @@ def chosen(
     queues = {each.id: each for each in (known, named) if isinstance(each, Queue)}
     found = []
     for identity in dict.fromkeys(identities):
-        home = job_tables.home_of(apply.connection, queue, identity)
+        home = tables.home_of(apply.connection, queue, identity)
         if home is not None:
             group_id, _ = home
             if group_id not in queues:
                 queues[group_id] = _by_id(apply, group_id)
-            job = job_tables.find(apply.connection, group_id, identity)
+            job = tables.find(apply.connection, group_id, identity)
             assert job is not None, "it has a home"
             found.append((queues[group_id], job))
     return named if isinstance(named, Rejection) and not found else found
@@ -180,12 +180,12 @@ def _each(
 
 def by_name(apply: Apply, queue: Any) -> Queue | Rejection:
     """The queue of that name."""
-    found = lending.load(apply, QUEUE_PREFIX + queue) if isinstance(queue, str) else None
+    found = leasing_groups.load(apply, QUEUE_PREFIX + queue) if isinstance(queue, str) else None
     return found if isinstance(found, Queue) else unknown_queue(apply.connection, queue)
 
 
 def _by_id(apply: Apply, group_id: int) -> Queue:
-    queue = lending.load_by_id(apply, group_id)
+    queue = leasing_groups.load_by_id(apply, group_id)
     assert isinstance(queue, Queue), "the group of a job"
     return queue
 

@@ -5,11 +5,11 @@ from typing import Any, Final
 import apsw
 
 from pubsub.arguments import malformed
-from pubsub.jobs import job_tables
-from pubsub.jobs.job_tables import COLUMNS, Job
+from pubsub.jobs import tables
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.jobs.queues import unknown_queue
 from pubsub.jobs.states import NAMES
+from pubsub.jobs.tables import COLUMNS, Job
 from pubsub.limits import JOBS_FOUND_MAX, READ_ROWS_MAX
 from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean
@@ -32,7 +32,7 @@ def show(connection: apsw.Connection, queue: str, identity: int) -> dict[str, An
     if isinstance(found, Rejection):
         return found
     queue, job = found
-    content = job_tables.content_of(connection, identity)
+    content = tables.content_of(connection, identity)
     row: Any = connection.execute(
         "SELECT progress, log, result FROM job_notes WHERE id = ?", (identity,)
     ).fetchone()
@@ -49,7 +49,7 @@ def show(connection: apsw.Connection, queue: str, identity: int) -> dict[str, An
         "progress": progress,
         "log": log,
         "result": result,
-        "failures": [each._asdict() for each in job_tables.failures_of(connection, identity)],
+        "failures": [each._asdict() for each in tables.failures_of(connection, identity)],
     }
 
 
@@ -127,10 +127,10 @@ def _fitting(
 
 def _job(connection: apsw.Connection, queue: str, identity: int) -> tuple[str, Job] | Rejection:
     """A job of a queue, and where it is: it may have been moved."""
-    home = job_tables.home_of(connection, queue, identity)
+    home = tables.home_of(connection, queue, identity)
     if home is not None:
         group_id, queue = home
-        job = job_tables.find(connection, group_id, identity)
+        job = tables.find(connection, group_id, identity)
         assert job is not None, "it has a home"
         return queue, job
     if _group_id(connection, queue) is None:

@@ -6,11 +6,11 @@ from typing import Any, Final
 from pubsub.apply import Apply
 from pubsub.arguments import malformed
 from pubsub.events import JOB_MOVED, expand
-from pubsub.jobs import changes, job_tables, turns
-from pubsub.jobs.job_tables import Job
+from pubsub.jobs import changes, fairness, tables
 from pubsub.jobs.queue import Queue
 from pubsub.jobs.queues import is_full
 from pubsub.jobs.states import DEAD, HELD, READY, SCHEDULED
+from pubsub.jobs.tables import Job
 from pubsub.rejection import Rejection
 
 _CAN_GO: Final = (SCHEDULED, READY, HELD, DEAD)
@@ -33,7 +33,7 @@ def move(apply: Apply, queue: Any, identities: Any, to: Any) -> int | Rejection:
     going.sort(key=lambda each: each[1].id)  # those of an ordering key keep their order
     for home, job in going:
         if job.unique_key is not None and job.state != DEAD:
-            other = job_tables.unfinished(apply.connection, target.id, job.unique_key)
+            other = tables.unfinished(apply.connection, target.id, job.unique_key)
             if other is not None:
                 detail = f'job {other.id} of queue "{to}" has the unique key "{job.unique_key}"'
                 return Rejection("job_exists", f"{detail} of job {job.id}")
@@ -51,7 +51,7 @@ def _move(apply: Apply, home: Queue, target: Queue, job: Job) -> None:
     state = READY if job.state == HELD else job.state
     turn = 0
     if state == READY:
-        turn = turns.next_turn(apply.connection, target.id, job.priority, job.tenant)
+        turn = fairness.next_turn(apply.connection, target.id, job.priority, job.tenant)
     execute(  # One that failed goes on before the others of its key, if none there does so already.
         "UPDATE jobs SET group_id = ?1, state = ?2, turn = ?3, held_by = NULL, leads = leads AND"
         " NOT EXISTS(SELECT 1 FROM jobs WHERE group_id = ?1 AND order_key = ?4 AND leads = 1)"
@@ -71,6 +71,6 @@ def _move(apply: Apply, home: Queue, target: Queue, job: Job) -> None:
         )
     execute("INSERT OR IGNORE INTO job_moves VALUES(?, ?)", (job.id, home.queue))
     correlation, hops = execute("SELECT correlation, hops FROM jobs WHERE id = ?", (job.id,)).get
-    meta = job_tables.meta_of_fact(expand(apply.meta)[0], job.id, correlation, hops)
+    meta = tables.meta_of_fact(expand(apply.meta)[0], job.id, correlation, hops)
     apply.emit(JOB_MOVED, str(job.id), (target.queue, job.id, job.name, home.queue), meta)
     home.free(job.order_key, job.limit_key)

@@ -16,8 +16,7 @@ from pubsub.consumer_groups import group_tables
 from pubsub.consumer_groups.competing_tables import CompetingGroup, Pending, PendingFields
 from pubsub.consumer_groups.group_tables import Letter
 from pubsub.events import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand
-from pubsub.jobs import job_tables, turns
-from pubsub.jobs.job_tables import Job
+from pubsub.jobs import fairness, tables
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.jobs.states import (
     CANCELLED,
@@ -28,6 +27,7 @@ from pubsub.jobs.states import (
     READY,
     SCHEDULED,
 )
+from pubsub.jobs.tables import Job
 from pubsub.limits import JOB_FAILURES_MAX, JOBS_ENDED_MAX, JOBS_LOOKED_AT_MAX
 
 FROM_THE_END: Final = 10
@@ -203,7 +203,7 @@ class Queue(CompetingGroup):
     def failed(self, event: Pending, error: str, delay_ms: int | None = None) -> None:
         """An attempt failed: the next one comes, or this was the last."""
         job = self._job(event.revision)
-        policy = job_tables.content_of(self._apply.connection, job.id).policy
+        policy = tables.content_of(self._apply.connection, job.id).policy
         self._note_failure(job, error)
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
@@ -236,7 +236,7 @@ class Queue(CompetingGroup):
             self._end([job.id], CANCELLED)
             return
         if delay_ms:  # else it is given back, and whoever had it is not to blame
-            policy = job_tables.content_of(self._apply.connection, job.id).policy
+            policy = tables.content_of(self._apply.connection, job.id).policy
             if self._is_too_late(job, policy, delay_ms):
                 self._note_failure(job, TOO_LATE)
                 self._bury(job, TOO_LATE)
@@ -301,7 +301,7 @@ class Queue(CompetingGroup):
 
     def make_ready(self, job: Job) -> None:
         """Put a job among those that workers get."""
-        turn = turns.next_turn(self._apply.connection, self.id, job.priority, job.tenant)
+        turn = fairness.next_turn(self._apply.connection, self.id, job.priority, job.tenant)
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, due_ms = NULL, turn = ? WHERE id = ?", (READY, turn, job.id)
         )
@@ -353,7 +353,7 @@ class Queue(CompetingGroup):
         )
         actor, queue, topic = expand(self._apply.meta)[0], self.queue, _TOPICS[state]
         for identity, name, attempt, order_key, limit_key, unique_key, correlation, hops in rows:
-            meta = job_tables.meta_of_fact(actor, identity, correlation, hops)
+            meta = tables.meta_of_fact(actor, identity, correlation, hops)
             data = (queue, identity, name, attempt, *facts)
             self._apply.emit(topic, str(identity), data, meta)
             if order_key is not None or limit_key is not None:
@@ -366,7 +366,7 @@ class Queue(CompetingGroup):
     def _keep_while_unique(self, identity: int) -> None:
         """Keep an ended job until its `unique` window closes: its row is what holds the key."""
         apply = self._apply
-        unique_ms = job_tables.content_of(apply.connection, identity).policy.get("unique_ms")
+        unique_ms = tables.content_of(apply.connection, identity).policy.get("unique_ms")
         if unique_ms is not None:
             apply.connection.execute(
                 "UPDATE jobs SET due_ms = max(due_ms, submitted_ms + ?) WHERE id = ?",
@@ -374,7 +374,7 @@ class Queue(CompetingGroup):
             )
 
     def _job(self, identity: int) -> Job:
-        job = job_tables.find(self._apply.connection, self.id, identity)
+        job = tables.find(self._apply.connection, self.id, identity)
         assert job is not None, "a job that is leased is there"
         return job
 

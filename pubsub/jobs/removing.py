@@ -4,20 +4,20 @@ from typing import Any
 
 from pubsub import groups
 from pubsub.apply import Apply
-from pubsub.consumer_groups import group_tables, lending
-from pubsub.jobs import job_tables
-from pubsub.jobs.job_tables import COLUMNS, Job
+from pubsub.consumer_groups import group_tables, leasing_groups
+from pubsub.jobs import tables
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.jobs.queue import Queue
 from pubsub.jobs.queues import unknown_queue
 from pubsub.jobs.states import DEAD, RUNNING
+from pubsub.jobs.tables import COLUMNS, Job
 from pubsub.limits import JOBS_CHANGED_MAX
 from pubsub.rejection import Rejection
 
 
 def remove(apply: Apply, queue: Any) -> int | Rejection:
     """`queue.remove [queue]` -> how many of its jobs are left; 0: it is gone with the last ones."""
-    found = lending.load(apply, QUEUE_PREFIX + queue) if isinstance(queue, str) else None
+    found = leasing_groups.load(apply, QUEUE_PREFIX + queue) if isinstance(queue, str) else None
     if not isinstance(found, Queue):
         return unknown_queue(apply.connection, queue)
     connection = apply.connection
@@ -26,9 +26,9 @@ def remove(apply: Apply, queue: Any) -> int | Rejection:
         f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND state != ? ORDER BY id LIMIT ?",
         (found.id, RUNNING, JOBS_CHANGED_MAX),
     ).fetchall()
-    chosen = job_tables.deletable([Job(*row) for row in rows], apply.version)
+    chosen = tables.deletable([Job(*row) for row in rows], apply.version)
     if jobs <= JOBS_CHANGED_MAX and len(chosen) == len(rows):
-        job_tables.delete_queue(connection, found.id)
+        tables.delete_queue(connection, found.id)
         row = group_tables.load_group(connection, found.name)
         assert row is not None, "loaded above"
         groups.forget(apply, row)
@@ -40,6 +40,6 @@ def remove(apply: Apply, queue: Any) -> int | Rejection:
             found.dead_held -= group_tables.delete_letter(connection, found.id, job.id)
         elif job.ended_ms is None:
             found.cancel(job)  # others may wait for its keys
-    job_tables.delete(connection, found.id, [job.id for job in chosen])
+    tables.delete(connection, found.id, [job.id for job in chosen])
     found.store()
     return int(jobs) - len(chosen)

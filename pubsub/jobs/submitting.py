@@ -4,15 +4,15 @@ from typing import Any, Final
 
 from pubsub.apply import Apply
 from pubsub.arguments import malformed
-from pubsub.consumer_groups import lending
+from pubsub.consumer_groups import leasing_groups
 from pubsub.events import JOB_SUBMITTED, expand
-from pubsub.jobs import job_tables, turns
+from pubsub.jobs import fairness, tables
 from pubsub.jobs.changes import cancel_one
-from pubsub.jobs.job_tables import Content, Job
 from pubsub.jobs.options import CANCEL, OF_JOBS, POLICY, REFUSE, REPLACE, RETURN, problem_of
 from pubsub.jobs.queue import Queue
 from pubsub.jobs.queues import is_full, open_queue
 from pubsub.jobs.states import HELD, PRIORITIES, READY, SCHEDULED
+from pubsub.jobs.tables import Content, Job
 from pubsub.limits import DELAY_MS_MAX, JOBS_BYTES_MAX, JOBS_MAX
 from pubsub.rejection import Rejection
 
@@ -68,11 +68,11 @@ def _insert(
     queue, name = names
     identity = apply.revision + 1
     apply.emit(JOB_SUBMITTED, str(identity), (queue, identity, name), apply.meta)
-    size_bytes = job_tables.store_content(apply.connection, identity, content)
+    size_bytes = tables.store_content(apply.connection, identity, content)
     priority = PRIORITIES.index(options.get("priority") or _NORMAL)
     _, correlation, _, hops, _ = expand(apply.meta)
     tenant = options.get("tenant")
-    turn = 0 if delay_ms else turns.next_turn(apply.connection, group_id, priority, tenant)
+    turn = 0 if delay_ms else fairness.next_turn(apply.connection, group_id, priority, tenant)
     execute(
         "INSERT INTO jobs(id, group_id, name, state, priority, turn, due_ms, size_bytes, tenant,"
         " order_key, limit_key, limit_jobs, unique_key, correlation, hops, submitted_ms, attempt,"
@@ -100,11 +100,11 @@ def _known(apply: Apply, group_id: int, options: dict[str, Any]) -> Job | None:
     unique_key, unique_ms = options.get("unique_key"), options.get("unique_ms")
     if unique_key is None:
         return None
-    known = job_tables.unfinished(apply.connection, group_id, unique_key)
+    known = tables.unfinished(apply.connection, group_id, unique_key)
     if known is not None or unique_ms is None:
         return known
     row: Any = apply.connection.execute(
-        f"SELECT {job_tables.COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ?"
+        f"SELECT {tables.COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ?"
         " AND ended_ms > ?3 AND submitted_ms > ?3 ORDER BY id DESC LIMIT 1",
         (group_id, unique_key, apply.wall_ms - unique_ms),
     ).fetchone()
@@ -121,7 +121,7 @@ def _meet(
     if if_exists == REFUSE:
         detail = f'job {known.id} has the unique key "{known.unique_key}"'
         return Rejection("job_exists", detail)
-    queue = lending.load_by_id(apply, group_id)
+    queue = leasing_groups.load_by_id(apply, group_id)
     assert isinstance(queue, Queue), "the group of a job"
     if if_exists == CANCEL:
         cancel_one(apply, queue, known)

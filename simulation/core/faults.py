@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import TYPE_CHECKING
 
-from simulation.aimed import Script
 from simulation.core.process import Crashed
+from simulation.fault_scenarios import Script
 from simulation.faults import Faults
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from cluster.raft.snapshot import SnapshotSink
 from cluster.raft.stock import Message
 from simulation.core.disk import Platter
 from simulation.core.toy import ToyState
-from simulation.sky import EPOCH_MS
+from simulation.true_time import EPOCH_MS
 
 if TYPE_CHECKING:
     from simulation.core.world import World

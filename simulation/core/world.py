@@ -32,8 +32,8 @@ from simulation.history import History
 from simulation.invariants import Invariants
 from simulation.linearizability import Linearizable
 from simulation.options import Options
-from simulation.sky import EPOCH_MS, Sky
 from simulation.trace import Trace, kind_of
+from simulation.true_time import EPOCH_MS, Sky
 from simulation.violation import Violation
 
 LIVENESS_S = 20.0

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from simulation.aimed import Script
-from simulation.ambush import MOMENTS
+from simulation.fault_scenarios import Script
 from simulation.faults import CONDITION_S, Faults
+from simulation.triggered_faults import MOMENTS
 
 if TYPE_CHECKING:
     from simulation.node.hosts import Hosts

@@ -22,6 +22,7 @@ import trio
 from cluster.net import descriptors
 from cluster.net.byte_session import PeerIdentity
 from cluster.net.connecting import ATTEMPT_EVERY_S
+from cluster.net.keepalive import LOOK_EVERY_S, LOOKS, PROBE_EVERY_S, PROBES
 from cluster.net.network import (
     CONNECT_S,
     CONNECTIONS_MAX,
@@ -29,8 +30,7 @@ from cluster.net.network import (
     Listener,
     Session,
 )
-from cluster.net.silence import LOOK_EVERY_S, LOOKS, PROBE_EVERY_S, PROBES
-from cluster.security.holder import Kind
+from cluster.security.identity import Kind
 from cluster.security.tls import Subject
 from simulation.node.determinism import Scheduler
 

@@ -24,15 +24,15 @@ from cluster.net.network import Network
 from cluster.node.node import Node, Ports
 from cluster.raft.core import Core
 from cluster.raft.log import StorageFailed
-from cluster.storage.room import Disk
+from cluster.storage.disk_space import Disk
 from hooks.ports import Spawn
 from hooks.registry import Registry
 from simulation.node.determinism import Scheduler
 from simulation.node.links import Links
 from simulation.node.sqlite_disk import DISK_BYTES, SimulatedDisks
 from simulation.options import Options
-from simulation.sky import EPOCH_MS
 from simulation.trace import Trace
+from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 
 RESERVE_BYTES = 8 << 20  # of each disk: little, so that one is soon full without it

@@ -25,11 +25,11 @@ from cluster.raft.sqlite_log import SqliteLog
 from cluster.raft.stock import Message
 from pubsub.log import Batch
 from simulation.invariants import Invariants
-from simulation.node import labour
+from simulation.node import apply_cost
 from simulation.node.archive import Archive
 from simulation.node.cursors import Cursors
 from simulation.node.machine import Machine
-from simulation.sky import EPOCH_MS, Sky
+from simulation.true_time import EPOCH_MS, Sky
 from simulation.violation import Violation
 
 
@@ -129,7 +129,7 @@ class Observer:
         def watched_redial() -> None:  # called once the log is open, before the first tick
             self._watch_events(node)
             assert node.storage is not None, "its state is open by then"
-            labour.count(node.storage, machine.work_takes, self._keeping)
+            apply_cost.count(node.storage, machine.work_takes, self._keeping)
             self.look(machine)
             redial()
 

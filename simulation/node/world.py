@@ -32,23 +32,23 @@ from simulation.node.machine import Machine
 from simulation.node.models import Replica
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload
-from simulation.node.workloads.again import Again
 from simulation.node.workloads.consumers import Competing, Partitioned
 from simulation.node.workloads.debounced import Debounced
-from simulation.node.workloads.deliveries import Deliveries
+from simulation.node.workloads.delayed import Later
 from simulation.node.workloads.event_jobs import EventJobs
 from simulation.node.workloads.forwards import Forwards
 from simulation.node.workloads.hooks import Handlers
+from simulation.node.workloads.incoming_webhooks import Deliveries
 from simulation.node.workloads.job_handlers import JobHandlers
 from simulation.node.workloads.jobs import Jobs
-from simulation.node.workloads.later import Later
 from simulation.node.workloads.operator import Operator
 from simulation.node.workloads.publishers import Publishers
 from simulation.node.workloads.queues import Queues
 from simulation.node.workloads.redeliveries import Redeliveries
 from simulation.node.workloads.registers import Registers
+from simulation.node.workloads.replays import Again
 from simulation.node.workloads.requests import Requests
-from simulation.node.workloads.retained import Retained
+from simulation.node.workloads.retention import Retained
 from simulation.node.workloads.ring import Ring
 from simulation.node.workloads.schedule_files import ScheduleFiles
 from simulation.node.workloads.schedules import Schedules
@@ -60,8 +60,8 @@ from simulation.node.workloads.ttl import Ttl
 from simulation.node.workloads.vetoes import Vetoes
 from simulation.node.workloads.webhooks import Webhooks
 from simulation.options import Options
-from simulation.sky import EPOCH_MS
 from simulation.trace import Trace
+from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 
 BLAMES_THE_DISK = (StorageFailed, CorruptLog, CorruptState, DataDirError, ForgottenEntries)

@@ -34,9 +34,9 @@ from simulation.node.hosts import Hosts, agree
 from simulation.node.machine import Machine
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.options import Options
+from simulation.testing.failure_report import Story
 from simulation.testing.handlers import Attempts, HookModules
 from simulation.testing.outside import Outside
-from simulation.testing.story import Story
 
 if TYPE_CHECKING:
     from simulation.testing.cluster import Cluster

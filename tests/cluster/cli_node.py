@@ -17,7 +17,7 @@ from typer.core import TyperCommand, TyperGroup
 from typer.testing import CliRunner
 
 from cluster.cli.app import app
-from cluster.cli.late import Late
+from cluster.cli.lazy_commands import Late
 from cluster.config import NodeConfig, load
 from cluster.logs import NodeLog
 from cluster.node.daemon import RealPorts

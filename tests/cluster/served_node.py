@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from cluster.access.foreign_tokens import Provider
+from cluster.access.jwt_tokens import Provider
 from cluster.net.network import TcpNetwork
 from cluster.server import Server, ServerLimits
 from tests.cluster.fake_node import FakeNode

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from cluster.cli.devfile import DevCluster, write_note
-from cluster.cli.devnodes import prepare
+from cluster.cli.dev_file import DevCluster, write_note
+from cluster.cli.dev_nodes import prepare
 from cluster.machine import state
 from cluster.storage.datadir import DataDir
 from tests.cluster.cli_node import run, running_node
-from tests.cluster.test_storage import Home, loosen
+from tests.cluster.storage.test_storage import Home, loosen
 from tests.test_layers import ROOT
 
 WEBHOOK = """

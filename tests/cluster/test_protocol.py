@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cluster import protocol
 from cluster.errors import Malformed, Stopping, Unauthorized, VersionMismatch
 from cluster.protocol import ProtocolViolation, Reader
-from cluster.security.refusals import answer_in_plain
+from cluster.security.tls_errors import answer_in_plain
 
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 VALUES = st.recursive(

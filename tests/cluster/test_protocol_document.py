@@ -17,7 +17,8 @@ from cluster.machine.machine import Machine
 from cluster.machine.state import open_state
 from cluster.net.network import TcpNetwork
 from cluster.requests import MUTATIONS, REQUESTS, Kind
-from cluster.server import Server, ServerLimits, door
+from cluster.server import Server, ServerLimits
+from cluster.server import dispatch as server_dispatch
 from pubsub.events import SYSTEM_TOPICS, Event
 from tests.cluster.fake_node import FakeNode
 from tests.cluster.waiting import BOUND_S
@@ -95,7 +96,7 @@ def rows_of(name: str) -> list[str]:
     return re.findall(rf"^\| `{re.escape(name)}` \| ?(.*?) ?\| ", DOCUMENT, re.MULTILINE)
 
 
-@pytest.mark.parametrize("name", door.offered())
+@pytest.mark.parametrize("name", server_dispatch.offered())
 def test_every_request_is_documented_with_its_arguments(name: str) -> None:
     """Whatever a node serves stands in the document once, with as many arguments as it takes."""
     row = REQUESTS[name]
@@ -114,7 +115,7 @@ def test_every_request_is_documented_with_its_arguments(name: str) -> None:
 def test_every_row_names_a_function_that_takes_its_arguments(name: str) -> None:
     """A row is no import: what it names is there, and can be called as its kind says."""
     row = REQUESTS[name]
-    function = door.function_of(row)
+    function = server_dispatch.function_of(row)
     assert inspect.iscoroutinefunction(function) is (row.kind in (Kind.QUESTION, Kind.DEED))
     before = {Kind.DEED: 2, Kind.STREAM: 3, Kind.AWAITED: 3}.get(row.kind, 1) + row.function.count(
         ":Machine."

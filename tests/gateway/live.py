@@ -17,8 +17,8 @@ from cluster.node.node import Node
 from cluster.requests import REQUESTS, Kind
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import PATIENCE_S
+from tests.gateway.test_access_limits import until
 from tests.gateway.test_api import Answer, Api
-from tests.gateway.test_reach import until
 from tests.real.ports import free_port_numbers
 
 INCOMING: Final = "/hooks/in"

@@ -18,7 +18,7 @@ from websockets.typing import Subprotocol
 from cluster.access.operator_token import FILE
 from cluster.gateway.call import PREFIX
 from cluster.security.certs import create_authority, issue
-from cluster.security.holder import Kind
+from cluster.security.identity import Kind
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import PATIENCE_S, gateway_process
 from tests.real.ports import free_port_numbers

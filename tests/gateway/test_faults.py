@@ -13,7 +13,7 @@ from websockets.sync.client import connect
 from cluster.gateway.call import STREAM_PATH
 from tests.gateway.gateways import PATIENCE_S
 from tests.gateway.live import Live, head, live_gateway
-from tests.gateway.test_reach import until
+from tests.gateway.test_access_limits import until
 
 PLANTED = """
 import logging

@@ -28,7 +28,8 @@ from cluster.gateway import openapi
 from cluster.gateway.call import PREFIX, STREAM_PATH
 from cluster.gateway.routes import BYTES, ROUTES, Route
 from cluster.gateway.schemas import OBJECT, of_argument
-from hooks.configuration import keys, vetoes
+from hooks.configuration import keys
+from hooks.vetoes import config as veto_config
 from pubsub import exact_json
 from pubsub.exact_json import Number as Verbatim
 from tests.gateway.examples import METHODS, RECEIVER, Example, Walk, parse_example
@@ -68,7 +69,7 @@ HEADERS = (
     "Idempotency-Key", "If-Match", "If-None-Match", "Last-Event-ID", "Origin", "Upgrade",
     "Tremula-Break-Glass", "X-Forwarded-For", "X-Request-Id",
 )  # fmt: skip
-UNLISTED = {"definition": [*keys.KEYS, "secret", "body"], "rule": [*vetoes.KEYS]}
+UNLISTED = {"definition": [*keys.KEYS, "secret", "body"], "rule": [*veto_config.KEYS]}
 """The options of the objects whose refusals do not list them."""
 
 

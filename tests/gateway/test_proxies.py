@@ -23,7 +23,7 @@ from websockets.sync.client import connect
 
 from cluster.gateway.call import PREFIX
 from cluster.security.certs import create_authority, issue
-from cluster.security.holder import Kind
+from cluster.security.identity import Kind
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import PATIENCE_S, gateway_process
 from tests.real.ports import free_port_numbers

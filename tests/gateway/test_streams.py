@@ -13,9 +13,9 @@ from typing import cast
 
 import pytest
 
-from cluster.client.answers import Event
 from cluster.client.asyncio import AsyncioSubscription
 from cluster.client.blocking import Client, open_client
+from cluster.client.results import Event
 from cluster.gateway.streams import CREDITS, messages
 from hooks.effects import publish
 from tests.cluster.cli_node import running_node

@@ -7,21 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from cluster.machine import access, kv
+from cluster.access import state as access_state
+from cluster.machine import kv
 from cluster.machine.machine import Machine
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir
 from cluster.storage.storage import Storage
 from hooks.events.publisher import payload
-from hooks.replicated import (
-    deliveries,
-    endpoints,
-    failing,
-    registrations,
-    schedules,
-    settings,
-    vetoes,
-)
+from hooks.replicated import registrations, settings
+from hooks.schedules import state as schedule_state
+from hooks.vetoes import state as veto_state
+from hooks.webhooks import attempt_log, failure_state
+from hooks.webhooks import state as webhook_state
 from pubsub import groups, log, retention
 from pubsub.consumer_groups import dead_letters
 from pubsub.jobs import listing
@@ -74,7 +71,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     assert all(isinstance(payload(event), dict) for event in events)
     check_groups(machine)
     check_switches(machine)
-    found = schedules.page(machine.connection)
+    found = schedule_state.page(machine.connection)
     expected_schedules = [("declared", False), ("paused", True), ("yearly", False)]
     if machine.entry_version < 6:
         expected_schedules = []
@@ -91,8 +88,8 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
     if machine.entry_version >= 9:
         check_requests(machine)
         check_webhooks(machine)
-        assert failing.is_failing(machine.connection, "tell")
-        off, totals = vetoes.listing(machine.connection)
+        assert failure_state.is_failing(machine.connection, "tell")
+        off, totals = veto_state.listing(machine.connection)
         assert (off.rule.mode, off.enabled, totals.refused) == ("warn", False, 1)
         assert machine.vetoes is not None
         assert [rule.name for rule in machine.vetoes.rules] == ["totals"]
@@ -153,9 +150,9 @@ def check_jobs(machine: Machine) -> None:
 
 def check_access(machine: Machine) -> None:
     """Tokens in every state, a certificate with a row, and who made them."""
-    standing = access.standing(machine.connection)
+    standing = access_state.standing(machine.connection)
     assert standing.is_on
-    rows = {row.name: row for row in access.rows(machine.connection)}
+    rows = {row.name: row for row in access_state.rows(machine.connection)}
     assert list(rows) == ["ci", "old", "operator", "web"]
     assert rows["old"].is_revoked
     assert rows["ci"].old_hash is not None
@@ -171,7 +168,7 @@ def check_access(machine: Machine) -> None:
 def check_authors_and_certificates(machine: Machine) -> None:
     """Before format 10 no authors were recorded, and every certificate was an admin."""
     authors = machine.connection.execute("SELECT kind, name, actor FROM authors").fetchall()
-    role = access.certificate_role(machine.connection)
+    role = access_state.certificate_role(machine.connection)
     if machine.entry_version < 10:
         assert (authors, role) == ([], "admin")
     else:
@@ -194,7 +191,7 @@ def check_requests(machine: Machine) -> None:
 
 def check_webhooks(machine: Machine) -> None:
     """One with two secrets, and the attempts at another one."""
-    (webhook,) = endpoints.load(machine.connection)
+    (webhook,) = webhook_state.load(machine.connection)
     assert (webhook.id, webhook.version, webhook.actor) == ("ep_shop", 2, "anonymous")
     (new, new_until_ms), (old, old_until_ms) = webhook.contents["secret_file"]
     assert new.startswith("whsec_")
@@ -202,7 +199,7 @@ def check_webhooks(machine: Machine) -> None:
     assert new_until_ms is None
     assert old_until_ms > webhook.created_ms
     assert groups.describe(machine.connection, "hook.ep_shop") is not None
-    attempts = deliveries.page(machine.connection, "tell", None, 100)
+    attempts = attempt_log.page(machine.connection, "tell", None, 100)
     assert attempts[-1]["attempt"] == 1
     assert "127.0.0.1:1" in attempts[-1]["error"]
 
@@ -226,7 +223,7 @@ def test_a_golden_state_goes_on_with_what_came_later(golden: Path, tmp_path: Pat
     driver = Driver(path)
     driver.wall_ms, driver.elapsed_ms = driver.machine.wall_ms, driver.machine.elapsed_ms
     known = registrations.load(driver.connection).keys()
-    own = {webhook.id for webhook in endpoints.load(driver.connection)}  # that need no node
+    own = {webhook.id for webhook in webhook_state.load(driver.connection)}  # that need no node
     before = driver.machine.revision + len(known - own)  # removed soon
     policy = {
         "name": "audit", "pattern": "jobs.>", "version": 1, "type": "shell", "scope": "cluster",

@@ -14,17 +14,10 @@ import trio
 
 from hooks.conditions.evaluator import Evaluator
 from hooks.ports import Unavailable
-from hooks.replicated import (
-    completion,
-    deliveries,
-    endpoints,
-    failing,
-    handler_groups,
-    registrations,
-    settings,
-    switches,
-)
+from hooks.replicated import completion, handler_groups, registrations, settings, switches
 from hooks.replicated.trigger import trigger
+from hooks.webhooks import attempt_log, failure_state
+from hooks.webhooks import state as webhook_state
 from pubsub import events, groups, log, retention
 from pubsub.apply import Apply
 from pubsub.consumer_groups import dead_letters, replays
@@ -49,10 +42,10 @@ class FakeCluster:
             groups.SCHEMA,
             retention.SCHEMA,
             registrations.SCHEMA,
-            failing.SCHEMA,
+            failure_state.SCHEMA,
             settings.SCHEMA,
-            endpoints.SCHEMA,
-            deliveries.SCHEMA,
+            webhook_state.SCHEMA,
+            attempt_log.SCHEMA,
             "CREATE TABLE kv(key TEXT PRIMARY KEY, value)",
         ):
             self.connection.execute(schema).fetchall()
@@ -78,7 +71,7 @@ class FakeCluster:
             "hook.enable": switches.enable,
             "hook.disable": switches.disable,
             "hook.forget": switches.forget,
-            "hook.failing": failing.note,
+            "hook.failing": failure_state.note,
             "hook.settings": settings.change,
             "dlq.redrive": dead_letters.redrive,
             "replay.start": replays.start,

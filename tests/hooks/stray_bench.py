@@ -8,8 +8,8 @@ from pathlib import Path
 
 import trio
 
+from hooks.handlers.orphans import Strays
 from hooks.handlers.shell import ShellRunner
-from hooks.handlers.strays import Strays
 from tests.hooks.waiting import is_alive, until
 from tests.hooks.workbench import ListLog, attempt, definition
 

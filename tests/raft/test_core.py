@@ -6,9 +6,9 @@ import pytest
 
 from cluster.errors import LeaderChanged, NoLeader, NotLeader
 from cluster.machine import operations
+from cluster.raft.batch_delay import GATHER_S
 from cluster.raft.core import UNAPPLIED_ENTRIES_MAX, Bounds
-from cluster.raft.gathering import GATHER_S
-from cluster.raft.leading import COMMIT_NOTICE_S
+from cluster.raft.leader import COMMIT_NOTICE_S
 from cluster.raft.log import ForgottenEntries
 from tests.raft.ensemble import TIMING, Ensemble, led
 

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from cluster.raft.membership import Membership
 from cluster.raft.peers import MAGIC, VERSION, Hello, Refusal, decode, objection, stands_in
-from cluster.security.holder import Kind
-from cluster.security.refusals import answer_in_plain
+from cluster.security.identity import Kind
 from cluster.security.tls import SPEAKS_TLS, Subject
+from cluster.security.tls_errors import answer_in_plain
 from tests.raft.ensemble import member
 
 CLUSTER = "c1"

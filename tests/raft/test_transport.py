@@ -11,9 +11,9 @@ import msgpack
 import trio
 from trio.testing import MockClock
 
-from cluster.net.silence import LOOK_EVERY_S
+from cluster.net.keepalive import LOOK_EVERY_S
 from cluster.raft import peers
-from cluster.raft.dialling import HALF_LINK_S, REDIAL_MAX_S
+from cluster.raft.dialer import HALF_LINK_S, REDIAL_MAX_S
 from cluster.raft.membership import Membership
 from cluster.raft.peers import GROUP, Hello, Refusal
 from cluster.raft.stock import Message

@@ -26,12 +26,12 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from cluster.cli.devnodes import is_ready
+from cluster.cli.dev_nodes import is_ready
 from cluster.client import Client, ClientOptions, open_client
 from cluster.config import Address
 from cluster.errors import TremulaError
 from cluster.security.certs import create_authority, issue
-from cluster.security.holder import Kind
+from cluster.security.identity import Kind
 from cluster.security.tls import client_context
 from tests.real.ports import HOST, Ports, free_ports
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.cli.devfile import DevCluster, note_path, read_note
-from cluster.cli.devnodes import prepare
+from cluster.cli.dev_file import DevCluster, note_path, read_note
+from cluster.cli.dev_nodes import prepare
 from tests.real.processes import eventually
 
 CLUSTER = (sys.executable, "-P", "-m", "cluster.cli")

@@ -11,8 +11,8 @@ from cluster.client import Client
 from cluster.errors import Rejected
 from hooks.control.stage import Row, merge
 from hooks.events.catalogue import CATALOGUE
+from tests.real.all_events import Story, reload, settings
 from tests.real.processes import NAMES, eventually
-from tests.real.story import Story, reload, settings
 
 WRITERS = ("python", "command")  # of deeds
 LEADING = ("python-leading", "command-leading")

@@ -22,7 +22,7 @@ keepalive_ms = 500
 lease_margin_ms = 500
 
 [hooks]
-modules = ["tests.real.tempers"]
+modules = ["tests.real.sample_handlers"]
 """
 EVENTS = 600
 KEYS = 30

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 
 import trio
 
-from cluster.client.answers import Reply
+from cluster.client.results import Reply
 from tests.real.ports import HOST
 from tests.real.processes import ROOT, RealCluster, eventually
 

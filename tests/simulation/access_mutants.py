@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import cluster.server.admission
-from cluster.machine import access
+from cluster.access import state as access_state
 from cluster.server.admission import Admission
 from cluster.server.authorizer import Authorizer
 from tests.simulation.mutant import Mutant
@@ -16,7 +16,7 @@ LAGGING = {**TOKENS, "faults": {"slow_link": 1.0}, "fault_rate": 1.0}
 
 def a_new_secret_revives_a_token(patch: pytest.MonkeyPatch) -> None:
     """Whoever rotates a revoked token has it back."""
-    patch.setattr(access, "_refusal_of_revoked", lambda row: None)
+    patch.setattr(access_state, "_refusal_of_revoked", lambda row: None)
 
 
 def connections_outlive_their_tokens(patch: pytest.MonkeyPatch) -> None:
@@ -30,8 +30,10 @@ def nodes_do_not_hear_of_changes(patch: pytest.MonkeyPatch) -> None:
     class Deaf:
         """The module, whose number stands still."""
 
-        NO_ROLE = access.NO_ROLE
-        standing = staticmethod(lambda connection: access.standing(connection)._replace(changes=0))
+        NO_ROLE = access_state.NO_ROLE
+        standing = staticmethod(
+            lambda connection: access_state.standing(connection)._replace(changes=0)
+        )
         changes = staticmethod(lambda connection: 0)
 
     patch.setattr(cluster.server.admission, "access", Deaf)

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from cluster.node.hooks import forwarded, forwarding
-from cluster.node.hooks.forwarded import Place
+from cluster.forwarding import handler, plan
+from cluster.forwarding.plan import Place
 from hooks import effects
 from hooks.delivery import Delivery
 from tests.simulation.mutant import Mutant, edit
@@ -22,28 +22,26 @@ def a_forward_doubles_after_a_crash(patch: pytest.MonkeyPatch) -> None:
     def fresh(deliveries: Iterable[Delivery], place: Place) -> list[Delivery]:
         return list(deliveries)
 
-    patch.setattr(forwarded, "fresh", fresh)
+    patch.setattr(plan, "fresh", fresh)
 
 
 def a_late_request_still_counts(patch: pytest.MonkeyPatch) -> None:
     """The place may have moved since it was read."""
-    patch.setattr(
-        forwarding, "compare", lambda *_: effects.compare("nobody", "mod_revision", "=", 0)
-    )
+    patch.setattr(handler, "compare", lambda *_: effects.compare("nobody", "mod_revision", "=", 0))
 
 
 FORWARD_MUTANTS = [
     Mutant(a_forward_doubles_after_a_crash, "forwarded twice", pinned=FORWARDS),
     Mutant(a_late_request_still_counts, "forwarded twice", pinned=FORWARDS),
     Mutant(
-        edit("an_event_goes_in_a_circle", forwarded.published, "target in path or ", ""),
+        edit("an_event_goes_in_a_circle", plan.published, "target in path or ", ""),
         "forwarded twice or in vain",
         pinned=FORWARDS,
     ),
     Mutant(
         edit(
             "a_replay_is_deduplicated",
-            forwarded.published,
+            plan.published,
             "None if delivery.replayed else origin",
             "origin",
         ),
@@ -52,14 +50,14 @@ FORWARD_MUTANTS = [
         begin=2,
     ),
     Mutant(
-        edit("a_change_is_sent_back", forwarding._mirror, " or target_id in path", ""),
+        edit("a_change_is_sent_back", handler._mirror, " or target_id in path", ""),
         "mirror forwarded twice or in vain",
         pinned=FORWARDS,
     ),
     Mutant(
         edit(
             "a_mirrored_key_never_expires",
-            forwarded._put,
+            plan._put,
             "put(key, value, ttl_ms=left_ms)",
             "put(key, value)",
         ),
@@ -69,7 +67,7 @@ FORWARD_MUTANTS = [
     Mutant(
         edit(
             "the_copy_skips_new_keys",
-            forwarded.missing,
+            plan.missing,
             "other is None or other.value != each.value or not _end_alike(other, each)",
             "other is not None and other.value != each.value",
         ),
@@ -80,7 +78,7 @@ FORWARD_MUTANTS = [
     Mutant(
         edit(
             "a_trigger_copies_nothing",
-            forwarding._mirror,
+            handler._mirror,
             " or any(each.triggered for each in new)",
             "",
         ),

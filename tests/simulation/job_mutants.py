@@ -7,16 +7,16 @@ from typing import Any
 import pytest
 
 import cluster.storage.storage
-from cluster.client.working import Work
+from cluster.client.job_worker import Work
 from hooks.execution.checkpoints import Checkpoints
 from hooks.jobs.attempts import JobAttempts
 from hooks.jobs.pool import Pool
 from hooks.jobs.workers import Workers
-from hooks.replicated import schedule_files
+from hooks.schedules import file_state
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing, competing_leases, competing_settle
 from pubsub.consumer_groups.competing_tables import CompetingGroup
-from pubsub.jobs import changes, moving, submitting, turns
+from pubsub.jobs import changes, fairness, moving, submitting
 from pubsub.jobs.queue import Queue
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.node_mutants import any_token_settles
@@ -80,17 +80,17 @@ def jobs_leave_the_cursor_behind(patch: pytest.MonkeyPatch) -> None:
 
 def every_file_counts(patch: pytest.MonkeyPatch) -> None:
     """A node that gets an old copy of the file puts the schedule back."""
-    patch.setattr(schedule_files, "_counts", lambda *said: True)
+    patch.setattr(file_state, "_counts", lambda *said: True)
 
 
 def the_first_file_without_it_ends_a_schedule(patch: pytest.MonkeyPatch) -> None:
     """Others still have it."""
-    forget = schedule_files._forget
+    forget = file_state._forget
 
     def forget_all(apply: Apply, node: str, name: str, said: Any) -> str:
         return forget(apply, node, name, {node: b""} if node in said else {})
 
-    patch.setattr(schedule_files, "_forget", forget_all)
+    patch.setattr(file_state, "_forget", forget_all)
 
 
 JOB_MUTANTS = [
@@ -137,7 +137,7 @@ JOB_MUTANTS = [
         "every tenth job", pinned=QUEUES,
     ),
     Mutant(
-        edit("a_tenant_keeps_its_turn", turns.next_turn,
+        edit("a_tenant_keeps_its_turn", fairness.next_turn,
              "turn + 1", "turn"),
         "tenants take turns|in order of submission", pinned=QUEUES,
     ),

@@ -27,7 +27,7 @@ import pubsub.consumer_groups.membership
 import pubsub.retention
 from cluster.machine import kv
 from cluster.machine.registry import OPERATIONS
-from cluster.members.addressbook import AddressBook
+from cluster.members.address_book import AddressBook
 from cluster.raft.clock import ClusterClock
 from cluster.raft.core import Core
 from cluster.raft.sqlite_log import SqliteLog
@@ -37,7 +37,7 @@ from hooks.execution.partition import Item, PartitionWork
 from hooks.execution.progress import Checkpoint, Progress
 from hooks.execution.service import HookService
 from hooks.execution.work import HandlerWork
-from hooks.replicated import schedules
+from hooks.schedules import state as schedule_state
 from pubsub.apply import Apply
 from pubsub.consumer_groups.addressing import ADDRESSED
 from pubsub.consumer_groups.assignment import Partition, assign
@@ -401,7 +401,7 @@ def a_new_leader_hurries_delayed_events(patch: pytest.MonkeyPatch) -> None:
 
 def a_slot_fires_for_every_leader(patch: pytest.MonkeyPatch) -> None:
     """Two propose each slot, as leaders of neighbouring terms may, and both are believed."""
-    fire, operation = schedules._fire, OPERATIONS["schedule.fire"]
+    fire, operation = schedule_state._fire, OPERATIONS["schedule.fire"]
 
     def believe(apply: Any, name: str, slot_ms: int, *rest: Any) -> bool:
         apply.connection.execute(
@@ -412,7 +412,7 @@ def a_slot_fires_for_every_leader(patch: pytest.MonkeyPatch) -> None:
     def fire_both(apply: Apply, firings: Any) -> Any:
         return operation.function(apply, [*firings, *firings])
 
-    patch.setattr(schedules, "_fire", believe)
+    patch.setattr(schedule_state, "_fire", believe)
     patch.setitem(OPERATIONS, "schedule.fire", operation._replace(function=fire_both))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.node import timekeeper
+from cluster.node import timers
 from cluster.server.replies import Replies
 from pubsub.publishing import replies
 from tests.simulation.mutant import Mutant, edit
@@ -15,8 +15,8 @@ REQUESTS = {**QUIET, "workloads": ("requests",)}
 
 def a_waiter_that_went_away_is_kept(patch: pytest.MonkeyPatch) -> None:
     """Only who fetches a reply ends a request."""
-    due = [each for each in timekeeper.FALLS_DUE if each.operation != "reply.expire"]
-    patch.setattr(timekeeper, "FALLS_DUE", tuple(due))
+    due = [each for each in timers.FALLS_DUE if each.operation != "reply.expire"]
+    patch.setattr(timers, "FALLS_DUE", tuple(due))
 
 
 REQUEST_MUTANTS = [

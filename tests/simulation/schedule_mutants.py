@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from cluster.node import schedules as node_schedules
-from hooks.replicated import schedules
+from cluster.schedules import admin as node_schedules
 from hooks.schedules import firing, timing
+from hooks.schedules import state as schedule_state
 from tests.simulation.mutant import Mutant, edit
 
 SCHEDULES = {"workloads": ("schedules",)}
 
 SCHEDULE_MUTANTS = [
     Mutant(
-        edit("a_slot_fires_early", schedules._fire,
+        edit("a_slot_fires_early", schedule_state._fire,
              "(fires_ms or slot_ms) > apply.wall_ms", "False"),
         "fired early", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("a_stale_firing_counts", schedules._fire,
+        edit("a_stale_firing_counts", schedule_state._fire,
              "schedule.slot_ms != slot_ms", "False"),
         "paused or over|or its pause|went from slot", pinned=SCHEDULES, begin=1,
     ),
@@ -56,27 +56,27 @@ SCHEDULE_MUTANTS = [
         "the first slot of|fired .* of the slots", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("a_schedule_fires_once_more", schedules._fire,
+        edit("a_schedule_fires_once_more", schedule_state._fire,
              "(fires_ms is not None) >= times", "(fires_ms is not None) > times"),
         "shows: .*slot_ms|fired .* of the slots", pinned=SCHEDULES,
     ),
     Mutant(
-        edit("a_change_ends_a_pause", schedules.store,
+        edit("a_change_ends_a_pause", schedule_state.store,
              "known is not None and known.is_paused", "False"),
         "shows: .*slot_ms", pinned=SCHEDULES, begin=1,
     ),
     Mutant(
-        edit("a_pause_comes_one_failure_late", schedules._count,
+        edit("a_pause_comes_one_failure_late", schedule_state._count,
              "if failures ==", "if failures - 1 =="),
         "is_paused|or its pause", pinned=SCHEDULES, begin=1,
     ),
     Mutant(
-        edit("a_success_keeps_the_failures", schedules._count,
+        edit("a_success_keeps_the_failures", schedule_state._count,
              "if schedule.failures:", "if False:"),
         "'failures'", pinned=SCHEDULES, begin=1,
     ),
     Mutant(
-        edit("effects_apply_one_by_one", schedules._act,
+        edit("effects_apply_one_by_one", schedule_state._act,
              "run_together(apply, operations)", "[apply.run(*each) for each in operations][-1]"),
         "the events of", pinned=SCHEDULES,
     ),

@@ -11,7 +11,7 @@ from cluster.client import Client
 from cluster.errors import DiskFull, Rejected, Timeout
 from cluster.limits import INTEGER_MAX
 from cluster.machine import transactions
-from cluster.storage.room import Room
+from cluster.storage.disk_space import Room
 from simulation.node.machine import RESERVE_BYTES
 from simulation.node.workloads.operator import Operator
 from simulation.node.world import World

@@ -10,17 +10,18 @@ import pytest
 import trio
 
 from cluster.machine import machine as machine_module
-from cluster.machine import vetoes
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, REFUSE
-from cluster.node.vetoes import Vetoes
-from cluster.vetoes import asking, gate, judging
-from cluster.vetoes.asked import Item
+from cluster.vetoes import evaluation as veto_evaluation
+from cluster.vetoes import gate, rule_calls
+from cluster.vetoes import operations as veto_operations
 from cluster.vetoes.key_states import KeyStates
+from cluster.vetoes.node_rules import Vetoes
+from cluster.vetoes.proposed_changes import Item
 from hooks.conditions.evaluation import Evaluation
 from hooks.conditions.evaluator import Evaluator
-from hooks.replicated import vetoes as rules
 from hooks.vetoes import rule as rule_module
+from hooks.vetoes import state as rules
 from hooks.vetoes.rule import Mode, OnFailure, Rule
 from tests.simulation.mutant import Mutant, Plant
 
@@ -47,17 +48,17 @@ def a_new_leader_forgets_the_rules(patch: pytest.MonkeyPatch) -> None:
 
 def a_verdict_is_good_for_every_revision(patch: pytest.MonkeyPatch) -> None:
     """Whatever the key has become since it was looked at."""
-    patch.setattr(vetoes, "_has_moved", lambda apply, key, revision: False)
+    patch.setattr(veto_operations, "_has_moved", lambda apply, key, revision: False)
 
 
 def a_verdict_is_good_for_every_rule(patch: pytest.MonkeyPatch) -> None:
     """Also for one that nobody had made then."""
-    patch.setattr(vetoes, "_is_overtaken", lambda standing, version: not version)
+    patch.setattr(veto_operations, "_is_overtaken", lambda standing, version: not version)
 
 
 def what_nobody_judged_passes(patch: pytest.MonkeyPatch) -> None:
     """A node that has not heard of a rule writes what it forbids."""
-    patch.setattr(vetoes, "is_concerned", lambda standing, name, args: False)
+    patch.setattr(veto_operations, "is_concerned", lambda standing, name, args: False)
 
 
 def a_lagging_node_refuses_by_a_stale_key(patch: pytest.MonkeyPatch) -> None:
@@ -140,8 +141,10 @@ def a_costly_condition_is_true(patch: pytest.MonkeyPatch) -> None:
 def a_node_keeps_its_first_rules(patch: pytest.MonkeyPatch) -> None:
     """A changed condition stays compiled under the rule's name."""
     compiled: dict[str, Any] = {}
-    make = judging._Condition
-    patch.setattr(judging, "_Condition", lambda rule: compiled.setdefault(rule.name, make(rule)))
+    make = veto_evaluation._Condition
+    patch.setattr(
+        veto_evaluation, "_Condition", lambda rule: compiled.setdefault(rule.name, make(rule))
+    )
 
 
 def a_disabled_rule_stays_active(patch: pytest.MonkeyPatch) -> None:
@@ -183,7 +186,7 @@ def handlers_are_refused(patch: pytest.MonkeyPatch) -> None:
 
 def a_rewritten_value_is_not_written(patch: pytest.MonkeyPatch) -> None:
     """What the rule returns is dropped."""
-    patch.setattr(asking, "_rewritten", lambda item, effects: None)
+    patch.setattr(rule_calls, "_rewritten", lambda item, effects: None)
 
 
 def an_override_leaves_no_event(patch: pytest.MonkeyPatch) -> None:

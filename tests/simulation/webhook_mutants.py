@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 
 from cluster.client import Client
-from cluster.gateway import deliveries, incoming
-from cluster.gateway.deliveries import Published
-from cluster.node import webhooks
-from hooks.configuration import webhook_settings
+from cluster.gateway import incoming_events, incoming_webhooks
+from cluster.gateway.incoming_events import Published
+from cluster.webhooks import admin as webhook_admin
 from hooks.effects import Effect, put
 from hooks.execution.shaping import Shaping
 from hooks.execution.work import HandlerWork
-from hooks.replicated import deliveries as history
-from hooks.replicated import endpoints, failing
-from hooks.webhooks import delivering, forms, kept, senders
+from hooks.webhooks import attempt_log as history
+from hooks.webhooks import failure_state, formats, incoming_signatures, secret_files, sending
+from hooks.webhooks import settings as webhook_settings
+from hooks.webhooks import state as webhook_state
 from tests.simulation.mutant import Mutant, edit
 
 QUIET = {
@@ -32,34 +32,34 @@ def a_replay_is_looked_for_first(patch: pytest.MonkeyPatch) -> None:
     async def publish_in_two_steps(
         client: Client, path: str, known_by: str, event: Effect, *, timeout_ms: int | None = None
     ) -> Published:
-        place = f"{deliveries.RECEIVED}{path}/{known_by}"
+        place = f"{incoming_events.RECEIVED}{path}/{known_by}"
         found = await client.get(place, timeout_ms=timeout_ms)
         if found is not None:
             return Published(found.create_revision + 1, place, None)
         done = await client.txn([], [put(place, b""), event], timeout_ms=timeout_ms)
         return Published(int(done.results[1]), place, None)
 
-    patch.setattr(incoming, "publish_once", publish_in_two_steps)
+    patch.setattr(incoming_webhooks, "publish_once", publish_in_two_steps)
 
 
 def replays_are_forgotten_soon(patch: pytest.MonkeyPatch) -> None:
     """While the sender still repeats them."""
-    patch.setattr(deliveries, "REMEMBERED_MS", 1_000)
+    patch.setattr(incoming_events, "REMEMBERED_MS", 1_000)
 
 
 WEBHOOK_MUTANTS = [
     Mutant(
-        edit("a_retired_secret_still_signs", kept.lines, "now_ms < until_ms", "True"),
+        edit("a_retired_secret_still_signs", secret_files.lines, "now_ms < until_ms", "True"),
         "active secrets|did not happen",
         pinned=WEBHOOKS,
     ),
     Mutant(
-        edit("a_rotation_has_no_overlap", webhooks.rotate, "if until > now_ms", "if False"),
+        edit("a_rotation_has_no_overlap", webhook_admin.rotate, "if until > now_ms", "if False"),
         "active secrets|did not happen",
         pinned=WEBHOOKS,
     ),
     Mutant(
-        edit("a_batch_has_the_id_of_its_last_event", forms.message_id, "count == 1", "True"),
+        edit("a_batch_has_the_id_of_its_last_event", formats.message_id, "count == 1", "True"),
         "reuses the webhook-id",
         pinned=WEBHOOKS,
     ),
@@ -81,7 +81,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "a_lost_connection_is_final",
-            delivering.Webhooks.run,
+            sending.Webhooks.run,
             "TryAgain(str(error))",
             "Refused(str(error))",
         ),
@@ -91,7 +91,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "retry_after_is_ignored",
-            delivering._refused,
+            sending._refused,
             "TryAgain(what, after_ms,",
             "TryAgain(what, None,",
         ),
@@ -102,7 +102,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "an_overloaded_receiver_gets_more",
-            delivering._refused,
+            sending._refused,
             "answer.status in _SLOWER",
             "False",
         ),
@@ -110,14 +110,14 @@ WEBHOOK_MUTANTS = [
         pinned=WEBHOOKS,
     ),
     Mutant(
-        edit("a_receiver_cannot_disable", delivering.Webhooks.run, 'wish == "disable"', "False"),
+        edit("a_receiver_cannot_disable", sending.Webhooks.run, 'wish == "disable"', "False"),
         "stayed enabled",
         pinned=WEBHOOKS,
     ),
     Mutant(
         edit(
             "a_new_url_needs_no_proof",
-            webhooks.update,
+            webhook_admin.update,
             'merged["url"] != known.definition["url"]',
             "False",
         ),
@@ -132,7 +132,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "a_success_does_not_end_the_count",
-            failing.note,
+            failure_state.note,
             '"DELETE FROM failing_handlers WHERE name = ?"',
             '"SELECT ?"',
         ),
@@ -140,12 +140,22 @@ WEBHOOK_MUTANTS = [
         pinned=WEBHOOKS,
     ),
     Mutant(
-        edit("the_warning_gives_no_time", failing._step, "now_ms - warned_ms >= notice_ms", "True"),
+        edit(
+            "the_warning_gives_no_time",
+            failure_state._step,
+            "now_ms - warned_ms >= notice_ms",
+            "True",
+        ),
         "timely warning|after a success",
         pinned=WEBHOOKS,
     ),
     Mutant(
-        edit("recover_skips_its_first_millisecond", webhooks.recover, ">= since_ms", "> since_ms"),
+        edit(
+            "recover_skips_its_first_millisecond",
+            webhook_admin.recover,
+            ">= since_ms",
+            "> since_ms",
+        ),
         "left dead letter",
         pinned=WEBHOOKS,
         begin=3,
@@ -153,7 +163,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "enable_ignores_its_start",
-            webhooks.enable,
+            webhook_admin.enable,
             '"hook.enable", [webhook, start]',
             '"hook.enable", [webhook, None]',
         ),
@@ -163,8 +173,8 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "the_history_outlives_its_webhook",
-            endpoints.delete,
-            "deliveries.forget(connection, endpoint)",
+            webhook_state.delete,
+            "attempt_log.forget(connection, endpoint)",
             "pass",
         ),
         "was not made",
@@ -177,7 +187,10 @@ WEBHOOK_MUTANTS = [
     ),
     Mutant(
         edit(
-            "an_old_request_is_taken", senders._is_recent, "abs(now - int(sent))", "int(sent) - now"
+            "an_old_request_is_taken",
+            incoming_signatures._is_recent,
+            "abs(now - int(sent))",
+            "int(sent) - now",
         ),
         "a forged request",
         pinned=DELIVERIES,
@@ -185,7 +198,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "only_the_first_secret_counts",
-            senders.is_from,
+            incoming_signatures.is_from,
             "map(holds, secrets)",
             "map(holds, [*secrets][:1])",
         ),
@@ -193,7 +206,12 @@ WEBHOOK_MUTANTS = [
         pinned=DELIVERIES,
     ),
     Mutant(
-        edit("a_repetition_gets_no_reply", incoming.Receiver._ask, "keep=True", "keep=False"),
+        edit(
+            "a_repetition_gets_no_reply",
+            incoming_webhooks.Receiver._ask,
+            "keep=True",
+            "keep=False",
+        ),
         "would get no reply",
         pinned=DELIVERIES,
     ),

@@ -12,10 +12,10 @@ import apsw
 import trio
 
 from cluster.findings import Finding
+from cluster.jobs.node_worker import JobsOfNode
 from cluster.logs import NodeLog
 from cluster.machine import kv
 from cluster.node.hooks import client
-from cluster.node.hooks.jobs import JobsOfNode
 from cluster.node.hooks.reload import HookReload
 from cluster.protocol import prefix_range
 from cluster.storage.backlogs import counting, of_group
@@ -27,7 +27,8 @@ from hooks.control.waiters import Waiters
 from hooks.execution.generation import Surroundings
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import ClientFactory, Clients
-from hooks.replicated import deliveries, endpoints
+from hooks.webhooks import attempt_log
+from hooks.webhooks import state as webhook_state
 from pubsub.events import Event
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ FILE_NOTES_SINCE = 4  # the entry version that was new when handlers began to le
 PAGE_ROWS = 256  # read between two chances for Raft to run
 
 
-_FORWARDING: Final = "cluster.node.hooks.forwarding:open_forwards"
+_FORWARDING: Final = "cluster.forwarding.handler:open_forwards"
 
 
 class HookPort:
@@ -103,7 +104,7 @@ class HookPort:
     async def _compile_filters(self) -> None:
         """Compile the filters of the cluster's webhooks one by one. The service would compile all
         of them at once, which can take seconds."""
-        for endpoint in endpoints.load(self.connection):
+        for endpoint in webhook_state.load(self.connection):
             if isinstance(text := endpoint.definition.get("filter"), str):
                 condition(text)
                 await trio.lowlevel.checkpoint()
@@ -161,7 +162,7 @@ class HookPort:
 
     @property
     def has_deliveries(self) -> bool:
-        return self._node.machine.entry_version >= deliveries.SINCE
+        return self._node.machine.entry_version >= attempt_log.SINCE
 
     @property
     def node(self) -> str:

@@ -15,11 +15,11 @@ import trio
 
 from cluster.config import ConfigError, NodeConfig, load, located
 from hooks.configuration.definition import HandlerDefinition
-from hooks.configuration.schedules import DeclaredSchedule
-from hooks.execution import watched
+from hooks.execution import file_watch
+from hooks.execution.file_watch import Stamp
 from hooks.execution.runtime import HookRuntime, HooksRefused
-from hooks.execution.watched import Stamp
 from hooks.handlers.host import HostNotStarted
+from hooks.schedules.config import DeclaredSchedule
 
 if TYPE_CHECKING:
     from cluster.node.node import Node
@@ -105,10 +105,10 @@ class HookReload:
         own = [str(file) for file in (config.file, config.included) if file is not None]
         files = [*own, *runtime.config.schemas, *(runtime.host.main.files if runtime.host else ())]
         directory = runtime.config.directory if runtime.config.enabled else None
-        return await self._node.blocking(watched.stamps, files, directory)
+        return await self._node.blocking(file_watch.stamps, files, directory)
 
     async def _read(self, paths: Mapping[str, Stamp] | list[str]) -> Mapping[str, bytes | None]:
-        return await self._node.blocking(watched.contents, list(paths))
+        return await self._node.blocking(file_watch.contents, list(paths))
 
     async def _reload(self, files: list[str]) -> bool:
         """Run what the files say now, or say why not; returns whether they were taken."""

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from cluster.errors import NoLeader, Overloaded, Timeout
-from cluster.node.own_client import PATIENCE_S
+from cluster.node.local_client import PATIENCE_S
 from cluster.server import event_store
-from hooks.control import answers, backtest, waiting
+from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
+from hooks.control import queries as control_queries
 from hooks.events import catalogue
 from hooks.execution.service import HookService
 from hooks.ports import Unavailable
@@ -33,28 +34,28 @@ PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one question loo
 
 async def list_(node: Node) -> object:
     """`hooks.list`."""
-    return await _collect(answers.list_handlers(service_of(node)))
+    return await _collect(control_queries.list_handlers(service_of(node)))
 
 
 async def info(node: Node, handler: str) -> object:
     """`hooks.info [handler]`."""
-    return answers.handler_info(service_of(node), handler)
+    return control_queries.handler_info(service_of(node), handler)
 
 
 async def metrics(node: Node, handler: str | None) -> object:
     """`hooks.metrics [handler or nil]`."""
-    rows = answers.handler_metrics(service_of(node), handler)
+    rows = control_queries.handler_metrics(service_of(node), handler)
     return rows if isinstance(rows, Rejection) else await _collect(rows)
 
 
 async def history(node: Node, handler: str, limit: int | None) -> object:
     """`hooks.history [handler, limit]`."""
-    return answers.handler_history(service_of(node), handler, limit)
+    return control_queries.handler_history(service_of(node), handler, limit)
 
 
 async def settings(node: Node) -> object:
     """`hooks.settings`."""
-    return answers.cluster_settings(service_of(node))
+    return control_queries.cluster_settings(service_of(node))
 
 
 async def events(node: Node) -> object:
@@ -102,7 +103,9 @@ async def trigger(
     """`hooks.trigger [topic, payload, key, content type]`."""
     service = service_of(node)
     try:
-        return await answers.trigger(service, topic, payload, key, content_type, actor=principal)
+        return await control_queries.trigger(
+            service, topic, payload, key, content_type, actor=principal
+        )
     except Unavailable as problem:
         node.log.warning("a trigger without an answer", reason=str(problem))
         raise Timeout(int(PATIENCE_S * 1000)) from None

@@ -14,7 +14,7 @@ from cluster.storage.backlogs import counting
 from hooks.control.metrics import DURATION_BUCKETS_MS, HandlerMetrics
 from hooks.execution.runtime import HookRuntime
 from hooks.execution.work import HandlerWork
-from hooks.replicated import vetoes
+from hooks.vetoes import state as veto_state
 
 if TYPE_CHECKING:
     from cluster.node.node import Node
@@ -110,7 +110,7 @@ def publish_handler_metrics(node: Node, hooks: HookRuntime) -> None:
 def _objections(node: Node) -> Values:
     return {
         (shown.rule.name, outcome): count
-        for shown in vetoes.listing(node.machine.connection)
+        for shown in veto_state.listing(node.machine.connection)
         for outcome, count in (("refused", shown.refused), ("passed", shown.passed))
     }
 

@@ -17,7 +17,7 @@ import apsw
 
 from cluster.machine import state
 from cluster.machine.machine import Machine
-from cluster.node.timekeeper import FALLS_DUE
+from cluster.node.timers import FALLS_DUE
 from pubsub.events import Event, expand
 from pubsub.rejection import Rejection
 from simulation.node.archive import Archive

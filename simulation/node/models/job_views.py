@@ -9,7 +9,7 @@ from typing import Any, Final
 import apsw
 
 from pubsub.consumer_groups import competing
-from pubsub.jobs import job_tables, listing, queues
+from pubsub.jobs import listing, queues, tables
 from pubsub.jobs.states import NAMES
 from pubsub.rejection import Rejection
 from pubsub.wall_clock import correction_at
@@ -67,7 +67,7 @@ def _check_job(connection: apsw.Connection, job: Job, offset_ms: int) -> None:
     if end and job.error and job.error not in (end["error"] or ""):
         raise Violation(f"job {job.id} ended with {end['error']!r}, expected {job.error!r}")
     if job.state == "running":
-        event = job_tables.event_of(connection, f"job.{job.queue.name}", job.id)
+        event = tables.event_of(connection, f"job.{job.queue.name}", job.id)
         timeout = event and (event.headers or {}).get("job-timeout_ms")
         found = event and (event.topic, event.payload, timeout and int(timeout))
         given = (job.name, job.payload, job.options.get("timeout_ms"))

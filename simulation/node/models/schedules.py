@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 
 import apsw
 
-from hooks.replicated import schedules
+from hooks.schedules import state as schedule_state
 from pubsub.wall_clock import correction_at
 from simulation.node.models import Step, expect, expect_timer
 from simulation.violation import Violation
@@ -110,7 +110,9 @@ class SchedulesModel:
         if not (ended or step.name.startswith("schedule.")):
             return
         rows = {
-            row.name: row for row in schedules.page(connection) if row.name.startswith(self._prefix)
+            row.name: row
+            for row in schedule_state.page(connection)
+            if row.name.startswith(self._prefix)
         }
         if step.name == "schedule.fire":
             self._fire_all(step, rows)
@@ -172,7 +174,7 @@ class SchedulesModel:
             firings[name][int(slot)] = unit
         return firings
 
-    def _fire_all(self, step: Step, rows: dict[str, schedules.Schedule]) -> None:
+    def _fire_all(self, step: Step, rows: dict[str, schedule_state.Schedule]) -> None:
         firings = self._firings(step)
         for name, row in rows.items():
             schedule, units = self._schedules[name], firings[name]
@@ -274,7 +276,7 @@ def _set_next(schedule: Schedule, slot_ms: int | None, due_ms: int | None, wall_
         raise Violation(f"schedule {schedule.name} has {jitter_ms=} and is late by {amounts}")
 
 
-def _check_row(schedule: Schedule, row: schedules.Schedule) -> None:
+def _check_row(schedule: Schedule, row: schedule_state.Schedule) -> None:
     expected = {
         "slot_ms": schedule.next_ms, "is_paused": schedule.paused_ms is not None,
         "due_ms": None if schedule.next_ms is None else schedule.due_ms,

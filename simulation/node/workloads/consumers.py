@@ -23,7 +23,7 @@ from pubsub.events import Event
 from simulation.node.models.competing import CompetingModel
 from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import LoopingClient
-from simulation.node.workloads.judging import log_of, refuse_disorder, refuse_repeats
+from simulation.node.workloads.handler_checks import log_of, refuse_disorder, refuse_repeats
 from simulation.violation import Violation
 
 if TYPE_CHECKING:

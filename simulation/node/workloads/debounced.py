@@ -17,7 +17,7 @@ from hooks.registry import HookContext, Registry, hook
 from pubsub.events import Event
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
-from simulation.node.workloads.judging import (
+from simulation.node.workloads.handler_checks import (
     WRITES,
     are_past_writes,
     refuse_disorder,

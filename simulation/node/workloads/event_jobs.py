@@ -24,7 +24,7 @@ from simulation.node.machine import Machine
 from simulation.node.models import expect
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads import Workload
-from simulation.node.workloads.judging import (
+from simulation.node.workloads.handler_checks import (
     WRITES,
     are_past_writes,
     refuse_disorder,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.node.hooks.forwarding import Forwards as Runner
+from cluster.forwarding.handler import Forwards as Runner
 from hooks.configuration.definition import HandlerType
 from hooks.effects import Effect, delete, emit, publish, put
 from hooks.registry import Registry
@@ -21,10 +21,10 @@ from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
-from simulation.node.workloads.elsewhere import POISON, Commit, Elsewhere, RemoteClient
+from simulation.node.workloads.handler_checks import WRITES
 from simulation.node.workloads.health import wait_until
-from simulation.node.workloads.judging import WRITES
-from simulation.sky import EPOCH_MS
+from simulation.node.workloads.remote_cluster import POISON, Commit, Elsewhere, RemoteClient
+from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 
 if TYPE_CHECKING:

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.client import working
+from cluster.client import job_worker
 from hooks import effects
 from hooks.registry import GiveUp, HookContext, Registry, Snooze, job
 from pubsub.events import Event
-from pubsub.jobs import job_tables
+from pubsub.jobs import tables
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, Run
@@ -28,7 +28,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from cluster.client.job_in_hand import Job
+    from cluster.client.job_handle import Job
     from simulation.node.world import World
 
 PRODUCER, WORKERS = 930, (931, 932)
@@ -92,7 +92,7 @@ class JobHandlers(ClientsWorkload):
 
             def is_cancelled() -> bool:
                 connection = node.machine.connection
-                return machine.has_core and job_tables.standing(connection, run.job)[1]
+                return machine.has_core and tables.standing(connection, run.job)[1]
 
             return await self._run(run, plan, CONCURRENCY[name], is_cancelled)
 
@@ -116,7 +116,7 @@ class JobHandlers(ClientsWorkload):
                 if trio.current_time() + life_s < self.world.options.safety_s:
                     self.world.site.scheduler.after(life_s, stop.set)
                 async with self.world.open_client(number, random) as client:
-                    await working.work(client, ON_CLIENTS, function, stop, how)
+                    await job_worker.work(client, ON_CLIENTS, function, stop, how)
 
     async def _run(
         self, run: Run, plan: dict[str, Any], concurrency: int, is_cancelled: Callable[[], bool]

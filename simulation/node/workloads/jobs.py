@@ -20,12 +20,12 @@ from pubsub.jobs import queues
 from simulation.history import Outcome
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
-from simulation.node.workloads.judging import refuse_disorder, refuse_repeats
+from simulation.node.workloads.handler_checks import refuse_disorder, refuse_repeats
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from cluster.client.job_in_hand import Job
+    from cluster.client.job_handle import Job
     from simulation.node.world import World
 
 NUMBER_FROM = 900

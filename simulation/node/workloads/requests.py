@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
-from cluster.client.answers import Reply
+from cluster.client.results import Reply
 from cluster.errors import TremulaError
 from hooks import effects
 from hooks.configuration.definition import group_name
@@ -37,8 +37,8 @@ from simulation.node.workloads.committed import (
     committed_entries,
     without_outdated_verdicts,
 )
+from simulation.node.workloads.handler_checks import floor_of, work
 from simulation.node.workloads.health import Health
-from simulation.node.workloads.judging import floor_of, work
 from simulation.violation import Violation
 
 if TYPE_CHECKING:

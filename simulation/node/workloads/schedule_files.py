@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 import trio
 
-from hooks.replicated import schedules
+from hooks.schedules import state as schedule_state
 from pubsub.events import Event
 from simulation.node.machine import Machine
 from simulation.node.workloads import Workload
@@ -72,7 +72,9 @@ class ScheduleFiles(Workload):
         if files != wanted:
             self._tell_again([name for name in wanted if files.get(name) != LAST])
             return False
-        found = [each.name for each in schedules.page(connection) if each.name.startswith(PREFIX)]
+        found = [
+            each.name for each in schedule_state.page(connection) if each.name.startswith(PREFIX)
+        ]
         # One whose last file has left together with its node is for people to remove.
         is_alone = found == [self._name] or self.world.has_operator
         return is_alone and _in_force(connection, self._name) == LAST
@@ -150,12 +152,12 @@ class ScheduleFiles(Workload):
 
 def _in_files(connection: apsw.Connection, name: str) -> dict[str, int]:
     """The version in the file of each node, as far as the cluster knows."""
-    found = schedules.in_files(connection, name)
+    found = schedule_state.in_files(connection, name)
     return {node: _version(msgpack.unpackb(packed)) for node, packed in found.items()}
 
 
 def _in_force(connection: apsw.Connection, name: str) -> int | None:
-    found = schedules.find(connection, name)
+    found = schedule_state.find(connection, name)
     return None if found is None else _version(found.definition)
 
 

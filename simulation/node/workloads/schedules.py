@@ -25,7 +25,7 @@ from simulation.node.models.jobs import JobsModel
 from simulation.node.models.schedules import SchedulesModel, slots
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
 from simulation.node.workloads.workers import PlainWorker
-from simulation.sky import EPOCH_MS
+from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 
 if TYPE_CHECKING:

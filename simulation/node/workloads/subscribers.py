@@ -12,7 +12,7 @@ import trio
 from pubsub.events import Event
 from simulation.node.workloads import Workload
 from simulation.node.workloads.clients import FollowingClient
-from simulation.node.workloads.judging import log_of
+from simulation.node.workloads.handler_checks import log_of
 from simulation.violation import Violation
 
 if TYPE_CHECKING:

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from cluster.access import state as access_state
 from cluster.access.secrets import take_apart
 from cluster.errors import TremulaError
-from cluster.machine import access
 from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.machine import Machine
@@ -90,7 +90,7 @@ class Tokens(ClientsWorkload):
         node = machine.node
         if node is None or not machine.is_up or not machine.has_core:
             return
-        standing = access.standing(node.machine.connection)
+        standing = access_state.standing(node.machine.connection)
         index = node.machine.applied_index
         for identity, holder in standing.tokens.items():
             if holder.row.is_revoked:
@@ -100,7 +100,7 @@ class Tokens(ClientsWorkload):
         for connection in [] if node.server is None else list(node.server.connections):
             self._judge(connection, standing)
 
-    def _judge(self, connection: Connection, standing: access.Standing) -> None:
+    def _judge(self, connection: Connection, standing: access_state.Standing) -> None:
         """What serves somebody whose token is good no more, and goes on doing so."""
         shown = connection.shown.token
         presented = None if shown is None else take_apart(shown)

@@ -15,7 +15,7 @@ import trio
 from cluster.raft.clock import DRIFT_MAX
 from pubsub.events import Event
 from simulation.node.workloads.clients import ClientsWorkload, FollowingClient, LoopingClient
-from simulation.node.workloads.judging import log_of
+from simulation.node.workloads.handler_checks import log_of
 from simulation.node.workloads.submissions import DELETE, WRITE, Submissions
 from simulation.violation import Violation
 

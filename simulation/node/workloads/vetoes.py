@@ -22,7 +22,7 @@ import trio
 from cluster.errors import DefiniteError, Vetoed
 from hooks import effects
 from hooks.registry import Registry
-from hooks.replicated.vetoes import listing
+from hooks.vetoes.state import listing
 from pubsub.consumer_groups import dead_letters
 from pubsub.events import Event
 from simulation.history import Outcome

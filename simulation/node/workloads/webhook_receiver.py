@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from hooks.registry import HookContext, Refused, TryAgain
-from hooks.webhooks.delivering import Webhooks as Runner
-from hooks.webhooks.exchange import Answer, NotSent, Sender
+from hooks.webhooks.http_client import Answer, NotSent, Sender
+from hooks.webhooks.sending import Webhooks as Runner
 from simulation.node.machine import Machine, SimulatedPorts
 from simulation.node.workloads.webhook_model import Version, Webhook, proof
 

@@ -1,0 +1,122 @@
+"""The grants that reading events requires.
+
+Some of the cluster's own events quote data that other grants protect: a key, a payload, an error.
+`QUOTES` lists them. Direct readers get them without those fields (redaction.py). Consumer groups
+and webhooks store and forward whole events, so they require the grants for all data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+from cluster.access.grants import ALL_NAMES, ALL_TOPICS, Need
+from hooks.configuration.terms import ExecutionMode
+from hooks.events.catalogue import TRIGGERED, TRIGGERED_TOPIC_HEADER
+from hooks.jobs.submission import EVENT_TYPE, delivery_of
+from hooks.vetoes.rule import Operation
+from hooks.webhooks.failure_state import FAILED_FOR_LONG
+from pubsub.events import Event
+from pubsub.topics import pattern_covers, patterns_overlap
+
+Needs = Iterable[Need]
+Keys = tuple[str, str | None]
+"""The scope and the end of a `Need`: one key, or a range."""
+
+ALL_KEYS: Final[Keys] = ("", "")
+ALL_DATA: Final = (
+    Need("topics.read", ALL_TOPICS), Need("keys.read", *ALL_KEYS), Need("jobs.read", ALL_NAMES),
+)  # fmt: skip
+_KEY_EVENTS: Final = "hooks.kv.>"
+_JOB_EVENTS: Final = "hooks.job.>"
+
+
+@lru_cache(256)
+def reading(pattern: str, keys: Keys = ALL_KEYS, *, is_redacted: bool = False) -> tuple[Need, ...]:
+    """Return the needs for reading the events that match, of all keys or of some.
+
+    The right to read a key includes its history.
+    """
+    needs = []
+    if keys == ALL_KEYS or not pattern_covers(_KEY_EVENTS, pattern):
+        needs.append(Need("topics.read", pattern))
+    quotes = not is_redacted and any(patterns_overlap(topic, pattern) for topic in QUOTES)
+    if quotes or patterns_overlap(_KEY_EVENTS, pattern):
+        needs.append(Need("keys.read", *keys))
+    if quotes or patterns_overlap(_JOB_EVENTS, pattern):
+        needs.append(Need("jobs.read", ALL_NAMES))
+    if quotes:
+        needs.append(Need("topics.read", ALL_TOPICS))
+    return tuple(needs)
+
+
+def of_topic(topic: str | None, key: str | None) -> Needs:
+    """Return the needs for reading an event of which only the topic and the key are known."""
+    if topic is None:
+        return ALL_DATA
+    is_of_key = key is not None and pattern_covers(_KEY_EVENTS, topic)
+    return (Need("keys.read", key or ""),) if is_of_key else reading(topic)
+
+
+def of_event(event: Event) -> Needs:
+    """Return the needs for reading one whole event."""
+    if event.topic == TRIGGERED:
+        return QUOTES[TRIGGERED].needs(event)
+    return of_topic(event.topic, event.key)
+
+
+def of_job(job: Event) -> Needs:
+    """Return the needs for reading the event inside a job that a handler submitted."""
+    if job.data[1] != EVENT_TYPE:
+        return ()
+    try:
+        return of_event(delivery_of(job)[0].event)
+    except ValueError:
+        return ALL_DATA
+
+
+def of_submitter(policy: Mapping[str, Any]) -> Needs:
+    """Return the needs for reading the events that a handler submits as jobs, if it does."""
+    return reading(policy["pattern"]) if policy.get("execution_mode") == ExecutionMode.JOB else ()
+
+
+def of_objection(operation: str, about: str) -> Iterator[Need]:
+    """Yield the needs for reading what a veto rule objected to. Its reason may quote the value."""
+    if operation in (Operation.PUT, Operation.DELETE):
+        yield Need("keys.read", about)
+    elif operation == Operation.JOB:
+        yield Need("jobs.read", about)
+    elif operation != Operation.MEMBER:
+        yield Need("topics.read", about)
+
+
+def of_disabled_reason(reason: str | None) -> Needs:
+    """Return the needs for reading why a handler is disabled, which may be its last error."""
+    return ALL_DATA if (reason or "").startswith(FAILED_FOR_LONG) else ()
+
+
+def _of_refusal(event: Event) -> Needs:
+    action, _, key = (event.data[2] or "").partition(":")
+    return (Need("keys.read", key, None),) if action.startswith("keys.") else ()
+
+
+class Quote(NamedTuple):
+    """What events of one type quote from elsewhere."""
+
+    positions: tuple[int, ...]  # in the event's data
+    needs: Callable[[Event], Needs] = lambda event: ALL_DATA
+
+
+QUOTES: Final = {
+    TRIGGERED: Quote((0,), lambda e: of_topic(e.data[2][TRIGGERED_TOPIC_HEADER], e.key)),
+    "hooks.hook.failed": Quote((3, 5), lambda e: of_topic(*e.data[2:4])),
+    "hooks.hook.executed": Quote((3,), lambda e: of_topic(*e.data[2:4])),
+    "hooks.hook.disabled": Quote((1,), lambda e: of_disabled_reason(e.data[1])),
+    "hooks.webhook.disabling": Quote((3,)),
+    "hooks.group.event_replayed": Quote(()),  # it has the key of the original
+    "hooks.group.event_redriven": Quote((3, 6), lambda e: of_topic(e.data[2], e.key)),
+    "hooks.veto.refused": Quote((2, 3), lambda e: of_objection(*e.data[1:3])),
+    "hooks.veto.overridden": Quote((1, 2)),
+    "hooks.audit.refused": Quote((2,), _of_refusal),
+}

@@ -1,0 +1,407 @@
+"""What a request needs its caller to be granted, down to the last branch of a transaction.
+
+The column `permission` of cluster/requests.py says it: an action, an action and the argument that
+says where, or a function of this file. The column `also` names a second function, for the state
+behind the name: a group's dead letters, a schedule's effects, the queue that a job was moved to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from itertools import chain
+from typing import Any, Final
+
+import apsw
+
+from cluster.access import group_permissions
+from cluster.access.event_permissions import ALL_DATA, ALL_KEYS, Keys, Needs, of_submitter, reading
+from cluster.access.grants import ADMIN, ALL_NAMES, ALL_TOPICS, Need, concealed
+from cluster.errors import LimitExceeded, Malformed, Overloaded
+from cluster.protocol import REQUEST_TEXT_MAX, prefix_range
+from cluster.requests import REQUESTS, Request
+from hooks.jobs.submission import EVENT_TYPE
+from hooks.replicated import registrations
+from hooks.schedules import state as schedule_state
+from hooks.vetoes import state as veto_state
+from hooks.vetoes.config import parse_veto
+from hooks.vetoes.rule import Operation, Rule
+from hooks.webhooks import state as webhook_state
+from hooks.webhooks.stored_settings import FILE
+from pubsub.arguments import is_count
+from pubsub.consumer_groups.effect_unit import operations_of
+from pubsub.jobs import tables
+from pubsub.log import last_revision
+from pubsub.publishing import replies
+
+Args = list[Any]
+Finder = Callable[[Args, apsw.Connection], Needs]
+
+BEHIND_MAX: Final = 1_000  # revisions that a node may lack which somebody heard of elsewhere
+_CREDENTIALS: Final = ("token", "basic_auth")  # of a webhook, for its receiver
+_SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError)
+
+
+def needs_of(row: Request, args: Args, connection: apsw.Connection) -> list[Need]:
+    """All of them; raises Malformed where the arguments do not say what is meant."""
+    try:
+        return list(_rule(row.name)(args, connection))
+    except _SHAPE_ERRORS:
+        raise Malformed(f"{row.name}: its arguments have another form") from None
+
+
+def of_effects(effects: Any, connection: apsw.Connection) -> list[Need]:
+    """Return the needs of a stored schedule's effects. Raises like `needs_of`."""
+    try:
+        return list(_effects(effects, connection))
+    except _SHAPE_ERRORS:
+        raise Malformed("effects: expected a list of [name, arguments]") from None
+
+
+@cache
+def _rule(name: str) -> Finder:
+    """How the needs of a request are found."""
+    row = REQUESTS[name]
+    first = _permission(row)
+    if not row.also:
+        return first
+    second = _ALSO[row.also]
+    return lambda args, connection: chain(first(args, connection), second(args, connection))
+
+
+def _permission(row: Request) -> Finder:
+    action, _, where = row.permission.partition(" ")
+    if action in _RULES:
+        return _RULES[action]
+    if not where:
+        always = (Need(action),) if action else ()
+        return lambda args, connection: always
+    position = [argument.name for argument in row.arguments].index(where)
+    return lambda args, connection: (Need(action, _text(args[position])),)
+
+
+def _text(value: Any) -> str:
+    if not isinstance(value, str):
+        raise TypeError
+    if len(value) > REQUEST_TEXT_MAX:
+        raise LimitExceeded("argument_characters", len(value), REQUEST_TEXT_MAX)
+    return value
+
+
+def _list(value: Any) -> list[Any]:
+    """Refuse a string or bytes, which would be iterated item by item."""
+    if not isinstance(value, list):
+        raise TypeError
+    return value
+
+
+def _optional(args: Args, position: int) -> Any:
+    return args[position] if len(args) > position else None
+
+
+# --- keys and events ---
+
+
+def _range(args: Args, connection: apsw.Connection) -> Needs:
+    end = _optional(args, 1)
+    yield Need("keys.read", _text(args[0]), None if end is None else _text(end))
+
+
+def _items(args: Args, connection: apsw.Connection) -> Needs:
+    """A batch: `[[name, argument, ...], ...]`."""
+    for name, *arguments in map(_list, _list(args[0])):
+        yield from _operation(name, arguments, connection)
+
+
+def _txn(args: Args, connection: apsw.Connection) -> Needs:
+    for compare in _list(args[0]):
+        yield Need("keys.read", _text(compare[0]))
+    for branch in args[1:3]:
+        yield from _items([branch or []], connection)
+
+
+def _events(args: Args, connection: apsw.Connection) -> Needs:
+    for item in _list(args[0]):
+        yield Need("topics.publish", _text(item[0]))
+
+
+def _delayed(args: Args, connection: apsw.Connection) -> Needs:
+    found = connection.execute("SELECT topic FROM delayed_events WHERE id = ?", (int(args[0]),)).get
+    yield Need("topics.publish", ALL_TOPICS if found is None else str(found), is_concealed=True)
+
+
+def _respond(args: Args, connection: apsw.Connection) -> Needs:
+    """Where nobody waits any more a reply does nothing. A request that this node has not applied
+    yet may be anybody's: the client comes again, if there may be one soon."""
+    identity = int(args[0])
+    topic = replies.topic_of(connection, identity)
+    ahead = identity - last_revision(connection)
+    if topic is not None or ahead > BEHIND_MAX:
+        yield Need("topics.respond", topic or ALL_TOPICS, is_concealed=True)
+    elif ahead > 0:
+        raise Overloaded("the node's queue of entries to apply")
+
+
+def _subscribe(args: Args, connection: apsw.Connection) -> Needs:
+    watch = _optional(args, 3)
+    keys = prefix_range(_text(watch)) if isinstance(watch, str) and watch else ALL_KEYS
+    return _reading_directly(args[0], keys)
+
+
+def _read_events(args: Args, connection: apsw.Connection) -> Needs:
+    return _reading_directly(_optional(args, 1), ALL_KEYS)
+
+
+def _query(args: Args, connection: apsw.Connection) -> Needs:
+    fields = _optional(args, 0) or {}
+    key = fields.get("key")
+    return _reading_directly(fields.get("pattern"), ALL_KEYS if key is None else (_text(key), None))
+
+
+def _reading_directly(pattern: Any, keys: Keys) -> Needs:
+    """Redaction cannot hide keys from a filter by key, which would confirm each guess."""
+    text = ALL_TOPICS if pattern is None else _text(pattern)
+    return reading(text, keys, is_redacted=keys == ALL_KEYS)
+
+
+def _all_events(args: Args, connection: apsw.Connection) -> Needs:
+    return ALL_DATA
+
+
+# --- groups, queues among them ---
+
+
+def _named(find: Callable[[str, apsw.Connection], Needs]) -> Finder:
+    """Apply `find` to the name in the first argument."""
+    return lambda args, connection: find(_text(args[0]), connection)
+
+
+def _read_group(args: Args, connection: apsw.Connection) -> Needs:
+    yield group_permissions.by_name("read", _text(args[0]))
+    yield from group_permissions.of_pattern(args[0], connection)
+
+
+def _manage_group(args: Args, connection: apsw.Connection) -> Needs:
+    yield group_permissions.by_name("manage", _text(args[0]))
+
+
+def _define_group(args: Args, connection: apsw.Connection) -> Needs:
+    yield from _manage_group(args, connection)
+    yield from reading(_text(args[1]))
+
+
+def _member(args: Args, connection: apsw.Connection) -> Needs:
+    if (group := _optional(args, 1)) is not None:  # it leaves only this one
+        return group_permissions.working(_text(group), connection)
+    return group_permissions.of_member(_text(args[0]), connection)
+
+
+def _complete(args: Args, connection: apsw.Connection) -> Needs:
+    """An ack or a checkpoint, with what is to be done beside."""
+    yield from group_permissions.working(_text(args[0]), connection)
+    for unit in _list(args[3]):
+        yield from _effects(operations_of(unit), connection)
+
+
+def _checkpoint(args: Args, connection: apsw.Connection) -> Needs:
+    causes = [unit[1] for unit in args[3]]
+    letters = [letter[0] for partition in _list(args[2]) for letter in _list(partition[6])]
+    return group_permissions.of_checkpoint(args[0], [*causes, *letters], connection)
+
+
+def _edit(args: Args, connection: apsw.Connection) -> Needs:
+    """Somebody is handed what others did not publish."""
+    yield from _manage_group(args, connection)
+    yield from group_permissions.editing(args[0], args[1], connection)
+    yield from _event_job(_optional(args, 3))
+
+
+def _submit(args: Args, connection: apsw.Connection) -> Needs:
+    return Need("jobs.submit", _text(args[0])), *_event_job(_optional(args, 3))
+
+
+def _event_job(content_type: Any) -> Needs:
+    """A handler takes a job of this content type for an event of the log, like a trigger."""
+    return (Need("handlers"),) if content_type == EVENT_TYPE else ()
+
+
+def _moved(action: str, queue: str, job_ids: Any, connection: apsw.Connection) -> Needs:
+    """A moved job is still found by its earlier queue, but belongs to its present one."""
+    homes = tables.moved_to(connection, queue, [*filter(is_count, _list(job_ids))])
+    return concealed(Need(action, home) for home in homes)
+
+
+def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
+    """A filter would confirm guesses at the redacted fields of jobs that contain events."""
+    if {"key", "error"}.intersection(_optional(args, 1) or ()):
+        for handler in registrations.load(connection).values():
+            if handler.policy.get("queue") == args[0]:
+                yield from concealed(of_submitter(handler.policy))
+
+
+def _restart_handler(args: Args, connection: apsw.Connection) -> Needs:
+    """Enabling a handler at another position seeks its groups."""
+    return (
+        ()
+        if _optional(args, 1) is None
+        else group_permissions.of_handler(_text(args[0]), connection)
+    )
+
+
+def _stored_effects(name: str, connection: apsw.Connection) -> Needs:
+    known = schedule_state.find(connection, name)
+    return () if known is None else _effects(known.definition["effects"], connection)
+
+
+def _new_rule(args: Args, connection: apsw.Connection) -> Needs:
+    declared = parse_veto(args[0])[0] if "ask" in args[0] else None
+    return () if declared is None else _exported(declared.rule)
+
+
+def _stored_rule(name: str, connection: apsw.Connection) -> Needs:
+    for shown in veto_state.listing(connection):
+        if shown.rule.name == name:
+            yield from _exported(shown.rule)
+
+
+def _exported(rule: Rule) -> Needs:
+    """A rule with `ask` publishes each write in its scope to that topic."""
+    if rule.ask is None:
+        return
+    yield Need("topics.publish", rule.ask)
+    for operation in rule.operations:
+        if operation in (Operation.PUT, Operation.DELETE):
+            yield Need("keys.read", *(prefix_range(rule.keys) if rule.keys else ALL_KEYS))
+        elif operation is Operation.JOB:
+            yield Need("jobs.read", rule.queues or ALL_NAMES)
+        elif operation is not Operation.MEMBER:
+            yield Need("topics.read", rule.topics or ALL_TOPICS)
+
+
+def _all_schedules(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("schedules.read", ALL_NAMES)
+
+
+def _move_jobs(args: Args, connection: apsw.Connection) -> Needs:
+    """Out of one queue and into another."""
+    yield Need("jobs.manage", _text(args[0]))
+    yield Need("jobs.manage", _text(args[2]))
+
+
+def _schedule(args: Args, connection: apsw.Connection) -> Needs:
+    """Whoever says what happens later must be allowed to do it now."""
+    yield Need("schedules.write", _text(args[0]))
+    yield from _effects(args[2], connection)
+
+
+def _override(args: Args, connection: apsw.Connection) -> Needs:
+    """Without asking the veto rules; what is done must be allowed as always."""
+    yield Need("vetoes.override")
+    yield from _operation(args[1], args[2], connection)
+
+
+def _back_test(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("handlers")
+    yield from ALL_DATA
+
+
+def _explain(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("observe")
+    yield from ALL_DATA
+
+
+def _webhook(args: Args, connection: apsw.Connection) -> Needs:
+    """Whoever says where events go must be allowed to read them: those that went there, too."""
+    yield Need("handlers")
+    known = webhook_state.find(connection, args[0])
+    if known is not None:
+        yield from reading(_text(known.definition["pattern"]))
+    definition = args[1] if len(args) > 1 and isinstance(args[1], dict) else {}
+    if (pattern := definition.get("pattern")) is not None:
+        yield from reading(_text(pattern))
+    # Another URL would receive the stored credentials, and a test would show another body.
+    if known is not None and (
+        "body" in definition or definition.get("url") not in (None, known.definition["url"])
+    ):
+        stored = (key for key in _CREDENTIALS if f"{key}{FILE}" in known.contents)
+        if not all(key in definition for key in stored):
+            yield Need(ADMIN)
+
+
+def _create_webhook(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("handlers")
+    yield from reading(_text(args[0].get("pattern", ALL_TOPICS)))
+
+
+def _answer_of_webhook(args: Args, connection: apsw.Connection) -> Needs:
+    """What a receiver says may be meant for nobody who only looks after the cluster."""
+    yield Need("webhooks.answers")
+
+
+def _test_webhook(args: Args, connection: apsw.Connection) -> Needs:
+    yield Need("handlers")
+    yield Need("webhooks.answers")
+
+
+def _effects(effects: Any, connection: apsw.Connection) -> Needs:
+    for name, arguments in _list(effects):
+        yield from _operation(name, arguments, connection)
+
+
+def _operation(name: Any, args: Args, connection: apsw.Connection) -> Needs:
+    """Of what is done inside of another request."""
+    row = REQUESTS.get(_text(name))
+    if row is None or not (row.effect or row.in_txn):
+        return (Need(ADMIN),)  # the state machine refuses it; nobody learns why by trying
+    return _rule(name)(_list(args), connection)
+
+
+_RULES: Final[dict[str, Finder]] = {
+    "range()": _range,
+    "items()": _items,
+    "txn()": _txn,
+    "events()": _events,
+    "delayed()": _delayed,
+    "respond()": _respond,
+    "subscribe()": _subscribe,
+    "read()": _read_events,
+    "query()": _query,
+    "all_events()": _all_events,
+    "group.work()": _named(group_permissions.working),
+    "group.read()": _read_group,
+    "group.manage()": _manage_group,
+    "group.define()": _define_group,
+    "member()": _member,
+    "complete()": _complete,
+    "letter.edit()": _edit,
+    "groups()": lambda args, connection: group_permissions.of_replay(int(args[0]), connection),
+    "jobs.submit": _submit,
+    "job.move()": _move_jobs,
+    "schedule()": _schedule,
+    "schedules()": _all_schedules,
+    "override()": _override,
+    "back_test()": _back_test,
+    "explain()": _explain,
+    "webhook()": _webhook,
+    "webhook.create()": _create_webhook,
+    "webhook.answer()": _answer_of_webhook,
+    "webhook.test()": _test_webhook,
+}
+_ALSO: Final[dict[str, Finder]] = {
+    "pattern": _named(group_permissions.of_pattern),
+    "contents": _named(group_permissions.of_contents),
+    "letter": lambda args, state: group_permissions.of_letter(args[0], args[1], state),
+    "letters": lambda args, state: group_permissions.of_letters(args[0], _list(args[1]), state),
+    "session": lambda args, state: group_permissions.joining(
+        args[0], _text(args[1]), args[2], state
+    ),
+    "named events": _checkpoint,
+    "moved job": lambda args, state: _moved("jobs.read", args[0], args[1:2], state),
+    "moved jobs": lambda args, state: _moved("jobs.manage", args[0], args[1], state),
+    "job filter": _job_filter,
+    "effects": _named(_stored_effects),
+    "start": _restart_handler,
+    "handler contents": _named(group_permissions.of_handler),
+    "new rule": _new_rule,
+    "stored rule": _named(_stored_rule),
+}

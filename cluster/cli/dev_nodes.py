@@ -1,0 +1,298 @@
+"""The three nodes of `cluster dev`: their folders, files, ports and processes."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from cluster.access import operator_token, secrets
+from cluster.cli.outcome import Exit, Failure
+from cluster.config import Address, NodeConfig, load
+from cluster.private_files import make_private_directory, open_private, write_private
+from cluster.security.certs import LEAF_DAYS_DEFAULT, create_authority, issue
+from cluster.security.identity import Kind
+
+NAMES: Final = ("a", "b", "c")
+FIRST_PORT: Final = 7470
+PORT_BLOCKS: Final = 100
+GATEWAY: Final = 3
+"""Its port, counted from that for clients."""
+STOP_S: Final = 60.0  # a node lets its handlers finish and hands over; after this it is killed
+CLIENT: Final = "dev"  # the name in the certificate of whoever uses the cluster
+LOG_TAIL_LINES: Final = 15
+COMMAND: Final = (sys.executable, "-P", "-m", "cluster.cli")
+"""-P: not by the working directory, where a user may have a `cluster.py` or a `queue.py`."""
+
+
+@dataclass(slots=True, kw_only=True)
+class DevNode:
+    """One node: its file and, once started, its process."""
+
+    name: str
+    file: Path
+    config: NodeConfig
+    process: trio.Process | None = None
+
+    @property
+    def log(self) -> Path:
+        return self.file.with_name(f"{self.name}.log")
+
+    @property
+    def gateway(self) -> Address:
+        """Where its gateway listens. Files of older runs have no [gateway]."""
+        gateway, client = self.config.gateway, self.config.listen.client
+        return gateway.listen if gateway else Address(client.host, client.port + GATEWAY)
+
+    @property
+    def dashboard(self) -> str:
+        """What the gateway serves to people."""
+        return f"http://{self.gateway}/ui/"
+
+    def _defaults(self) -> dict[str, str]:
+        """What the nodes of this machine have where their files say nothing."""
+        defaults = {}
+        if not self.config.gateway:
+            defaults["TREMULA__GATEWAY__LISTEN"] = str(self.gateway)
+        if not self.config.hooks.webhooks.open_networks:
+            defaults["TREMULA__HOOKS__WEBHOOKS"] = '{ open_networks = ["127.0.0.0/8", "::1/128"] }'
+        return defaults
+
+    async def start(self) -> None:
+        """Start the node's process; its output goes to its log file."""
+        with open(self.log, "ab", opener=open_private) as log:  # noqa: ASYNC230 - a local file
+            self.process = await trio.lowlevel.open_process(
+                [*COMMAND, "node", "start", "--until-eof", "--config", str(self.file)],
+                # Nothing is ever sent; it ends with this process, however that ends.
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                env={
+                    **os.environ,
+                    **self._defaults(),
+                    "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
+                },
+                # Ctrl-C belongs to `cluster dev`, which stops the nodes in order.
+                start_new_session=True,
+            )
+
+    async def wait_ready(self) -> None:
+        """Wait until /readyz says so; a node that ends first is a Failure with its last words."""
+        process = self.process
+        assert process is not None
+        while not await is_ready(self.config.listen.http):
+            if process.poll() is not None:
+                raise Failure(
+                    f"node {self.name} ended with exit code {process.returncode}:\n{self.tail()}"
+                )
+            await trio.sleep(0.05)
+
+    async def wait_gateway(self) -> None:
+        """Wait until its gateway answers."""
+        while True:
+            if await is_ready(self.gateway):
+                return
+            await trio.sleep(0.05)
+
+    async def stop(self) -> None:
+        """SIGTERM, and SIGKILL for a node that does not end in time."""
+        process = self.process
+        if process is None or process.poll() is not None:
+            return
+        process.send_signal(signal.SIGTERM)
+        with trio.move_on_after(STOP_S):
+            await process.wait()
+            return
+        process.kill()
+        await process.wait()
+
+    def kill(self) -> None:
+        """SIGKILL, for whoever cannot wait."""
+        if self.process is not None and self.process.poll() is None:
+            self.process.kill()
+
+    def tail(self) -> str:
+        """The end of the node's log."""
+        lines = self.log.read_text(errors="replace").splitlines()
+        return "\n".join(f"  {line}" for line in lines[-LOG_TAIL_LINES:])
+
+
+def program() -> str:
+    """What one types for this command: its name, or all of it where the shell does not find it."""
+    own = Path(sys.argv[0])
+    found = shutil.which(own.name)
+    if found is not None and os.path.samefile(found, own):
+        return own.name
+    return shlex.join([str(own.absolute())] if own.suffix != ".py" else COMMAND)
+
+
+async def is_ready(address: Address) -> bool:
+    """One question to a node's /readyz."""
+    with trio.move_on_after(1.0):
+        try:
+            stream = await trio.open_tcp_stream(address.host, address.port)
+        except OSError:
+            return False
+        async with stream:
+            try:
+                await stream.send_all(b"GET /readyz HTTP/1.1\r\nHost: dev\r\n\r\n")
+                return (await stream.receive_some()).startswith(b"HTTP/1.1 200 ")
+            except trio.BrokenResourceError:
+                return False
+    return False
+
+
+def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -> list[DevNode]:
+    """The nodes under `data`: those of last time, with their ports, or new ones. Nothing is deleted
+    or written before everything that will stand in their files is known to be right."""
+    files = {name: data / f"{name}.toml" for name in NAMES}
+    is_new = fresh or not all(file.exists() for file in files.values())
+    ports = _choose_ports() if is_new else {}
+    texts = {
+        name: _node_file(name, ports, tls=tls) if is_new else file.read_text()
+        for name, file in files.items()
+    }
+    if hooks is not None:
+        texts = {name: _with_hooks(text, hooks) for name, text in texts.items()}
+    nodes = [
+        DevNode(name=name, file=file, config=load(file, os.environ, text=texts[name]))
+        for name, file in files.items()
+    ]
+    if fresh:
+        _delete(data)
+    if not data.exists():
+        make_private_directory(data)
+        # The default lies in somebody's project: what it holds is not for its repository.
+        write_private(data / ".gitignore", "*\n")
+    if is_new and tls:
+        _make_certificates(data / "certs")
+    for node in nodes:
+        write_private(node.file, texts[node.name])
+    _share_token([node.config.node.data_dir for node in nodes])
+    for node in nodes:
+        listen = node.config.listen
+        for address in (listen.client, listen.peer, listen.http):
+            if not is_free(address.port):
+                raise Failure(
+                    f"port {address.port} of node {node.name} is taken",
+                    hint=f"Does a node of an earlier run still live? Otherwise change {node.file}.",
+                )
+    return nodes
+
+
+def _share_token(directories: list[Path]) -> None:
+    """One token for whoever started the nodes, whichever of them he asks."""
+    found = (operator_token.token_of(directory) for directory in directories)
+    token = next(filter(None, found), None) or secrets.make(os.urandom)
+    for directory in directories:
+        make_private_directory(directory)
+        if operator_token.token_of(directory) != token:
+            operator_token.write(directory, token)
+
+
+def _with_hooks(text: str, hooks: Path) -> str:
+    """A node's file with what --hooks names in the place of what it named last time. A file is
+    included, so that its modules are found beside it, and a change of it is taken up."""
+    text = _INCLUDED.sub("", text).partition(_HOOKS_MARK)[0]
+    name = json.dumps(str(hooks.absolute()))
+    if hooks.is_dir():
+        return f"{text}{_HOOKS_MARK}[hooks]\ndirectory = {name}\n"
+    try:
+        hooks.open("rb").close()
+    except OSError as error:
+        raise Failure(f"--hooks {hooks}: {error.strerror}", code=Exit.USAGE) from None
+    return f"include = {name}\n{text}"
+
+
+_INCLUDED: Final = re.compile(r"\Ainclude = .*\n")
+_HOOKS_MARK: Final = "\n# From --hooks:\n"
+
+
+def _node_file(name: str, ports: dict[str, tuple[int, int, int, int]], *, tls: bool) -> str:
+    client, peer, http, gateway = ports[name]
+    peers = "".join(
+        f'  {{ name = "{each}", address = "127.0.0.1:{ports[each][1]}" }},\n' for each in NAMES
+    )
+    text = f"""\
+# Node {name} of `cluster dev`. Written once; yours to change.
+
+[node]
+name = "{name}"
+data_dir = "{name}"
+
+[cluster]
+name = "dev"
+peers = [
+{peers}]
+
+[listen]
+client = "127.0.0.1:{client}"
+peer = "127.0.0.1:{peer}"
+http = "127.0.0.1:{http}"
+
+[gateway]
+listen = "127.0.0.1:{gateway}"
+"""
+    if tls:
+        text += f"""
+[tls]
+ca = "certs/ca.crt"
+certificate = "certs/{name}.crt"
+key = "certs/{name}.key"
+"""
+    return text
+
+
+def _delete(data: Path) -> None:
+    """Delete an earlier run's folder; only one that has the files of one."""
+    if not data.exists():
+        return
+    if not (data / "a.toml").exists():
+        raise Failure(f"{data} is no folder of `cluster dev`: not deleted")
+    shutil.rmtree(data)
+
+
+def _make_certificates(directory: Path) -> None:
+    now = datetime.now(UTC)
+    create_authority(directory, "dev", now)
+    days = LEAF_DAYS_DEFAULT
+    for name in NAMES:
+        hosts = ("127.0.0.1", "localhost")
+        issue(directory, name, kind=Kind.NODE, hosts=hosts, days=days, now=now)
+    issue(directory, CLIENT, kind=Kind.CLIENT, hosts=(), days=days, now=now)
+
+
+def _choose_ports() -> dict[str, tuple[int, int, int, int]]:
+    """The ports of configs/three-node, or the next block of the same shape that is free.
+
+    Not ports that the kernel chooses: those it also gives to outgoing connections, and the nodes
+    want theirs again after a restart.
+    """
+    for block in range(PORT_BLOCKS):
+        first = FIRST_PORT + block * 10 * len(NAMES)
+        chosen = {
+            name: (at, at + 1, at + 2, at + GATEWAY)
+            for name, at in zip(NAMES, range(first, first + 10 * len(NAMES), 10), strict=True)
+        }
+        if all(is_free(port) for ports in chosen.values() for port in ports):
+            return chosen
+    raise Failure(f"no free ports from {FIRST_PORT} to {first + 10 * len(NAMES)}")
+
+
+def is_free(port: int) -> bool:
+    """Whether nobody listens there."""
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True

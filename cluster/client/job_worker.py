@@ -1,0 +1,383 @@
+"""Running functions for the jobs of a queue.
+
+    client.work("mail", {"send": send, "digest": digest}, concurrency=4)
+
+A function gets the job. What it returns is the result of the job; effects, alone or in a list, are
+applied with its end. An exception fails the attempt; `GiveUp` fails the job, and
+`Snooze` has it come again later.
+
+An attempt ends before its function does when it takes too long, when its worker may have lost the
+job, and when a job that was cancelled, or a worker that was told to go, has had its time. Async
+functions are cancelled then. In a thread `Stopped` is raised, which cannot reach a function that
+sits in a call outside of Python: it is left behind, and keeps its place until it returns.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import inspect
+import threading
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+
+import trio
+
+from cluster.client.blocking import BlockingJob
+from cluster.client.job_consumer import Jobs
+from cluster.client.job_handle import Job, log
+from cluster.client.jobs import Function, Queueing, Working
+from cluster.client.requesting import in_ms
+from cluster.client.stop_signals import told_to_stop
+from cluster.errors import Fenced, Malformed, TremulaError, sole
+from hooks.callables import NotRun, call_blocking, is_async, leaves, resolve, validate_callable
+from hooks.effects import Effect
+from hooks.registry import GiveUp, Snooze
+from pubsub.consumer_groups.lease import EventsLease
+from pubsub.durations import show_duration
+from pubsub.topics import did_you_mean
+
+__all__ = ["Stopped", "told_to_stop", "work"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+Functions = Function | Mapping[str, Function]
+Call = Callable[[Function, Job], Awaitable[object]]
+
+LOOK_EVERY_S: Final = 0.05
+MARGIN_S: Final = 0.5
+"""An attempt ends so long before somebody else may begin the next, and never sooner than the last
+eighth of its lease: more time is asked for when half of that is over."""
+GRACE: Final = "5s"
+LAST_S: Final = 1.0
+"""So long may a function take to end after it was stopped."""
+TIMEOUT: Final = "timeout"
+CANCELLED: Final = "cancelled"
+LOST: Final = "lost"
+STOPPED: Final = "stopped"
+_BLOCKING_METHODS: Final = [name for name in vars(BlockingJob) if not name.startswith("_")]
+
+
+class Stopped(BaseException):
+    """Raised inside a function whose job is not its any more. Clean up, and let it pass."""
+
+
+class _Attempt:
+    """A function at work."""
+
+    __slots__ = ("asked_at", "because", "due", "job", "margin_s", "scope")
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+        self.scope = trio.CancelScope()
+        self.because: str | None = None  # it was ended
+        self.asked_at: float | None = None  # to end by itself
+        lease = job.delivery.origin
+        assert isinstance(lease, EventsLease), "see `CompetingIntake`"
+        self.margin_s = min(MARGIN_S, lease.length / 8)
+        timeout_ms = job.timeout_ms
+        self.due = None if timeout_ms is None else job.started_at + timeout_ms / 1000
+
+
+class Work:
+    """The jobs of one call of `work`."""
+
+    def __init__(
+        self, jobs: Jobs, functions: Functions, call: Call, concurrency: int, grace_s: float
+    ) -> None:
+        """`call` calls async functions: those of trio, or of the program's own loop."""
+        self._jobs = jobs
+        self._functions = functions
+        self._call = call
+        self._grace_s = grace_s
+        self._places = trio.Semaphore(concurrency)
+        self._attempts: dict[_Attempt, None] = {}
+        self._idle: list[_Thread] = []
+        self._stopped_at: float | None = None
+
+    async def run(self, stop: trio.Event) -> None:
+        """Work until `stop`, and then until the last job is done or given back."""
+        try:
+            async with self._jobs, trio.open_nursery() as watching:
+                watching.start_soon(self._watch)
+                async with trio.open_nursery() as working:
+                    with trio.CancelScope() as taking:
+                        working.start_soon(self._end_taking, stop, taking)
+                        while True:
+                            await self._places.acquire()
+                            working.start_soon(self._attempt, await self._jobs.take())
+                watching.cancel_scope.cancel()
+        except BaseExceptionGroup as group:
+            raise sole(group) from None
+        finally:
+            for thread in self._idle:
+                thread.end()
+
+    async def _end_taking(self, stop: trio.Event, taking: trio.CancelScope) -> None:
+        await stop.wait()
+        self._stopped_at = trio.current_time()
+        taking.cancel()
+        self._jobs.rest()
+
+    async def _attempt(self, job: Job) -> None:
+        attempt = _Attempt(job)
+        self._attempts[attempt] = None
+        keeps_place = False
+        try:
+            with attempt.scope:
+                function = self._function_of(job)
+                if is_async(function):
+                    returned = await self._await(function, job)
+                else:
+                    thread = self._idle.pop() if self._idle else _Thread()
+                    in_thread = _JobInThread(job)
+                    try:
+                        returned = await thread.run(partial(call_blocking, function, in_thread))
+                    finally:
+                        keeps_place = thread.is_running
+                        if keeps_place:
+                            log.error("%r goes on in a call that cannot be stopped", job)
+                            thread.when_over = self._places.release
+                        if thread.is_stopped:
+                            thread.end()
+                        else:
+                            self._idle.append(thread)
+                    if inspect.isawaitable(returned):
+                        returned = await self._await(partial(in_thread.resume, returned), job)
+                await self._complete(job, returned)
+            if attempt.scope.cancelled_caught:
+                self._end(attempt)
+        except SystemExit as error:  # which would make a poison of the job
+            job.end_nowait(RuntimeError(f"the function called sys.exit({error.code!r})"))
+        except GiveUp as error:
+            await _told(job.give_up(error), job)
+        except Snooze as error:
+            await _told(job.snooze(delay_ms=error.delay_ms), job)
+        except Exception as error:
+            job.end_nowait(error)
+            log.error("%r failed", job, exc_info=error)
+        except BaseException as error:
+            job.end_nowait(error)  # the worker ends, and the attempt does not count
+            raise
+        finally:
+            del self._attempts[attempt]
+            if not keeps_place:
+                self._places.release()
+
+    async def _await(self, function: Function, job: Job) -> object:
+        """Call `function` on the program's event loop, and await whatever it returns."""
+        return await self._call(lambda async_job: resolve(function(async_job)), job)
+
+    def _function_of(self, job: Job) -> Function:
+        if not isinstance(self._functions, Mapping):
+            return self._functions
+        function = self._functions.get(job.name)
+        if function is None:
+            hint = did_you_mean(job.name, self._functions)
+            raise LookupError(f'this worker has no function for "{job.name}"{hint}')
+        return function
+
+    async def _complete(self, job: Job, returned: object) -> None:
+        if job.is_settled:
+            return
+        effects = [returned] if isinstance(returned, Effect) else returned
+        if isinstance(effects, list | tuple) and effects and isinstance(effects[0], Effect):
+            try:
+                await job.complete(effects=effects)
+            except TremulaError as error:
+                log.error("%r: %s", job, error)
+                job.end_nowait(error)  # fails the attempt if the effects could not even be sent
+            return
+        try:
+            job.complete_nowait(returned)
+        except Fenced:
+            log.warning("%r was lost: another worker has it", job)
+        except TremulaError as error:  # the work is done: to do it again would not help
+            if any(isinstance(value, Effect) for value in leaves(returned)):
+                raise NotRun(
+                    "effects inside a result are not applied: return only effects, or call"
+                    " job.complete(result, effects)"
+                ) from None
+            log.warning("%r is done, its result is not kept: %s", job, error)
+            await _told(job.progress(None, f"the result is not kept: {error}"), job)
+            job.end_nowait()
+
+    def _end(self, attempt: _Attempt) -> None:
+        """Say what became of an attempt whose function was stopped."""
+        job, because = attempt.job, attempt.because
+        log.warning("%r was stopped: %s", job, because)
+        if because in (STOPPED, LOST):
+            # As for any worker that ends, it does not count. Of a job that is lost the cluster does
+            # not hear; but the place among those in hand is free.
+            job.end_nowait(SystemExit())
+        elif because == TIMEOUT:
+            job.end_nowait(TimeoutError(f"no end after {show_duration(job.timeout_ms or 0)}"))
+        elif because == CANCELLED:
+            job.end_nowait(InterruptedError("it was cancelled"))
+
+    async def _watch(self) -> None:
+        """End the attempts whose time is over."""
+        while True:
+            await trio.sleep(LOOK_EVERY_S)
+            now = trio.current_time()
+            for attempt in list(self._attempts):
+                if attempt.because is None:
+                    attempt.because = self._reason(attempt, now)
+                    if attempt.because is not None:
+                        attempt.scope.cancel()
+
+    def _reason(self, attempt: _Attempt, now: float) -> str | None:
+        job = attempt.job
+        if attempt.due is not None and now >= attempt.due:
+            return TIMEOUT
+        if not job.is_settled and now >= job.until - attempt.margin_s:
+            return LOST
+        is_cancelled = job.cancelling.is_set()
+        if not is_cancelled and self._stopped_at is None:
+            return None
+        if attempt.asked_at is None:
+            attempt.asked_at = now
+        if now < attempt.asked_at + self._grace_s:
+            return None
+        return CANCELLED if is_cancelled else STOPPED
+
+
+class _Thread:
+    """Runs functions, one after the other. Once one was stopped it runs no other."""
+
+    def __init__(self) -> None:
+        self.is_running = False
+        self.is_stopped = False
+        self.when_over: Callable[[], object] = lambda: None
+        self._token = trio.lowlevel.current_trio_token()
+        self._over = trio.Event()
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self._work: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="tremula-job", daemon=True)
+        self._thread.start()
+
+    async def run(self, function: Callable[[], object]) -> object:
+        """What the function returns."""
+        self.is_running = True
+        self._over = trio.Event()
+        self._result = self._error = None
+        self._work.put(function)
+        try:
+            await self._over.wait()
+        except trio.Cancelled:
+            self.is_stopped = True
+            thread_id = ctypes.c_ulong(self._thread.ident or 0)
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(thread_id, ctypes.py_object(Stopped))
+            with trio.move_on_after(LAST_S) as last:
+                last.shield = True
+                await self._over.wait()
+            raise
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def end(self) -> None:
+        """Run nothing more."""
+        self._work.put(None)
+
+    def _run(self) -> None:
+        try:
+            while (work := self._work.get()) is not None:
+                try:
+                    self._result = work()
+                except BaseException as error:
+                    self._error = error
+                self._token.run_sync_soon(self._finish)
+        except Stopped:  # came just after the function had ended
+            self._token.run_sync_soon(self._finish)
+        except trio.RunFinishedError:
+            pass  # The client is closed.
+
+    def _finish(self) -> None:
+        if not self.is_running:
+            return
+        self.is_running = False
+        self._over.set()
+        self.when_over()
+
+
+class _JobInThread(BlockingJob):
+    """A job for a function in a thread; its calls are made where the client runs."""
+
+    _async_job: Any = None
+
+    def __init__(self, job: Job) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+        self._target = job
+
+    def resume(self, awaitable: Awaitable[object], async_job: Any) -> Awaitable[object]:
+        """Take over the attributes of `async_job`, and return `awaitable`.
+
+        A sync wrapper such as `lambda job: send(job, 1)` has passed this object to async code,
+        which is about to start and will await the job's methods.
+        """
+        self._async_job = async_job
+        vars(self).update({name: getattr(async_job, name) for name in _BLOCKING_METHODS})
+        return awaitable
+
+    def __getattr__(self, name: str) -> Any:
+        if self._async_job is None:
+            raise AttributeError(f"a job in a sync function has no attribute {name!r}")
+        return getattr(self._async_job, name)
+
+    async def __aenter__(self) -> Any:
+        return await self._async_job.__aenter__()
+
+    async def __aexit__(self, *error: object) -> Any:
+        return await self._async_job.__aexit__(*error)
+
+    def _begin(
+        self,
+        method: Callable[Concatenate[Job, P], Awaitable[T]],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Future[T]:
+        future: Future[T] = Future()
+        try:
+            call = partial(method, self._target, *args, **kwargs)
+            future.set_result(trio.from_thread.run(call, trio_token=self._token))
+        except Exception as error:
+            future.set_exception(error)
+        return future
+
+
+async def work(
+    client: Queueing,
+    queue: str,
+    functions: Functions,
+    stop: trio.Event,
+    how: Working,
+    call: Call | None = None,
+) -> None:
+    """See `cluster.client.Client.work`."""
+    each = functions.values() if isinstance(functions, Mapping) else [functions]
+    if not each or not all(map(callable, each)):
+        raise Malformed("work: a function is needed, or a dictionary of them by names of jobs")
+    for function in each:
+        if problem := validate_callable(function):
+            raise Malformed(f"work: {function!r} {problem}")
+    concurrency = how.get("concurrency", 1)
+    grace_ms = in_ms("grace", how.get("grace", GRACE), None) or 0
+    jobs = client.jobs(queue, how.get("worker"), concurrency=concurrency)
+    await Work(jobs, functions, call or in_this_loop, concurrency, grace_ms / 1000).run(stop)
+
+
+async def in_this_loop(function: Function, job: Job) -> object:
+    """Call an async function under trio."""
+    return await function(job)
+
+
+async def _told(answer: Awaitable[object], job: Job) -> None:
+    try:
+        await answer
+    except TremulaError as error:
+        log.error("%r: %s", job, error)

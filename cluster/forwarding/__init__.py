@@ -1,0 +1,1 @@
+"""Forwarding events and keys to another cluster."""

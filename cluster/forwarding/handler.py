@@ -1,0 +1,214 @@
+"""Events and keys that another cluster gets as well: a function of the handler host.
+
+`forwarded` decides what is sent, and in which steps. How far a handler has got stands in a key of
+the target, written in the same transaction as the events and changes. So nothing is done twice,
+however long an answer was lost.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from cluster.client import Client, ClientOptions
+from cluster.client.client import make_client
+from cluster.client.connector import parse_endpoints
+from cluster.errors import TremulaError
+from cluster.forwarding import plan
+from cluster.forwarding.plan import PLACES, Item, Place, Step
+from cluster.net.network import TcpNetwork
+from cluster.security.identity import CertificateError
+from cluster.security.tls import client_context
+from hooks.effects import compare, put
+from hooks.registry import HookContext, TryAgain
+from pubsub.encoding import decode_secret
+
+FACTORY: Final = "cluster.forwarding.handler:open_forwards"
+ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]
+_TARGET: Final = (
+    "target_cluster", "target_token_file", "target_ca", "target_certificate", "target_key",
+)  # fmt: skip
+PAGE_KEYS: Final = 256  # copied at a time: a node may allow far fewer operations than we do
+
+
+def open_forwards(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Forwards:
+    """For a handler host."""
+    return Forwards(Clients(nursery).of, lambda: int(time.time() * 1000))
+
+
+class Forwards:
+    """Makes the attempts of all handlers of this type."""
+
+    def __init__(self, client_of: ClientOf, wall_ms: Callable[[], int]) -> None:
+        """`client_of`: the target of a handler with these settings."""
+        self._client_of = client_of
+        self._wall_ms = wall_ms
+
+    async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
+        """Send what an attempt has and the target does not."""
+        client = await self._client_of(settings)
+        name = f"{PLACES}{context.cluster_id}/{context.handler}"
+        with _there():
+            stored = await client.get(name)
+        target = _Target(client, name, Place.of(name, stored))
+        if (target_id := client.cluster_id) is None:
+            raise ConnectionError("the connection to the other cluster broke")
+        prefix: str | None = settings["keys"]
+        if prefix is not None:
+            await _mirror(context, prefix, target, target_id, self._wall_ms)
+            return
+        await target.take(
+            plan.published(each, context.cluster_id, target_id, settings["target_topic"])
+            for each in plan.fresh(context.deliveries, target.place)
+        )
+
+
+class _Open(NamedTuple):
+    """A client, and what it was made with."""
+
+    client: Client
+    credentials: tuple[object, ...]
+    nursery: trio.Nursery
+
+
+class Clients:
+    """One client for each target. When its token or its certificates have changed, another one
+    takes its place: a renewed certificate counts without a restart, and an old token knocks at no
+    door for ever."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        self._lock = trio.Lock()
+        self._open: dict[tuple[object, ...], _Open] = {}
+
+    async def of(self, settings: Mapping[str, Any]) -> Client:
+        """The one for this target; raises TryAgain while a file of it is missing or wrong."""
+        target = tuple(settings[name] for name in _TARGET)
+        async with self._lock:
+            known = self._open.get(target)
+            try:
+                credentials = _credentials(settings)
+                if known is not None and known.credentials == credentials:
+                    return known.client
+                paths = [None if name is None else Path(name) for name in target[2:]]
+                tls = None if paths[0] is None else client_context(paths[0], *paths[1:])
+            except (OSError, ValueError, CertificateError) as error:
+                raise TryAgain(str(error)) from error
+            nursery: trio.Nursery = await self._nursery.start(_hold)
+            client = make_client(
+                nursery,
+                parse_endpoints(settings["target_cluster"]),
+                network=TcpNetwork(nursery),
+                tls=tls,
+                options=ClientOptions(token=credentials[0]),
+            )
+            self._open[target] = _Open(client, credentials, nursery)
+            if known is not None:
+                known.nursery.cancel_scope.cancel()  # what it has under way is tried again
+            return client
+
+
+def _credentials(settings: Mapping[str, Any]) -> tuple[Any, ...]:
+    """The token, and which state of the other files counts."""
+    file = settings["target_token_file"]
+    token = None if file is None else decode_secret(Path(file).read_bytes()).strip()
+    files = (settings[name] for name in _TARGET[2:])
+    found = (None if each is None else Path(each).stat() for each in files)
+    return token, *(each and (each.st_ino, each.st_size, each.st_mtime_ns) for each in found)
+
+
+async def _hold(*, task_status: trio.TaskStatus[trio.Nursery]) -> None:
+    """A nursery that can be cancelled for itself."""
+    async with trio.open_nursery() as nursery:
+        task_status.started(nursery)
+        await trio.sleep_forever()
+
+
+class _Target:
+    """Another cluster, and how far one handler has got there."""
+
+    def __init__(self, client: Client, name: str, place: Place) -> None:
+        self.client = client
+        self.place = place
+        self._name = name
+
+    async def take(self, items: Iterable[Item]) -> None:
+        """Do what has become of events there."""
+        for step in plan.steps(items):
+            await self.do(step, Place(step.done))
+
+    async def do(self, step: Step, place: Place) -> None:
+        """One step, and its place, if nobody else has moved that meanwhile."""
+        unchanged = [compare(self._name, "mod_revision", "=", self.place.revision)]
+        then = [*step.effects, put(self._name, place.text)]
+        with _there():
+            decided = await self.client.with_meta(causation_id=step.cause).txn(unchanged, then)
+        if not decided.succeeded:
+            raise RuntimeError(f"{self._name} has changed meanwhile: another node forwards as well")
+        self.place = place._replace(revision=decided.results[-1])
+
+
+@contextmanager
+def _there() -> Iterator[None]:
+    """What fails in it is what the other cluster says, and no matter of our code."""
+    try:
+        yield
+    except TremulaError as error:
+        raise TryAgain(f"the other cluster: {error}") from error
+
+
+async def _mirror(
+    context: HookContext,
+    prefix: str,
+    target: _Target,
+    target_id: str,
+    wall_ms: Callable[[], int],
+) -> None:
+    """Bring the changes of keys to the target; before the first ones, and when somebody asks for
+    it, all keys that are there."""
+    new = plan.fresh(context.deliveries, target.place)
+    is_first = target.place.revision == 0
+    if is_first or target.place.copied is not None or any(each.triggered for each in new):
+        await _copy(context, prefix, target, wall_ms)
+        new = plan.fresh(new, target.place)
+    items = []
+    for each in new:
+        path = plan.path_of_change(each)
+        if each.triggered or target_id in path or not plan.is_mirrored(each, prefix):
+            continue
+        key = str(each.event.key)
+        read = {} if plan.is_told(each) else {key: await context.client.get(key)}
+        effect = plan.change(each, read, wall_ms())
+        items.append(Item(each.revision, effect, " ".join([*path, context.cluster_id])))
+    await target.take(items)
+
+
+async def _copy(
+    context: HookContext, prefix: str, target: _Target, wall_ms: Callable[[], int]
+) -> None:
+    """Write the keys that the target lacks or has otherwise, page by page; goes on where an earlier
+    attempt has ended. What changes meanwhile has its event after the place."""
+    done, copied, more = target.place.done, target.place.copied or "", True
+    while more:
+        page = await context.client.range(prefix=prefix, after=copied or None, limit=PAGE_KEYS)
+        if target.place.revision == 0:
+            done = page.revision
+        more, there, last = page.more, {}, copied
+        if page.entries:
+            last = page.entries[-1].key
+            with _there():
+                found = await target.client.range(page.entries[0].key, f"{last}\0", limit=PAGE_KEYS)
+            there = {each.key: each for each in found.entries}
+        lacking = plan.missing(page.entries, there, wall_ms())
+        *steps, final = plan.steps(
+            Item(done, effect, context.cluster_id) for effect in lacking
+        ) or [Step([], "", done)]
+        for step in steps:
+            await target.do(step, Place(done, copied))
+        copied = last
+        await target.do(final, Place(done, copied if more else None))

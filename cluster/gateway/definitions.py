@@ -1,0 +1,58 @@
+"""Jobs, queues and groups as people describe them: the options are those of the Python client, with
+durations like "10m"."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from starlette.responses import Response
+
+from cluster.errors import Malformed, TremulaError
+from cluster.gateway.bodies import JSON, bytes_of
+from cluster.gateway.call import Call, answer
+from hooks.jobs import options as job_options
+
+GROUP: Final = (
+    "pattern", "mode", "start", "partitions", "version", "protected", "cooldown", "lease",
+    "max_deliveries", "backoff", "max_in_flight", "ordered",
+)  # fmt: skip
+JOB: Final = ("name", "payload", "payload_encoding", "content_type", "headers")
+
+
+async def submit(call: Call) -> Response:
+    """`POST /queues/QUEUE/jobs`: `{"name": "send", "payload": {...}, "delay": "10m"}`."""
+    arguments = await call.decode(_job_arguments, call.fields)
+    identity, is_new = await call.ask("job.submit", call.path["queue"], *arguments)
+    return answer({"id": identity, "is_new": is_new}, status=201 if is_new else 200)
+
+
+def _job_arguments(fields: dict[str, Any]) -> list[Any]:
+    name, is_text = fields["name"], isinstance(fields.get("payload"), str | None)
+    payload = b"" if fields.get("payload") is None else bytes_of(fields, "payload")
+    given = {option: value for option, value in fields.items() if option not in JOB}
+    try:
+        options = job_options.of_job(given, name, payload)
+    except ValueError as error:
+        raise Malformed(str(error)) from None
+    content_type = fields.get("content_type") or (None if is_text else JSON)
+    return [name, payload, content_type, fields.get("headers"), options]
+
+
+async def define_queue(call: Call) -> Response:
+    """`PUT /queues/QUEUE`: `{"rate": "100/1m"}` changes that and nothing else."""
+    try:
+        options = await call.decode(job_options.of_queue, call.fields)
+    except ValueError as error:
+        raise Malformed(str(error)) from None
+    await call.ask("queue.define", call.path["queue"], options)
+    try:
+        return answer(await call.ask("queue.show", call.path["queue"], call.level))
+    except TremulaError:  # the change is committed, so the response must not be a refusal
+        return answer({"queue": call.path["queue"]})
+
+
+async def define_group(call: Call) -> Response:
+    """`PUT /groups/GROUP`: `{"pattern": "orders.>", "mode": "competing"}`."""
+    fields = {name: value for name, value in call.fields.items() if value is not None}
+    floor = await call.client.group(call.path["group"]).create(**fields)
+    return answer({"floor": floor})

@@ -1,0 +1,151 @@
+"""What every request passes before its route, WebSockets too.
+
+A page of another site may make a browser send requests to this machine. So what changes something
+must come from a page of this API, from one that was named, or from no page, and the `Host` must be
+one that is served. Webhooks of others prove themselves, and arrive by whatever name leads here.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AbstractContextManager
+from http import HTTPStatus
+from itertools import chain
+from random import getrandbits
+from time import monotonic
+from typing import Final
+
+from starlette.applications import Starlette
+from starlette.datastructures import MutableHeaders
+from starlette.requests import HTTPConnection
+from starlette.responses import Response
+from starlette.routing import Match, Route
+from starlette.types import Message, Receive, Scope, Send
+
+from cluster.errors import Malformed, Overloaded
+from cluster.gateway import problems
+from cluster.gateway.call import STREAM_PATH
+from cluster.gateway.callers import known_caller
+from cluster.gateway.headers import header, headers_of, routing_path
+from cluster.gateway.service import Service, address_of
+
+log: Final = logging.getLogger("tremula.http")
+SAFE: Final = ("GET", "HEAD", "OPTIONS")
+OWN_PAGES: Final = ("same-origin", "none")
+PREFLIGHT: Final = {
+    "Access-Control-Allow-Methods": "GET, HEAD, PUT, POST, DELETE",
+    "Access-Control-Allow-Headers": "Accept, Authorization, Content-Digest, Content-Type, "
+    "Idempotency-Key, If-Match, If-None-Match, Last-Event-ID, Tremula-Break-Glass, X-Request-Id",
+    "Access-Control-Max-Age": "600",
+}
+EXPOSED: Final = "ETag, Retry-After, WWW-Authenticate, X-Request-Id"
+_STARTS: Final = ("http.response.start", "websocket.http.response.start", "websocket.accept")
+_PROBES: Final = ("/livez", "/readyz")
+
+
+class Door:
+    """The application as the server calls it."""
+
+    def __init__(self, app: Starlette, service: Service) -> None:
+        self.service = service
+        self._app = app
+        self._settings = service.settings
+        self._signed = {each.path for each in service.settings.incoming}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Let a request in, or say why not."""
+        if scope["type"] == "lifespan":
+            return await self._app(scope, receive, send)
+        asked, began = HTTPConnection(scope), monotonic()
+        if scope["type"] == "http" and scope["path"] in _PROBES:  # by any name, and from anybody
+            return await (await self._probe(scope["path"]))(scope, receive, send)
+        refusal = self._read_head(scope)
+        name = (header(asked, b"x-request-id") or f"{getrandbits(48):012x}")[:64]
+
+        async def tell(message: Message) -> None:
+            if message["type"] in _STARTS:
+                request_id = b"x-request-id", name.encode("latin-1")
+                message["headers"] = [*message.get("headers", ()), request_id]
+                if self._settings.cors_origins:
+                    self._share(asked, MutableHeaders(scope=message))
+                verb, status = scope.get("method", "WebSocket"), message.get("status", 101)
+                took_ms = (monotonic() - began) * 1000
+                log.info("%s %r %d %.1f ms %s", verb, scope["path"], status, took_ms, name)
+            await send(message)
+
+        response = refusal or self._refusal(asked) or self._options(scope)
+        if response is None:
+            try:
+                with self._place(asked, began):
+                    return await self._app(scope, receive, tell)
+            except Overloaded as error:
+                response = problems.of_error(error)
+        return await response(scope, receive, tell)
+
+    def _place(self, asked: HTTPConnection, now: float) -> AbstractContextManager[None]:
+        """A caller is whose token is known; all others of an address share its place."""
+        who = known_caller(asked, self.service.callers) or address_of(asked)
+        is_stream = asked.scope["path"] == STREAM_PATH
+        return self.service.crowd.place(who, now, is_stream=is_stream)
+
+    def _read_head(self, scope: Scope) -> Response | None:
+        """Prepare the headers and the path for routing; return a refusal if they are invalid."""
+        try:
+            headers_of(scope)
+            if b"%" in scope["raw_path"]:
+                scope["path"] = routing_path(scope["raw_path"])
+        except Malformed as error:
+            return problems.of_error(error)
+        size = sum(map(len, chain((scope["raw_path"], scope["query_string"]), *scope["headers"])))
+        if size > (size_max := self._settings.limits.head_bytes_max):
+            detail = f"the request line and headers have {size} bytes; the limit is {size_max}"
+            return problems.problem(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, detail)
+        return None
+
+    def _refusal(self, asked: HTTPConnection) -> Response | None:
+        """Why a request is not even looked at. A WebSocket is never safe: a browser lets any page
+        open one, and read what it says."""
+        if asked.scope["path"] in self._signed:
+            return None
+        host = (header(asked, b"host") or "").rpartition(":")
+        name = (host[0] if host[1] and host[2].isdigit() else "".join(host)).strip("[]").lower()
+        if not self._settings.is_host(name):
+            detail = f'this API is not served under the name "{name}"'
+            return problems.problem(HTTPStatus.MISDIRECTED_REQUEST, detail)
+        if asked.scope.get("method") in SAFE:
+            return None
+        site, origin = header(asked, b"sec-fetch-site"), header(asked, b"origin")
+        is_own = (
+            site in OWN_PAGES
+            if site
+            else (origin is None or origin.partition("://")[2] == header(asked, b"host"))
+        )
+        if is_own or origin in self._settings.cors_origins:
+            return None
+        return problems.problem(HTTPStatus.FORBIDDEN, "a page of another site asked for this")
+
+    def _options(self, scope: Scope) -> Response | None:
+        """The answer to OPTIONS, which browsers send before what a page of another site asks."""
+        if scope.get("method") != "OPTIONS":
+            return None
+        found: set[str] = set()
+        for route in self._app.routes:
+            if isinstance(route, Route) and route.matches(scope)[0] is not Match.NONE:
+                found |= route.methods or {"GET", "HEAD"}
+        if not found:
+            return None
+        return Response(None, 204, {"Allow": ", ".join(sorted({*found, "OPTIONS"})), **PREFLIGHT})
+
+    def _share(self, asked: HTTPConnection, headers: MutableHeaders) -> None:
+        """Let a page of another site read the answer, if it was named."""
+        headers.add_vary_header("Origin")
+        if (origin := header(asked, b"origin")) in self._settings.cors_origins:
+            headers["Access-Control-Allow-Origin"] = str(origin)
+            headers["Access-Control-Expose-Headers"] = EXPOSED
+
+    async def _probe(self, path: str) -> Response:
+        """For Kubernetes and its like: whether the process works, and whether a node answers it."""
+        problem = None
+        if path == "/readyz":
+            problem = "stopping" if self.service.closing.is_set() else await self.service.problem()
+        return Response(f"{problem or 'ok'}\n", 503 if problem else 200, media_type="text/plain")

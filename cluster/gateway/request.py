@@ -1,0 +1,72 @@
+"""What reached the gateway: a request, and its body within the bounds that all share."""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+
+from cluster.errors import LimitExceeded
+from cluster.gateway import content
+from cluster.gateway.headers import BODY_HEADERS, COMPLETE, TRAILERS, headers_of
+from cluster.gateway.service import Service
+
+
+class Received:
+    """A request that is being answered; `over` says that it was."""
+
+    def __init__(self, request: Request, service: Service) -> None:
+        self.request = request
+        self.service = service
+        self._held = 0  # bytes of the body
+
+    async def read_body(self) -> bytes:
+        """Wait for the complete body, and check it against its headers and the limits. HOT."""
+        scope = self.request.scope
+        headers = headers_of(scope)
+        is_plain = content.CONTENT_HEADERS.isdisjoint(headers)
+        if not is_plain:
+            content.check_headers(headers)
+        if COMPLETE not in scope:
+            body = await self._wait(headers)
+        elif scope.get("method") == "GET" and BODY_HEADERS.isdisjoint(headers):
+            body = b""
+        else:
+            body = await self._receive()
+        if not is_plain:
+            content.check_body(body, headers, scope.get(TRAILERS, ()))
+        return body
+
+    async def _wait(self, headers: dict[bytes, bytes]) -> bytes:
+        size_max = self.service.settings.limits.body_bytes_max
+        # The parser has checked the number, but it allows any number of leading zeros.
+        size = int(headers.get(b"content-length", b"").lstrip(b"0") or 0)
+        if size > size_max:
+            raise LimitExceeded("body_bytes_max", size, size_max)
+        body_ms_max = self.service.settings.limits.body_ms_max
+        try:
+            async with asyncio.timeout(body_ms_max / 1000):
+                return await self._receive()
+        except TimeoutError:
+            detail = f"the body was not there after {body_ms_max} ms"
+            raise HTTPException(HTTPStatus.REQUEST_TIMEOUT, detail) from None
+
+    async def _receive(self) -> bytes:
+        size_max, parts, is_more = self.service.settings.limits.body_bytes_max, [], True
+        while is_more:
+            message = await self.request.receive()
+            if message["type"] == "http.disconnect":
+                raise ClientDisconnect
+            part, is_more = message.get("body", b""), message.get("more_body", False)
+            self.service.hold(len(part))
+            self._held += len(part)
+            if self._held > size_max:
+                raise LimitExceeded("body_bytes_max", self._held, size_max)
+            parts.append(part)
+        return b"".join(parts)
+
+    def over(self) -> None:
+        """The request was answered: its body is not needed any more."""
+        self.service.hold(-self._held)

@@ -1,0 +1,111 @@
+"""Taking events of a group, or jobs of a queue, over HTTP: for workers in any language.
+
+    POST /groups/billing/fetch   {"member": "w1", "limit": 10, "wait": 30}
+    POST /groups/billing/settle  {"member": "w1", "answers": [{"receipt": "7.3", "verdict": "ack"}]}
+
+A member joins with its first fetch. What it does not answer for within the lease goes to others.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from starlette.responses import Response
+
+from cluster.client.results import event_from_wire
+from cluster.errors import Malformed, Rejected
+from cluster.gateway.arguments import effects_of, number
+from cluster.gateway.bodies import bytes_of, dumps, event_of
+from cluster.gateway.call import Call, answer
+from pubsub.jobs.options import QUEUE_PREFIX
+from pubsub.topics import did_you_mean, validate_name
+
+SESSION_MS: Final = 600_000
+"""Longer than a worker is silent; what it has ends with the leases."""
+FETCH_BYTES_MAX: Final = 1024 * 1024
+ANSWER_MS: Final = 5_000
+_ANSWER: Final = ("receipt", "verdict", "result", "delay_ms", "error", "lease_ms", "effects")
+
+
+async def fetch(call: Call) -> Response:
+    """Lease what is due; wait for it if there is nothing."""
+    fields = call.fields
+    group, member = _group(call), fields["member"]
+    if problem := validate_name(member, "member"):  # before a queue is created for it
+        raise Malformed(problem)
+    limit, wait_s = fields.get("limit") or 1, fields.get("wait") or 0
+    arguments = [group, member, limit, FETCH_BYTES_MAX, wait_s * 1_000]
+    try:
+        token, _, items, _ = await call.caller.fetching.fetch(arguments, wait_s * 1_000 + ANSWER_MS)
+    except Rejected as error:
+        if error.code == "unknown_group" and group.startswith(QUEUE_PREFIX):
+            await call.ask("queue.define", group.removeprefix(QUEUE_PREFIX))
+        elif error.code != "unknown_member":
+            raise
+        await call.ask("group.join", group, member, SESSION_MS)
+        token, _, items, _ = await call.caller.fetching.fetch(arguments, wait_s * 1_000 + ANSWER_MS)
+    return answer({"events": [_event(token, *item) for item in items]})
+
+
+async def settle(call: Call) -> Response:
+    """Answer for what was fetched."""
+    answers, effects = await call.decode(_settlements, call.fields["answers"])
+    refused = await call.ask("group.settle", _group(call), call.fields["member"], answers, effects)
+    names = ("revision", "code", "detail")
+    return answer({"refused": [dict(zip(names, each, strict=True)) for each in refused]})
+
+
+def _settlements(given: list[dict[str, Any]]) -> tuple[list[Any], list[Any]]:
+    answers, effects = [], []
+    for each in given:
+        _only(each, (*_ANSWER, "result_encoding"))
+        revision, token = _receipt(each["receipt"])
+        answers.append([revision, token, each.get("verdict", "ack"), _argument(each)])
+        if each.get("effects"):
+            effects.append([revision, effects_of(each["effects"])])
+    return answers, effects
+
+
+def _group(call: Call) -> str:
+    queue = call.path.get("queue")
+    return call.path["group"] if queue is None else QUEUE_PREFIX + queue
+
+
+def _event(token: int, attempt: int, fields: Any, *original: Any) -> dict[str, Any]:
+    if isinstance(fields, int):
+        return {"receipt": f"{fields}.{token}", "attempt": attempt, "gone": True}
+    event = event_from_wire(original[0] if original else fields)
+    return {"receipt": f"{fields[0]}.{token}", "attempt": attempt, **event_of(event)}
+
+
+def _receipt(receipt: str) -> tuple[int, int]:
+    revision, _, token = receipt.partition(".")
+    try:
+        return number(revision), number(token)
+    except ValueError:
+        raise Malformed(f'expected the receipt of a fetched event, got "{receipt}"') from None
+
+
+def _argument(given: dict[str, Any]) -> Any:
+    verdict = given.get("verdict", "ack")
+    if verdict == "ack":
+        return _result(given) if given.get("result") is not None else None
+    if verdict == "nack":
+        return [given.get("delay_ms"), given.get("error")]
+    return {
+        "extend": given.get("lease_ms"), "later": given.get("delay_ms", 0),
+        "dead": given.get("error", ""),
+    }.get(verdict)  # fmt: skip
+
+
+def _result(given: dict[str, Any]) -> str | bytes:
+    """JSON is kept as text, as the Python client keeps it."""
+    is_json = "result_encoding" not in given
+    return dumps(given["result"]).decode() if is_json else bytes_of(given, "result")
+
+
+def _only(fields: dict[str, Any], known: tuple[str, ...]) -> None:
+    for name in fields:
+        if name not in known:
+            hint = did_you_mean(name, known) or f"; there are {', '.join(known)}"
+            raise Malformed(f'there is no "{name}" here{hint}')

@@ -1,0 +1,63 @@
+"""What `cluster doctor` should say of queues: jobs that wait for somebody who is not there. The
+leader says it, so that it is said once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from cluster.findings import Finding
+from cluster.machine.machine import Machine
+from hooks.replicated import registrations
+from pubsub import groups
+from pubsub.jobs import queues, tables
+from pubsub.jobs.options import QUEUE_PREFIX
+from pubsub.topics import compiled
+
+NAMES_TOLD_MAX = 5
+
+
+class JobFindings:
+    """A check of the node."""
+
+    def __init__(self, machine: Callable[[], Machine], leads: Callable[[], bool]) -> None:
+        self._machine = machine
+        self._leads = leads
+
+    def __call__(self) -> Iterator[Finding]:
+        if not self._leads():
+            return
+        machine = self._machine()
+        handlers = registrations.load(machine.connection).values()
+        patterns: dict[str, list[str]] = {}
+        for handler in handlers:
+            queue = handler.policy.get("queue")
+            if queue is not None and not handler.removed:
+                patterns.setdefault(queue, []).append(handler.policy["job"])
+        for facts in queues.listing(machine.connection):
+            if facts["waiting"] and not facts["paused"]:
+                yield from _one(machine, facts["queue"], facts["waiting"], patterns)
+
+
+def _one(
+    machine: Machine, queue: str, waiting: int, patterns: dict[str, list[str]]
+) -> Iterator[Finding]:
+    described = groups.describe(machine.connection, QUEUE_PREFIX + queue)
+    members = [] if described is None else [each["member"] for each in described["members"]]
+    if not members:
+        text = f"queue {queue}: jobs wait ({waiting}), and nobody works on them"
+        remedy = f'A handler with queue = "{queue}" does, or a program with client.jobs("{queue}")'
+        yield Finding("jobs", "warning", text, remedy)
+        return
+    nodes = [name for name, *_ in machine.members]
+    if any(member.partition("/")[0] not in nodes for member in members):
+        return  # a program takes jobs of any name
+    known = [compiled(text) for text in patterns.get(queue, ())]
+    strange = [
+        name
+        for name in tables.names_waiting(machine.connection, QUEUE_PREFIX + queue)
+        if not any(pattern.matches(name) for pattern in known)
+    ]
+    if strange:
+        told = ", ".join(strange[:NAMES_TOLD_MAX])
+        text = f"queue {queue}: no node has a handler for jobs called {told}"
+        yield Finding("jobs", "warning", text, "`cluster hook list` shows the handlers.")

@@ -1,0 +1,186 @@
+"""A node as a worker of its cluster: the client's loop over jobs, without a connection.
+
+The node proposes by its own client, also while it stops: what its jobs came to is written down
+then. Fetches wait among those of its client port.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from cluster.callback_result import answer_of
+from cluster.client.job_consumer import Jobs
+from cluster.client.job_handle import Job
+from cluster.client.requesting import Requesting
+from cluster.errors import LimitExceeded, Malformed, Rejected, Timeout, TremulaError
+from cluster.node.local_client import PATIENCE_S
+from cluster.server import consumption
+from hooks.effects import Effect
+from hooks.ports import JobLost, JobRefused, Unavailable
+from pubsub.events import Event
+from pubsub.rejection import Rejection
+
+if TYPE_CHECKING:
+    from cluster.node.node import Node
+
+FETCH: Final = "group.fetch"
+
+
+class JobsOfNode:
+    """The jobs of one queue. Implements `hooks.ports.JobsOfQueue`."""
+
+    def __init__(self, node: Node, nursery: trio.Nursery, queue: str, places: int) -> None:
+        worker = f"{node.name}/{node.random.getrandbits(48):012x}"
+        self._jobs = Jobs(_Requests(node, nursery), queue, worker, concurrency=places)
+
+    async def __aenter__(self) -> JobsOfNode:
+        await self._jobs.__aenter__()
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._jobs.aclose()
+
+    async def __anext__(self) -> JobOfNode:
+        try:
+            return JobOfNode(await anext(self._jobs))
+        except TremulaError as error:
+            raise JobLost(error.message()) from None
+
+
+class JobOfNode:
+    """Implements `hooks.ports.JobInHand`."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self.cancelling = job.cancelling
+        self.id = job.id
+        self.attempt = job.attempt
+        self.timeout_ms = job.timeout_ms
+        self.token = job.delivery.token
+        self.event: Event = job.delivery.event
+
+    @property
+    def until(self) -> float:
+        """See `JobInHand`."""
+        return self._job.until
+
+    async def note(self, text: str, percent: int | None) -> None:
+        """See `JobInHand`; a log that cannot be written holds up no job."""
+        try:
+            await self._job.progress(percent, text)
+        except TremulaError:
+            pass
+
+    async def complete(self, result: object, effects: Sequence[Effect]) -> None:
+        """See `JobInHand`."""
+        with _for_hooks():
+            try:
+                await self._job.complete(result, effects)
+            except (LimitExceeded, Malformed) as error:  # nothing was said yet
+                await self._job.give_up(error)
+                raise Rejected("malformed", error.message()) from None
+
+    async def fail(self, error: str, *, final: bool) -> None:
+        """See `JobInHand`."""
+        with _for_hooks():
+            await (self._job.give_up(error) if final else self._job.fail(error))
+
+    async def put_off(self, delay_ms: int) -> None:
+        """See `JobInHand`."""
+        with _for_hooks():
+            await self._job.snooze(delay_ms=delay_ms)
+
+
+class _Requests(Requesting):
+    """What the loop asks, answered in the process."""
+
+    def __init__(self, node: Node, nursery: trio.Nursery) -> None:
+        assert node.server is not None, "handlers run once it is there"
+        self.dispatcher: Any = _NoConnection()
+        self.random = node.random
+        self.nursery = nursery
+        self.consumers = {}
+        self._node = node
+        self._server = node.server
+
+    async def request(
+        self,
+        name: str,
+        args: Sequence[Any] = (),
+        *,
+        timeout: str | None = None,
+        timeout_ms: int | None = None,
+        trace: list[Any] | None = None,
+        identity: tuple[int, int] | None = None,
+    ) -> Any:
+        """See `Requesting`; the node has patience enough for any of these."""
+        node = self._node
+        if name == "group.describe":
+            return consumption.describe(self._server, *args)
+        try:
+            if name == "session.open":
+                return await node.client.open_session()
+            if name == FETCH:
+                assert identity is not None, "a fetch has its own"
+                result: Any = await self._fetch(list(args), identity)
+            else:
+                result = await node.client.submit(name, args)
+        except Unavailable:
+            raise Timeout(int(PATIENCE_S * 1000)) from None
+        if isinstance(result, Rejection):
+            raise Rejected.of(result)
+        if isinstance(result, TremulaError):
+            raise result
+        return result
+
+    async def _fetch(self, args: list[Any], identity: tuple[int, int]) -> object:
+        fetches, principal = self._server.fetches, self._node.client.principal
+
+        def start(done: Callable[[object], None]) -> None:
+            fetches.start(_Fetching(principal, done), 0, args, identity, None)
+
+        return await answer_of(start)
+
+
+class _Fetching:
+    """The node among those who wait for something to fetch. Implements `Fetching`."""
+
+    def __init__(self, principal: str, done: Callable[[object], None]) -> None:
+        self.principal = principal
+        self._done = done
+
+    def answer(self, request_id: int, result: object) -> None:
+        """See `Fetching`."""
+        self._done(result)
+
+    def is_pending(self, request_id: int) -> bool:
+        """See `Fetching`."""
+        return True
+
+
+class _NoConnection:
+    """In the place of a client's dispatcher: a session that is not closed expires, and of jobs that
+    are to end the pool hears from the node's own state."""
+
+    def start(self, *request: object) -> None:
+        """See `Dispatcher`."""
+
+    def subscribe(self, subscription: object) -> None:
+        """See `Dispatcher`."""
+
+    def unsubscribe(self, subscription: object) -> None:
+        """See `Dispatcher`."""
+
+
+@contextmanager
+def _for_hooks() -> Iterator[None]:
+    try:
+        yield
+    except Rejected as error:
+        raise JobRefused(error.message()) from None
+    except TremulaError as error:
+        raise JobLost(error.message()) from None

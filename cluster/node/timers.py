@@ -1,0 +1,164 @@
+"""What time asks of the leader: proposing that expired keys, sessions and members go.
+
+The leader proposes how far, by the cluster's clocks; applying decides, the same on every node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+import apsw
+import trio
+
+from cluster.access import state as access_state
+from cluster.errors import TremulaError
+from cluster.machine import kv, sessions
+from cluster.machine.machine import Machine
+from cluster.node.clocks import Clocks
+from cluster.node.local_client import OwnClient
+from cluster.schedules.slot_refresh import Slots
+from hooks.schedules import firing
+from hooks.schedules import state as schedule_state
+from pubsub import retention
+from pubsub.consumer_groups import competing, membership, replays
+from pubsub.jobs import changes
+from pubsub.limits import REPLAY_STEP_EVENTS_MAX, RETENTION_SLICE_BATCHES_MAX
+from pubsub.publishing import delayed, message_ids, replies
+
+LOOK_EVERY_S: Final = 0.05  # while nothing is known to end sooner
+LOOK_MIN_S: Final = 0.01  # what ends one after the other is taken together
+PAUSE_MIN_S: Final = 0.001  # between two rounds of what is due already
+SLICE: Final = 500  # keys or events: some 3 ms of each node
+
+
+class FallsDue(NamedTuple):
+    """Something that ends at a time which the state knows."""
+
+    operation: str
+    next_ms: Callable[[apsw.Connection], int | None]
+    is_steady: bool  # by the steady clock; else by the elapsed one, which stands without a leader
+    slice: tuple[int, ...] = ()  # how much one operation takes
+    plan: Callable[[apsw.Connection, int], Sequence[object]] | None = None
+    """What the leader finds out for it: the operation's argument, by the wall clock."""
+
+
+FALLS_DUE: Final = (
+    FallsDue("kv.expire", kv.next_expiry, True, (SLICE,)),
+    FallsDue("delayed.publish", delayed.next_due, True, (SLICE,)),
+    FallsDue("reply.expire", replies.next_due, True),
+    FallsDue("job.due", changes.next_due, True),
+    FallsDue("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
+    FallsDue("access.expire", access_state.next_due, True),
+    FallsDue("session.expire", sessions.next_expiry, False),
+    FallsDue("message.forget", message_ids.next_due, False),
+    FallsDue("group.expire", membership.next_deadline, False),
+    FallsDue("group.rebalance", membership.next_rebalance, False),
+    FallsDue("lease.expire", competing.next_due, False),
+)
+
+
+class Timekeeper:
+    """What falls due together goes on at once, a bounded slice of each kind after the other.
+
+    Between two rounds there is a pause as long as the last one took: half of the time is for
+    others.
+    """
+
+    def __init__(
+        self,
+        machine: Callable[[], Machine],
+        clocks: Clocks,
+        client: OwnClient,
+        tell_lost: Callable[[list[str]], None] = lambda groups: None,
+    ) -> None:
+        """`tell_lost` hears of groups that lost unread events to the cap of the whole log."""
+        self._machine = machine
+        self._clocks = clocks
+        self._client = client
+        self._tell_lost = tell_lost
+        self._lost: list[str] = []
+        self._slots = Slots()
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        pause_s = LOOK_EVERY_S
+        while True:
+            await trio.sleep(pause_s)
+            if (offset_ms := self._clocks.new_offset()) is not None:
+                await self._propose("clock.correct", [offset_ms])
+            began = trio.current_time()
+            await self._move_slots()
+            is_left = await self._work()
+            took_s = trio.current_time() - began
+            pause_s = max(took_s, PAUSE_MIN_S) if is_left else self._idle_s()
+
+    async def _move_slots(self) -> None:
+        """Of schedules, where the rules of a time zone have changed."""
+        stamps = self._clocks.stamps()
+        if stamps is None:
+            self._slots.followed()
+            return
+        machine = self._machine()
+        now, wall_ms = trio.current_time(), machine.shown_at(stamps[0])
+        if moves := self._slots.moves(machine.connection, now, wall_ms):
+            await self._propose("schedule.move", [moves])
+
+    async def _work(self) -> bool:
+        """Propose what is due, a slice of each kind; whether some of that is left. What fell due
+        meanwhile is a matter of the next look."""
+        stamps = self._clocks.stamps()
+        if stamps is None:
+            return False
+        revision = self._machine().revision
+        due = self._due(*stamps, revision)
+        if not due:
+            return False
+        is_done = [await self._propose(name, arguments) for name, arguments in due]
+        self._tell_of_losers()
+        return all(is_done) and bool(self._due(*stamps, revision))
+
+    def _due(
+        self, steady_ms: int, elapsed_ms: int, revision: int
+    ) -> list[tuple[str, list[object]]]:
+        connection = self._machine().connection
+        due: list[tuple[str, list[object]]] = []
+        for each in FALLS_DUE:
+            next_ms = each.next_ms(connection)
+            now_ms = steady_ms if each.is_steady else elapsed_ms
+            if next_ms is None or next_ms > now_ms:
+                continue
+            if each.plan is None:
+                due.append((each.operation, [now_ms, *each.slice]))
+            elif planned := each.plan(connection, self._machine().shown_at(now_ms)):
+                due.append((each.operation, [planned]))
+        for replay_id in replays.due(connection, elapsed_ms):
+            due.append(("replay.step", [replay_id, REPLAY_STEP_EVENTS_MAX]))
+        if retention.is_due(connection, steady_ms, revision):
+            due.append(("retention.trim", [RETENTION_SLICE_BATCHES_MAX]))
+        return due
+
+    def _idle_s(self) -> float:
+        """Until the next look: sooner where a key or an event is known to be due sooner."""
+        stamps = self._clocks.stamps()
+        if stamps is None:
+            return LOOK_EVERY_S
+        connection = self._machine().connection
+        known = [each.next_ms(connection) for each in FALLS_DUE if each.is_steady]
+        left_s = [(next_ms - stamps[0]) / 1000 for next_ms in known if next_ms is not None]
+        return min(max(min(left_s, default=LOOK_EVERY_S), LOOK_MIN_S), LOOK_EVERY_S)
+
+    def _tell_of_losers(self) -> None:
+        known, self._lost = self._lost, retention.told_losers(self._machine().connection)
+        if lost := [group for group in self._lost if group not in known]:
+            self._tell_lost(lost)
+
+    async def _propose(self, name: str, arguments: Sequence[object]) -> bool:
+        """One at a time: the next look must see what this one did. False: the cluster could not do
+        it now."""
+        result = await self._client.propose(name, arguments)
+        if isinstance(result, TremulaError):
+            return False
+        if not isinstance(result, int):
+            raise AssertionError(f"{name} was refused: {result}")
+        return True

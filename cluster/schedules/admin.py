@@ -1,0 +1,141 @@
+"""Requests about schedules that a node has to reckon for: time zones are no matter of the log.
+
+May not: fire anything; the leader's timekeeper does.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgpack
+
+from cluster.callback_result import answer_of
+from cluster.errors import Malformed, Rejected, TremulaError
+from cluster.vetoes.proposed_changes import NotYetHere, effects_of
+from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
+from hooks.schedules import state as schedule_state
+from hooks.schedules.firing import MISSED, next_times
+from hooks.schedules.timing import Timing, parse, stored, upcoming
+
+if TYPE_CHECKING:
+    from cluster.node.node import Node
+
+OPTIONS: Final = ("missed", "times", "pause_after")
+NEXT: Final = 5
+NEXT_MAX: Final = 1_000
+
+
+async def add(
+    node: Node,
+    principal: str,
+    name: str,
+    timing: dict[str, Any],
+    effects: object,
+    options: dict[str, Any] | None,
+) -> object:
+    """`schedule.add [name, timing, effects, options]` -> whether it is new."""
+    parsed, now_ms = _parsed(timing), _now_ms(node)
+    if parsed.every_ms is not None and not parsed.from_ms:
+        parsed = _parsed({**timing, "from_ms": now_ms})
+    given = {key: value for key, value in (options or {}).items() if value is not None}
+    if unknown := [key for key in given if key not in OPTIONS]:
+        raise Malformed(f"{unknown[0]}: the options are {', '.join(OPTIONS)}")
+    if given.get("missed", MISSED[0]) not in MISSED:
+        raise Malformed(f"missed: one of {', '.join(MISSED)}")
+    times = next_times(name, parsed, now_ms)
+    if times[0] is None:
+        raise Malformed("the time is over: nothing would ever happen")
+    try:
+        items = list(effects_of(effects, node.machine))
+    except NotYetHere:
+        raise Malformed("effects: there is no such request") from None
+    except (TypeError, ValueError, LookupError):
+        raise Malformed("effects: a list of [name, arguments] is needed") from None
+    await node.judge(items, principal)
+    definition = {"timing": parsed.to_wire(), "effects": effects, **given}
+    return await node.client.deed(principal, "schedule.define", [name, definition, *times])
+
+
+async def resume(node: Node, principal: str, name: str) -> object:
+    """`schedule.resume [name]` -> whether it was paused."""
+    known, now_ms = _known(node, name), _now_ms(node)
+    times = next_times(name, _stored(known), now_ms)
+    arguments = [name, *times, *_digest(node, known)]
+    return await node.client.deed(principal, "schedule.restart", arguments)
+
+
+async def coming(node: Node, name: str, number: int | None) -> list[int]:
+    """`schedule.next [name, number]` -> the next slots, as this node reckons."""
+    refusal = await answer_of(node.read_index)  # it may just have been added at another node
+    if isinstance(refusal, TremulaError):
+        raise refusal
+    known = _known(node, name)
+    if known.slot_ms is None:
+        return []
+    number = min(number or NEXT, NEXT_MAX)
+    if (times := known.definition.get("times")) is not None:
+        number = min(number, times - known.fired)
+        if number <= 0:  # it was resumed after its last time
+            return []
+    timing = _stored(known)
+    # rare ones, like every 29th of February, take a while
+    more = await node.blocking(upcoming, timing, known.slot_ms, number - 1, known.shown_ms)
+    return [known.slot_ms, *more]
+
+
+async def run(
+    node: Node, principal: str, name: str, from_ms: int | None, to_ms: int | None
+) -> object:
+    """`schedule.run [name, from_ms, to_ms]` -> how often it did what it does: once, now, or for
+    each slot from one time up to before another."""
+    known, now_ms = _known(node, name), _now_ms(node)
+    slots_ms = [now_ms]
+    if from_ms is not None:
+        timing = _stored(known)
+        end_ms = min(to_ms or now_ms, now_ms)
+        slots_ms = upcoming(timing, max(0, from_ms - 1), FIRINGS_MAX + 1, before_ms=end_ms)
+        if len(slots_ms) > FIRINGS_MAX:
+            raise Malformed(f"more than {FIRINGS_MAX} slots: ask for a shorter time")
+    together = max(1, FIRED_DEFINITIONS_BYTES_MAX // len(msgpack.packb(known.definition)))
+    done, digest, refusal = 0, _digest(node, known), None
+    for batch in (slots_ms[at : at + together] for at in range(0, len(slots_ms), together)):
+        try:
+            done += await node.client.deed(principal, "schedule.act", [name, batch, *digest])
+        except Rejected as error:
+            refusal = error
+    if refusal is not None and not done:  # after a run, an error would say that nothing happened
+        raise refusal
+    return done
+
+
+def _parsed(timing: dict[str, Any]) -> Timing:
+    try:
+        return parse(timing)
+    except ValueError as problem:
+        raise Malformed(str(problem)) from None
+
+
+def _stored(schedule: schedule_state.Schedule) -> Timing:
+    try:
+        return stored(schedule.definition)
+    except ValueError as problem:
+        raise Malformed(str(problem)) from None
+
+
+def _digest(node: Node, known: schedule_state.Schedule) -> list[bytes]:
+    """Return the argument that makes an operation fail if the effects are replaced before it."""
+    return (
+        [known.digest] if node.machine.entry_version >= schedule_state.AUTHENTICATED_SINCE else []
+    )
+
+
+def _known(node: Node, name: str) -> schedule_state.Schedule:
+    known = schedule_state.find(node.machine.connection, name)
+    if known is None:
+        raise Rejected.of(schedule_state.unknown(name))
+    return known
+
+
+def _now_ms(node: Node) -> int:
+    """The cluster's clock stands at its newest entry; this machine's goes on."""
+    return max(node.machine.wall_ms, node.wall_ms())

@@ -1,0 +1,195 @@
+"""Asking the code of veto rules, within their time.
+
+Each rule has its own limit, and all rules of a request have one together. When it is over the
+caller is answered, whatever became of the code: nobody waits for a process that does not end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, Protocol
+
+import trio
+
+from cluster.machine.machine import Machine
+from cluster.vetoes.evaluation import Rules, Verdict
+from cluster.vetoes.proposed_changes import Item, value_of
+from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.sections import HooksConfig
+from hooks.configuration.shell_settings import ShellSettings
+from hooks.effects import Effect
+from hooks.execution.attempt import Attempt, Failed, Outcome, Succeeded, bounded
+from hooks.execution.runner import OnEnd, Runner, Tasks
+from hooks.limits import VETO_BUDGET_MS, VETO_REASON_BYTES_MAX
+from hooks.ports import Log
+from hooks.vetoes.rule import SUBSCRIBER, Rule
+from pubsub.topics import Pattern
+
+_TOKEN: Final = 1  # no partition is behind it
+_STARTS_PER_TURN: Final = 32  # attempts of one request that start before other tasks get to run
+
+
+class Runtime(Protocol):
+    """The hooks of this node."""
+
+    @property
+    def config(self) -> HooksConfig: ...
+
+    @property
+    def runners(self) -> Mapping[HandlerType, Runner]: ...
+
+
+class Asker:
+    """Asks the code that this node's file has."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        machine: Callable[[], Machine],
+        nursery: trio.Nursery,
+        log: Log,
+        subscribers: Callable[[str], Runner],
+    ) -> None:
+        """The attempts run in `nursery`, and may outlast the question. `subscribers` has what asks
+        those of a topic."""
+        self._subscribers = subscribers
+        self._log = log
+        self._runtime = runtime
+        self._machine = machine
+        self._nursery = nursery
+
+    async def ask(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
+        """Ask rule after rule until one objects; the verdict has what they say."""
+        end = verdict.end_s = verdict.end_s or trio.current_time() + VETO_BUDGET_MS / 1000
+        times = verdict.times
+        for rule, asked in rules.code_for(verdict, transforms=transforms):
+            if trio.current_time() >= end:
+                problem = f"not asked: {', '.join(times)} took all of {VETO_BUDGET_MS} ms"
+                if verdict.fail(rule, asked[0], problem):
+                    return
+                continue
+            if await self._ask_rule(rule, asked, verdict, end, times):
+                return
+
+    async def _ask_rule(
+        self, rule: Rule, items: Sequence[Item], verdict: Verdict, end: float, times: list[str]
+    ) -> bool:
+        """Whether the request ends with what this one says of its items, which it is asked about
+        side by side."""
+        code = self._code_of(rule)
+        if isinstance(code, str):
+            return verdict.fail(rule, items[0], code)
+        runner, handler = code
+        cluster_id = str(self._machine().cluster_id)
+        attempts = (
+            Attempt(
+                handler=handler,
+                deliveries=(verdict.delivery_of(item, reads_key=True),),
+                number=1,
+                token=_TOKEN,
+                cluster_id=cluster_id,
+            )
+            for item in items
+        )
+        started = trio.current_time()
+        due = min(end, started + rule.timeout_ms / 1000)
+        outcomes = await self._outcomes(runner, attempts, len(items), due)
+        times.append(f"{rule.name} {(trio.current_time() - started) * 1000:.0f} ms")
+        for item, outcome in zip(items, outcomes, strict=True):
+            if isinstance(outcome, Succeeded):
+                problem = _rewritten(item, outcome.effects) if rule.transform else None
+                if problem is not None and verdict.fail(rule, item, problem):
+                    return True
+                continue
+            if isinstance(outcome, Failed) and (outcome.final or outcome.did_not_run):
+                if verdict.object(rule, item, reason_of(rule, outcome)):
+                    return True
+                continue
+            if isinstance(outcome, Failed):  # where in which file is no matter of the caller
+                self._log.warning("veto rule failed", rule=rule.name, error=outcome.error)
+            if verdict.fail(rule, item, _failure(outcome, rule, due >= end, times)):
+                return True
+        return False
+
+    async def _outcomes(
+        self, runner: Runner, attempts: Iterable[Attempt], count: int, due: float
+    ) -> list[Outcome | None]:
+        """How the attempts ended; None for those that have not when time is over."""
+        found: list[Outcome | None] = [None] * count
+        left = count
+        is_done = trio.Event()
+
+        def ends(place: int) -> OnEnd:
+            def on_end(outcome: Outcome | None) -> None:
+                nonlocal left
+                found[place] = outcome
+                left -= 1
+                if not left:
+                    is_done.set()
+
+            return on_end
+
+        tasks = Tasks(self._nursery)
+        stops: list[Callable[[], None]] = []
+        try:
+            with trio.move_on_at(due):
+                for place, attempt in enumerate(attempts):
+                    stops.append(runner.begin(attempt, tasks, ends(place)))
+                    if len(stops) % _STARTS_PER_TURN == 0:
+                        await trio.lowlevel.checkpoint()
+                await is_done.wait()
+            return list(found)
+        finally:
+            if left:
+                for stop, outcome in zip(stops, found, strict=False):
+                    if outcome is None:
+                        stop()
+
+    def _code_of(self, rule: Rule) -> tuple[Runner, HandlerDefinition] | str:
+        """What asks a rule on this node, or why nothing does."""
+        if rule.type == SUBSCRIBER:
+            return self._subscribers(str(rule.ask)), HandlerDefinition(
+                name=rule.name,
+                pattern=Pattern(">"),
+                type=HandlerType.IN_PROCESS,
+                timeout_ms=rule.timeout_ms,
+            )
+        config = self._runtime.config
+        local = next((veto for veto in config.vetoes if veto.rule.name == rule.name), None)
+        if local is None or local.code is None or local.rule.type != rule.type:
+            return "this node does not have its code"
+        settings = local.code.settings
+        if isinstance(settings, ShellSettings) and (refusal := config.shell.refusal(settings)):
+            return refusal
+        runner = self._runtime.runners.get(local.code.type)
+        return "the hooks of this node are off" if runner is None else (runner, local.code)
+
+
+def reason_of(rule: Rule, outcome: Failed) -> str:
+    """What the code says against a request, without what is the node's own business: the address
+    of a receiver, the status of a process."""
+    text = outcome.error
+    if rule.type == HandlerType.WEBHOOK:
+        text = text.partition(" answered ")[2]
+    if rule.type in (HandlerType.SHELL, HandlerType.WEBHOOK):
+        text = text.partition(": ")[2]
+    said = bounded(text.strip(), VETO_REASON_BYTES_MAX)
+    return said or rule.reason or "it gives no reason"
+
+
+def _rewritten(item: Item, effects: Sequence[Effect]) -> str | None:
+    """Have a request write what a rule returns in its place; or why not."""
+    for effect in effects:
+        value = value_of(item, effect)
+        if value is None:
+            return f"it may rewrite {item.about} and nothing else"
+        item.rewrite(value)
+    return None
+
+
+def _failure(outcome: Outcome | None, rule: Rule, is_budget: bool, times: list[str]) -> str:
+    if isinstance(outcome, Failed):
+        return "it failed, and the log of the node says how"
+    if not is_budget:
+        return f"no answer within {rule.timeout_ms} ms"
+    return f"no answer: {', '.join(times)} took all of {VETO_BUDGET_MS} ms"

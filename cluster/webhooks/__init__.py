@@ -1,0 +1,1 @@
+"""Webhooks on a node: managing them, querying their attempts, and incoming webhooks."""

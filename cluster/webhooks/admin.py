@@ -1,0 +1,350 @@
+"""Requests about webhooks that a node has a part in: it draws the secrets, says what is wrong with
+a definition, and asks receivers. Whoever asked gets the secret, once.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from cluster.errors import Malformed, Rejected
+from cluster.node.hooks.requests import service_of
+from cluster.webhooks import queries as webhook_queries
+from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
+from hooks.configuration.durations import translate, without_unit
+from hooks.configuration.keys import KEYS
+from hooks.control import backtest
+from hooks.control.known_handlers import find_handler
+from hooks.control.samples import sample_topic
+from hooks.control.synthetic_events import made_up
+from hooks.delivery import Delivery
+from hooks.execution.attempt import Failed, Outcome
+from hooks.limits import ENDPOINT_SECRETS_MAX
+from hooks.replicated import handler_groups
+from hooks.webhooks import signing, templating
+from hooks.webhooks import state as webhook_state
+from hooks.webhooks.state import Endpoint
+from hooks.webhooks.stored_handlers import defined
+from hooks.webhooks.stored_settings import EndpointSettings, kept_keys
+from pubsub.consumer_groups import dead_letters
+from pubsub.consumer_groups.group_tables import load_group
+from pubsub.limits import READ_ROWS_MAX
+from pubsub.rejection import Rejection
+
+if TYPE_CHECKING:
+    from cluster.node.node import Node
+
+OVERLAP_MS: Final = 86_400_000
+"""So long the secret before signs as well after a rotation, unless somebody says otherwise."""
+SECRET: Final = "secret_file"  # its place among the contents
+BODY: Final = "body_file"
+PREFIXES: Final = {"v1": signing.SHARED, "v2a": signing.PRIVATE}
+_OPTIONS: Final = ("name", "signature", "verify")
+_EVENT: Final = ("topic", "key", "payload")  # what can be said of one that is made up
+_ID_BITS: Final = 60
+
+
+async def create(
+    node: Node, principal: str, definition: dict[str, Any], options: dict[str, Any] | None
+) -> dict[str, Any]:
+    """`webhook.create [definition, options]` -> the map of `webhook.show` with the secret."""
+    options = _checked(options)
+    name, signature = options.get("name"), options.get("signature", "v1")
+    if not isinstance(signature, str) or signature not in PREFIXES:
+        raise Malformed(f"signature: one of {', '.join(PREFIXES)}")
+    name = f"{node.random.getrandbits(_ID_BITS):015x}" if name is None else str(name)
+    endpoint_id = webhook_state.PREFIX + name.removeprefix(webhook_state.PREFIX)
+    given, contents = _read({**definition})
+    contents.setdefault(SECRET, [[_draw(node, PREFIXES[signature]), None]])
+    is_verified = False if options.get("verify") else None
+    new = Endpoint(endpoint_id, 1, given, contents, is_verified, 0, None)
+    await _define(node, principal, "webhook.add", new)
+    return {**await _verified(node, principal, endpoint_id), **await _told(node, contents)}
+
+
+async def update(
+    node: Node,
+    principal: str,
+    webhook: str,
+    definition: dict[str, Any],
+    options: dict[str, Any] | None,
+) -> dict[str, Any]:
+    """`webhook.update [id, definition, options]` -> the map of `webhook.show`. What the definition
+    does not name stays; nil takes a key away."""
+    known, options = _known(node, webhook), _checked(options)
+    if "secret" in definition:
+        raise Malformed("secret: `webhook.rotate` gives another one, and the old one time")
+    given, contents = _read({**definition})
+    merged = _merged(known.definition, given)
+    verify = options.get("verify")
+    is_verified = known.is_verified
+    if verify or (verify is None and is_verified and merged["url"] != known.definition["url"]):
+        is_verified = False
+    elif verify is False:
+        is_verified = None
+    new = known._replace(
+        version=known.version + 1,
+        definition=merged,
+        contents=_merged(known.contents, contents),
+        is_verified=is_verified,
+    )
+    group = load_group(node.machine.connection, group_name(webhook))
+    if group is not None and group.partitions != _handler(node, new).policy()["partitions"]:
+        detail = "order_by and partitions hold for the life of a webhook: create another one"
+        raise Rejected("definition_conflict", detail)
+    await _define(node, principal, "webhook.change", new)
+    return await _verified(node, principal, webhook)
+
+
+async def rotate(
+    node: Node, principal: str, webhook: str, overlap_ms: int | None, secret: str | None
+) -> dict[str, Any]:
+    """`webhook.rotate [id, overlap_ms, secret]` -> the same with the new secret."""
+    known, now_ms = _known(node, webhook), node.wall_ms()
+    until_ms = now_ms + (OVERLAP_MS if overlap_ms is None else overlap_ms)
+    before = known.contents.get(SECRET, [])
+    prefix = signing.PRIVATE if before and before[0][0].startswith(signing.PRIVATE) else None
+    new = _checked_secret(secret) if secret else _draw(node, prefix or signing.SHARED)
+    ends = [(text, until_ms if until is None else min(until, until_ms)) for text, until in before]
+    kept = [[text, until] for text, until in ends if until > now_ms]
+    if len(kept) >= ENDPOINT_SECRETS_MAX:
+        detail = f"at most {ENDPOINT_SECRETS_MAX} secrets sign at a time: wait until one ends"
+        raise Rejected("limit_exceeded", detail)
+    contents = {**known.contents, SECRET: [[new, None], *(each for each in kept if each[0] != new)]}
+    changed = known._replace(version=known.version + 1, contents=contents)
+    await _define(node, principal, "webhook.rekey", changed)
+    return {**_facts(node, changed), **await _told(node, contents)}
+
+
+async def enable(node: Node, principal: str, webhook: str, start: object) -> dict[str, Any]:
+    """`webhook.enable [id, start]` -> the map of `webhook.show`; a receiver that has to show first
+    that it knows the secret is asked."""
+    known = _known(node, webhook)
+    if known.is_verified is False:
+        if problem := await _challenge(node, known):
+            raise Rejected("webhook_unverified", problem)
+        if start is not None:  # the proof enables the webhook, and `hook.enable` then moves nothing
+            for group in handler_groups.by_handler(node.machine.connection).get(webhook, []):
+                await node.client.deed(principal, "group.seek", [group, start])
+        await node.client.deed(principal, "webhook.verified", [webhook, known.version])
+    await node.client.deed(principal, "hook.enable", [webhook, start])
+    return _facts(node, webhook_state.find(node.machine.connection, webhook) or known)
+
+
+async def test(
+    node: Node, principal: str, webhook: str, event: dict[str, Any] | None
+) -> dict[str, Any]:
+    """`webhook.test [id, event]` -> what was sent and answered. The event is in no log."""
+    service, event = service_of(node), event or {}
+    if unknown := [key for key in event if key not in _EVENT]:
+        raise Malformed(f"event: there is no {unknown[0]!r}; it has {', '.join(_EVENT)}")
+    handler = _sender(node, webhook)
+    topic = event.get("topic") or sample_topic(handler.pattern)
+    delivery = made_up(service, {"payload": {"test": True}, **event, "topic": topic})
+    if isinstance(delivery, Rejection):
+        raise Rejected.of(delivery)
+    now_ms = node.wall_ms()  # as its revision: no event ever has that one, so no receiver knows it
+    made = delivery.event._replace(revision=now_ms, wall_ms=now_ms)
+    outcome, took_ms = await _ask(node, handler, delivery._replace(event=made))
+    sent, answer = outcome.exchange or ({}, None)
+    return {
+        "webhook": webhook,
+        "topic": topic,
+        "duration_ms": took_ms,
+        "error": outcome.error if isinstance(outcome, Failed) else None,
+        **sent,
+        "answer": answer,
+    }
+
+
+async def resend(node: Node, principal: str, webhook: str, revision: int) -> dict[str, Any]:
+    """`webhook.resend [id, revision]` -> how it comes again: out of the dead letters, or by a
+    replay."""
+    service = service_of(node)
+    found = find_handler(service, webhook)
+    if isinstance(found, Rejection):
+        raise Rejected.of(found)
+    group = group_name(webhook)
+    letter = dead_letters.show(node.machine.connection, group, revision)
+    if not isinstance(letter, Rejection):
+        await node.client.deed(principal, "dlq.redrive", [group, [revision]])
+        return {"webhook": webhook, "revision": revision, "from": "dead letters"}
+    events = node.read_events(revision, 1, 1)
+    if not events or events[0].revision != revision:
+        raise Rejected("unknown_event", f"there is no event {revision}, or it is gone")
+    if not found.definition.matches(events[0].topic):
+        wanted = found.definition.pattern.text
+        raise Malformed(f'event {revision} does not match "{wanted}", the pattern of {webhook}')
+    await node.client.deed(principal, "replay.start", [group, revision, revision])
+    return {"webhook": webhook, "revision": revision, "from": "log"}
+
+
+async def recover(node: Node, principal: str, webhook: str, since_ms: int) -> dict[str, Any]:
+    """`webhook.recover [id, since_ms]` -> how many events that were given up since then come
+    again."""
+    group, after, recovered = group_name(webhook), 0, 0
+    while True:
+        page = dead_letters.listing(node.machine.connection, group, after, READ_ROWS_MAX)
+        if page is None:
+            raise Rejected.of(webhook_state.unknown(node.machine.connection, webhook))
+        if not page:
+            return {"webhook": webhook, "recovered": recovered}
+        after = page[-1]["revision"]
+        waiting = [each["revision"] for each in page if each["wall_ms"] >= since_ms]
+        while waiting:
+            done = await node.client.deed(principal, "dlq.redrive", [group, waiting])
+            if not done:
+                break  # their events are gone
+            recovered += len(done)
+            again = dict.fromkeys(revision for revision, _ in done)
+            waiting = [revision for revision in waiting if revision not in again]
+
+
+# --- what they share ---
+
+
+def _sender(node: Node, webhook: str) -> HandlerDefinition:
+    """The handler of a webhook, be it the cluster's, of which the service of this node may not have
+    heard yet, or that of a file."""
+    if (known := webhook_state.find(node.machine.connection, webhook)) is not None:
+        return _handler(node, known)
+    found = find_handler(service_of(node), webhook)
+    if isinstance(found, Rejection):
+        raise Rejected.of(found)
+    if found.local is None or found.definition.type is not HandlerType.WEBHOOK:
+        raise Rejected("no_code", f'"{webhook}" is no webhook that node {node.name} runs')
+    return found.definition
+
+
+def _checked(options: dict[str, Any] | None) -> dict[str, Any]:
+    given = {key: value for key, value in (options or {}).items() if value is not None}
+    if unknown := [key for key in given if key not in _OPTIONS]:
+        raise Malformed(f"{unknown[0]}: the options are {', '.join(_OPTIONS)}")
+    return given
+
+
+def _read(given: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The keys of a handler, each in its one form, and what nobody is shown."""
+    contents: dict[str, Any] = {}
+    for key, file in kept_keys().items():
+        if key not in given:
+            continue
+        text = given.pop(key)
+        if text is not None and (not isinstance(text, str) or not text.strip()):
+            raise Malformed(f"{key}: a text is needed")
+        if text is not None and file == SECRET:
+            _checked_secret(text)
+        if text is not None and file == BODY:
+            _check_body(text)
+        if text is not None or file != SECRET:
+            contents[file] = None if text is None else [[text.strip(), None]]
+    names = without_unit(KEYS)
+    absent = {names.get(key, key): None for key, value in given.items() if value is None}
+    table = {key: value for key, value in given.items() if value is not None}
+    _, wrong = translate(table, KEYS)
+    for key, message in wrong.items():
+        raise Malformed(f"{key}: {message}")
+    return {**absent, **table}, contents
+
+
+def _merged(known: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in {**known, **changes}.items() if value is not None}
+
+
+def _draw(node: Node, prefix: str) -> str:
+    return prefix + b64encode(node.random.randbytes(32)).decode()
+
+
+def _checked_secret(secret: str) -> str:
+    if problem := signing.secret_problem(secret.strip()):
+        raise Malformed(f"secret: {problem}")
+    return secret.strip()
+
+
+def _check_body(text: str) -> None:
+    try:
+        templating.read(text)
+    except ValueError as error:
+        raise Malformed(f"body: {error}") from None
+
+
+async def _told(node: Node, contents: Mapping[str, Any]) -> dict[str, Any]:
+    """What whoever asked for a secret is given, this once."""
+    secret = contents[SECRET][0][0]
+    if not secret.startswith(signing.PRIVATE):
+        return {"secret": secret, "public_key": None}
+    public = await node.blocking(partial(signing.public_key, secret))
+    return {"secret": secret, "public_key": f"whpk_{b64encode(public).decode()}"}
+
+
+def _known(node: Node, webhook: str) -> Endpoint:
+    known = webhook_state.find(node.machine.connection, webhook)
+    if known is None:
+        raise Rejected.of(webhook_state.unknown(node.machine.connection, webhook))
+    return known
+
+
+def _facts(node: Node, endpoint: Endpoint) -> dict[str, Any]:
+    return webhook_queries.facts(node.machine.connection, endpoint, node.machine.wall_ms)
+
+
+def _handler(node: Node, endpoint: Endpoint) -> HandlerDefinition:
+    """Its handler; raises Malformed with everything that is wrong."""
+    definition = _merged(endpoint.definition, {})
+    handler, problems = defined(
+        endpoint.id, endpoint.version, definition, endpoint.contents, node.config.limits.hooks
+    )
+    if handler is None:
+        raise Malformed("; ".join(map(str, problems)))
+    return handler
+
+
+async def _define(node: Node, principal: str, operation: str, endpoint: Endpoint) -> None:
+    if problem := webhook_state.id_problem(endpoint.id):
+        raise Malformed(problem)
+    handler = _handler(node, endpoint)
+    definition, contents = _merged(endpoint.definition, {}), _merged(endpoint.contents, {})
+    arguments = [endpoint.id, node.name, handler.policy(), definition, contents]
+    await node.client.deed(principal, operation, [*arguments, endpoint.is_verified])
+
+
+async def _verified(node: Node, principal: str, webhook: str) -> dict[str, Any]:
+    """Ask the receiver for its proof if that is wanted: what is known of the webhook after it, and
+    why it still waits."""
+    connection = node.machine.connection
+    known, problem = webhook_state.find(connection, webhook), None
+    if known is None:
+        raise Rejected.of(webhook_state.unknown(connection, webhook))
+    if known.is_verified is False:
+        problem = await _challenge(node, known)
+        if problem is None:
+            await node.client.deed(principal, "webhook.verified", [webhook, known.version])
+            # a snapshot may have replaced the connection during the challenge
+            known = webhook_state.find(node.machine.connection, webhook) or known
+    return {**_facts(node, known), "problem": problem}
+
+
+async def _challenge(node: Node, endpoint: Endpoint) -> str | None:
+    """Send the receiver a challenge. Return why it failed, or None if it passed."""
+    handler = _handler(node, endpoint)
+    asking = replace(EndpointSettings.of(handler.settings), is_asking=True)
+    delivery = made_up(service_of(node), {"topic": "test"})
+    assert isinstance(delivery, Delivery), "it is a topic"
+    outcome, _ = await _ask(node, replace(handler, settings=asking), delivery)
+    return outcome.error if isinstance(outcome, Failed) else None
+
+
+async def _ask(node: Node, handler: HandlerDefinition, delivery: Delivery) -> tuple[Any, int]:
+    """One attempt of which nothing is written down, and how long it took."""
+    service = service_of(node)
+    runner = service.runners.get(HandlerType.WEBHOOK)
+    if runner is None:
+        raise Rejected("no_code", f"node {node.name} runs no webhooks: its file switches hooks off")
+    began = trio.current_time()
+    outcome: Outcome = await backtest.attempt(service, runner, handler, delivery)
+    return outcome, int((trio.current_time() - began) * 1000)

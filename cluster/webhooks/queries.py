@@ -1,0 +1,83 @@
+"""Requests that show the webhooks of the cluster, and what became of their requests. No secret is
+in any of them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import apsw
+
+from cluster.errors import Rejected
+from hooks.configuration.definition import group_name
+from hooks.replicated import registrations
+from hooks.webhooks import attempt_log
+from hooks.webhooks import state as webhook_state
+from hooks.webhooks.state import Endpoint
+from pubsub.consumer_groups.group_tables import load_group
+
+if TYPE_CHECKING:
+    from cluster.server.server import Server
+
+SHOWN: Final = 100
+
+
+def list_(server: Server) -> list[dict[str, Any]]:
+    """`webhook.list` -> maps, by id."""
+    connection = server.node.machine.connection
+    now_ms = server.node.machine.wall_ms
+    return [facts(connection, endpoint, now_ms) for endpoint in webhook_state.load(connection)]
+
+
+def show(server: Server, webhook: str) -> dict[str, Any]:
+    """`webhook.show` -> a map, as `webhook.list` has it."""
+    connection = server.node.machine.connection
+    found = webhook_state.find(connection, webhook)
+    if found is None:
+        raise Rejected.of(webhook_state.unknown(connection, webhook))
+    return facts(connection, found, server.node.machine.wall_ms)
+
+
+def deliveries_(
+    server: Server, webhook: str, before: int | None, limit: int | None
+) -> list[dict[str, Any]]:
+    """`webhook.deliveries` -> maps, the newest first. Webhooks of files have them as well."""
+    machine = server.node.machine
+    if registrations.find(machine.connection, webhook) is None:
+        raise Rejected.of(webhook_state.unknown(machine.connection, webhook))
+    limit = min(limit or SHOWN, SHOWN)
+    return attempt_log.page(machine.connection, webhook, before, limit, machine.wall_ms)
+
+
+def answer(server: Server, webhook: str, number: int) -> bytes:
+    """`webhook.answer` -> the beginning of what the receiver said."""
+    connection = server.node.machine.connection
+    found = attempt_log.answer(connection, webhook, number)
+    if found is None:
+        detail = f'nothing is remembered of delivery {number} of "{webhook}"'
+        raise Rejected("unknown_delivery", detail)
+    return found
+
+
+def facts(connection: apsw.Connection, endpoint: Endpoint, now_ms: int) -> dict[str, Any]:
+    """What everybody may know of a webhook who may see the handlers."""
+    known = registrations.find(connection, endpoint.id)
+    group = load_group(connection, group_name(endpoint.id))
+    last = attempt_log.page(connection, endpoint.id, None, 1)
+    return {
+        "webhook": endpoint.id,
+        "version": endpoint.version,
+        "url": endpoint.definition["url"],
+        "events": endpoint.definition["pattern"],
+        "definition": endpoint.definition,
+        "secrets": {
+            key: [until_ms for _, until_ms in kept if until_ms is None or until_ms > now_ms]
+            for key, kept in endpoint.contents.items()
+        },
+        "is_verified": endpoint.is_verified,
+        "enabled": known is not None and bool(known.enabled),
+        "disabled_reason": None if known is None else known.disabled_reason,
+        "dead_letters": 0 if group is None else group.dead_held,
+        "last": last[0] if last else None,
+        "created_ms": endpoint.created_ms,
+        "actor": endpoint.actor,
+    }

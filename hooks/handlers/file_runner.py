@@ -1,0 +1,179 @@
+"""File handlers: a file of this node, rendered from the state that this node has applied.
+
+It is rendered when the node starts and for each of the handler's events; the event only says that
+something changed, the content is that of the newest state. Whether it may be written, and how, is
+decided in `kept_file`; content that did not change is not written.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from math import inf
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.file_settings import MEMBERS, FileSettings, Renderer
+from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded, bounded
+from hooks.execution.runner import Runner
+from hooks.handlers.managed_file import Target, keep
+from hooks.handlers.renderers import Entry, render
+from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.ports import ClusterPort
+from pubsub import groups
+
+Aside = Callable[..., Awaitable[Any]]  # runs function(*arguments) where it may wait for a disk
+
+Note = Callable[[str, str | None], None]  # a handler, and why it does not work here; None: it does
+
+_LEFT_OUT_SHOWN: Final = 10
+
+
+class TooMuch(Exception):
+    """There is more than a file may be rendered from."""
+
+
+class FileRunner(Runner):
+    """Makes the attempts of file handlers; a `Runner`."""
+
+    def __init__(
+        self,
+        port: ClusterPort,
+        *,
+        limits: HookLimits = DEFAULT_LIMITS,
+        aside: Aside = trio.to_thread.run_sync,
+    ) -> None:
+        self._port = port
+        self._limits = limits
+        self._aside = aside
+        self._turns: dict[str, trio.Lock] = {}  # by path: one writer at a time
+        self._failing: dict[str, None] = {}  # handlers whose rendering at the start failed
+        self._note: Note = lambda handler, problem: None
+        self._told: dict[str, tuple[tuple[str, str], ...]] = {}  # by handler: what was left out
+
+    async def start(self, handlers: Iterable[HandlerDefinition], note: Note) -> None:
+        """Render the files of those handlers that are of this type: now, and of a handler that the
+        cluster does not know yet once more when its place in the log begins. What changed before
+        that is no event of it, what changes after is one.
+
+        What fails has no event that would be tried again: it is a problem of its handler, and is
+        rendered again after a while, until that or an event's attempt succeeds."""
+        self._note = note
+        files = [handler for handler in handlers if handler.type is HandlerType.FILE]
+        new = [handler for handler in files if not self._has_place(handler)]
+        for handler in files:
+            await self._render_first(handler)
+        applied = trio.Event()
+        unwatch = self._port.watch_applied(lambda: applied.set())
+        pause_s = self._limits.backoff_ms_max / 1000
+        again_at = trio.current_time() + pause_s
+        try:
+            while new or self._failing:
+                due = [handler for handler in new if self._has_place(handler)]
+                new = [handler for handler in new if handler not in due]
+                if trio.current_time() >= again_at:
+                    again_at = trio.current_time() + pause_s
+                    due += [h for h in files if h.name in self._failing and h not in due]
+                for handler in due:
+                    await self._render_first(handler)
+                if not due:
+                    with trio.move_on_at(again_at if self._failing else inf):
+                        await applied.wait()
+                    applied = trio.Event()
+        finally:
+            unwatch()
+
+    def _has_place(self, handler: HandlerDefinition) -> bool:
+        group = handler.group_of(self._port.node)
+        return groups.describe(self._port.connection, group) is not None
+
+    async def _render_first(self, handler: HandlerDefinition) -> None:
+        outcome = await self.render(handler)
+        if isinstance(outcome, Failed):
+            if handler.name not in self._failing:
+                self._port.log.error(
+                    "file not rendered at the start", handler=handler.name, error=outcome.error
+                )
+            self._failing[handler.name] = None
+            self._note(handler.name, f"not rendered at the start: {outcome.error}")
+
+    async def execute(self, attempt: Attempt) -> Outcome:
+        return await self.render(attempt.handler)
+
+    async def render(self, handler: HandlerDefinition) -> Outcome:
+        """Bring the file up to date."""
+        settings = FileSettings.of(handler.settings)
+        path = str(settings.path)
+        async with self._turns.setdefault(path, trio.Lock()):
+            try:
+                with trio.fail_after(handler.timeout_ms / 1000):
+                    entries = await self._entries(settings)
+            except TooMuch as problem:
+                return self._failed(f"{path}: {problem}")
+            except trio.TooSlowError:
+                text = f"the state was not read within {handler.timeout_ms} ms"
+                return Failed(FailureKind.TIMEOUT, text)
+            rendering = render(handler, entries)
+            content = rendering.content
+            if len(content) > self._limits.rendered_bytes_max:
+                most = self._limits.rendered_bytes_max
+                return self._failed(f"{path}: {len(content)} bytes; at most {most}")
+            try:
+                written = await self._aside(keep, self._target(handler.name, settings), content)
+            except OSError as error:
+                return self._failed(f"{path} cannot be written: {_reason(error, path)}")
+        if handler.name in self._failing:
+            del self._failing[handler.name]
+            self._note(handler.name, None)
+        self._tell(handler, rendering.left_out)
+        done = f"{len(content)} bytes written" if written else "unchanged"
+        said = [f"{done}, {rendering.entries} entries"]
+        said += [f"left out: {name}: {reason}" for name, reason in rendering.left_out]
+        return Succeeded(output=bounded("\n".join(said), self._limits.output_shown_bytes_max))
+
+    def _target(self, handler: str, settings: FileSettings) -> Target:
+        return Target(
+            path=str(settings.path),
+            writer=f"{self._port.node}.{handler}",
+            mode=settings.mode,
+            has_mark=settings.renderer is Renderer.HOSTS,
+            is_block=settings.block,
+            overwrites=settings.overwrite,
+            was_bare=self._port.is_upgraded,
+            bytes_max=self._limits.rendered_bytes_max,
+        )
+
+    async def _entries(self, settings: FileSettings) -> Sequence[Entry]:
+        if settings.source == MEMBERS:
+            return [Entry(name, address.encode()) for name, address in self._port.members()]
+        keys_max = self._limits.rendered_keys_max
+        bytes_max = self._limits.rendered_bytes_max
+        found = await self._port.read_prefix(settings.source, keys_max, bytes_max)
+        if found is None:
+            raise TooMuch(
+                f'more than {keys_max} keys or {bytes_max} bytes below "{settings.source}"'
+            )
+        skipped = len(settings.source)
+        return [Entry(key[skipped:], value) for key, value in found]
+
+    def _tell(self, handler: HandlerDefinition, left_out: tuple[tuple[str, str], ...]) -> None:
+        """Name what does not fit, once as long as it stays the same."""
+        if left_out and self._told.get(handler.name) != left_out:
+            shown = [f"{name}: {reason}" for name, reason in left_out[:_LEFT_OUT_SHOWN]]
+            self._port.log.warning(
+                "left out of a rendered file",
+                handler=handler.name,
+                count=len(left_out),
+                entries="; ".join(shown),
+            )
+        self._told[handler.name] = left_out
+
+    def _failed(self, text: str) -> Failed:
+        return Failed(FailureKind.ERROR, bounded(text, self._limits.error_bytes_max))
+
+
+def _reason(error: OSError, path: str) -> str:
+    folder = Path(path).parent
+    if isinstance(error, FileNotFoundError) and not folder.exists():
+        return f"there is no folder {folder}"
+    return error.strerror or str(error)

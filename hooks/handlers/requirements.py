@@ -1,0 +1,29 @@
+"""What handlers need and this machine does not have, as far as one can see. They are registered all
+the same: a node warns of it, and the thing may come later."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from hooks.configuration.definition import BUILT_IN, HandlerDefinition
+from hooks.handlers import shell
+from hooks.webhooks import templating
+from hooks.webhooks.settings import WebhookSettings
+from pubsub.encoding import decode_secret
+
+
+def missing(handler: HandlerDefinition, available: Mapping[str, str]) -> str | None:
+    """The first such thing, or None; `available` is the node's environment."""
+    settings = handler.settings
+    if handler.type not in BUILT_IN or settings is None:
+        return shell.missing(handler, available)
+    for key, file in settings.paths().items():
+        if not Path(file).is_file():
+            return f"{key}: there is no file {file}"
+    if isinstance(settings, WebhookSettings) and settings.body_file:
+        try:
+            templating.read(decode_secret(Path(settings.body_file).read_bytes()))
+        except (ValueError, OSError) as error:
+            return f"body_file: {settings.body_file}: {error}"
+    return None

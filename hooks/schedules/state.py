@@ -1,0 +1,435 @@
+"""The schedules of the cluster: what each does, and which slot fires next.
+
+A slot fires once: the leader names it, and applying compares it with the one that is next and puts
+the following one in its place, in the same entry as what the schedule does. A firing that is
+proposed twice, or by two leaders, so does nothing the second time. Time zones are no matter of this
+module: whoever proposes brings the next slot along.
+
+Times are on the wall clock, as people see it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+from types import NoneType
+from typing import Any, Final, NamedTuple
+
+import apsw
+import msgpack
+
+from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX, SCHEDULE_BYTES_MAX, SCHEDULES_MAX
+from hooks.replicated import authors
+from pubsub.apply import Apply
+from pubsub.arguments import is_count, malformed
+from pubsub.consumer_groups.effect_unit import problem_of, run_together
+from pubsub.consumer_groups.group_tables import cut_error
+from pubsub.events import compress, expand
+from pubsub.jobs import tables
+from pubsub.limits import READ_BYTES_MAX, READ_ROWS_MAX
+from pubsub.rejection import Rejection
+from pubsub.topics import validate_name
+from pubsub.wall_clock import correction_at
+
+SCHEMA: Final = f"""{authors.SCHEMA}
+CREATE TABLE IF NOT EXISTS schedules(
+    name TEXT PRIMARY KEY,
+    definition BLOB NOT NULL,        -- msgpack map: timing, effects and options, as they were given
+    actor TEXT,                      -- in whose name it acts
+    slot_ms INTEGER,                 -- what fires next; NULL: nothing, it is over or paused
+    due_ms INTEGER,                  -- when: the slot, and its jitter
+    shown_ms INTEGER,                -- what clocks of the zone show at the slot, as if it were UTC
+    is_paused INTEGER NOT NULL,
+    fired INTEGER NOT NULL,          -- slots that did what the schedule does
+    skipped INTEGER NOT NULL,        -- slots that were missed and left out
+    failures INTEGER NOT NULL,       -- refused, or jobs that are dead, since it last went well
+    last_ms INTEGER,                 -- the slot that fired last
+    error TEXT                       -- of the last one that failed
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS schedule_files(
+    name TEXT NOT NULL,
+    node TEXT NOT NULL,
+    definition BLOB NOT NULL,        -- what the files of the node say of the schedule
+    PRIMARY KEY(name, node)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS schedules_by_due ON schedules(due_ms, name) WHERE due_ms IS NOT NULL;
+"""
+HEADERS: Final = ("schedule", "slot-ms")
+"""What an event published by a schedule says of its firing."""
+HEADERS_AT: Final = 4  # among the arguments of `publish`
+AUTHENTICATED_SINCE: Final = 10
+"""The entry version from which on a job counts for a schedule only if the schedule submitted it,
+and a run or a restart carries the digest of the effects."""
+
+
+class Schedule(NamedTuple):
+    """A row of the table."""
+
+    name: str
+    definition: dict[str, Any]
+    actor: str | None
+    slot_ms: int | None
+    due_ms: int | None
+    shown_ms: int | None
+    is_paused: bool
+    fired: int
+    skipped: int
+    failures: int
+    last_ms: int | None
+    error: str | None
+
+    @property
+    def digest(self) -> bytes:
+        """Identify the effects, for which a node has checked the caller's grants."""
+        return sha256(msgpack.packb(self.definition["effects"])).digest()
+
+
+def define(apply: Apply, name: Any, definition: Any, *times: Any) -> bool | Rejection:
+    """`schedule.define [name, definition, slot_ms, due_ms, shown_ms]` -> whether it is new. One
+    that exists counts anew, and stays paused."""
+    return _unless_in_file(apply, name) or store(apply, name, definition, *times)
+
+
+def store(
+    apply: Apply, name: Any, definition: Any, slot_ms: Any, due_ms: Any, shown_ms: Any = None
+) -> bool | Rejection:
+    """The same for whoever may, wherever it was defined before."""
+    if problem := validate_name(name, "name"):
+        return malformed(problem)
+    if not _is_definition(definition) or not _are_times(slot_ms, due_ms, shown_ms):
+        return malformed("schedule.define: a definition and its times are needed")
+    if refused := problem_of(definition["effects"]):
+        return refused
+    packed = msgpack.packb(definition)
+    if len(packed) > SCHEDULE_BYTES_MAX:
+        return Rejection("limit_exceeded", f"a schedule has at most {SCHEDULE_BYTES_MAX} bytes")
+    execute = apply.connection.execute
+    known = find(apply.connection, name)
+    if known is None and execute("SELECT count(*) FROM schedules").get >= SCHEDULES_MAX:
+        return Rejection("limit_exceeded", f"there are at most {SCHEDULES_MAX} schedules")
+    if known is not None and known.is_paused:
+        slot_ms = due_ms = shown_ms = None
+    execute(
+        "INSERT INTO schedules VALUES(?, ?, ?, ?, ?, ?, 0, 0, 0, 0, NULL, NULL)"
+        " ON CONFLICT DO UPDATE"
+        " SET definition = excluded.definition, actor = excluded.actor, fired = 0, skipped = 0,"
+        " failures = 0, error = NULL, slot_ms = excluded.slot_ms, due_ms = excluded.due_ms,"
+        " shown_ms = excluded.shown_ms",
+        (name, packed, expand(apply.meta)[0], slot_ms, due_ms, shown_ms),
+    )
+    authors.record(apply, authors.SCHEDULE, name)
+    return known is None
+
+
+def remove(apply: Apply, name: Any) -> bool | Rejection:
+    """`schedule.remove [name]` -> true."""
+    known = _known(apply, name)
+    if isinstance(known, Rejection):
+        return known
+    if refused := _unless_in_file(apply, name):
+        return refused
+    delete(apply.connection, name)
+    return True
+
+
+def delete(connection: apsw.Connection, name: str) -> None:
+    """Delete the rows of a schedule."""
+    connection.execute("DELETE FROM schedules WHERE name = ?", (name,))
+    authors.forget(connection, authors.SCHEDULE, name)
+
+
+def pause(apply: Apply, name: Any) -> bool | Rejection:
+    """`schedule.pause [name]` -> whether that is new."""
+    known = _known(apply, name)
+    if isinstance(known, Rejection):
+        return known
+    _pause(apply, known.name)
+    return not known.is_paused
+
+
+def restart(
+    apply: Apply, name: Any, slot_ms: Any, due_ms: Any, shown_ms: Any = None, digest: Any = None
+) -> bool | Rejection:
+    """`schedule.restart [name, slot_ms, due_ms, shown_ms, digest]` -> whether it was paused. What
+    passed meanwhile is passed."""
+    known = _known(apply, name, digest)
+    if isinstance(known, Rejection):
+        return known
+    if not _are_times(slot_ms, due_ms, shown_ms):
+        return malformed("schedule.restart: times are needed")
+    if known.is_paused:
+        apply.connection.execute(
+            "UPDATE schedules SET is_paused = 0, failures = 0, slot_ms = ?, due_ms = ?,"
+            " shown_ms = ? WHERE name = ?",
+            (slot_ms, due_ms, shown_ms, name),
+        )
+    return known.is_paused
+
+
+def move(apply: Apply, moves: Any) -> int | Rejection:
+    """`schedule.move [[name, slot_ms, another slot_ms, its due_ms, its shown_ms], ...]` -> how many
+    were moved: the rules of a time zone have changed, and the slot is next still."""
+    if not isinstance(moves, list | tuple) or not all(map(_is_move, moves[:FIRINGS_MAX])):
+        return malformed("schedule.move: a list of slots is needed")
+    execute, moved = apply.connection.execute, 0
+    for name, slot_ms, *times in moves[:FIRINGS_MAX]:
+        execute(
+            "UPDATE schedules SET slot_ms = ?, due_ms = ?, shown_ms = ?"
+            " WHERE name = ? AND slot_ms = ?",
+            (*times, name, slot_ms),
+        )
+        moved += apply.connection.changes()
+    return moved
+
+
+def fire(apply: Apply, firings: Any) -> int | Rejection:
+    """`schedule.fire [[name, slot_ms, the slot that fires or nil, how many are skipped, next
+    slot_ms, its due_ms, its shown_ms], ...]` -> for how many of them `slot_ms` was the next, and
+    is over now.
+
+    It ends where its events have as many bytes as a request could bring: the rest is due still."""
+    if not isinstance(firings, list | tuple) or not all(map(_is_firing, firings[:FIRINGS_MAX])):
+        return malformed("schedule.fire: a list of firings is needed")
+    fired, events = 0, apply.packed_events
+    before = len(events)
+    for firing in firings[:FIRINGS_MAX]:
+        fired += _fire(apply, *firing)
+        if sum(map(len, events[before:])) >= FIRED_BYTES_MAX:
+            break
+    return fired
+
+
+def act(apply: Apply, name: Any, slots_ms: Any, digest: Any = None) -> int | Rejection:
+    """`schedule.act [name, slots, digest]` -> how many of them did what the schedule does, out of
+    its turn: nothing of what comes next changes."""
+    known = _known(apply, name, digest)
+    if isinstance(known, Rejection):
+        return known
+    if not isinstance(slots_ms, list | tuple) or not all(map(is_count, slots_ms)):
+        return malformed("schedule.act: a list of times is needed")
+    results = [_act(apply, known, slot_ms) for slot_ms in slots_ms[:FIRINGS_MAX]]
+    refused = next((result for result in results if isinstance(result, Rejection)), None)
+    if refused is not None and len(results) == 1:
+        return refused
+    return sum(not isinstance(result, Rejection) for result in results)
+
+
+def job_ended(apply: Apply, identity: int, error: str | None) -> None:
+    """A job is done, or dead with an error: if a schedule submitted it, that is how it went."""
+    content = tables.content_of(apply.connection, identity)
+    name, slot_ms = ((content.headers or {}).get(header, "") for header in HEADERS)
+    schedule = find(apply.connection, name)
+    if schedule is None:
+        return
+    # Any client can send these headers and this correlation id, but not as another actor.
+    is_firing = expand(content.meta)[:3] == (schedule.actor, f"{name}@{slot_ms}", None)
+    if is_firing or apply.version < AUTHENTICATED_SINCE:
+        _count(apply, schedule, None if error is None else f"job {identity} is dead: {error}")
+
+
+def find(connection: apsw.Connection, name: str) -> Schedule | None:
+    """One schedule."""
+    found = connection.execute("SELECT * FROM schedules WHERE name = ?", (name,)).fetchone()
+    return None if found is None else _schedule(found)
+
+
+def in_files(connection: apsw.Connection, name: Any) -> dict[str, bytes]:
+    """The nodes whose files have the schedule, and what they say of it."""
+    rows: Iterable[Any] = connection.execute(
+        "SELECT node, definition FROM schedule_files WHERE name = ? ORDER BY node", (name,)
+    )
+    return dict(rows)
+
+
+def unknown(name: object) -> Rejection:
+    """What is said of a schedule that is not there."""
+    return Rejection("unknown_schedule", f'there is no schedule "{name}"')
+
+
+def page(
+    connection: apsw.Connection, after: str = "", limit: int = READ_ROWS_MAX
+) -> list[Schedule]:
+    """Schedules by name; a page is over where it has enough bytes, and ends with an empty one."""
+    rows = connection.execute(
+        "SELECT * FROM schedules WHERE name > ? ORDER BY name LIMIT ?",
+        (after, min(limit, READ_ROWS_MAX)),
+    )
+    return _taken(rows)
+
+
+def due(connection: apsw.Connection, wall_ms: int) -> list[Schedule]:
+    """Those whose next slot is due, as many as one operation fires."""
+    rows = connection.execute(
+        "SELECT * FROM schedules WHERE due_ms <= ? ORDER BY due_ms, name LIMIT ?",
+        (wall_ms, FIRINGS_MAX),
+    )
+    return _taken(rows)
+
+
+def next_due(connection: apsw.Connection) -> int | None:
+    """When the next slot is due, on the steady clock; None: none is."""
+    due_ms = connection.execute("SELECT min(due_ms) FROM schedules WHERE due_ms IS NOT NULL").get
+    return None if due_ms is None else int(due_ms) - correction_at(connection).offset_ms
+
+
+def _fire(
+    apply: Apply,
+    name: str,
+    slot_ms: int,
+    fires_ms: int | None,
+    skipped: int,
+    next_ms: int | None,
+    due_ms: int | None,
+    shown_ms: int | None,
+) -> bool:
+    schedule = find(apply.connection, name)
+    if schedule is None or schedule.slot_ms != slot_ms or (fires_ms or slot_ms) > apply.wall_ms:
+        return False
+    if schedule.last_ms is not None and (fires_ms or 0) <= schedule.last_ms:
+        fires_ms = None  # it was defined anew where the clock was behind
+    execute = apply.connection.execute
+    times = schedule.definition.get("times")
+    if times is not None and schedule.fired >= times:
+        fires_ms = None  # it was over when it was paused
+    if times is not None and schedule.fired + (fires_ms is not None) >= times:
+        next_ms = due_ms = None
+    execute(
+        "UPDATE schedules SET slot_ms = ?, due_ms = ?, shown_ms = ?,"
+        " last_ms = coalesce(?, last_ms), fired = fired + ?, skipped = skipped + ? WHERE name = ?",
+        (next_ms, due_ms, shown_ms, fires_ms, fires_ms is not None, skipped, name),
+    )
+    if fires_ms is None:
+        return True
+    result = _act(apply, schedule, fires_ms)
+    if isinstance(result, Rejection):
+        _count(apply, schedule, f"{result.code}: {result.detail}")
+    elif not any(kind == "job.submit" for kind, _ in schedule.definition["effects"]):
+        _count(apply, schedule, None)  # how a job goes is not known yet
+    return True
+
+
+def _count(apply: Apply, schedule: Schedule, error: str | None) -> None:
+    """What a schedule did went well, or failed for good."""
+    execute = apply.connection.execute
+    if error is None:
+        if schedule.failures:
+            execute(
+                "UPDATE schedules SET failures = 0, error = NULL WHERE name = ?", (schedule.name,)
+            )
+        return
+    failures = schedule.failures + 1
+    execute(
+        "UPDATE schedules SET failures = ?, error = ? WHERE name = ?",
+        (failures, cut_error(error), schedule.name),
+    )
+    if failures == schedule.definition.get("pause_after"):
+        _pause(apply, schedule.name)
+
+
+def _act(apply: Apply, schedule: Schedule, slot_ms: int) -> Any:
+    """Do what the schedule does, all or nothing. Its events are found by the name of the firing."""
+    meta, firing = apply.meta, f"{schedule.name}@{slot_ms}"
+    apply.meta = compress(schedule.actor, firing, None, 1, None)
+    operations = [
+        _marked(operation, schedule.name, slot_ms) for operation in schedule.definition["effects"]
+    ]
+    result = run_together(apply, operations)
+    apply.meta = meta
+    return result
+
+
+def _marked(operation: Sequence[Any], name: str, slot_ms: int) -> Sequence[Any]:
+    """What is published or submitted says which firing it is of."""
+    kind, arguments = operation
+    if kind not in ("publish", "job.submit"):
+        return operation
+    arguments = [*arguments, *[None] * (HEADERS_AT + 1 - len(arguments))]
+    if isinstance(arguments[HEADERS_AT], dict | NoneType):
+        own = dict(zip(HEADERS, (name, str(slot_ms)), strict=True))
+        arguments[HEADERS_AT] = {**(arguments[HEADERS_AT] or {}), **own}
+    return kind, arguments
+
+
+def _pause(apply: Apply, name: str) -> None:
+    apply.connection.execute(
+        "UPDATE schedules SET is_paused = 1, slot_ms = NULL, due_ms = NULL, shown_ms = NULL"
+        " WHERE name = ?",
+        (name,),
+    )
+
+
+def _known(apply: Apply, name: Any, digest: Any = None) -> Schedule | Rejection:
+    known = find(apply.connection, name) if isinstance(name, str) else None
+    if known is not None and digest not in (None, known.digest):
+        detail = f'schedule "{name}" was replaced meanwhile: review it and try again'
+        return Rejection("revision_mismatch", detail)
+    return known or unknown(name)
+
+
+def _unless_in_file(apply: Apply, name: Any) -> Rejection | None:
+    """What stands in a file is changed there: or the file would say what is not so."""
+    if not isinstance(name, str) or not (nodes := in_files(apply.connection, name)):
+        return None
+    where = ", ".join(nodes)
+    return Rejection(
+        "schedule_in_file", f'"{name}" stands in the files of {where}: change it there'
+    )
+
+
+def _taken(rows: Iterable[Any]) -> list[Schedule]:
+    """The first of them, up to READ_BYTES_MAX and the one that goes beyond."""
+    found, size = [], 0
+    for row in rows:
+        found.append(_schedule(row))
+        size += len(row[1])
+        if size >= READ_BYTES_MAX:
+            break
+    return found
+
+
+def _schedule(row: Any) -> Schedule:
+    name, definition, actor, slot_ms, due_ms, shown_ms, is_paused, *rest = row
+    return Schedule(
+        name,
+        msgpack.unpackb(definition, strict_map_key=False),
+        actor,
+        slot_ms,
+        due_ms,
+        shown_ms,
+        bool(is_paused),
+        *rest,
+    )
+
+
+def _is_definition(value: Any) -> bool:
+    return (
+        isinstance(value, dict)
+        and all(isinstance(name, str) for name in value)
+        and "effects" in value
+        and _are_times(value.get("times"), value.get("pause_after"))
+    )
+
+
+def _are_times(*times: Any) -> bool:
+    return all(time is None or is_count(time) for time in times)
+
+
+def _is_move(value: Any) -> bool:
+    return (
+        isinstance(value, list | tuple)
+        and len(value) == 5
+        and isinstance(value[0], str)
+        and all(map(is_count, value[1:4]))
+        and _are_times(value[4])
+    )
+
+
+def _is_firing(value: Any) -> bool:
+    return (
+        isinstance(value, list | tuple)
+        and len(value) == 7
+        and isinstance(value[0], str)
+        and is_count(value[1])
+        and is_count(value[3])
+        and _are_times(value[2], *value[4:])
+    )

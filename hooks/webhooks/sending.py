@@ -1,0 +1,166 @@
+"""A webhook as a function of the handler host: from an event to a request, and what its answer
+means."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from email.utils import parsedate_to_datetime
+from pathlib import Path
+from time import time
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from hooks.registry import HookContext, Refused, TryAgain
+from hooks.webhooks import formats, request_record, secret_files, signing, templating
+from hooks.webhooks.address_guard import networks
+from hooks.webhooks.http_client import Answer, NotSent, Sender
+from hooks.webhooks.settings import TOKEN, is_final
+from hooks.webhooks.verification import verification_problem
+from pubsub.encoding import shorten
+
+_CONTROL: Final = "webhook-delivery"
+"""By which a receiver ends the attempts at an event, or all that it gets."""
+_SLOWER: Final = (429, 502, 503, 504)
+"""The receiver as a whole has too much to do."""
+RETRY_AFTER_S_MAX: Final = 86_400
+_REST_S: Final = 1.0
+"""Whoever has answered with a status has answered; what else he says is for people."""
+_SHOWN: Final = 200
+SHIPPED: Final = Path(__file__).with_name("templates")
+
+
+def open_webhooks(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Webhooks:
+    """For a handler host."""
+    return Webhooks(Sender(networks(arguments["open_networks"])))
+
+
+class _Request(NamedTuple):
+    url: str
+    headers: Mapping[str, str]
+    body: bytes
+    secret: bytes  # in the body, where no listing shows it
+
+
+class Webhooks:
+    """Sends events; one for all webhooks of a node."""
+
+    def __init__(self, sender: Sender, wall_s: Callable[[], float] = time) -> None:
+        self._sender = sender
+        self._wall_s = wall_s
+
+    async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
+        """Send the events of an attempt. Raises Refused or TryAgain unless they arrived."""
+        if settings.get("is_asking"):
+            await self._verify(settings)
+            return
+        try:
+            request = _request(context, settings, self._wall_s())
+        except (OSError, ValueError) as error:  # a file of this node, which somebody can mend
+            raise TryAgain(_told(error)) from None
+        body = request.body
+        if len(body) > settings["body_bytes_max"]:
+            raise Refused(
+                f"the body has {len(body)} bytes; at most {settings['body_bytes_max']} are sent"
+                " (body_bytes_max). With gateway_url a receiver gets the address of an event"
+            )
+        shown = body.replace(request.secret, b"...") if request.secret else body
+        headers = {**request.headers, **dict(settings["headers"])}  # which say no token
+        context.exchange.append(request_record.sent(settings["url"], headers, shown, context))
+        try:
+            answer = await self._sender.post(request.url, request.headers, body, _REST_S)
+        except NotSent as error:  # also where this node may not send: another one may, or soon will
+            raise TryAgain(str(error)) from None
+        context.exchange.append(request_record.answered(context.exchange[-1], answer))
+        wish = answer.headers.get(_CONTROL, "").strip().lower()
+        if wish == "disable" and not context.dry_run:
+            reason = f"its receiver answered {_CONTROL}: {wish}"
+            await context.client.hooks.disable(context.handler, reason)
+        if not answer.is_taken:
+            raise _refused(answer, settings, self._wall_s(), is_over=wish == "abort-message")
+
+    async def _verify(self, settings: Mapping[str, Any]) -> None:
+        """Nothing is delivered: the receiver shows that it knows the secret."""
+        keys, endpoint_id = (
+            secret_files.secrets(settings, self._wall_s()),
+            settings.get("endpoint_id", ""),
+        )
+        url, headers = _target(settings, _token(settings), _template(settings))
+        sender, wall_s = self._sender, self._wall_s
+        if problem := await verification_problem(sender, url, keys, endpoint_id, headers, wall_s):
+            raise Refused(problem.replace(url, settings["url"]))  # which says no token
+
+
+def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) -> _Request:
+    deliveries, cluster_id = context.deliveries, context.cluster_id
+    token, template = _token(settings), _template(settings)
+    url, headers = _target(settings, token, template)
+    if template is None:
+        written = formats.written(deliveries, cluster_id, settings)
+    else:
+        found = templating.read(template)
+        written = formats.of_template(found, deliveries[-1], cluster_id, settings, token)
+    signed = signing.headers(
+        secret_files.secrets(settings, now_s),
+        formats.message_id(deliveries, cluster_id),
+        int(now_s),
+        written.body,
+        settings.get("endpoint_id", ""),
+    )
+    secret = token.encode() if TOKEN in (template or "") else b""
+    return _Request(url, {**headers, **written.headers, **signed}, written.body, secret)
+
+
+def _token(settings: Mapping[str, Any]) -> str:
+    return next(iter(secret_files.lines(settings, "token_file")), "")
+
+
+def _template(settings: Mapping[str, Any]) -> str | None:
+    if settings["template"]:
+        return (SHIPPED / f"{settings['template']}.json").read_text()
+    return secret_files.text(settings, "body_file")
+
+
+def _target(
+    settings: Mapping[str, Any], token: str, template: str | None
+) -> tuple[str, dict[str, str]]:
+    """The address, and the headers without which a receiver listens to nobody."""
+    url, given = settings["url"], dict(settings["headers"])
+    headers = {name: text.replace(TOKEN, token) for name, text in given.items()}
+    if token and not any(TOKEN in text for text in (url, template or "", *given.values())):
+        headers["Authorization"] = f"Bearer {token}"
+    if login := secret_files.text(settings, "basic_auth_file"):
+        headers["Authorization"] = f"Basic {b64encode(login.strip().encode()).decode()}"
+    return url.replace(TOKEN, token), headers
+
+
+def _told(error: OSError | ValueError) -> str:
+    if isinstance(error, OSError):
+        return f"{error.filename}: {error.strerror}"
+    return str(error)
+
+
+def _refused(
+    answer: Answer, settings: Mapping[str, Any], now_s: float, *, is_over: bool
+) -> Refused | TryAgain:
+    said = shorten(" ".join(answer.body.decode(errors="replace").split()), _SHOWN)
+    if "contents" in settings:  # whoever named the receiver need not be allowed to hear it
+        said = ""
+    what = f"{settings['url']} answered {answer.status}" + (f": {said}" if said else "")
+    if is_over or is_final(answer.status, settings["final_statuses"]):
+        return Refused(what)
+    after_ms = _retry_after_ms(answer.headers.get("retry-after", ""), now_s)
+    return TryAgain(what, after_ms, holds_ms=(after_ms or 0) if answer.status in _SLOWER else None)
+
+
+def _retry_after_ms(text: str, now_s: float) -> int | None:
+    """Seconds, or a date; never more than a day."""
+    if text.isascii() and text.isdigit():
+        seconds = float(text[:9])
+    else:
+        try:
+            seconds = parsedate_to_datetime(text).timestamp() - now_s
+        except (ValueError, TypeError):
+            return None
+    return int(min(max(seconds, 0), RETRY_AFTER_S_MAX) * 1000)

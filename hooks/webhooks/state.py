@@ -1,0 +1,259 @@
+"""Receivers of events that the cluster itself knows: each is a handler of type webhook, on every
+node, beside those of its files.
+
+    webhook.add | webhook.change | webhook.rekey
+        [id, node, policy, definition, contents, is_verified | nil]   -> its version
+    webhook.verified [id, version]                                    -> whether that is news
+    webhook.delete [id]                                               -> true
+
+The id is the name of its handler, and is never given to another one while there are traces of the
+first. `definition` has the keys of a handler as somebody gave them, `contents` what a node would
+have in files: secrets, which stand here and nowhere else in the state. The group of the handler is
+defined in the same entry, so that nothing is missed that is published after it.
+
+Deciding code: never raises for bad input.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+import apsw
+import msgpack
+
+from hooks.configuration.definition import group_name
+from hooks.configuration.terms import Scope
+from hooks.limits import (
+    ENDPOINT_BYTES_MAX,
+    ENDPOINT_SECRETS_BYTES_MAX,
+    ENDPOINT_SECRETS_MAX,
+    ENDPOINTS_MAX,
+    POLICY_DEPTH_MAX,
+)
+from hooks.replicated import authors, handler_groups, registrations, switches
+from hooks.replicated.registration_report import is_plain, parse
+from hooks.webhooks import attempt_log
+from pubsub import groups
+from pubsub.apply import Apply
+from pubsub.arguments import is_count, malformed
+from pubsub.consumer_groups.group_tables import load_group
+from pubsub.events import expand
+from pubsub.rejection import Rejection
+from pubsub.topics import did_you_mean, validate_name
+
+PREFIX: Final = "ep_"
+UNVERIFIED: Final = "the receiver has not shown yet that it knows the secret"
+"""Why an endpoint is disabled that has to show it first."""
+
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS endpoints(
+    id TEXT PRIMARY KEY,             -- and the name of its handler
+    version INTEGER NOT NULL,        -- rises with each change
+    definition BLOB NOT NULL,        -- msgpack map: keys of a handler
+    contents BLOB NOT NULL,          -- msgpack map: by key, [[secret, until when | nil], ...]
+    is_verified INTEGER,             -- NULL: nobody wants it to show that it knows the secret
+    created_ms INTEGER NOT NULL,
+    actor TEXT                       -- who made it
+) STRICT, WITHOUT ROWID;
+"""
+
+_TABLES: Final = (
+    ("endpoints", "id"), ("hook_nodes", "name"), ("hooks", "name"), ("failing_handlers", "name"),
+)  # fmt: skip
+Contents = Mapping[str, list[tuple[str, int | None]]]
+
+
+class Endpoint(NamedTuple):
+    """A row of the table."""
+
+    id: str
+    version: int
+    definition: dict[str, Any]
+    contents: dict[str, Any]
+    is_verified: bool | None
+    created_ms: int
+    actor: str | None
+
+
+def define(
+    apply: Apply,
+    endpoint: Any,
+    node: Any,
+    policy: Any,
+    definition: Any,
+    contents: Any,
+    is_verified: Any = None,
+) -> int | Rejection:
+    """Add an endpoint, or change it: the policy's version must be the next one."""
+    if problem := id_problem(endpoint) or validate_name(node, "node"):
+        return malformed(problem)
+    reported = parse([[policy, True, None]])
+    if isinstance(reported, Rejection):
+        return reported
+    (item,) = reported
+    if item.policy is None or item.name != endpoint:
+        return malformed("policy: it must be that of the endpoint's handler")
+    is_table = isinstance(definition, dict) and is_plain(definition, POLICY_DEPTH_MAX)
+    if not is_table or not _are_contents(contents):
+        return malformed("a definition and contents are needed")
+    if is_verified is not None and type(is_verified) is not bool:
+        return malformed("is_verified: true, false or nil is needed")
+    packed, secrets = msgpack.packb(definition), msgpack.packb(contents)
+    if len(packed) > ENDPOINT_BYTES_MAX or len(secrets) > ENDPOINT_SECRETS_BYTES_MAX:
+        detail = f"a webhook has at most {ENDPOINT_BYTES_MAX} bytes"
+        return Rejection("limit_exceeded", f"{detail}, and {ENDPOINT_SECRETS_BYTES_MAX} of secrets")
+    connection = apply.connection
+    known = find(connection, endpoint)
+    if refused := _refusal(connection, endpoint, known, item.policy["version"]):
+        return refused
+    own_groups = [] if known is None else [group_name(endpoint)]
+    _, version, verdict, reason = registrations.take(apply, node, item, own_groups)
+    if verdict == registrations.KEPT:
+        return Rejection("definition_conflict", str(reason))
+    if item.policy["scope"] != Scope.NODE and (refused := _define_group(apply, item.policy)):
+        return refused
+    created_ms, actor = (
+        (apply.wall_ms, expand(apply.meta)[0]) if known is None else (known.created_ms, known.actor)
+    )
+    connection.execute(
+        "INSERT OR REPLACE INTO endpoints VALUES(?, ?, ?, ?, ?, ?, ?)",
+        (endpoint, version, packed, secrets, is_verified, created_ms, actor),
+    )
+    if known is None or _is_takeover(known, definition, contents):
+        authors.record(apply, authors.WEBHOOK, endpoint)
+    if is_verified is False:
+        switches.disable(apply, endpoint, UNVERIFIED)
+    registrations.note_change(connection)
+    return int(version)
+
+
+def verified(apply: Apply, endpoint: Any, version: Any) -> bool | Rejection:
+    """The receiver of this version has shown that it knows the secret: it gets its events."""
+    known = find(apply.connection, endpoint)
+    if known is None:
+        return unknown(apply.connection, endpoint)
+    if known.version != version:
+        return _changed(endpoint)
+    if known.is_verified is not False:
+        return False
+    apply.connection.execute("UPDATE endpoints SET is_verified = 1 WHERE id = ?", (endpoint,))
+    handler = registrations.find(apply.connection, endpoint)
+    if handler is not None and handler.disabled_reason == UNVERIFIED:
+        switches.enable(apply, endpoint)  # else somebody wants it to wait
+    return True
+
+
+def delete(apply: Apply, endpoint: Any) -> bool | Rejection:
+    """Forget an endpoint with its secrets, its place in the log, its dead letters and history."""
+    connection = apply.connection
+    if find(connection, endpoint) is None:
+        return unknown(connection, endpoint)
+    for group in handler_groups.by_handler(connection).get(endpoint, []):
+        groups.remove(apply, group)
+    for table, column in _TABLES:
+        connection.execute(f"DELETE FROM {table} WHERE {column} = ?", (endpoint,))
+    attempt_log.forget(connection, endpoint)
+    authors.forget(connection, authors.WEBHOOK, endpoint)
+    registrations.note_change(connection)
+    return True
+
+
+def find(connection: apsw.Connection, endpoint: Any) -> Endpoint | None:
+    """One endpoint."""
+    if not isinstance(endpoint, str):
+        return None
+    row = connection.execute("SELECT * FROM endpoints WHERE id = ?", (endpoint,)).fetchone()
+    return None if row is None else _endpoint(row)
+
+
+def load(connection: apsw.Connection) -> list[Endpoint]:
+    """All of them, by id."""
+    return [_endpoint(row) for row in connection.execute("SELECT * FROM endpoints ORDER BY id")]
+
+
+def unknown(connection: apsw.Connection, endpoint: Any) -> Rejection:
+    """What is said of an endpoint that is not there."""
+    shown = endpoint if isinstance(endpoint, str) else "?"
+    if registrations.find(connection, shown) is not None:
+        detail = f'"{shown}" is a handler in a file of a node, and no webhook of the cluster'
+        return Rejection("unknown_webhook", detail)
+    names: Iterable[Any] = connection.execute("SELECT id FROM endpoints ORDER BY id")
+    hint = did_you_mean(shown, [name for (name,) in names])
+    return Rejection("unknown_webhook", f'there is no webhook "{shown}"{hint}')
+
+
+def id_problem(endpoint: Any) -> str | None:
+    """What is wrong with an id, or None."""
+    if problem := validate_name(endpoint, "webhook"):
+        return problem
+    if not endpoint.startswith(PREFIX) or "." in endpoint or "@" in endpoint:
+        return f"webhook: an id begins with {PREFIX} and has no dot"
+    return None
+
+
+def _refusal(
+    connection: apsw.Connection, endpoint: str, known: Endpoint | None, version: int
+) -> Rejection | None:
+    if known is not None and version == 1:
+        return Rejection("webhook_exists", f'there is a webhook "{endpoint}" already')
+    if known is not None:
+        return None if version == known.version + 1 else _changed(endpoint)
+    if registrations.find(connection, endpoint) is not None:
+        detail = f'there is a handler "{endpoint}" in a file of a node'
+        return Rejection("webhook_exists", detail)
+    if version != 1:
+        return unknown(connection, endpoint)
+    if int(connection.execute("SELECT count(*) FROM endpoints").get) >= ENDPOINTS_MAX:
+        return Rejection("limit_exceeded", f"a cluster has at most {ENDPOINTS_MAX} webhooks")
+    return None
+
+
+def _is_takeover(known: Endpoint, definition: dict[str, Any], contents: Any) -> bool:
+    """Return whether a change makes its actor the author: it sets another URL, or it changes
+    nothing and so confirms the webhook. Other changes leave the author's receiver in place."""
+    is_same = (definition, contents) == (known.definition, known.contents)
+    return is_same or definition.get("url") != known.definition.get("url")
+
+
+def _changed(endpoint: str) -> Rejection:
+    detail = f'somebody has changed "{endpoint}" meanwhile: look at it, and try again'
+    return Rejection("webhook_changed", detail)
+
+
+def _define_group(apply: Apply, policy: Mapping[str, Any]) -> Rejection | None:
+    group, pattern = group_name(policy["name"]), policy["pattern"]
+    known = load_group(apply.connection, group)
+    version = 0 if known is None else known.version + (known.pattern != pattern)
+    start = policy.get("start", "latest")
+    floor = handler_groups.define(apply, group, pattern, policy["partitions"], start, version)
+    return floor if isinstance(floor, Rejection) else None
+
+
+def _are_contents(value: Any) -> bool:
+    return isinstance(value, dict) and all(
+        isinstance(key, str)
+        and isinstance(kept, list | tuple)
+        and 0 < len(kept) <= ENDPOINT_SECRETS_MAX
+        and all(
+            isinstance(each, list | tuple)
+            and len(each) == 2
+            and isinstance(each[0], str)
+            and (each[1] is None or is_count(each[1]))
+            for each in kept
+        )
+        for key, kept in value.items()
+    )
+
+
+def _endpoint(row: Any) -> Endpoint:
+    endpoint, version, definition, contents, is_verified, created_ms, actor = row
+    return Endpoint(
+        endpoint,
+        version,
+        msgpack.unpackb(definition, strict_map_key=False),
+        msgpack.unpackb(contents),
+        None if is_verified is None else bool(is_verified),
+        created_ms,
+        actor,
+    )

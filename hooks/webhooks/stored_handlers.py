@@ -1,0 +1,96 @@
+"""The webhooks that the cluster itself knows, as handlers of a node.
+
+What somebody gave as the keys of one is read as a table of a file would be. Deciding code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.handlers import parse_handler
+from hooks.configuration.terms import Problem
+from hooks.limits import HookLimits
+from hooks.ports import ClusterPort
+from hooks.webhooks import state as webhook_state
+from hooks.webhooks.state import Contents, Endpoint
+from hooks.webhooks.stored_settings import EndpointSettings, kept_keys
+
+KEPT: Final = "kept by the cluster"
+"""What a key says that names a file elsewhere."""
+OURS: Final = ("name", "type", "version", "enabled", "required")
+"""Keys that nobody gives to a webhook of the cluster."""
+OF_JOBS: Final = ("queue", "job", "job_priority", "execution_mode")
+
+
+class Endpoints:
+    """The handlers that a node has beside its own; read again when something has changed."""
+
+    def __init__(self, port: ClusterPort, limits: HookLimits, *, is_on: bool) -> None:
+        self.is_on = is_on
+        self._port = port
+        self._limits = limits
+        self._known: dict[str, tuple[Endpoint, HandlerDefinition | None]] = {}
+
+    def handlers(self, others: Collection[str]) -> tuple[HandlerDefinition, ...]:
+        """Those whose names no others have."""
+        if not self.is_on:
+            return ()
+        known, self._known = self._known, {}
+        for endpoint in webhook_state.load(self._port.connection):
+            before, handler = known.get(endpoint.id, (None, None))
+            self._known[endpoint.id] = (
+                endpoint,
+                (handler if before == endpoint else self._defined(endpoint)),
+            )
+        found = [handler for _, handler in self._known.values() if handler is not None]
+        return tuple(handler for handler in found if handler.name not in others)
+
+    def _defined(self, endpoint: Endpoint) -> HandlerDefinition | None:
+        handler, problems = defined(
+            endpoint.id, endpoint.version, endpoint.definition, endpoint.contents, self._limits
+        )
+        if handler is None:  # of a newer release, or beyond the limits of this node
+            reason = "; ".join(map(str, problems))
+            self._port.log.error("webhook not run on this node", webhook=endpoint.id, reason=reason)
+        return handler
+
+
+def defined(
+    endpoint_id: str,
+    version: int,
+    definition: Mapping[str, Any],
+    contents: Contents,
+    limits: HookLimits,
+) -> tuple[HandlerDefinition | None, list[Problem]]:
+    """The handler of a webhook, or None and everything that is wrong."""
+    for key in definition:
+        instead = next((name for name, file in kept_keys().items() if file == key), None)
+        if instead is not None:
+            return None, [
+                Problem((key,), "no node reads a file for a webhook of the cluster", instead)
+            ]
+        if key in OURS:
+            return None, [Problem((key,), "the cluster says this by itself")]
+        if key in OF_JOBS:
+            return None, [Problem((key,), "only a handler in a file has to do with jobs")]
+    table = {
+        **dict.fromkeys(contents, KEPT),
+        **definition,
+        "name": endpoint_id,
+        "type": HandlerType.WEBHOOK,
+        "version": version,
+    }
+    handler, problems = parse_handler(table, limits=limits)
+    if handler is None:
+        return None, problems
+    given = handler.settings
+    assert given is not None, "it is a webhook"
+    settings = EndpointSettings(
+        **{name: getattr(given, name) for name in given.parsers()},
+        endpoint_id=endpoint_id,
+        contents=contents,
+    )
+    return replace(handler, settings=settings), []

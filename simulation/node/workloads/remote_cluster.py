@@ -1,0 +1,153 @@
+"""Another cluster that is far away, with as much of a client as a forwarding handler needs.
+
+A request may get lost, its response too, and it may arrive long after its sender has given up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from random import Random
+from typing import Any, Final, NamedTuple, TypeVar
+
+import trio
+
+from cluster.client import Entry
+from cluster.client.results import Decided, Page
+from cluster.errors import Rejected
+from hooks.effects import Effect
+
+T = TypeVar("T")
+
+TAKES_S: Final = 0.05
+LATE: Final = 0.01
+LATE_S: Final = 4.0
+ABANDONED: Final = 0.08
+ABANDONED_S: Final = 0.7
+"""The connection of so many requests breaks at once, and they arrive up to this much later."""
+LOST: Final = 0.03
+POISON: Final = b"poison"
+"""The payload that the other cluster refuses."""
+PASSED_OVER_S: Final = 0.3
+"""Its operator passes over such an event after this time."""
+
+
+class Commit(NamedTuple):
+    """A transaction of a forwarding handler that the other cluster applied."""
+
+    position_key: str
+    before: bytes | None  # the value of that key
+    after: bytes
+    effects: list[Effect]
+    cause: str
+    sent_ms: int
+    values: dict[str, bytes | None]  # of all keys after it
+
+
+class Elsewhere:
+    """The other cluster."""
+
+    def __init__(self, random: Random, now_ms: Callable[[], int]) -> None:
+        self.nursery: trio.Nursery | None = None
+        self.is_good = False  # nothing gets lost any more
+        self.is_reachable = False
+        self.in_flight = 0
+        self.keys: dict[str, Entry] = {}
+        self.commits: list[Commit] = []
+        self.now_ms = now_ms
+        self._random = random
+        self._revision = 0
+
+    def put(self, key: str, value: bytes, ttl_ms: int | None = None) -> int:
+        """Write a key and return its revision."""
+        self._revision += 1
+        expires_ms = None if ttl_ms is None else self.now_ms() + ttl_ms
+        self.keys[key] = Entry(key, value, 1, self._revision, 1, expires_ms)
+        return self._revision
+
+    def range(self, start: str, end: str, limit: int) -> Page:
+        """Read a page of keys."""
+        found = [self.keys[key] for key in sorted(self.keys) if start <= key < end]
+        return Page(found[:limit], len(found) > limit, self._revision)
+
+    def txn(
+        self, compares: Sequence[Sequence[Any]], then: list[Effect], cause: str, sent_ms: int
+    ) -> Decided | Rejected:
+        """Apply a transaction whose last effect writes the position of a handler."""
+        for key, _, _, revision in compares:
+            entry = self.keys.get(key)
+            if revision != (0 if entry is None else entry.mod_revision):
+                return Decided(False, [])
+        calls: list[tuple[str, Any]] = [(effect.name, effect.arguments) for effect in then]
+        position_key, after, *_ = calls[-1][1]
+        before = self.keys.get(position_key)
+        for number, (name, arguments) in enumerate(calls):
+            if name == "publish" and arguments[2] == POISON:
+                if number == 0:
+                    assert self.nursery is not None, "the run has begun"
+                    revision = arguments[4]["tremula-origin"].rpartition("-")[2]
+                    self.nursery.start_soon(self._pass_over, position_key, before, revision)
+                return Rejected("vetoed", "a rule refuses this event")
+        for name, arguments in calls:
+            if name == "put":
+                self.put(*arguments[:3])
+            elif name == "delete":
+                self.keys.pop(arguments[0], None)
+        values = {key: entry.value for key, entry in self.keys.items()}
+        commit = (position_key, before and before.value, after, then[:-1], cause, sent_ms, values)
+        self.commits.append(Commit(*commit))
+        return Decided(True, [self._revision])
+
+    async def _pass_over(self, position_key: str, before: Entry | None, revision: str) -> None:
+        await trio.sleep(PASSED_OVER_S)
+        if self.keys.get(position_key) is before:
+            self.put(position_key, revision.encode())
+
+    async def request(self, do: Callable[[], T | Rejected]) -> T:
+        """Send a request, which goes its way even if its sender is cancelled."""
+        assert self.nursery is not None, "the run has begun"
+        results: list[T | Rejected] = []
+        is_over = trio.Event()
+
+        async def travel() -> None:
+            random = self._random
+            late_s = LATE_S if not self.is_good and random.random() < LATE else 0.0
+            if not self.is_good and random.random() < ABANDONED:
+                is_over.set()
+                late_s = ABANDONED_S
+            await trio.sleep(random.random() * (TAKES_S + late_s))
+            if self.is_reachable and (self.is_good or random.random() >= LOST):
+                result = do()
+                if self.is_good or random.random() >= LOST:
+                    results.append(result)
+            self.in_flight -= 1
+            is_over.set()
+
+        self.in_flight += 1
+        self.nursery.start_soon(travel)
+        await is_over.wait()
+        if not results:
+            raise ConnectionError("the connection broke")
+        if isinstance(results[0], Rejected):
+            raise results[0]
+        return results[0]
+
+
+class RemoteClient(NamedTuple):
+    """Stands in for a `Client` of the other cluster."""
+
+    there: Elsewhere
+    cause: str = ""
+    cluster_id: str = "elsewhere"
+
+    def with_meta(self, causation_id: str) -> RemoteClient:
+        return self._replace(cause=causation_id)
+
+    async def get(self, key: str) -> Entry | None:
+        return await self.there.request(lambda: self.there.keys.get(key))
+
+    async def range(self, start: str, end: str, limit: int) -> Page:
+        return await self.there.request(lambda: self.there.range(start, end, limit))
+
+    async def txn(self, compares: Sequence[Sequence[Any]], then: Iterable[Effect]) -> Decided:
+        there, sent_ms = self.there, self.there.now_ms()
+        return await there.request(lambda: there.txn(compares, list(then), self.cause, sent_ms))

@@ -1,0 +1,205 @@
+"""Jobs and queues from the command line, against a real node."""
+
+from __future__ import annotations
+
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.client.blocking import open_client
+from tests.cluster.cli_node import Ran, run, running_node
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A running cluster of one."""
+    with running_node(tmp_path_factory.mktemp("node")) as address:
+        yield address
+
+
+def _on(endpoint: str, *arguments: str) -> Ran:
+    return run(*arguments, "--endpoints", endpoint)
+
+
+def _submit(endpoint: str, queue: str, *arguments: str) -> str:
+    return str(_on(endpoint, "job", "submit", queue, *arguments, "--json").json["id"])
+
+
+def test_the_life_of_a_job(endpoint: str) -> None:
+    """Submitted, listed, shown, moved, cancelled."""
+    made = _on(
+        endpoint, "job", "submit", "life", "send", '{"to": "ann"}', "--delay", "1h", "--tag", "x",
+        "--backoff", "1s,10s", "--time-limit", "30s", "--unique", "1h",
+    )  # fmt: skip
+    assert (made.code, made.out[:4]) == (0, "job ")
+    identity = made.out.split()[1]
+    (job,) = _on(endpoint, "job", "list", "life", "--tag", "x", "--json").json["jobs"]
+    assert (str(job["id"]), job["state"], job["priority"]) == (identity, "scheduled", "normal")
+    shown = _on(endpoint, "job", "show", "life", identity).out
+    assert 'payload        {"to": "ann"}' in shown
+    assert "backoff        1s, 10s" in shown
+    moved = _on(endpoint, "job", "move", "life", identity, "--priority", "high", "--delay", "2h")
+    assert moved.out == "1 moved\n"
+    refused = _on(endpoint, "job", "move", "life", identity, "--to", "life2")
+    assert (refused.code, 'no queue "life2"' in refused.err) == (1, True)
+    _on(endpoint, "queue", "set", "life2")
+    moved = _on(endpoint, "job", "move", "life", identity, "--to", "life2")
+    assert moved.out == "1 moved\n"
+    moved = _on(endpoint, "job", "move", "life", "--name", "send", "--to", "life2")
+    assert (moved.code, moved.out) == (0, "0 moved\n")
+    moved = _on(endpoint, "job", "move", "life2", "--all", "--to", "life", "--yes")
+    assert moved.out == "1 moved\n"
+    assert _on(endpoint, "job", "cancel", "life", identity).out == "1 cancelled\n"
+    stays = _on(endpoint, "job", "move", "life", identity, "--to", "life2")
+    assert (stays.out, "are over" in stays.err) == ("0 moved\n", True)
+    waited = _on(endpoint, "job", "wait", "life", identity)
+    assert (waited.code, "is cancelled" in waited.err) == (1, True)
+
+
+def test_many_jobs_after_a_count(endpoint: str) -> None:
+    """What fits is counted first, and without a terminal --yes is needed."""
+    for number in range(3):
+        _submit(endpoint, "many", "a" if number else "b")
+    asked = _on(endpoint, "job", "cancel", "many", "--name", "a")
+    assert (asked.code, "2 jobs of many: --yes" in asked.err) == (2, True)
+    assert _on(endpoint, "job", "cancel", "many", "--name", "a", "--yes").out == "2 cancelled\n"
+    for arguments in ([], ["1", "--all"]):
+        assert _on(endpoint, "job", "retry", "many", *arguments).code == 2
+    refused = _on(endpoint, "queue", "remove", "many")
+    assert "1 job that is not done" in refused.err
+    assert _on(endpoint, "queue", "remove", "many", "--yes").out == "many is removed\n"
+    assert "`cluster queue list` shows all" in _on(endpoint, "job", "list", "many").err
+
+
+def test_a_terminal_shows_how_far_it_is(endpoint: str) -> None:
+    """While jobs are looked for, and while they are changed."""
+    _submit(endpoint, "shown", "a")
+    ours, its = pty.openpty()
+    command = ["job", "cancel", "shown", "--all", "--yes", "--endpoints", endpoint]
+    done = subprocess.run(
+        [sys.executable, "-m", "cluster.cli", *command],
+        cwd=ROOT, env={**os.environ, "TERM": "xterm"}, stdout=subprocess.PIPE, stderr=its,
+        text=True, check=True,
+    )  # fmt: skip
+    os.close(its)
+    said = os.read(ours, 64 * 1024).decode()
+    os.close(ours)
+    assert done.stdout == "1 cancelled\n"
+    assert "Looking for jobs" in said
+    assert "Changing jobs" in said
+
+
+def test_a_queue_and_its_options(endpoint: str) -> None:
+    """Set, shown as they were written, and set back."""
+    said = _on(endpoint, "queue", "set", "options", "--rate", "100/1m", "--lease", "1m")
+    assert "rate          100/1m" in said.out
+    assert "lease         1m" in said.out
+    said = _on(endpoint, "queue", "set", "options", "--rate", "none", "--reset", "lease")
+    assert "lease         30s" in said.out
+    wrong = _on(endpoint, "queue", "set", "options", "--reset", "leas")
+    assert 'did you mean "lease"' in wrong.err
+    assert _on(endpoint, "queue", "pause", "options").out == "options is paused\n"
+    queues = _on(endpoint, "queue", "list", "--json").json["queues"]
+    assert [each["paused"] for each in queues if each["queue"] == "options"] == [True]
+    assert _on(endpoint, "queue", "resume", "options").out == "options goes on\n"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "told"),
+    [
+        (["--priority", "hgh"], "critical, high, normal, low"),
+        (["--at", "soon"], "2027-01-15T09:00"),
+        (["--concurrency", "3"], "concurrency_key"),
+    ],
+)
+def test_what_is_wrong_is_said(endpoint: str, arguments: list[str], told: str) -> None:
+    """Before anything happens."""
+    refused = _on(endpoint, "job", "submit", "wrong", "a", *arguments)
+    assert (refused.code, told in refused.err) == (1, True), refused.err
+
+
+SCRIPT = """
+import os, sys, time
+said = sys.stdin.read()
+print("50% of it", file=sys.stderr, flush=True)
+if said == "fail": sys.exit("no such address")
+if said == "hang": time.sleep(60)
+print(os.environ["TREMULA_JOB_NAME"], said)
+"""
+
+
+def test_a_worker_of_commands(endpoint: str) -> None:
+    """What a command prints is the result, and the end of what it says of errors is kept."""
+    _on(endpoint, "queue", "set", "work", "--max-attempts", "1")
+    worker = [
+        sys.executable, "-m", "cluster.cli", "job", "work", "work", "--concurrency", "2",
+        "--endpoints", endpoint, "--", sys.executable, "-c", SCRIPT,
+    ]  # fmt: skip
+    with subprocess.Popen(worker, cwd=ROOT, env={**os.environ}, stdout=subprocess.PIPE) as process:
+        done = _on(endpoint, "job", "submit", "work", "send", "hello", "--wait", "--timeout", "30s")
+        assert done.out == "send hello\n"
+        failed = _submit(endpoint, "work", "send", "fail")
+        told = _on(endpoint, "job", "wait", "work", failed, "--timeout", "30s")
+        assert "exit status 1" in told.err
+        shown = _on(endpoint, "job", "show", "work", failed).out
+        assert "no such address" in shown
+        slow = _submit(endpoint, "work", "send", "hang", "--time-limit", "500ms")
+        assert "no end after 500ms" in _on(endpoint, "job", "wait", "work", slow).err
+        hanging = _submit(endpoint, "work", "send", "hang")
+        while '"running"' not in _on(endpoint, "job", "show", "work", hanging, "--json").out:
+            pass
+        _on(endpoint, "job", "cancel", "work", hanging)
+        assert "is cancelled" in _on(endpoint, "job", "wait", "work", hanging).err
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(20) == 0
+
+
+def test_a_worker_without_a_command(endpoint: str) -> None:
+    """Takes no job."""
+    refused = run("job", "work", "none", "--endpoints", endpoint, "--", "no-such-command")
+    assert (refused.code, "no command 'no-such-command'" in refused.err) == (2, True)
+
+
+def test_dead_jobs_are_dead_letters(endpoint: str) -> None:
+    """Under the name of their queue, each with its attempts."""
+    host, _, port = endpoint.rpartition(":")
+    with open_client([(host, int(port))]) as client, client.jobs("dead") as jobs:
+        client.queue("dead").define(max_attempts=2, backoff=["0s"])
+        for number in range(3):
+            client.submit("dead", "send", number)
+            for _ in range(2):
+                job = next(jobs)
+                job.progress(text="at work")
+                job.fail(f"no answer from 10.0.0.{number}" if number else "bad payload")
+    (most, other) = _on(endpoint, "dlq", "list", "dead", "--by-error", "--json").json["errors"]
+    assert (most["letters"], most["error"]) == (2, "no answer from 10.0.0.2")
+    assert (other["letters"], other["error"]) == (1, "bad payload")
+    shown = _on(endpoint, "dlq", "show", "dead", str(other["example"])).out
+    assert shown.count("\n  at work") == shown.count("\n  bad payload") == 2
+    assert _on(endpoint, "dlq", "edit", "dead", str(other["example"]), '"good"').code == 0
+    assert _on(endpoint, "dlq", "redrive", "job.dead", "--error", "bad").out == "1 redriven\n"
+    job_facts = _on(endpoint, "job", "show", "dead", str(other["example"]), "--json").json
+    assert (job_facts["state"], job_facts["payload"]) == ("ready", '"good"')
+    assert _on(endpoint, "dlq", "purge", "dead", "--all").out == "2 purged\n"
+    assert len(_on(endpoint, "job", "list", "dead", "--json").json["jobs"]) == 1
+
+
+def test_a_schedule_submits_jobs(endpoint: str) -> None:
+    """From the command line; a job says for which time it is."""
+    add = ("schedule", "add", "digest", "@daily", "--job")
+    assert "like mail/send" in _on(endpoint, *add, "mail").err
+    assert _on(endpoint, *add, "slots/digest", "--payload", '{"to": "all"}').code == 0
+    assert "submit slots/digest" in _on(endpoint, "schedule", "show", "digest").out
+    _on(endpoint, "schedule", "run", "digest")
+    (job,) = _on(endpoint, "job", "list", "slots", "--json").json["jobs"]
+    shown = _on(endpoint, "job", "show", "slots", str(job["id"]), "--json").json
+    assert (shown["name"], shown["payload"]) == ("digest", '{"to": "all"}')
+    assert shown["headers"]["schedule"] == "digest"

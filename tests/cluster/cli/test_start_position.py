@@ -1,0 +1,64 @@
+"""Times, durations and places in the log, as people write them."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime
+
+import pytest
+import typer
+
+from cluster.cli.quantities import with_units
+from cluster.cli.start_position import parse_start
+from cluster.cli.times import parse_time, show_time
+
+NOW_MS = 1_700_000_000_000
+
+
+@pytest.mark.parametrize(
+    ("text", "start"),
+    [
+        ("latest", "latest"),
+        ("earliest", "earliest"),
+        ("17", 17),
+        ("10m", ["time", NOW_MS - 600_000]),
+        ("7d", ["time", NOW_MS - 7 * 86_400_000]),
+        ("2023-11-14T22:13:20+00:00", ["time", NOW_MS]),
+        ("2023-11-14T22:13:20Z", ["time", NOW_MS]),
+    ],
+)
+def test_a_start_is_a_word_a_revision_a_time_or_an_age(text: str, start: object) -> None:
+    """Each becomes what the protocol takes."""
+    assert parse_start(text, NOW_MS) == start
+
+
+@pytest.mark.parametrize("text", ["", "0", "-1", "yesterday", "10 m", "2023-13-01", "1e3"])
+def test_anything_else_is_refused_in_words(text: str) -> None:
+    """And the words say what is possible."""
+    with pytest.raises(typer.BadParameter, match="latest"):
+        parse_start(text, NOW_MS)
+
+
+def test_a_day_that_ends_a_range_belongs_to_it() -> None:
+    """All of it; a time of day is exact."""
+    morning = parse_time("2026-01-31")
+    assert morning is not None
+    assert parse_time("2026-01-31", is_end=True) == parse_time("2026-02-01T00:00", is_end=True) - 1
+    assert parse_time("2026-01-31T00:00", is_end=True) == morning
+
+
+def test_a_time_has_its_day_unless_that_is_today() -> None:
+    """What is shown can be typed again."""
+    old = parse_time("2026-01-31T12:00:05")
+    assert old is not None
+    assert show_time(old) == "2026-01-31 12:00:05.000"
+    assert parse_time(show_time(old)) == old
+    now = time.time_ns() // 1_000_000
+    assert show_time(now) in datetime.fromtimestamp(now / 1000).isoformat(" ", "milliseconds")
+
+
+def test_options_of_earlier_releases_still_count_milliseconds() -> None:
+    """Scripts have them; what stands behind -- is nobody's option."""
+    old = ["--ttl-ms", "5", "--delay-ms=7", "--backoff-ms", "1,20", "--", "--ttl-ms", "5"]
+    new = ["--ttl", "5ms", "--delay=7ms", "--backoff", "1ms,20ms", "--", "--ttl-ms", "5"]
+    assert [*with_units(old)] == new

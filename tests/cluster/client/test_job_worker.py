@@ -1,0 +1,297 @@
+"""Workers that run functions: what becomes of a job when its function ends, or does not."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.client import asyncio as in_asyncio
+from cluster.client import blocking
+from cluster.client.blocking import BlockingClient, BlockingJob
+from cluster.client.connector import Endpoint
+from cluster.client.effects import put, submit
+from cluster.errors import Closed, JobFailed
+from hooks.registry import GiveUp, Snooze
+from tests.cluster.cli_node import running_node
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
+    """A node that runs for all tests of this file."""
+    folder: Path = tmp_path_factory.mktemp("node")
+    with running_node(folder) as address:
+        host, _, port = address.rpartition(":")
+        yield host, int(port)
+
+
+class Worker:
+    """A client whose worker runs in a thread, until the test is over."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.client = blocking.open_client([endpoint])
+        self._threads: list[threading.Thread] = []
+
+    def start(self, queue: str, functions: Any, **how: Any) -> None:
+        def work() -> None:
+            try:
+                self.client.work(queue, functions, **how)
+            except Closed:
+                pass
+
+        self._threads.append(threading.Thread(target=work))
+        self._threads[-1].start()
+
+    def stop(self) -> None:
+        self.client.close()
+        for thread in self._threads:
+            thread.join()
+
+
+@pytest.fixture
+def worker(endpoint: Endpoint) -> Iterator[Worker]:
+    """See `Worker`."""
+    made = Worker(endpoint)
+    yield made
+    made.stop()
+
+
+@pytest.fixture
+def client(worker: Worker) -> BlockingClient:
+    """The client of the worker."""
+    return worker.client
+
+
+def test_functions_by_name_and_what_they_return(worker: Worker, client: BlockingClient) -> None:
+    """A value, effects, or nothing; a name that nobody knows is told."""
+
+    def square(job: BlockingJob) -> int:
+        assert job.progress(50)
+        return int(job.payload()) ** 2
+
+    async def later(job: Any) -> list[Any]:
+        return [put("w", "1"), submit(job.queue, "square", 3)]
+
+    client.queue("named").define(max_attempts=1)
+    worker.start("named", {"square": square, "later": later}, concurrency=4)
+    assert client.submit("named", "square", 12).wait() == 144
+    client.submit("named", "later").wait()
+    assert client.get("w") is not None
+    with pytest.raises(JobFailed, match='no function for "squire"; did you mean "square"'):
+        client.submit("named", "squire").wait()
+
+
+@pytest.mark.parametrize(
+    ("error", "told"),
+    [
+        (ValueError("bad"), "ValueError: bad"),
+        (GiveUp("never"), "never"),
+        (SystemExit(3), "exit(3)"),
+    ],
+)
+def test_a_function_that_raises(
+    worker: Worker, client: BlockingClient, error: BaseException, told: str
+) -> None:
+    """The worker goes on with the next job."""
+
+    def fail(job: BlockingJob) -> None:
+        if job.payload():
+            raise error
+
+    queue = f"raises{type(error).__name__}"
+    client.queue(queue).define(max_attempts=1)
+    worker.start(queue, fail)
+    failed = client.submit(queue, "any", 1)
+    client.submit(queue, "any", 0).wait()
+    with pytest.raises(JobFailed) as raised:
+        failed.wait()
+    assert told in str(raised.value)
+
+
+def test_a_function_that_says_not_yet(worker: Worker, client: BlockingClient) -> None:
+    """Its attempt does not count."""
+    ready: list[bool] = []
+
+    def early(job: BlockingJob) -> int:
+        if not ready:
+            ready.append(True)
+            raise Snooze("50ms")
+        return int(job.attempt)
+
+    worker.start("early", early)
+    assert client.submit("early", "any", max_attempts=1).wait() == 1
+
+
+def test_a_result_that_cannot_be_kept(worker: Worker, client: BlockingClient) -> None:
+    """The work is done, and is not done again for that."""
+    worker.start("odd", lambda job: object())
+    job = client.submit("odd", "any")
+    assert job.wait() is None
+    assert "the result is not kept" in job.info()["log"]
+
+
+def _spin(job: BlockingJob) -> None:
+    while True:
+        time.sleep(0.01)
+
+
+async def _sleep(job: Any) -> None:
+    import trio
+
+    await trio.sleep_forever()
+
+
+@pytest.mark.parametrize("function", [_spin, _sleep])
+def test_an_attempt_ends_with_its_time(
+    worker: Worker, client: BlockingClient, function: Callable[[Any], Any]
+) -> None:
+    """Also that of a function which never looks up; so does one that is cancelled."""
+    queue = f"times{function.__name__}"
+    worker.start(queue, function, grace="100ms")
+    timed = client.submit(queue, "any", timeout="200ms", max_attempts=1)
+    with pytest.raises(JobFailed, match="no end after 200ms"):
+        timed.wait()
+    cancelled = client.submit(queue, "any")
+    while cancelled.info()["state"] != "running":
+        time.sleep(0.01)
+    cancelled.cancel()
+    with pytest.raises(JobFailed, match="cancelled"):
+        cancelled.wait()
+
+
+def test_slow_jobs_leave_the_others_to_other_workers(
+    worker: Worker, client: BlockingClient
+) -> None:
+    """However quick those were that went before."""
+    free = threading.Event()
+
+    def run(job: BlockingJob) -> None:
+        if job.payload() == "slow":
+            free.wait()
+
+    worker.start("mixed", run)
+    for handle in [client.submit("mixed", "any", n) for n in range(300)]:
+        handle.wait()
+    client.submit("mixed", "any", "slow")
+    others = client.submit_many(submit("mixed", "any", n) for n in range(20))
+    worker.start("mixed", run)
+    for handle in others:
+        handle.wait(timeout="5s")
+        assert handle.info()["attempt"] == 1
+    free.set()
+
+
+def test_under_asyncio(endpoint: Endpoint) -> None:
+    """Async functions run in the program's own loop."""
+
+    async def main() -> object:
+        loop = asyncio.get_running_loop()
+
+        async def run(job: in_asyncio.AsyncioJob) -> int:
+            assert asyncio.get_running_loop() is loop
+            await job.progress(10)
+            return int(job.payload()) + 1
+
+        async with in_asyncio.open_client([endpoint]) as client:
+            working = asyncio.create_task(client.work("loops", run))
+            result = await (await client.submit("loops", "any", 1)).wait()
+            working.cancel()
+            return result
+
+    assert asyncio.run(main()) == 2
+
+
+PROGRAM = """
+import os, sys, time
+from tremula import open_client
+
+def run(job):
+    os.write(1, b"begun\\n")  # whole, whoever else writes
+    time.sleep(job.payload())
+
+with open_client(sys.argv[1]) as client:
+    client.work("signals", run, concurrency=2, grace="500ms")
+print("left")
+"""
+
+
+IN_A_THREAD = """
+import asyncio, signal, sys, threading
+from tremula import open_asyncio_client, open_client
+
+def run(job):
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+async def main():
+    async with open_asyncio_client(sys.argv[1]) as client:
+        await client.work("threads", run)
+
+if sys.argv[2] == "asyncio":
+    asyncio.run(main())
+else:
+    with open_client(sys.argv[1]) as client:
+        client.work("threads", run)
+"""
+
+
+@pytest.mark.parametrize("flavour", ["blocking", "asyncio"])
+def test_a_signal_that_comes_to_another_thread(
+    flavour: str, endpoint: Endpoint, client: BlockingClient
+) -> None:
+    """The main thread hears of it all the same, and the worker goes."""
+    job = client.submit("threads", "any")
+    arguments = [sys.executable, "-c", IN_A_THREAD, f"{endpoint[0]}:{endpoint[1]}", flavour]
+    assert subprocess.run(arguments, timeout=30, cwd=ROOT, check=False).returncode == 0
+    assert job.info()["state"] == "completed"
+
+
+@contextmanager
+def program(endpoint: Endpoint) -> Iterator[subprocess.Popen[str]]:
+    """A program of its own that has begun two jobs, and does not outlast the test."""
+    with subprocess.Popen(
+        [sys.executable, "-c", PROGRAM, f"{endpoint[0]}:{endpoint[1]}"],
+        stdout=subprocess.PIPE, text=True, cwd=ROOT,
+    ) as process:  # fmt: skip
+        try:
+            assert process.stdout is not None
+            assert [process.stdout.readline() for _ in range(2)] == ["begun\n"] * 2
+            yield process
+        finally:
+            process.kill()
+
+
+def test_a_worker_that_was_stopped_for_long(endpoint: Endpoint, client: BlockingClient) -> None:
+    """It has lost what it had in hand, and takes jobs again."""
+    client.queue("signals").define(lease="1s", backoff=["0s"])
+    jobs = [client.submit("signals", "any", 1.5) for _ in range(2)]  # as many as it takes
+    with program(endpoint) as process:
+        process.send_signal(signal.SIGSTOP)
+        while not all(job.info()["failures"] for job in jobs):
+            time.sleep(0.05)
+        process.send_signal(signal.SIGCONT)
+        for job in jobs:
+            job.wait(timeout="20s")
+
+
+def test_a_worker_that_is_told_to_go(endpoint: Endpoint, client: BlockingClient) -> None:
+    """SIGTERM: what ends in time is done, the rest goes to others and no attempt counts."""
+    short, long = client.submit("signals", "any", 0.3), client.submit("signals", "any", 60)
+    with program(endpoint) as process:
+        process.send_signal(signal.SIGTERM)
+        assert process.stdout is not None
+        assert process.stdout.read() == "left\n"
+        assert process.wait(20) == 0
+    assert short.info()["state"] == "completed"
+    shown = long.info()
+    assert (shown["state"], shown["attempt"], shown["failures"]) == ("ready", 0, [])

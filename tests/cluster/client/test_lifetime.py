@@ -1,0 +1,161 @@
+"""How long a client of a program without trio lives: past forks, without a block, and dropped."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from cluster.cli.dev_nodes import FIRST_PORT
+from cluster.client import asyncio as in_asyncio
+from cluster.client import forks
+from cluster.client import open_client as open_trio_client
+from cluster.client.blocking import open_client
+from cluster.client.connector import ON_THIS_MACHINE, parse_endpoints
+from cluster.config.models import ListenSection
+from cluster.errors import Closed
+from tests.cluster.cli_node import running_node
+
+BOUND_S = 60.0
+FORKING = """
+import os, sys
+from cluster.client.blocking import open_client
+from cluster.client.connector import ON_THIS_MACHINE, parse_endpoints
+from cluster.config.models import ListenSection
+from cluster.errors import Closed
+
+client = open_client(sys.argv[1])
+group = client.group("forked")
+group.create("f", start="earliest")
+client.publish("f", b"1")
+consumer = iter(group.consume())
+next(consumer)
+
+child = os.fork()
+if child:
+    assert os.waitpid(child, 0)[1] == 0
+    client.put("parent", b"")
+    next(client.subscribe("f", "earliest"))
+else:
+    client.put("child", b"")
+    assert group.describe()["pattern"] == "f"
+    try:
+        next(consumer)
+    except Closed as error:
+        print(error)
+"""
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A node that runs for all tests of this file."""
+    with running_node(tmp_path_factory.mktemp("node")) as address:
+        yield address
+
+
+def test_a_client_serves_in_a_forked_process(endpoint: str, tmp_path: Path) -> None:
+    """The child opens it again; what its parent has in hand there ends with a sentence."""
+    program = tmp_path / "forking.py"
+    program.write_text(FORKING)
+    run = subprocess.run(
+        [sys.executable, program, endpoint],
+        capture_output=True, text=True, timeout=BOUND_S, check=False,
+    )  # fmt: skip
+    assert (run.returncode, run.stderr) == (0, "")
+    assert "this process was forked" in run.stdout
+    with open_client(endpoint) as client:
+        assert client.get("parent")
+        assert client.get("child")
+        assert client.group("forked").describe()["completed"] == 0
+
+
+def test_a_client_lives_until_it_is_closed(endpoint: str) -> None:
+    """Without a block; and closing it twice is closing it."""
+    client = open_client([endpoint])
+    assert client.put("k", "v") > 0
+    client.close()
+    client.close()
+    with pytest.raises(Closed):
+        client.get("k")
+
+
+def test_a_client_that_nobody_holds_says_so(endpoint: str) -> None:
+    """As a file does; whoever holds a part of it holds the client."""
+    held = [open_client(endpoint).group("g")]
+    gc.collect()
+    held[0].create("t")
+    with pytest.warns(ResourceWarning, match="dropped and not closed"):
+        held.clear()
+
+
+def test_asyncio_has_long_lived_clients_too(endpoint: str) -> None:
+    """Opened in one place and closed in another."""
+
+    async def main() -> None:
+        client = in_asyncio.open_client(endpoint)
+        assert await client.put("a", "v") > 0
+        await client.aclose()
+        with pytest.raises(Closed):
+            await client.get("a")
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("wrong", "sentence"),
+    [
+        ("", "at least one"),
+        ([], "at least one"),
+        ("localhost", "expected host:port"),
+        ([("a", 0)], "port"),
+    ],
+)
+def test_what_is_no_endpoint_is_told_at_once(wrong: object, sentence: str) -> None:
+    """In one sentence, before anything is opened."""
+    with pytest.raises(ValueError, match=sentence):
+        open_client(wrong)  # type: ignore[arg-type]
+
+
+def test_a_client_that_failed_says_why(endpoint: str) -> None:
+    """One error with its cause, and not the groups of the nurseries that it ended."""
+    client = open_client(endpoint, tls="no context")  # type: ignore[arg-type]
+    for _ in range(3):
+        with pytest.raises(Closed, match="AttributeError"):
+            client.get("k")
+    client.close()
+
+
+async def test_errors_leave_a_trio_client_as_they_are(endpoint: str) -> None:
+    """Those of the block, Ctrl-C among them, and those of the client itself."""
+    with pytest.raises(KeyboardInterrupt):
+        async with open_trio_client(endpoint):
+            raise KeyboardInterrupt
+    with pytest.raises(AttributeError):
+        async with open_trio_client(endpoint, tls="no context"):  # type: ignore[arg-type]
+            await trio.sleep_forever()
+
+
+async def test_a_trio_client_does_not_write_into_its_parents_connection(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It cannot open itself again without a loop, and says so."""
+    async with open_trio_client(endpoint) as client:
+        await client.get("k")
+        with monkeypatch.context() as patch:
+            patch.setattr(forks, "_forks", [forks.depth() + 1])
+            with pytest.raises(Closed, match="forked"):
+                await client.get("k")
+        await client.get("k")
+
+
+def test_without_endpoints_a_client_looks_on_this_machine() -> None:
+    """Where `cluster dev` listens when its ports are free, and a node without an address."""
+    ports = [FIRST_PORT + 10 * number for number in range(3)]
+    assert parse_endpoints(ON_THIS_MACHINE) == [("127.0.0.1", port) for port in ports]
+    assert ListenSection().client == parse_endpoints(ON_THIS_MACHINE)[0]

@@ -1,0 +1,42 @@
+"""The clients by which a node forwards to another cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from cluster.errors import Closed
+from cluster.forwarding.handler import Clients
+from hooks.registry import TryAgain
+from tests.real.ports import HOST, free_ports
+from tests.real.processes import make_authority
+
+
+@pytest.mark.parametrize(("renewed", "more"), [("token", "2"), ("ca.crt", "\n")])
+async def test_renewed_credentials_count_at_once(tmp_path: Path, renewed: str, more: str) -> None:
+    """By a new client. The old one ends, and does not go on knocking with a token that is over."""
+    make_authority(tmp_path)
+    (tmp_path / "token").write_text("1")
+    settings = {
+        "target_cluster": f"{HOST}:{free_ports().client}",  # where nobody listens
+        "target_token_file": str(tmp_path / "token"),
+        "target_ca": str(tmp_path / "ca.crt"),
+        "target_certificate": None,
+        "target_key": None,
+    }
+    async with trio.open_nursery() as nursery:
+        clients = Clients(nursery)
+        old = await clients.of(settings)
+        assert await clients.of(settings) is old
+        file = tmp_path / renewed
+        file.write_text(file.read_text() + more)
+        new = await clients.of(settings)
+        assert new is not old
+        with pytest.raises(Closed):
+            await old.get("key")
+        file.unlink()
+        with pytest.raises(TryAgain, match=renewed):
+            await clients.of(settings)
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,32 @@
+"""The doctor names jobs that wait for somebody who is not there."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.jobs.findings import JobFindings
+from hooks.configuration.config import parse_handler
+from tests.cluster.entries import Driver
+
+
+def found(driver: Driver) -> list[str]:
+    look = JobFindings(lambda: driver.machine, lambda: True)
+    return [finding.detail for finding in look()]
+
+
+def test_jobs_without_anybody_are_named() -> None:
+    """Those of a queue without workers, and those with a name that no handler is for."""
+    driver = Driver()
+    driver.membership("added_learner", "a", "a:1", [["a", "uid", "a:1", "voter"]])
+    driver.do("job.submit", "mail", "send", b"")
+    assert found(driver) == ["queue mail: jobs wait (1), and nobody works on them"]
+    table: dict[str, Any] = {"name": "send", "type": "shell", "command": "x", "queue": "mail"}
+    handler, _ = parse_handler(table)
+    assert handler is not None
+    driver.do("hook.register", "a", [[handler.policy(), True, None]])
+    driver.do("group.join", "job.mail", "a/1", 10_000)
+    assert found(driver) == []
+    driver.do("job.submit", "mail", "sned", b"")
+    assert found(driver) == ["queue mail: no node has a handler for jobs called sned"]
+    driver.do("group.join", "job.mail", "a-program", 10_000)
+    assert found(driver) == []

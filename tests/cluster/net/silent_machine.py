@@ -1,0 +1,48 @@
+"""Run in a network namespace of its own: what a session says of a machine that falls silent.
+
+Prints a word for each thing that it saw, in order.
+"""
+
+from __future__ import annotations
+
+import subprocess
+
+import trio
+
+from cluster.net.keepalive import LOOK_EVERY_S
+from cluster.net.network import Session, TcpNetwork
+
+HOST, PORT = "127.0.0.1", 7000
+LOSES_ALL = b"table ip t { chain c { type filter hook input priority 0; drop; }; }"
+
+
+async def main() -> None:
+    async with trio.open_nursery() as nursery:
+        network = TcpNetwork(nursery)
+
+        async def never_reads(session: Session) -> None:
+            await trio.sleep_forever()
+
+        await network.serve(HOST, PORT, None, never_reads, nursery)
+        busy, idle = [await network.connect(HOST, PORT) for _ in range(2)]
+        for session in (busy, idle):
+            session.keep_watch()
+        while not busy.buffered_bytes:  # until no buffer takes any more
+            busy.send_nowait(bytes(1 << 20))
+        for _ in range(30):
+            await trio.sleep(LOOK_EVERY_S)
+            if busy.is_silent() or idle.is_silent():
+                print("impatient")
+        print("patient")
+        await trio.run_process(["nft", "-f", "-"], stdin=LOSES_ALL)
+        idle.send_nowait(b"hello")
+        with trio.move_on_after(1.0):
+            while not idle.is_silent():  # noqa: ASYNC110 - the kernel tells nobody
+                await trio.sleep(LOOK_EVERY_S)
+            print("silent")
+        nursery.cancel_scope.cancel()
+
+
+if __name__ == "__main__":
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    trio.run(main)

@@ -1,0 +1,81 @@
+"""A start that cannot succeed by the node's file: one sentence with the key, and exit code 2."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.node.startup_errors import Unusable, named_by
+
+FILE = """
+[node]
+name = "solo"
+data_dir = "{data_dir}"
+
+[listen]
+peer = "127.0.0.1:1"
+client = "127.0.0.1:2"
+http = "{http}"
+"""
+
+
+def test_a_refusal_of_the_system_names_the_key() -> None:
+    """It stays an error of the system, for whoever looks at its number."""
+    with pytest.raises(Unusable) as raised, named_by("listen", "client"):
+        os.open("/nowhere/at/all", os.O_RDONLY)
+    assert isinstance(raised.value, OSError)
+    assert str(raised.value.problem) == "listen.client: No such file or directory"
+
+
+def test_a_name_server_that_is_away_is_not_the_files_fault() -> None:
+    """Whoever supervises the node may start it again."""
+    with pytest.raises(socket.gaierror), named_by("listen", "client"):
+        raise socket.gaierror(socket.EAI_AGAIN, "try again")
+
+
+@pytest.fixture
+def taken() -> Iterator[str]:
+    """An address at which another program listens."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+
+
+def _taken(folder: Path, address: str) -> tuple[str, str]:
+    return FILE.format(data_dir="data", http=address), f"node.toml:9: listen.http: {address}"
+
+
+def _no_folder(folder: Path, address: str) -> tuple[str, str]:
+    (folder / "file").touch()
+    text = FILE.format(data_dir="file/data", http="127.0.0.1:3")
+    return text, f"node.toml:4: node.data_dir: cannot use the data directory {folder}/file/data"
+
+
+def _no_certificate(folder: Path, address: str) -> tuple[str, str]:
+    files = '[tls]\nca = "ca.crt"\ncertificate = "a.crt"\nkey = "a.key"'
+    text = FILE.format(data_dir="data", http="127.0.0.1:3") + files
+    return text, f"node.toml:11: tls.ca: {folder}/ca.crt: cannot be read"
+
+
+@pytest.mark.parametrize("case", [_taken, _no_folder, _no_certificate])
+def test_a_start_that_cannot_work_says_so_in_one_sentence(
+    case: Callable[[Path, str], tuple[str, str]], tmp_path: Path, taken: str
+) -> None:
+    """Where to look, which key, and what the machine says; never a traceback."""
+    text, words = case(tmp_path, taken)
+    (tmp_path / "node.toml").write_text(text)
+    started = subprocess.run(
+        [sys.executable, "-m", "cluster.cli", "node", "start", "--config", "node.toml"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert started.returncode == 2
+    assert started.stderr.startswith(f"error: {words}")
+    assert started.stderr.count("\n") == 1

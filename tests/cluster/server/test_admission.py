@@ -1,0 +1,242 @@
+"""Who is let in at the client port, and what a request needs: one check for all of them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cluster.access import secrets
+from cluster.access.grants import ACTIONS, Grant
+from cluster.access.permissions import needs_of
+from cluster.callback_result import answer_of
+from cluster.client import Client, ClientOptions, open_client
+from cluster.errors import (
+    Forbidden,
+    LimitExceeded,
+    Malformed,
+    Overloaded,
+    Rejected,
+    Unauthorized,
+    UnknownRequest,
+)
+from cluster.machine.operations import pack
+from cluster.requests import REQUESTS, Kind
+from cluster.server.admission import Credentials, Rights
+from tests.cluster.client_cluster import QUICK, Cluster, cluster_of
+from tests.cluster.entries import Driver
+from tests.cluster.waiting import until
+
+FREE = {
+    "ping", "whoami", "credit", "cancel", "session.open", "session.close", "group.keepalive",
+    "reply.wait", "reply.forget",
+}  # fmt: skip
+"""What whoever is let in may do: it concerns himself alone."""
+
+
+async def apply(cluster: Cluster, name: str, *args: Any) -> Any:
+    """Apply an operation that no client may ask for."""
+    operation = pack(0, 0, name, list(args), "test")
+    return await answer_of(lambda done: cluster.node.submit(operation, done))
+
+
+async def token_with(cluster: Cluster, *grants: str, name: str = "t") -> str:
+    """A new token's text."""
+    text = secrets.make(bytes)  # of as many zeros
+    presented = secrets.take_apart(text)
+    assert presented is not None
+    await apply(cluster, "access.create", name, presented.id, presented.hash, list(grants), [], 0)
+    return text
+
+
+def client_with(cluster: Cluster, token: str | None) -> Any:
+    """A client that shows a token."""
+    options = ClientOptions(**{
+        name: getattr(QUICK, name)
+        for name in ("backoff_s", "backoff_s_max", "ping_after_s", "silence_s_max")
+    }, token=token)  # fmt: skip
+    return open_client(cluster.endpoints, options=options)
+
+
+async def outcome(client: Client, name: str, args: list[Any]) -> str:
+    """The grant that a request lacks, or "" if it was let in, whatever came of it."""
+    try:
+        await client.request(name, args)
+    except Forbidden as error:
+        return error.grant
+    except (Rejected, UnknownRequest):
+        return ""  # by the state machine, or by a node that is none
+    return ""
+
+
+async def test_the_first_token_closes_the_door_for_everybody_else() -> None:
+    """Without a token all is as it was; from the first one on nobody is anybody."""
+    async with cluster_of(2) as cluster, client_with(cluster, None) as nobody:
+        await nobody.put("k", b"v")
+        said = {"principal": "anonymous", "grants": ["admin"]}
+        assert await nobody.request("whoami") == said
+        token = await token_with(cluster, "keys.read:")
+        with pytest.raises(Unauthorized, match="a token is needed"):
+            await nobody.get("k")
+        async with client_with(cluster, token) as client:
+            assert (await client.get("k")).value == b"v"
+            with pytest.raises(Forbidden, match=r"token:t lacks the grant keys\.write:k"):
+                await client.put("k", b"w")
+            said = {"principal": "token:t", "grants": ["keys.read:"]}
+            assert await client.request("whoami") == said
+        async with client_with(cluster, token[:-1] + "x") as client:
+            with pytest.raises(Unauthorized, match="unknown, has ended or was revoked"):
+                await client.get("k")
+
+
+CASES: list[tuple[str, str, list[Any], str]] = [
+    # granted, request, arguments, what is lacking
+    ("keys.read:app/", "get", ["app/1"], ""),
+    ("keys.read:app/", "get", ["b"], "keys.read:b"),
+    ("keys.read:app/", "range", ["app/", "app0"], ""),
+    ("keys.read:app/", "range", ["app/", "b"], "keys.read:app/"),  # it only begins inside
+    ("keys.read:app/", "range", ["app/", ""], "keys.read:app/"),
+    ("keys.write:app/", "batch", [[["put", "app/1", b""], ["delete", "b"]]], "keys.write:b"),
+    ("keys.write:a", "txn", [[["a", "exists", "=", True]], [], []], "keys.read:a"),
+    ("keys.write:a", "txn", [[], [["put", "a", b""]], [["put", "b", b""]]], "keys.write:b"),
+    ("keys.write:a", "txn", [[], [["publish", "t", None, b""]]], "topics.publish:t"),
+    ("keys.write:a", "txn", [[], [["get", "a"]]], "keys.read:a"),
+    ("topics.publish:a.*", "publish", ["a.b", None, b""], ""),
+    ("topics.publish:a.*", "publish", ["a.b.c", None, b""], "topics.publish:a.b.c"),
+    ("topics.publish:a", "publish_batch", [[["a", None, b""], ["b", None, b""]]],
+     "topics.publish:b"),
+    ("topics.read:a.>", "events.read", [1, "a.b"], ""),
+    ("topics.read:a.>", "events.read", [1], "topics.read:>"),
+    ("topics.read:>", "events.read", [1], "keys.read:"),  # events tell of keys
+    ("topics.read:hooks.kv.>", "events.query", [{"pattern": "hooks.kv.>"}], "keys.read:"),
+    ("keys.read:a", "events.query", [{"pattern": "hooks.kv.>", "key": "a"}], ""),
+    ("keys.read:a", "events.query", [{"pattern": "hooks.kv.>", "key": "b"}], "keys.read:b"),
+    ("groups.use:g", "group.define", ["g", "a.b", 1, "latest", 1], "topics.read:a.b"),
+    ("groups.use:g", "group.define", ["h", "a.b", 1, "latest", 1], "groups.use:h"),
+    ("jobs.submit:mail", "job.submit", ["mail", "x", b""], ""),
+    ("jobs.submit:mail", "job.cancel", ["mail", [1]], "jobs.manage:mail"),
+    ("jobs.manage:mail", "job.move", ["mail", [1], "web"], "jobs.manage:web"),
+    ("jobs.work:mail", "group.join", ["job.mail", "m", 1000], ""),
+    ("jobs.work:mail", "group.settle", ["job.mail", "m", [], [[1, [["put", ["k", b""]]]]]],
+     "keys.write:k"),
+    ("groups.use:*", "group.checkpoint", ["g", "m", [], [[0, 1, [["put", ["k", b""]]], []]]],
+     "keys.write:k"),
+    ("groups.use:*", "group.seek", ["hook.audit", "latest"], "handlers"),
+    ("handlers", "webhook.create", [{"pattern": "a.b", "url": "x"}], "topics.read:a.b"),
+    ("handlers", "webhook.update", ["ep_a", {"pattern": "a.b"}], "topics.read:a.b"),
+    ("topics.read:a.b", "webhook.create", [{"pattern": "a.b", "url": "x"}], "handlers"),
+    ("handlers", "webhook.test", ["ep_a"], "webhooks.answers"),
+    ("observe", "webhook.answer", ["ep_a", 1], "webhooks.answers"),
+    ("observe", "status", [], ""),
+    ("observe", "leader.transfer", [], "admin"),
+    ("admin", "leader.transfer", [], ""),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("granted", "name", "args", "lacking"), CASES)
+async def test_the_whole_of_a_request_must_be_granted(
+    granted: str, name: str, args: list[Any], lacking: str
+) -> None:
+    """Each key, topic and effect of a request is looked at, and the refusal names the grant."""
+    async with cluster_of(1) as cluster:
+        token = await token_with(cluster, granted)
+        async with client_with(cluster, token) as client:
+            assert await outcome(client, name, args) == lacking
+
+
+@pytest.mark.parametrize(
+    ("name", "args"),
+    [("txn", ["abc", []]), ("batch", ["abc"]), ("batch", [["abc"]]), ("publish_batch", ["abc"]),
+     ("veto.override", ["why", "txn", ["abc", []]]), ("job.retry", ["q", b"abc"]),
+     ("subscribe", ["a." * 10_000])],
+)  # fmt: skip
+def test_the_check_refuses_a_string_that_it_would_take_apart(name: str, args: list[Any]) -> None:
+    """One of some megabytes would block the node for seconds."""
+    with pytest.raises((Malformed, LimitExceeded)):
+        needs_of(REQUESTS[name], args, Driver().connection)
+
+
+async def test_who_answers_needs_a_grant_for_the_topic_of_the_request() -> None:
+    """A request that the node has not applied yet is no way round it: the client waits for it."""
+    async with cluster_of(1) as cluster:
+        token = await token_with(cluster, "topics.respond:prices.*")
+        mine = await apply(cluster, "emit", "prices.get", None, b"", None, None, None, 1000)
+        other = await apply(cluster, "emit", "orders.ask", None, b"", None, None, None, 1000)
+        async with client_with(cluster, token) as client:
+            assert await client.respond(mine, b"1.20")
+            assert await outcome(client, "respond", [other, b""]) == "topics.respond:>"
+            with pytest.raises(Overloaded):
+                await client.respond(other + 1, b"", timeout_ms=50)
+
+
+async def test_each_of_many_writes_has_its_own_answer() -> None:
+    """Writes travel together, and one that is not allowed harms no other."""
+    async with cluster_of(1) as cluster:
+        token = await token_with(cluster, "keys.write:a", "keys.read:")
+        async with client_with(cluster, token) as client:
+            found = [outcome(client, "put", [key, b"v", None, None]) for key in ("a1", "b", "a2")]
+            assert [await each for each in found] == ["", "keys.write:b", ""]
+
+
+async def test_a_group_hands_out_only_what_its_worker_may_read() -> None:
+    """Somebody else defined what the group reads."""
+    async with cluster_of(1) as cluster:
+        await apply(cluster, "group.define", "g", "a.>", 1, "latest", 1, {"mode": "competing"})
+        token = await token_with(cluster, "groups.use:g", "topics.read:a.b")
+        async with client_with(cluster, token) as client:
+            assert await outcome(client, "group.join", ["g", "m", 1000]) == "topics.read:a.>"
+
+
+async def test_a_stream_ends_with_its_token() -> None:
+    """A subscription that was allowed once is none any more when its token is revoked."""
+    async with cluster_of(1) as cluster:
+        token = await token_with(cluster, "topics.read:a")
+        async with client_with(cluster, token) as client, client.subscribe("a") as events:
+            await until(lambda: cluster.servers[0].streams.active)
+            await apply(cluster, "token.revoke", "t")
+            with pytest.raises(Unauthorized):
+                await anext(events)
+
+
+async def test_other_grants_count_at_once() -> None:
+    """Who may do less is refused without connecting anew himself."""
+    async with cluster_of(1) as cluster:
+        token = await token_with(cluster, "keys.read:a", "keys.write:a")
+        async with client_with(cluster, token) as client:
+            assert await outcome(client, "put", ["a", b"v"]) == ""
+            await apply(cluster, "access.change", "t", ["keys.read:a"], [])
+            assert await outcome(client, "get", ["a"]) == ""
+            assert await outcome(client, "put", ["a", b"v"]) == "keys.write:a"
+
+
+async def test_certificates_keep_their_rights_until_they_have_a_row() -> None:
+    """But whoever asks for others has none to lend, once there are tokens."""
+    async with cluster_of(1) as cluster:
+        rights = cluster.servers[0].admission.rights
+        web, gateway = Credentials("web"), Credentials("web", for_others=True)
+        assert rights(gateway) == rights(web) == Rights("web", None)
+        await token_with(cluster, "admin")
+        assert rights(web) == Rights("web", None)
+        assert rights(gateway) is None
+        await apply(cluster, "access.create", "web", None, None, ["observe"], [], 0)
+        assert rights(web) == Rights("web", (Grant("observe"),))
+        await apply(cluster, "token.revoke", "web")
+        assert rights(web) == Rights("web", ())
+        assert rights(Credentials("token:t")) == Rights("certificate:token:t", None)
+
+
+async def test_nothing_is_free_by_being_forgotten() -> None:
+    """Every request needs a grant that exists, but for those that concern the caller alone."""
+    async with cluster_of(1) as cluster:
+        state = cluster.node.machine.connection
+        for name, row in REQUESTS.items():
+            if row.kind is Kind.OWN or name in FREE:
+                continue
+            assert row.permission, f"{name} says nothing about who may ask for it"
+            if row.permission.endswith("()") or " " in row.permission:
+                continue
+            (need,) = needs_of(row, ["name"], state)
+            assert need.action in ACTIONS, name
+            assert need.action in ("observe", "handlers", "vetoes.write", "admin"), (
+                f"{name} does not say where"
+            )

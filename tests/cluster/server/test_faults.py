@@ -1,0 +1,127 @@
+"""A bug in the code that serves a request fails that request, and the node goes on."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+import pytest
+
+from cluster.machine.corruption import CorruptState
+from cluster.server import dispatch as server_dispatch
+from cluster.server.fetching import Fetches
+from cluster.server.replies import Replies
+from cluster.server.streams import SubscriptionStream
+from tests.cluster.served_node import ERROR, OK, served
+
+
+class Bug(Exception):
+    """Of a class that no code expects."""
+
+
+def broken(*_: object) -> object:
+    raise Bug
+
+
+@pytest.mark.parametrize(
+    ("name", "args", "kind"),
+    [
+        ("status", [], "node_fault"),
+        ("whoami", [], "node_fault"),
+        ("members", [], "node_fault"),
+        ("range", ["a"], "node_fault"),
+        ("count", ["a"], "node_fault"),
+        ("job.wait", ["q", 1], "node_fault"),
+        ("subscribe", ["a", "latest", 1], "node_fault"),
+        ("reply.wait", [1], "node_fault"),
+        ("webhook.create", [{}], "action_fault"),
+    ],
+)
+async def test_a_bug_in_any_kind_of_request_is_reported_logged_and_counted(
+    monkeypatch: pytest.MonkeyPatch, name: str, args: list[Any], kind: str
+) -> None:
+    """The outcome of an action is unknown: it may have changed something first."""
+    async with served() as port:
+        client = await port.open()
+        monkeypatch.setattr(server_dispatch, "function_of", lambda row: broken)
+        status, error = await client.ask(1, name, *args)
+        assert (status, error[0], error[1]) == (ERROR, int(kind == "action_fault"), kind)
+        assert error[3] == {"request": name}
+        monkeypatch.undo()
+        assert await client.ask(2, "ping") == [OK, None]
+        assert port.count("faults") == 1
+        assert port.node.told == [("fault", name, "")]
+
+
+SERIES = ["series", ["put", msgpack.packb([["k", b""]])], [1, 1, 5_000]]
+
+
+@pytest.mark.parametrize(
+    ("owner", "function", "request_"),
+    [
+        (SubscriptionStream, "tell_position", ["subscribe", ["a", "latest", 1], None]),
+        (SubscriptionStream, "pump", ["subscribe", ["a", "latest", 1], None]),
+        (Replies, "wait", ["reply.wait", [1], None]),
+        (Fetches, "_response", ["group.fetch", ["g", "m", 1, 1], None]),
+        (None, "submit", ["put", ["k", b""], None]),
+        (None, "submit", SERIES),
+    ],
+)
+async def test_a_bug_after_the_start_of_a_request_is_contained_too(
+    monkeypatch: pytest.MonkeyPatch, owner: type | None, function: str, request_: list[Any]
+) -> None:
+    """Streams, waits and fetches are answered from other tasks, or from the Raft engine's."""
+    async with served() as port:
+        client = await port.open()
+        await client.ask(1, "group.define", "g", "a", 1, "latest", 1, {"mode": "competing"})
+        await client.ask(2, "group.join", "g", "m", 60_000)
+        monkeypatch.setattr(owner or port.node, function, broken)
+        client.send([3, *request_])
+        while (response := await client.receive())[1] != ERROR:
+            pass
+        assert response[2][1] in ("node_fault", "action_fault")
+        assert await client.ask(4, "ping") == [OK, None]
+        assert port.count("faults") == 1
+
+
+async def test_a_result_that_cannot_be_encoded_is_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example an integer beyond 64 bits."""
+    async with served() as port:
+        monkeypatch.setattr(port.node, "status", lambda: 2**64)
+        status, error = await (await port.open()).ask(1, "status")
+        assert (status, error[1]) == (ERROR, "node_fault")
+
+
+async def test_a_corrupt_state_still_stops_the_node() -> None:
+    """It must not go on serving from it."""
+    async with served() as port:
+        with pytest.raises(CorruptState):
+            port.server.contain("get", CorruptState("state.db", "a page is torn"))
+
+
+async def test_a_bug_between_requests_closes_only_that_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its client connects again."""
+    async with served() as port:
+        client, other = await port.open(), await port.open()
+        monkeypatch.setattr(port.node, "hasten", broken)
+        client.send([1, "put", ["k", b""], None])
+        while await client.receive() is not None:
+            pass
+        monkeypatch.undo()
+        assert await other.ask(1, "ping") == [OK, None]
+        assert port.count("faults") == 1
+
+
+@pytest.mark.parametrize(("first_id", "first_seq"), [(2**64 - 1, 1), (1, 2**64 - 1)])
+async def test_a_series_cannot_count_past_the_largest_integer(
+    first_id: int, first_seq: int
+) -> None:
+    """Its later requests could be neither logged nor answered."""
+    async with served() as port:
+        client = await port.open()
+        calls = msgpack.packb([["k", b""]] * 2)
+        client.send([first_id, "series", ["put", calls], [1, first_seq, 5_000]])
+        request_id, _, error = await client.receive()
+        assert (request_id, error[1], port.count("faults")) == (0, "malformed", 0)

@@ -1,0 +1,64 @@
+"""Effects that programs commit with their acks, and rules that refuse some of them."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from cluster.errors import Rejected
+from hooks.effects import put
+from tests.cluster.client_cluster import client_of, cluster_of
+from tests.cluster.vetoes.test_gate import BAD, GOOD, TOTALS, rule, stored
+
+
+@pytest.mark.parametrize("mode", ["partitioned", "competing"])
+async def test_an_ack_with_a_forbidden_effect_stops_no_consumer(mode: str) -> None:
+    """As with every effect that the state refuses: the event is a dead letter that says why, and
+    the next one is dealt with."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, **TOTALS)
+        group = client.group("g")
+        await group.create("work", start="earliest", mode=mode)
+        for value in (BAD, GOOD):
+            await client.publish("work", value)
+        with trio.fail_after(30):
+            async with group.consume(auto_ack=False) as deliveries:
+                async for delivery in deliveries:
+                    changes = [put(f"orders/{delivery.event.revision}", delivery.event.payload)]
+                    if delivery.event.payload == GOOD:
+                        await delivery.ack(changes)
+                        break
+                    with pytest.raises(Rejected, match="no total"):
+                        await delivery.ack(changes)
+        assert await stored(client, f"orders/{delivery.event.revision}") == GOOD
+        assert await stored(client, f"orders/{delivery.event.revision - 1}") is None
+        (letter,) = await group.dead_letters()
+        assert "totals: no total" in letter["error"]
+
+
+async def test_effects_are_refused_event_by_event() -> None:
+    """Also where code has to be asked: here nobody has it, so it refuses what it is about."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, name="asked", keys="asked/", ask="checks")
+        group = client.group("g")
+        await group.create("work", start="earliest", mode="competing")
+        revisions = [await client.publish("work", b"") for _ in range(4)]
+        with trio.fail_after(30):
+            async with group.consume(auto_ack=False) as deliveries, trio.open_nursery() as nursery:
+                refused: list[int] = []
+
+                async def complete(number: int, ack: object) -> None:
+                    keys = [f"free/{number}", f"asked/{number}"][: 1 + number % 2]
+                    try:
+                        await ack([put(key, b"") for key in keys])  # type: ignore[operator]
+                    except Rejected:
+                        refused.append(number)
+
+                for number in range(4):
+                    delivery = await anext(deliveries)
+                    nursery.start_soon(complete, number, delivery.ack)
+        assert sorted(refused) == [1, 3]
+        assert [letter["revision"] for letter in await group.dead_letters()] == revisions[1::2]
+        assert [await stored(client, f"free/{number}") for number in range(4)] == [
+            b"", None, b"", None,
+        ]  # fmt: skip

@@ -1,0 +1,259 @@
+"""Veto rules at the client port: what they forbid is written by no way, and nothing else waits."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cluster.access import secrets
+from cluster.client import Client
+from cluster.errors import Malformed, Rejected, Vetoed
+from cluster.machine.operations import pack
+from cluster.requests import REQUESTS
+from cluster.vetoes.operations import OPERATIONS
+from hooks.effects import publish, put, submit
+from hooks.vetoes.config import parse_veto
+from hooks.vetoes.state import listing
+from tests.cluster.client_cluster import Cluster, client_of, cluster_of
+from tests.cluster.entries import Driver
+from tests.cluster.server.test_admission import apply, client_with
+
+TOTALS = {"name": "totals", "keys": "orders/", "require": "json.total > 0", "reason": "no total"}
+GOOD, BAD = b'{"total": 1}', b'{"total": 0}'
+
+
+async def rule(cluster: Cluster, **table: Any) -> None:
+    """Make a rule in the state."""
+    declared, problems = parse_veto(table)
+    assert declared is not None, problems
+    assert await apply(cluster, "veto.define", declared.rule.as_map()) is True
+
+
+async def stored(client: Client, key: str) -> bytes | None:
+    entry = await client.get(key)
+    return None if entry is None else entry.value
+
+
+async def test_a_rule_refuses_by_every_way() -> None:
+    """Alone, in a batch, in either branch of a transaction, in a series."""
+    async with cluster_of(2) as cluster, client_of(cluster) as client:
+        await rule(cluster, **TOTALS)
+        bad = put("orders/1", BAD)
+        ways: list[tuple[str, list[Any]]] = [
+            ("put", ["orders/1", BAD]),
+            ("batch", [[["put", "free", b""], ["put", "orders/1", BAD]]]),
+            ("txn", [[], [["put", "orders/1", BAD]]]),
+            ("txn", [[], [], [["put", "orders/1", BAD]]]),
+        ]
+        for name, args in ways:
+            with pytest.raises(Vetoed) as refused:
+                await client.request(name, args)
+            assert (refused.value.rule, refused.value.reason) == ("totals", "no total"), name
+        with pytest.raises(Vetoed):
+            await client.txn([], [bad])
+        assert await stored(client, "orders/1") is None
+        assert await stored(client, "free") is None
+        assert await client.put("orders/1", GOOD) > 0
+        assert await client.put("others/1", BAD) > 0
+
+
+async def test_every_effect_is_judged() -> None:
+    """Whatever writes values, events or jobs of users is known to the rules: a request that is
+    added must be added here, too, or be harmless."""
+    harmless = {"delayed.cancel", "job.cancel"}
+    assert {name for name, row in REQUESTS.items() if row.effect} - harmless == (
+        set(OPERATIONS) - {"group.checkpoint", "group.settle"}
+    )
+
+
+async def test_events_and_jobs_have_rules_of_their_own() -> None:
+    """By the pattern of topics, and by queue."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, name="sizes", topics="orders.>", require="size(data.payload) < 3")
+        await rule(cluster, name="kinds", queues="mail", require='event.topic == "send"')
+        assert await client.publish("orders.new", b"ok") > 0
+        assert await client.publish("other.new", b"long enough") > 0
+        events = [publish("orders.new", b"ok"), publish("orders.new", b"too long")]
+        with pytest.raises(Vetoed, match="sizes"):
+            await client.publish_batch(events)
+        with pytest.raises(Vetoed, match="sizes"):
+            await client.publish_later("orders.new", b"too long", delay="1h")
+        with pytest.raises(Vetoed, match="kinds"):
+            await client.txn([], [submit("mail", "burn", b"")])
+        assert (await client.txn([], [submit("mail", "send", b"")])).succeeded
+
+
+async def test_a_series_is_refused_one_by_one() -> None:
+    """Of puts that a client sends together those pass that no rule forbids."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, **TOTALS)
+        await client.put("first", b"")  # opens the session
+        outcomes: dict[int, Any] = {}
+        for number in range(20):
+            value = BAD if number % 5 == 0 else GOOD
+            client.request_nowait(
+                "put",
+                [f"orders/{number:02}", value],
+                lambda result, number=number: outcomes.update({number: result}),
+            )
+        while len(outcomes) < 20:
+            await client.get("first")
+        refused = [number for number, result in outcomes.items() if isinstance(result, Vetoed)]
+        assert sorted(refused) == [0, 5, 10, 15]
+        assert await client.count(prefix="orders/") == 16
+
+
+async def test_the_verdict_is_for_the_revision_that_was_seen() -> None:
+    """A rule that looks at the key as it is: of many writers at a time one makes it."""
+    async with cluster_of(2) as cluster, client_of(cluster) as client:
+        await rule(cluster, name="once", keys="locks/", require="data.is_create")
+        await client.put("other", b"")
+        answers: list[Any] = []
+        for number in range(20):
+            client.request_nowait("put", ["locks/a", b"%d" % number], answers.append)
+        while len(answers) < 20:
+            await client.get("other")
+        assert sum(isinstance(answer, int) for answer in answers) == 1
+        assert all(isinstance(answer, int | Vetoed) for answer in answers)
+        entry = await client.get("locks/a")
+        assert entry is not None
+        assert entry.version == 1
+
+
+async def test_a_retry_of_what_was_done_hears_that() -> None:
+    """The rule came after the write: the same request again is no new one."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        session = await apply(cluster, "session.open")
+        operation = pack(session, 1, "put", ["orders/1", BAD], "test")
+        done: list[Any] = []
+        cluster.node.submit(operation, done.append)
+        await client.put("later", b"")
+        await rule(cluster, **TOTALS)
+        gate = cluster.servers[0].gate
+        gate.submit(operation, done.append)
+        gate.submit(pack(session, 2, "put", ["orders/2", BAD], "test"), done.append)
+        await client.put("later", b"")
+        assert done[0] == done[1]
+        assert done[2].code == "vetoed"
+
+
+async def test_a_node_that_has_not_heard_of_a_rule_writes_nothing() -> None:
+    """What comes without a verdict is refused by the state, and the client tries again."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, **TOTALS)
+        answer = await apply(cluster, "put", "orders/1", BAD)
+        assert answer.code == "veto_unjudged"
+        assert await stored(client, "orders/1") is None
+        assert isinstance(await apply(cluster, "put", "orders/1", BAD), tuple)
+
+
+async def test_modes_and_failures() -> None:
+    """`warn` and `audit` let pass and count; what cannot be judged goes by `on_failure`."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, **{**TOTALS, "mode": "warn"})
+        await rule(cluster, **{**TOTALS, "name": "quiet", "mode": "audit"})
+        await rule(cluster, name="open", keys="x", require="json.a", on_failure="allow")
+        await rule(cluster, name="closed", keys="y", require="json.a")
+        assert await client.put("orders/1", BAD) > 0
+        assert await client.put("x", b"no json") > 0
+        with pytest.raises(Vetoed, match="cannot be asked: there is no json"):
+            await client.put("y", b"no json")
+        counts = {
+            each["name"]: (each["refused"], each["passed"])
+            for each in await client.request("veto.list")
+        }
+        assert counts == {"closed": (1, 0), "open": (0, 0), "quiet": (0, 1), "totals": (0, 1)}
+        told = [
+            event.data[:3]
+            for event in (await client.read_events(1)).events
+            if event.topic == "hooks.veto.refused"
+        ]
+        assert told == [("totals", "put", "orders/1"), ("closed", "put", "y")]
+
+
+async def test_breaking_the_glass() -> None:
+    """Somebody with the right writes in spite of a rule, and the log has his reason."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, **TOTALS)
+        assert await client.breaking_glass("repair").put("orders/1", BAD) > 0
+        assert await stored(client, "orders/1") == BAD
+        last = (await client.read_events(1)).events[-1]
+        assert (last.topic, last.data) == ("hooks.veto.overridden", ("put", "orders/1", "repair"))
+        with pytest.raises(Rejected, match="a reason of 1 to 256 bytes is needed"):
+            await client.breaking_glass("r" * 257).put("orders/1", BAD)
+        with pytest.raises(Rejected, match="that rules may refuse"):
+            await client.request("veto.override", ["why", "session.open", []])
+
+
+async def test_rules_are_switched_and_removed() -> None:
+    """Never under veto: that."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, name="nothing", operations=["put", "delete"], require="false")
+        with pytest.raises(Vetoed):
+            await client.put("a", b"")
+        assert await client.request("veto.disable", ["nothing"]) is True
+        assert await client.put("a", b"") > 0
+        assert await client.request("veto.enable", ["nothing"]) is True
+        with pytest.raises(Vetoed):
+            await client.delete("a")
+        assert await client.request("veto.remove", ["nothing"]) is True
+        assert await client.delete("a") > 0
+        with pytest.raises(Rejected, match="there is no veto rule"):
+            await client.request("veto.remove", ["nothing"])
+
+
+def test_what_nobody_has_is_not_in_force() -> None:
+    """Without the rule of an operator, that of a file counts again; of several the newest."""
+    driver = Driver()
+
+    def table(condition: str, version: int = 1) -> dict[str, Any]:
+        rule = {"name": "r", "operations": ["put"], "require": condition, "version": version}
+        return {key: value for key, value in rule.items() if value != 1}
+
+    def in_force() -> list[str | None]:
+        return [shown.rule.require for shown in listing(driver.machine.connection)]
+
+    driver.do("veto.declare", "a", [table("1 > 0")])
+    driver.do("veto.declare", "b", [table("2 > 0", 2)])
+    driver.do("veto.define", table("3 > 0", 2))
+    assert in_force() == ["3 > 0"]
+    assert driver.do("veto.remove", "r") is True
+    assert in_force() == ["2 > 0"]
+    assert [rule.require for rule in driver.machine.vetoes.rules] == ["2 > 0"]
+    driver.do("veto.declare", "b", [])
+    assert in_force() == ["1 > 0"]
+    assert driver.log()[-1].data == ("r", "set", "a")
+    driver.do("veto.declare", "a", [])
+    assert in_force() == []
+
+
+async def test_notes_of_clusters_are_not_under_veto() -> None:
+    """Webhooks that came and the places of forwarding stand in keys: a rule about all keys would
+    stop both."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, name="json", operations=["put"], require="json.total > 0")
+        assert (await client.txn([], [put("tremula/received/1", b"")])).succeeded
+        with pytest.raises(Vetoed):
+            await client.txn([], [put("tremula/received/1", b""), put("orders/1", BAD)])
+
+
+async def test_handlers_are_not_under_veto() -> None:
+    """What would mend something must not be stopped by a rule."""
+    async with cluster_of(1) as cluster:
+        await rule(cluster, **TOTALS)
+        token = secrets.make(bytes)
+        cluster.servers[0].admission.trust(token, of_hooks=True)
+        async with client_with(cluster, token) as client:
+            assert await client.put("orders/1", BAD) > 0
+        answer = await apply(cluster, "group.checkpoint", "hook.x", "m", [], [[1, [["put", []]]]])
+        assert answer.code != "veto_unjudged"
+
+
+async def test_what_rules_do_not_understand_does_not_pass() -> None:
+    """Arguments of another form are refused, not waved through."""
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        await rule(cluster, **TOTALS)
+        for name, args in (("put", [5, b""]), ("batch", [5]), ("put", ["orders/1", "text"])):
+            with pytest.raises((Malformed, Rejected)):
+                await client.request(name, args)

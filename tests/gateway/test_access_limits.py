@@ -1,0 +1,257 @@
+"""Who reaches a gateway, under which names, and how much each may take."""
+
+from __future__ import annotations
+
+import json
+import socket
+import ssl
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from websockets.exceptions import ConnectionClosed
+from websockets.sync.client import connect
+
+from cluster.cli.outcome import Exit
+from cluster.gateway.call import PREFIX
+from cluster.net.network import HANDSHAKE_S
+from cluster.security.certs import create_authority, issue
+from cluster.security.identity import Kind
+from cluster.security.tls import subject_of
+from tests.cluster.cli_node import run, running_node
+from tests.gateway.gateways import PATIENCE_S, gateway_process
+from tests.real.ports import free_port_numbers
+
+SITE = "https://app.example"
+LIMITS = {
+    "address_connections_max": "12", "caller_requests_max": "2", "caller_streams_max": "2",
+    "head_bytes_max": "2000", "head_max": "1s", "body_bytes_max": "1000", "body_max": "1s",
+}  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The client endpoint of a cluster of one."""
+    with running_node(tmp_path_factory.mktemp("node")) as endpoint:
+        yield endpoint
+
+
+@pytest.fixture(scope="module")
+def small(node: str) -> Iterator[int]:
+    """The port of a gateway that grants little, and knows a site and a proxy."""
+    (port,) = free_port_numbers(1)
+    options = [word for name, value in LIMITS.items() for word in ("--limit", f"{name}={value}")]
+    with gateway_process(node, f"127.0.0.1:{port}", "--cors-origin", SITE, *options):
+        yield port
+
+
+def ask(
+    port: int, path: str, method: str = "GET", body: bytes | None = None, **headers: str
+) -> HTTPResponse:
+    """One request on a connection of its own, which is read to its end."""
+    connection = HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)
+    named = {name.replace("_", "-"): value for name, value in headers.items()}
+    connection.request(method, path, body, named)
+    response = connection.getresponse()
+    response.read()
+    connection.close()
+    return response
+
+
+@pytest.mark.parametrize(
+    ("options", "word"),
+    [
+        (("--listen", "0.0.0.0:7473"), "plaintext"),
+        (("--tls-certificate", "a.crt"), "belong together"),
+        (("--cors-origin", "*"), "origin"),
+        (("--cors-origin", "https://a.example/"), "origin"),
+        (("--trusted-proxy", "nginx"), "10.0.0.0/8"),
+        (("--host", "a b"), "host name"),
+        (("--limit", "head_bytes=1"), "head_bytes_max"),
+        (("--limit", "head_max=10"), "like 90s"),
+        (("--limit", "connections_max=x"), "number"),
+        (("--limit", "connections_max=1"), "address_connections_max <= connections_max"),
+    ],
+)
+def test_what_makes_no_sense_is_refused_before_it_listens(
+    options: tuple[str, ...], word: str
+) -> None:
+    """With what would be right."""
+    ran = run("gateway", "--endpoints", "127.0.0.1:1", *options)
+    assert (ran.code, word in " ".join(ran.err.split())) == (Exit.USAGE, True), ran.err
+
+
+def test_others_need_a_token_whatever_the_cluster_allows(node: str) -> None:
+    """The pages and the probes are for all; names have to be told, addresses not."""
+    (port,) = free_port_numbers(1)
+    with gateway_process(node, f"0.0.0.0:{port}", "--insecure", "--host", "api.example"):
+        refused = ask(port, f"{PREFIX}/kv/a")
+        assert (refused.status, refused.headers["WWW-Authenticate"]) == (401, "Bearer")
+        assert ask(port, f"{PREFIX}/kv/a", "PUT", b"1").status == 401
+        assert ask(port, "/ui/", Host="API.example:80").status == 200
+        assert ask(port, "/ui/", Host="10.1.2.3:80").status == 200
+        assert ask(port, "/ui/", Host="evil.example").status == 421
+        assert ask(port, "/livez", Host="whatever").status == 200
+        assert ask(port, "/readyz", Host="whatever").status == 200
+
+
+def test_it_speaks_tls_with_its_own_certificate(node: str, tmp_path: Path) -> None:
+    """And asks its callers for none. Who does not begin to speak it is soon gone."""
+    now = datetime.now(UTC)
+    create_authority(tmp_path, "test", now)
+    issue(tmp_path, "web", kind=Kind.NODE, hosts=("localhost",), days=1, now=now)
+    (port,) = free_port_numbers(1)
+    files = ("--tls-certificate", str(tmp_path / "web.crt"), "--tls-key", str(tmp_path / "web.key"))
+    with gateway_process(node, f"0.0.0.0:{port}", *files):
+        silent = socket.create_connection(("localhost", port), 2 * HANDSHAKE_S)
+        context = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        connection = HTTPSConnection("localhost", port, timeout=PATIENCE_S, context=context)
+        connection.request("GET", "/readyz")
+        assert connection.getresponse().status == 200
+        connection.close()
+        with silent:
+            assert silent.recv(1) == b""
+
+
+def test_it_shows_a_renewed_certificate(node: str, tmp_path: Path) -> None:
+    """To whoever comes next; half of one changes nothing, and who is there already stays."""
+    now = datetime.now(UTC)
+    create_authority(tmp_path, "test", now)
+    for name in ("web", "next"):
+        issue(tmp_path, name, kind=Kind.NODE, hosts=("localhost",), days=1, now=now)
+    context = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    (port,) = free_port_numbers(1)
+
+    def shown() -> str:
+        with (
+            socket.create_connection(("localhost", port), PATIENCE_S) as raw,
+            context.wrap_socket(raw, server_hostname="localhost") as session,
+        ):
+            return str(subject_of(cast("dict[str, Any]", session.getpeercert())))
+
+    files = ("--tls-certificate", str(tmp_path / "web.crt"), "--tls-key", str(tmp_path / "web.key"))
+    log = tmp_path / "log"
+    with log.open("wb") as stderr, gateway_process(node, f"0.0.0.0:{port}", *files, stderr=stderr):
+        first = shown()
+        stays = HTTPSConnection("localhost", port, timeout=PATIENCE_S, context=context)
+        stays.request("GET", "/readyz")
+        stays.getresponse().read()
+        (tmp_path / "next.key").replace(tmp_path / "web.key")
+        until(lambda: "the one before serves on" in log.read_text())
+        assert shown() == first
+        (tmp_path / "next.crt").replace(tmp_path / "web.crt")
+        until(lambda: shown() != first)
+        assert "next" in shown()
+        stays.request("GET", "/readyz")
+        assert stays.getresponse().status == 200
+        stays.close()
+
+
+def until(holds: Callable[[], bool]) -> None:
+    """Wait for it, for a while."""
+    ends_at = time.monotonic() + PATIENCE_S
+    while not holds():
+        assert time.monotonic() < ends_at
+        time.sleep(0.02)
+
+
+def test_pages_of_a_named_site_may_ask(small: int) -> None:
+    """They are told so before, and may read the ETag; those of others may not."""
+    path = f"{PREFIX}/kv/cors"
+    before = ask(small, path, "OPTIONS", Origin=SITE, Access_Control_Request_Method="PUT")
+    assert (before.status, before.headers["Access-Control-Allow-Origin"]) == (204, SITE)
+    assert "PUT" in before.headers["Access-Control-Allow-Methods"]
+    written = ask(small, path, "PUT", b"1", Origin=SITE, Sec_Fetch_Site="cross-site")
+    assert (written.status, written.headers["Access-Control-Allow-Origin"]) == (200, SITE)
+    assert "ETag" in written.headers["Access-Control-Expose-Headers"]
+    other = ask(small, path, "PUT", b"2", Origin="https://evil.example")
+    assert (other.status, other.headers["Access-Control-Allow-Origin"]) == (403, None)
+    assert ask(small, f"{PREFIX}/status", "OPTIONS").headers["Allow"] == "GET, HEAD, OPTIONS"
+    assert ask(small, f"{PREFIX}/nosuch", "OPTIONS").status == 404
+
+
+@pytest.mark.parametrize("path", ["/events?wait=20&after=999999", "/events/stream"])
+def test_a_caller_has_so_much_under_way(small: int, path: str) -> None:
+    """Whoever comes with more is told to come again; what ends makes room."""
+    with ExitStack() as stack:
+        held = [HTTPConnection("127.0.0.1", small, timeout=PATIENCE_S) for _ in range(2)]
+        for each in held:
+            stack.callback(each.close)
+            each.request("GET", PREFIX + path)
+        eventually(small, PREFIX + path, 429)
+        refused = ask(small, PREFIX + path)
+        assert (refused.status, refused.headers["Retry-After"]) == (429, "1")
+        assert ask(small, "/readyz").status == 200
+    eventually(small, f"{PREFIX}/status", 200)
+
+
+def eventually(port: int, path: str, status: int) -> None:
+    """Ask until it is answered so; HEAD, which a stream answers at once."""
+    until(lambda: ask(port, path, "HEAD").status == status)
+
+
+def test_heads_and_bodies_are_bounded_in_size_and_time(small: int) -> None:
+    """Each with the status that says which."""
+    path = f"{PREFIX}/kv/big"
+    assert ask(small, path, "PUT", b"x" * 1001).status == 413
+    assert ask(small, path, "GET", X_Long="x" * 2000).status == 431
+    for sent, status in (
+        (b"GET / HTTP/1.1\r\nX: " + b"x" * 300_000, b"431"),
+        (b"GET / HTTP/1.1\r\nHost: localhost\r\n", b"408"),
+        (
+            b"PUT %b HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n1" % path.encode(),
+            b"408",
+        ),
+        (b"", b""),
+    ):
+        with socket.create_connection(("127.0.0.1", small), PATIENCE_S) as raw:
+            raw.sendall(sent)
+            assert raw.recv(4096).partition(b" ")[2][:3] == status
+
+
+def test_an_address_has_so_many_connections(small: int) -> None:
+    """One more is told so; those that are closed make room, WebSockets among them."""
+    address = f"ws://127.0.0.1:{small}{PREFIX}/events/stream"
+    for _ in range(8):
+        with connect(address):
+            pass
+    with ExitStack() as stack:
+        for _ in range(12):
+            stack.enter_context(socket.create_connection(("127.0.0.1", small), PATIENCE_S))
+        with socket.create_connection(("127.0.0.1", small), PATIENCE_S) as raw:
+            assert b"429" in raw.recv(4096)
+    eventually(small, f"{PREFIX}/status", 200)
+
+
+@pytest.mark.parametrize(("proxy", "statuses"), [("127.0.0.0/8", {401}), ("10.0.0.1", {401, 429})])
+def test_a_proxy_is_believed_only_if_it_is_named(node: str, proxy: str, statuses: set[int]) -> None:
+    """Otherwise anybody could say to be somebody else."""
+    (port,) = free_port_numbers(1)
+    limit = ("--limit", "requests_per_s_max=2")
+    with gateway_process(node, f"127.0.0.1:{port}", "--trusted-proxy", proxy, *limit):
+        told = [ask(port, f"{PREFIX}/status", X_Forwarded_For=f"10.9.9.{n}") for n in range(9)]
+        assert {each.status for each in told} == statuses
+
+
+def test_a_stop_says_that_it_is_one(node: str) -> None:
+    """Browsers come back after 1012; a stream says when."""
+    (port,) = free_port_numbers(1)
+    with gateway_process(node, f"127.0.0.1:{port}") as process:
+        with connect(f"ws://127.0.0.1:{port}{PREFIX}/events/stream") as page:
+            page.send(json.dumps({"subscribe": {"id": 1}}))
+            assert json.loads(page.recv(PATIENCE_S)) == {
+                "id": 1,
+                "bookmark": pytest.approx(0, abs=99),
+            }
+            process.terminate()
+            with pytest.raises(ConnectionClosed) as closed:
+                page.recv(PATIENCE_S)
+        assert closed.value.rcvd is not None
+        assert closed.value.rcvd.code == 1012

@@ -1,0 +1,99 @@
+"""Clauses that are compared without the library say what it says: in brackets it is its turn."""
+
+import pytest
+
+from hooks.conditions.clauses import clauses_of
+from hooks.conditions.comparison import comparison
+from hooks.conditions.condition import Condition, ConditionFailed, problem
+from tests.hooks.conditions.test_conditions import written
+
+VALUES = [
+    *(0, 1, 7, 2**53, 2**63 - 1, 2**63, 2**64, -1, -(2**63)), *(None, True, False, 7.0, 0.5),
+    *("", "a", "ab", "b", "7", "é", "\ud800", '"', "a" * 5_000), *([], [7], {}, {"a": 1}),
+]  # fmt: skip
+WRITTEN = ["0", "7", "007", "7u", "7.0", "0x7", "true", "null", '""', '"a"', "r'b'", '"7"', '"é"']
+SIGNS = ["==", "!=", "<", "<=", ">", ">="]
+COMPARISONS = [f"json.there {sign} {other}" for sign in SIGNS for other in WRITTEN]
+METHODS = [
+    f'json.there.{method}("{other}")'
+    for method in ("startsWith", "endsWith", "contains")
+    for other in ("", "a", "b", "é")
+]
+PLAIN = ["json.there", "json.absent", *METHODS]
+
+
+def said(text: str) -> list[bool | str]:
+    """What a condition says of each value."""
+    asked = Condition(text)
+    found = [asked.decide(written({"there": value})) for value in VALUES]
+    return ["failed" if isinstance(each, ConditionFailed) else each for each in found]
+
+
+def is_taken(text: str) -> bool:
+    (clause,) = clauses_of(text, str)
+    return comparison(clause, str) is not None
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        COMPARISONS,
+        [f"size(json.there) {sign} {other}" for sign in SIGNS for other in WRITTEN],
+        [*PLAIN, *(f"!{text}" for text in PLAIN)],
+        [f"json.there == {one} || json.there > {other}" for one in WRITTEN for other in WRITTEN],
+        [f"{one} || {other}" for one in PLAIN for other in METHODS],
+    ],
+    ids=["comparisons", "sizes", "methods", "either", "either_method"],
+)
+def test_a_comparison_says_what_the_library_says(texts: list[str]) -> None:
+    """Whatever is written, and whatever it is compared with."""
+    for text in texts:
+        if problem(text) is None:
+            assert said(text) == said(f"({text})"), text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "json.total > 0",
+        'event.topic == "orders.new"',
+        'data.key.startsWith("orders/")',
+        "data.version <= 12",
+        "json.text != r'x'",
+        "data.is_create",
+        "!event.triggered",
+        "!data.key.endsWith('.tmp') || event.actor == 'root'",
+        "size(data.value) < 1000",
+    ],
+)
+def test_the_commonest_clauses_are_compared_here(text: str) -> None:
+    """One field beside a value that is written out."""
+    assert is_taken(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "(json.total > 0)",
+        "json.total > 0 || json.total < -1",
+        "json.total > 0 || (json.total == 0)",
+        "!json.total > 0",
+        "json.total > json.least",
+        "json.size() > 0",
+        "json.a.b > 0",
+        "json.total > 1.5",
+        "json.total > 1u",
+        "json.total + 1 > 0",
+        "has(json.total)",
+        "!(json.total > 0)",
+        "json.text.startsWith(json.other)",
+        'json.text.matches("a")',
+        "0 < json.total",
+        "json.total > 0 ? true : false",
+        "json == 1",
+        "json",
+    ],
+)
+def test_all_else_is_the_librarys(text: str) -> None:
+    """What only looks like a comparison is handed over."""
+    assert not is_taken(text)

@@ -1,0 +1,188 @@
+"""Which evaluations leave the event loop, and how the worker and handlers deal with them."""
+
+import json
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from random import Random
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from hooks.conditions import evaluator as evaluator_module
+from hooks.conditions import patterns
+from hooks.conditions.condition import Condition, ConditionFailed
+from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluator import WorkerEvaluator
+from hooks.conditions.variables import Costly
+from hooks.control import backtest, explain
+from hooks.execution import filters
+from tests.hooks.conditions.test_conditions import ORDER, written
+from tests.hooks.fleet import a_fleet, assert_in_order, at_once, takes_10_ms
+from tests.hooks.workbench import ListLog
+
+RANDOM_TEXT = "".join(Random(1).choices("ab", k=60_000))
+MAIL = r'json.mail.matches("^\\w+@\\w+\\.\\w+$") && json.name.matches("^\\w+ \\w+$")'
+FOLDED = r"data.value.matches(r'(?i)^[\S]+$')"  # slow to compile, so always in the worker
+
+
+def evaluation(rule: str | dict[str, Any], value: object) -> Evaluation:
+    """Build the evaluation of a condition or a schema for a written value."""
+    if not isinstance(value, bytes):
+        value = json.dumps(value, separators=(",", ":")).encode()
+    if isinstance(rule, str):
+        return Evaluation(Kind.CONDITION, rule, written(value))
+    return Evaluation(Kind.SCHEMA, json.dumps(rule), written(value))
+
+
+COSTLY: list[tuple[Any, object]] = [
+    ('data.value.matches("a.{24}c")', RANDOM_TEXT.encode() * 17),
+    (FOLDED, b"a"),
+    ('duration(data.value) > duration("1s")', b"1s" * 500_000),
+    ("&&".join(["json.a != 1"] * 80), {"a": [{}] * 1_000}),
+    ("json.all(x, x >= 0)", [0] * 20_000),
+    ({"pattern": "a[ab]{200}c"}, RANDOM_TEXT),
+    ({"pattern": r"^\p{L}{1,255}$"}, "a"),
+    ({"pattern": r"\d\w\s" * 300}, "a"),
+    ({"pattern": r"(?i)[\s\S]"}, "a"),
+    ({"format": "regex"}, r"\d\w" * 5_000),
+    ({"uniqueItems": True}, [2**63 + number for number in range(800)]),
+    ({"items": {"uniqueItems": True}}, [[number * 1e-300 for number in range(1, 14)]] * 100),
+    ({"items": {"enum": [number + 0.5 for number in range(1_000)]}}, [0] * 100),
+    ({"items": {"multipleOf": 1e-308}}, [1]),
+    ({"items": {"allOf": [{"type": "integer"}] * 250}}, [0] * 30_000),
+    ({"anyOf": [{"items": {"type": "string"}}] * 2}, [0] * 2_000),
+]
+ORDINARY: list[tuple[Any, object]] = [
+    (MAIL, {"mail": "a@b.c", "name": "a b"}),
+    ('data.value.matches("(?i)^[a-zа-я]+$")', RANDOM_TEXT[:10_000].encode()),  # noqa: RUF001
+    ('!data.value.contains("x") && size(data.value) > 0', RANDOM_TEXT.encode() * 17),
+    ("json.items.all(item, item.n > 0)", {"items": ORDER["items"] * 150}),
+    ({"pattern": "^.{1,255}$"}, "a" * 255),
+    ({"items": {"properties": {"n": {"minimum": 1}}, "required": ["sku"]}}, ORDER["items"] * 900),
+    ({"items": {"anyOf": [{"type": "null"}, {"format": "date"}]}}, [None, "2026-12-25"] * 1_000),
+    ({"uniqueItems": True}, list(range(1_000))),
+]
+
+
+@pytest.mark.parametrize(("rule", "value"), COSTLY, ids=range(len(COSTLY)))
+def test_what_may_take_long_is_not_evaluated_in_the_loop(rule: Any, value: object) -> None:
+    """Each is the worst case of one cost estimate."""
+    with pytest.raises(Costly):
+        evaluation(rule, value).run(inline=True)
+
+
+@pytest.mark.parametrize(("rule", "value"), ORDINARY, ids=range(len(ORDINARY)))
+def test_ordinary_rules_need_no_worker(rule: Any, value: object) -> None:
+    """Not even for fairly large values."""
+    (cheap := evaluation(rule, value)).run(inline=True)
+    assert cheap.result is True
+
+
+def test_a_pattern_is_compiled_once() -> None:
+    """However many events a condition is evaluated for."""
+    patterns._matcher.cache_clear()
+    condition = Condition(MAIL)
+    for number in range(10):
+        assert condition.decide(written({"mail": f"{number}@b.c", "name": "é b"})) is True
+    assert patterns._matcher.cache_info()[:2] == (18, 2)
+
+
+@asynccontextmanager
+async def a_worker() -> AsyncIterator[tuple[WorkerEvaluator, list[trio.Process]]]:
+    """Run an evaluator; the list has the processes that it started, and all are gone afterwards."""
+    processes: list[trio.Process] = []
+
+    async def spawn(command: list[str], **options: Any) -> trio.Process:
+        processes.append(await trio.lowlevel.open_process(command, **options))
+        return processes[-1]
+
+    worker = WorkerEvaluator(spawn, os.environ, ListLog())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(worker.run)
+        yield worker, processes
+        nursery.cancel_scope.cancel()
+    assert all(process.returncode is not None for process in processes)
+
+
+async def test_the_worker_gives_the_same_results() -> None:
+    """Also after it was killed."""
+    cases = [(FOLDED, b"a"), (FOLDED, b"a b"), ("json.x", {}), ({"type": "string"}, 1), ({}, 1)]
+    async with a_worker() as (worker, processes):
+        for rule, value in cases * 2:
+            here, there = evaluation(rule, value), evaluation(rule, value)
+            here.run()
+            await worker.evaluate(there)
+            assert (type(there.result), there.result) == (type(here.result), here.result)
+        processes[0].kill()
+        await worker.evaluate(again := evaluation(FOLDED, b"a"))
+        assert (again.result, len(processes)) == (True, 2)
+
+
+async def test_an_evaluation_that_exceeds_its_time_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next one gets a new worker."""
+    endless = evaluation({"items": {"enum": [n + 0.5 for n in range(1_000)] + [0]}}, [0] * 30_000)
+    async with a_worker() as (worker, _):
+        with monkeypatch.context() as patch:
+            patch.setattr(evaluator_module, "EVALUATION_CPU_S_MAX", 0.1)
+            await worker.evaluate(endless)
+        assert endless.result == ConditionFailed("it takes more than 0.1 s of CPU time")
+        await worker.evaluate(after := evaluation(FOLDED, b"a"))
+        assert after.result is True
+
+
+async def test_handlers_get_their_events_through_costly_filters(clock: MockClock) -> None:
+    """In order, also a handler that comes `after` them; explain and back-tests agree."""
+    async with a_fleet() as fleet:
+        fleet.handle("costly", takes_10_ms, filter=FOLDED)
+        fleet.handle("later", at_once, after=["costly"])
+        (node,) = await fleet.start("a")
+        revisions = [fleet.cluster.put(f"k{n % 3}", b"a b" if n % 2 else b"a") for n in range(20)]
+        await fleet.until_done("later", revisions[-1])
+        assert sorted(fleet.revisions("costly")) == revisions[::2]
+        assert_in_order(fleet, "costly")
+        ended = [(run.handler, run.revision) for run in fleet.ended]
+        for revision in revisions[::2]:
+            assert ended.index(("costly", revision)) < ended.index(("later", revision))
+        tested = await backtest.test(node.service, "costly", revisions[0], revisions[-1], {})
+        assert [match["revision"] for match in tested["matches"]] == revisions[::2]
+
+        async def published(topic: str, revision: int) -> list[Any]:
+            return []
+
+        question = {"revision": revisions[1], "handler": "costly"}
+        (row,) = (await explain.explain(node.service, question, published))["handlers"]
+        assert row["clauses"] == [[FOLDED, False]]
+
+
+async def test_many_filters_are_evaluated_in_slices(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here each evaluation uses up a slice; every handler still gets each of its events once."""
+    decide = filters.routing.decide_filter
+    turns: list[int] = []
+    turn = 0
+
+    def slowly(*arguments: Any, **options: Any) -> Any:
+        turns.append(turn)
+        clock.jump(2 * evaluator_module.SLICE_S)
+        return decide(*arguments, **options)
+
+    class CountTurns(trio.abc.Instrument):
+        def after_io_wait(self, timeout: float) -> None:
+            nonlocal turn
+            turn += 1
+
+    trio.lowlevel.add_instrument(CountTurns())
+    monkeypatch.setattr(filters.routing, "decide_filter", slowly)
+    async with a_fleet() as fleet:
+        for number in range(3):
+            fleet.handle(f"h{number}", at_once, filter=f'data.key == "k{number}"')
+        revisions = [fleet.cluster.put(f"k{number % 3}") for number in range(30)]
+        await fleet.start("a")
+        for number in range(3):
+            await fleet.until_done(f"h{number}", revisions[-1])
+            assert fleet.revisions(f"h{number}") == revisions[number::3]
+    assert len(set(turns)) == len(turns) == 90

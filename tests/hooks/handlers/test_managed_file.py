@@ -1,0 +1,146 @@
+"""Which files a handler may write, what of them stays, and how it writes what it cannot rename."""
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from hooks.handlers.managed_file import Target, keep
+from hooks.handlers.renderers import MARK
+
+MADE = MARK + b"h: changes are overwritten.\n10.0.0.1\ta\n"
+BLOCK = b"# Begin of h.\n10.0.0.1\ta\n# End of h.\n"
+TARGETS = b'[\n  {\n    "targets": [\n      "a:1"\n    ],\n    "labels": {}\n  }\n]\n'
+NEWER = TARGETS.replace(b"a:1", b"b:1")
+KEY = b"-----BEGIN PRIVATE KEY-----\n"
+
+
+def place(path: Path, **fields: object) -> Target:
+    return Target(str(path), "n.h")._replace(**fields)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("found", [KEY, b'[node]\nname = "a"\n', b"127.0.0.1 localhost\n", TARGETS])
+@pytest.mark.parametrize("content", [MADE, NEWER])
+def test_a_file_of_somebody_else_is_refused(tmp_path: Path, found: bytes, content: bytes) -> None:
+    """It stays as it was, unless the handler is told to overwrite it."""
+    path = tmp_path / "file"
+    path.write_bytes(found)
+    with pytest.raises(OSError, match="no handler made what is there"):
+        keep(place(path, has_mark=content is MADE), content)
+    assert path.read_bytes() == found
+    assert os.listdir(tmp_path) == ["file"]
+    assert keep(place(path, overwrites=True), content)
+    assert path.read_bytes() == content
+
+
+@pytest.mark.parametrize("found", [None, b"", b" \n", b"[]\n"])
+def test_a_file_that_holds_nothing_is_written(tmp_path: Path, found: bytes | None) -> None:
+    """As one that is not there: something had to stand in its place."""
+    path = tmp_path / "file"
+    if found is not None:
+        path.write_bytes(found)
+    assert keep(place(path), MADE)
+    assert not keep(place(path), MADE)
+    assert path.read_bytes() == MADE
+
+
+def test_json_is_known_by_the_note_beside_it(tmp_path: Path) -> None:
+    """Whatever list stands there is the handler's then; anything else took its place."""
+    path = tmp_path / "file"
+    bare = place(path, has_mark=False)
+    assert keep(bare, TARGETS)
+    assert sorted(os.listdir(tmp_path)) == [".file.tremula", "file"]
+    for changed in (b'[{"targets": []}]', NEWER[:20]):
+        path.write_bytes(changed)
+        assert keep(bare, TARGETS)
+    path.write_bytes(KEY)
+    with pytest.raises(OSError, match="no handler made what is there"):
+        keep(bare, TARGETS)
+
+
+def test_what_would_be_written_counts_as_made(tmp_path: Path) -> None:
+    """Several nodes on one machine may keep one file."""
+    path = tmp_path / "file"
+    path.write_bytes(TARGETS)
+    assert not keep(place(path, has_mark=False), TARGETS)
+    assert keep(place(path, has_mark=False), NEWER)
+
+
+def test_an_older_releases_file_goes_on_being_updated(tmp_path: Path) -> None:
+    """It is known by its form on a node that was upgraded, and from then on by a note."""
+    path = tmp_path / "file"
+    upgraded = place(path, has_mark=False, was_bare=True)
+    path.write_bytes(TARGETS.replace(b"  ", b" "))
+    with pytest.raises(OSError, match="no handler made what is there"):
+        keep(upgraded, NEWER)
+    path.write_bytes(TARGETS)
+    assert keep(upgraded, NEWER)
+    assert keep(place(path, has_mark=False), TARGETS)
+
+
+@pytest.mark.parametrize("mode", [None, 0o600])
+def test_mode_and_owner_stay(tmp_path: Path, mode: int | None) -> None:
+    """Unless the handler names a mode."""
+    path = tmp_path / "file"
+    path.write_bytes(MADE)
+    path.chmod(0o640)
+    owner = (1234, 4321) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    os.chown(path, *owner)
+    assert keep(place(path, mode=mode), MADE + b"10.0.0.2\tb\n")
+    status = path.stat()
+    assert (status.st_uid, status.st_gid) == owner
+    assert status.st_mode & 0o777 == (mode or 0o640)
+
+
+def test_a_block_leaves_the_lines_of_others(tmp_path: Path) -> None:
+    """It comes to the end of the file, and is replaced where it stands then."""
+    path = tmp_path / "hosts"
+    path.write_bytes(b"127.0.0.1 localhost")
+    shared = place(path, is_block=True)
+    assert keep(shared, BLOCK)
+    assert not keep(shared, BLOCK)
+    assert path.read_bytes() == b"127.0.0.1 localhost\n" + BLOCK
+    path.write_bytes(path.read_bytes() + b"10.9.9.9 other\n")
+    newer = BLOCK.replace(b"\ta", b"\tb")
+    assert keep(shared, newer)
+    assert path.read_bytes() == b"127.0.0.1 localhost\n" + newer + b"10.9.9.9 other\n"
+    path.write_bytes(b"127.0.0.1 localhost\n" + BLOCK[:20])
+    with pytest.raises(OSError, match="the first or the last line of the handler's block"):
+        keep(shared, BLOCK)
+
+
+def test_what_others_write_meanwhile_is_not_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A file that changed after it was read is read again."""
+    path = tmp_path / "hosts"
+    path.write_bytes(b"127.0.0.1 localhost\n")
+    sync = os.fsync
+
+    def interrupted(descriptor: int) -> None:
+        monkeypatch.setattr(os, "fsync", sync)
+        path.write_bytes(b"127.0.0.1 localhost\n10.9.9.9 other\n")
+
+    monkeypatch.setattr(os, "fsync", interrupted)
+    assert keep(place(path, is_block=True), BLOCK)
+    assert path.read_bytes() == b"127.0.0.1 localhost\n10.9.9.9 other\n" + BLOCK
+
+
+@pytest.mark.parametrize("content", [MADE + b"10.0.0.2\tb\n", MADE[:-11]])
+def test_a_mount_is_written_in_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes
+) -> None:
+    """Nothing can take the place of a file that is mounted: it stays the same file."""
+    path = tmp_path / "file"
+    path.write_bytes(MADE)
+    before = path.stat().st_ino
+
+    def busy(source: str, target: str) -> None:
+        raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
+
+    monkeypatch.setattr(os, "rename", busy)
+    assert keep(place(path, mode=0o600), content)
+    assert path.read_bytes() == content
+    assert (path.stat().st_ino, path.stat().st_mode & 0o777) == (before, 0o600)
+    assert os.listdir(tmp_path) == ["file"]

@@ -1,0 +1,47 @@
+"""What handlers print, on its way into the log."""
+
+from __future__ import annotations
+
+import trio
+from trio.testing import MockClock, memory_stream_one_way_pair
+
+from hooks.handlers.output_capture import Printed
+from hooks.limits import HookLimits
+from tests.hooks.workbench import ListLog
+
+LIMITS = HookLimits(host_log_bytes_per_second_max=4_096)
+
+
+async def test_a_flood_is_cut_each_second_and_the_log_says_by_how_much(
+    autojump_clock: MockClock,
+) -> None:
+    """Each line is in the log or counted there, also when nothing follows the flood."""
+    log = ListLog()
+    printed = Printed(log, "host", LIMITS)
+    sending, receiving = memory_stream_one_way_pair()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(printed.follow, receiving, trio.Event())
+        for _ in range(3):
+            await sending.send_all(b"a line\n" * 1_000)
+            await trio.sleep(0.1)
+        printed.write("error", "and one more", {})
+        await trio.sleep(2)
+        counts = [int(str(fields.get("lines_left_out", 0))) for _, _, fields in log.lines]
+        kept = counts.count(0)
+        assert 10 < kept < 100
+        assert kept + sum(counts) == 3_001
+        printed.write("error", "calm again", {"a": 1})
+        assert log.lines[-1] == ("error", "calm again", {"a": 1})
+        await sending.aclose()
+
+
+async def test_a_line_that_is_cut_says_so() -> None:
+    """A line of exactly the limit has no mark."""
+    log = ListLog()
+    sending, receiving = memory_stream_one_way_pair()
+    await sending.send_all(b"12345678\n123456789\n")
+    await sending.aclose()
+    await Printed(log, "host", HookLimits(host_log_line_bytes_max=8)).follow(
+        receiving, trio.Event()
+    )
+    assert [fields["line"] for _, _, fields in log.lines] == ["12345678", "12345..."]

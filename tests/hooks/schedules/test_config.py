@@ -1,0 +1,102 @@
+"""`[[schedules]]`: what a table becomes, and what is told of a wrong one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from hooks.configuration.config import assemble, parse_hooks
+from hooks.configuration.discovery import read_directory
+from hooks.limits import DEFAULT_LIMITS
+from hooks.schedules.config import parse_schedules
+
+GOOD: dict[str, Any] = {"name": "nightly", "when": "30 2 * * *", "publish": "reports.due"}
+
+
+def told(table: dict[str, Any]) -> list[str]:
+    return [str(problem) for problem in parse_schedules([table], ("schedules",), DEFAULT_LIMITS)[1]]
+
+
+def test_a_table_becomes_a_definition() -> None:
+    """With the same names as the options of the command."""
+    table = {
+        **GOOD, "zone": "Europe/Riga", "except": ["2026-12-24"], "jitter": "30s", "missed": "all",
+        "times": 3, "pause_after": 2, "key": "k", "payload": {"kind": "full"},
+    }  # fmt: skip
+    (schedule,), problems = parse_schedules([table], (), DEFAULT_LIMITS)
+    assert problems == []
+    assert schedule.definition == {
+        "timing": {
+            "cron": "30 2 * * *", "zone": "Europe/Riga", "jitter_ms": 30_000,
+            "excluded": ["2026-12-24"],
+        },
+        "effects": [
+            ["publish", ["reports.due", "k", b'{"kind": "full"}', "application/json", None]]
+        ],
+        "missed": "all", "times": 3, "pause_after": 2,
+    }  # fmt: skip
+
+
+def test_a_job_is_named_with_its_queue() -> None:
+    """As on the command line."""
+    table = {"name": "digest", "when": "@daily", "job": "mail/digest", "payload": [1]}
+    (schedule,), _ = parse_schedules([table], (), DEFAULT_LIMITS)
+    submitted = ["mail", "digest", b"[1]", "application/json", None, None]
+    assert schedule.definition["effects"] == [["job.submit", submitted]]
+    (problem,) = told({**table, "job": "mail"})
+    assert "like mail/send" in problem
+
+
+def test_an_interval_is_the_same_on_every_node() -> None:
+    """It counts from 1970."""
+    (schedule,), _ = parse_schedules([{**GOOD, "when": "10m"}], (), DEFAULT_LIMITS)
+    assert schedule.definition["timing"] == {"every_ms": 600_000}
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        ({"whne": "@daily"}, 'schedules.0.whne: no such key (did you mean "when"?)'),
+        ({"when": "61 * * * *"}, "schedules.0.when: cron"),
+        ({"when": "@reboot"}, "not rebooted"),
+        ({"zone": "Europe/Rigga"}, '(did you mean "Europe/Riga"?)'),
+        ({"jitter": "often"}, "schedules.0.jitter: a duration"),
+        ({"missed": "al"}, '(did you mean "all"?)'),
+        ({"except": ["24.12."]}, "schedules.0.except: a day is written like 2026-12-24"),
+        ({"publish": "hooks.mine"}, 'topics below "hooks."'),
+        ({"publish": "a b"}, "schedules.0.publish:"),
+        ({"put": "k"}, "one of them"),
+        ({"name": "a b"}, "schedules.0.name: no whitespace"),
+        ({"name": None}, "schedules.0.name: a non-empty text"),
+        ({"payload": float("nan")}, "schedules.0.payload: text, or what JSON has"),
+    ],
+)
+def test_a_problem_has_its_key_and_the_right_thing(changed: dict[str, Any], expected: str) -> None:
+    """One sentence each."""
+    (problem,) = told({**GOOD, **changed})
+    assert expected in problem
+
+
+def test_what_is_missing_is_named() -> None:
+    """All at once."""
+    problems = told({"payload": "x"})
+    assert [problem.partition(":")[0] for problem in problems] == [
+        "schedules.0.name", "schedules.0.when", "schedules.0.publish",
+    ]  # fmt: skip
+
+
+def test_files_of_the_directory_have_schedules(tmp_path: Path) -> None:
+    """Beside handlers or alone; of two with one name the first stays, and the other is told."""
+    entry = '[[schedules]]\nname = "{}"\nwhen = "{}"\npublish = "a"\n'
+    (tmp_path / "a.toml").write_text(entry.format("one", "1h"))
+    (tmp_path / "b.toml").write_text(entry.format("one", "2h") + entry.format("two", "1h"))
+    (tmp_path / "c.toml").write_text(entry.format("three", "1 2 3"))
+    config, _ = parse_hooks({"schedules": [GOOD]})
+    assert config is not None
+    found = assemble(config, [], read_directory(str(tmp_path)).tables)
+    assert [schedule.name for schedule in found.schedules] == ["nightly", "one", "two"]
+    wrong, second = map(str, found.problems)
+    assert f"{tmp_path}/c.toml:3: schedules.0.when: cron: five fields are needed" in wrong
+    assert f'{tmp_path}/b.toml:1: a second schedule has the name "one"' in second

@@ -1,0 +1,65 @@
+"""Where webhooks may go: addresses are judged, and nothing is sent to any of them here."""
+
+from __future__ import annotations
+
+import pytest
+
+from hooks.webhooks.address_guard import is_opened, networks, refusal
+
+INSIDE = (
+    "127.0.0.1", "127.9.9.9", "10.1.2.3", "172.16.0.1", "172.31.255.255", "192.168.1.1",
+    "169.254.169.254", "100.64.0.1", "0.0.0.0", "198.18.0.1", "224.0.0.1", "255.255.255.255",
+    "192.0.0.170", "::", "::1", "fe80::1", "fe80::1%eth0", "fd00::1", "fc00::1", "ff02::1",
+    "2001:db8::1",
+    # an IPv4 address inside: mapped, compatible, NAT64, its local prefix, 6to4, Teredo
+    "::ffff:127.0.0.1", "::127.0.0.1", "64:ff9b::7f00:1", "64:ff9b:1::7f00:1", "2002:7f00:1::",
+    "2001:0:7f00:1::",
+)  # fmt: skip
+OUTSIDE = (
+    "1.1.1.1", "172.15.255.255", "172.32.0.1", "100.63.255.255", "100.128.0.1", "192.0.1.1",
+    "2606:4700::1111", "::ffff:1.1.1.1", "64:ff9b::101:101",
+)  # fmt: skip
+
+
+@pytest.mark.parametrize("address", INSIDE)
+def test_what_is_inside_is_closed(address: str) -> None:
+    """Private, local, shared, reserved, and whatever leads there."""
+    assert refusal(address) is not None
+
+
+@pytest.mark.parametrize("address", OUTSIDE)
+def test_the_internet_is_open(address: str) -> None:
+    """Also beside the closed networks, and through a translator."""
+    assert refusal(address) is None
+
+
+def test_one_setting_opens_networks_by_name() -> None:
+    """For people whose receivers are inside; the others stay closed."""
+    opened = networks(["127.0.0.0/8", "fd00::/8"])
+    assert refusal("127.0.0.1", opened) is None
+    assert refusal("::ffff:127.0.0.1", opened) is None
+    assert refusal("fd00::1", opened) is None
+    assert refusal("10.0.0.1", opened) is not None
+    assert refusal("::1", opened) is not None
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["::ffff:10.0.0.1", "::10.0.0.1", "64:ff9b::a00:1", "64:ff9b:1::a00:1", "2002:a00:1::",
+     "2001:0:a00:1:0:0:fefe:fefe", "2001:0:101:101:0:0:f5ff:fffe"],
+)  # fmt: skip
+def test_no_ipv6_network_opens_the_way_to_an_ipv4_one(address: str) -> None:
+    """Mapped, compatible, both NAT64, 6to4, and Teredo by its server and its client: whoever opens
+    all of IPv6 has not opened 10.0.0.0/8."""
+    everything = networks(["::/0"])
+    assert refusal("fd00::1", everything) is None
+    assert refusal("::1", everything) is None
+    assert refusal(address, everything) is not None
+    assert not is_opened(address, everything)
+    assert refusal(address, networks(["::/0", "10.0.0.0/8"])) is None
+
+
+def test_what_resolvers_answer_is_judged() -> None:
+    """Addresses in other letters, and with a zone."""
+    for address in ("FE80::1%en0", "::FFFF:7F00:1", "0:0:0:0:0:ffff:169.254.169.254", "FD00::1"):
+        assert refusal(address) is not None

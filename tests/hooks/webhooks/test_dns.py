@@ -1,0 +1,100 @@
+"""Names of receivers, looked up by a resolver of the test's own: all that it answers is on
+loopback, and one address of that is opened."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+import trio
+
+from hooks.webhooks.address_guard import networks
+from hooks.webhooks.http_client import Forbidden, NotSent, Sender
+from tests.hooks.receiver import receiving
+
+OPENED = networks(["127.0.0.1/32"])
+NAME = "receiver.test"
+
+
+class Names(trio.abc.HostnameResolver):
+    """Answers each question with the next list of addresses, and the last one for ever."""
+
+    def __init__(self, *answers: Sequence[str]) -> None:
+        self.answers = list(answers)
+        self.asked: list[bytes | None] = []
+
+    async def getaddrinfo(
+        self, host: bytes | None, port: Any, family: int = 0, type: int = 0, *_: int, **__: int
+    ) -> Any:
+        self.asked.append(host)
+        found = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        if not found:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(socket.AF_INET, type, 6, "", (address, int(port))) for address in found]
+
+    async def getnameinfo(self, sockaddr: Any, flags: int) -> Any:
+        raise NotImplementedError
+
+
+@contextmanager
+def answered(*answers: Sequence[str]) -> Iterator[Names]:
+    """For the time of the block these are all names that there are."""
+    names = Names(*answers)
+    before = trio.socket.set_custom_hostname_resolver(names)
+    try:
+        yield names
+    finally:
+        trio.socket.set_custom_hostname_resolver(before)
+
+
+def _at_name(url: str) -> str:
+    return url.replace("127.0.0.1", NAME)
+
+
+async def test_a_name_is_looked_up_once_and_its_address_asked() -> None:
+    """What it means a moment later changes nothing: not for a request, nor for the next one on the
+    same connection."""
+    with receiving() as receiver, answered(["127.0.0.1"], ["127.0.0.2"]) as names:
+        sender = Sender(OPENED)
+        for _ in range(2):
+            assert (await sender.post(_at_name(receiver.url), {}, b"{}")).is_taken
+        await sender.aclose()
+    assert names.asked == [NAME.encode()]
+    assert [each.headers["host"].partition(":")[0] for each in receiver.received] == [NAME] * 2
+
+
+@pytest.mark.parametrize(
+    "addresses", [["127.0.0.2"], ["127.0.0.1", "127.0.0.2"], ["127.0.0.2", "127.0.0.1"]]
+)
+async def test_one_closed_address_closes_a_name(addresses: list[str]) -> None:
+    """Wherever it stands among the others: nothing is sent to any."""
+    with receiving() as receiver, answered(addresses):
+        sender = Sender(OPENED)
+        with pytest.raises(Forbidden, match=f"{NAME}: 127.0.0.2 is not on the internet"):
+            await sender.post(_at_name(receiver.url), {}, b"{}")
+        await sender.aclose()
+    assert receiver.received == []
+
+
+@pytest.mark.parametrize("name", [NAME, "a" * 70 + ".test", "a..test"])
+async def test_a_name_that_nobody_has_is_no_receiver(name: str) -> None:
+    """Nor is one that cannot be asked for."""
+    with answered([]):
+        sender = Sender(OPENED)
+        with pytest.raises(NotSent, match=name[:8]):
+            await sender.post(f"http://{name}/", {}, b"{}")
+        await sender.aclose()
+
+
+async def test_no_proxy_of_the_environment_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The guard would judge the proxy, and not where it goes."""
+    with receiving() as proxy, receiving() as receiver, answered(["127.0.0.1"]):
+        for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
+            monkeypatch.setenv(name, proxy.url)
+        sender = Sender(OPENED)
+        assert (await sender.post(_at_name(receiver.url), {}, b"{}")).is_taken
+        await sender.aclose()
+    assert (len(proxy.received), len(receiver.received)) == (0, 1)

@@ -1,0 +1,189 @@
+"""Senders of webhooks: their public vectors, and whatever is changed refuses."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from hashlib import sha256
+from hmac import digest
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from hooks.webhooks import signing
+from hooks.webhooks.incoming_signatures import SENDERS, is_from, segment
+from pubsub.topics import validate_topic
+
+NOW = 1_700_000_000
+SECRET = "s3cret"
+DISCORD = Ed25519PrivateKey.generate()
+STANDARD = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
+
+
+def _sign(signed: bytes) -> bytes:
+    return digest(SECRET.encode(), signed, sha256)
+
+
+Signed = Callable[[bytes], dict[str, str]]
+SIGNED: dict[str, tuple[str, Signed]] = {
+    "github": (SECRET, lambda b: {"x-hub-signature-256": f"sha256={_sign(b).hex()}"}),
+    "stripe": (
+        SECRET,
+        lambda b: {"stripe-signature": f"t={NOW},v0=a,v1=b,v1={_sign(b'%d.' % NOW + b).hex()}"},
+    ),
+    "slack": (
+        SECRET,
+        lambda b: {
+            "x-slack-request-timestamp": str(NOW),
+            "x-slack-signature": f"v0={_sign(b'v0:%d:' % NOW + b).hex()}",
+        },
+    ),
+    "gitlab": (SECRET, lambda b: {"x-gitlab-token": SECRET}),
+    "shopify": (SECRET, lambda b: {"x-shopify-hmac-sha256": b64encode(_sign(b)).decode()}),
+    "discord": (
+        DISCORD.public_key().public_bytes_raw().hex(),
+        lambda b: {
+            "x-signature-timestamp": str(NOW),
+            "x-signature-ed25519": DISCORD.sign(b"%d" % NOW + b).hex(),
+        },
+    ),
+    "standard": (STANDARD, lambda b: signing.headers([STANDARD], "msg_1", NOW, b)),
+    "hmac": (SECRET, lambda b: {"x-signature-256": _sign(b).hex()}),
+}
+
+
+def test_a_secret_may_have_any_letters() -> None:
+    """Also where it is shown in a header, whose bytes are read as Latin-1."""
+    shown = {"x-gitlab-token": "Schlüssel".encode().decode("latin-1")}
+    assert is_from(SENDERS["gitlab"], ["Schlüssel"], shown, b"", NOW)
+    assert not is_from(SENDERS["gitlab"], ["Schl"], shown, b"", NOW)
+
+
+def test_githubs_own_example_holds() -> None:
+    """As its documentation has it."""
+    headers = {
+        "x-hub-signature-256": "sha256="
+        "757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"
+    }
+    secret = "It's a Secret to Everybody"
+    assert is_from(SENDERS["github"], [secret], headers, b"Hello, World!", NOW)
+
+
+@pytest.mark.parametrize("name", SENDERS)
+def test_each_sender_proves_itself_and_nobody_else_does(name: str) -> None:
+    """By either of two secrets; not with another body, secret or header, or without any."""
+    sender, (secret, sign), body = SENDERS[name], SIGNED[name], b'{"id": "1"}'
+    headers = sign(body)
+    assert is_from(sender, ["00" * 32, secret], headers, body, NOW)
+    assert not is_from(sender, [], headers, body, NOW)
+    assert not is_from(sender, ["00" * 32], headers, body, NOW)
+    assert not is_from(sender, [secret], {}, body, NOW)
+    if name != "gitlab":  # which shows its secret and signs nothing
+        assert not is_from(sender, [secret], headers, body + b" ", NOW)
+    for header in headers:
+        assert not is_from(sender, [secret], {**headers, header: "é"}, body, NOW)
+
+
+@pytest.mark.parametrize("name", ["stripe", "slack", "discord", "standard"])
+def test_an_old_request_is_refused(name: str) -> None:
+    """Where the time is signed as well."""
+    secret, sign = SIGNED[name]
+    assert is_from(SENDERS[name], [secret], sign(b"{}"), b"{}", NOW + signing.TOLERANCE_S)
+    assert not is_from(SENDERS[name], [secret], sign(b"{}"), b"{}", NOW + signing.TOLERANCE_S + 1)
+
+
+def test_a_repetition_is_told_by_what_is_signed() -> None:
+    """Another id over the same body is no other delivery."""
+    remembered = SENDERS["github"].remembered
+    assert remembered({"x-github-delivery": "1"}, b"a") == remembered({}, b"a")
+    assert remembered({}, b"a") != remembered({}, b"b")
+    assert SENDERS["stripe"].remembered({}, b'{"id": "evt_1"}') == "evt_1"
+
+
+def test_what_shares_a_body_is_told_apart() -> None:
+    """Shopify sends an order that is paid at once as two events; GitLab tests with the same."""
+    shopify, gitlab = SENDERS["shopify"].remembered, SENDERS["gitlab"].remembered
+    body = b'{"id": 1}'
+    created, paid = ({"x-shopify-topic": topic} for topic in ("orders/create", "orders/paid"))
+    assert shopify(created, body) != shopify(paid, body)
+    assert shopify({**paid, "x-shopify-webhook-id": "2"}, body) == shopify(paid, body)
+    assert gitlab({"idempotency-key": "1"}, body) != gitlab({"idempotency-key": "2"}, body)
+    assert gitlab({}, body) == gitlab({}, body) != gitlab({}, b"")
+
+
+@pytest.mark.parametrize("secret", ["whsec_", "whsec_AAAA", "whpk_" + "A" * 43 + "=", "="])
+@pytest.mark.parametrize("name", ["standard", "gitlab"])
+def test_a_key_that_everybody_knows_proves_nothing(name: str, secret: str) -> None:
+    """Half a secret, or the public key of a pair, whose letters were a key to whoever decodes
+    without looking."""
+    known = b64decode(secret.removeprefix("whsec_"))
+    signed = digest(known, b"m.%d.{}" % NOW, sha256)
+    headers = {
+        signing.ID: "m",
+        signing.TIMESTAMP: str(NOW),
+        signing.SIGNATURE: f"v1,{b64encode(signed).decode()}",
+    }
+    assert not is_from(SENDERS[name], [secret], headers, b"{}", NOW)
+    assert SENDERS["standard"].problem(secret) is not None
+
+
+ODD = (
+    b"", b"\xff\x00", b"[" * 100_000, b'{"id":' * 50_000, b"[]", b"7", b'{"id": "\\ud800"}',
+    b'{"type": "\\udfff", "event": {"type": "\\ud800"}}', b'{"event": "x"}', b'{"event": [1]}',
+    b'{"id": {"a": 1}, "type": ["x"], "event_id": null}', b'{"type": 1e999}',
+)  # fmt: skip
+
+
+@pytest.mark.parametrize("name", SENDERS)
+@pytest.mark.parametrize("body", ODD, ids=range(len(ODD)))
+def test_any_body_can_be_published(name: str, body: bytes) -> None:
+    """Whatever its sender signed: it has a name for a topic, and an id that a key can have."""
+    sender = SENDERS[name]
+    assert sender.event({}, body).encode() is not None
+    assert sender.remembered({signing.ID: "m"}, body).encode()
+    assert validate_topic(f"a.{segment(sender.event({}, body))}") is None
+    assert sender.greeting(body) in (None, {"type": 1})
+
+
+@pytest.mark.parametrize("name", ["stripe", "standard"])
+def test_an_event_without_a_name_makes_no_topic_of_its_own(name: str) -> None:
+    """Else each would."""
+    assert segment(SENDERS[name].event({}, b'{"id": "1"}')) == "event"
+
+
+@pytest.mark.parametrize(
+    ("name", "body", "event"),
+    [
+        ("slack", b"command=%2Frecall&text=milk", "command"),
+        ("slack", b'{"type": "event_callback", "event": {"type": "app_mention"}}', "app_mention"),
+        ("slack", b'{"type": "app_rate_limited"}', "app_rate_limited"),
+        ("discord", b'{"type": 2, "data": {}}', "interaction"),
+        ("discord", b'{"type": 1, "event": {"type": "ENTITLEMENT_CREATE"}}', "ENTITLEMENT_CREATE"),
+    ],
+)
+def test_what_chats_send_has_a_name(name: str, body: bytes, event: str) -> None:
+    """Commands, and events that nobody is to answer."""
+    assert SENDERS[name].event({}, body) == event
+    assert SENDERS[name].wants_reply(body) == (b'"event"' not in body)
+
+
+def test_whether_somebody_is_there_is_answered() -> None:
+    """Slack and Discord ask before they send anything."""
+    question = json.dumps({"type": "url_verification", "challenge": "abc"}).encode()
+    assert SENDERS["slack"].greeting(question) == {"challenge": "abc"}
+    assert SENDERS["slack"].greeting(b"token=x&text=a") is None
+    assert SENDERS["discord"].greeting(b'{"type": 1}') == {"type": 1}
+    assert SENDERS["discord"].greeting(b'{"type": 2}') is None
+    assert SENDERS["discord"].greeting(b'{"type": 0}') == {}  # for its events it wants no body
+    assert SENDERS["discord"].greeting(b'{"type": 1, "event": {}}') is None
+
+
+@pytest.mark.parametrize(
+    ("event", "name"),
+    [("push", "push"), ("Merge Request Hook", "Merge-Request-Hook"), ("orders/paid", "orders-paid"),
+     ("charge.refunded", "charge-refunded"), ("*.>", "event"), ("", "event")],
+)  # fmt: skip
+def test_what_happened_is_a_segment_of_a_topic(event: str, name: str) -> None:
+    """Whatever a sender calls it."""
+    assert segment(event) == name

@@ -1,0 +1,429 @@
+"""Webhooks through the real handler host, to receivers of the test's own on loopback."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+from base64 import b64encode
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import replace
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli
+import trio
+
+from hooks.configuration.config import parse_handler, parse_hooks
+from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.sections import WebhookRules
+from hooks.delivery import deliver
+from hooks.execution.attempt import Failed, FailureKind, Outcome, Succeeded
+from hooks.execution.work import HandlerWork
+from hooks.handlers.host import Host
+from hooks.handlers.requirements import missing
+from hooks.limits import HookLimits
+from hooks.webhooks import signing
+from hooks.webhooks.loader import webhooks
+from hooks.webhooks.settings import SCHEDULE_MS, is_final
+from pubsub.groups import Assignment
+from tests.hooks.receiver import LOOPBACK, Answers, answering, receiving
+from tests.hooks.workbench import ListLog, attempt, write_event
+
+SECRETS = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD")
+EXAMPLES = Path(__file__).parents[3] / "configs" / "webhooks"
+LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
+
+
+def webhook(url: str, **keys: object) -> HandlerDefinition:
+    """The definition of a webhook, as a file would have it."""
+    table = {"name": "tell", "type": "webhook", "pattern": "hooks.kv.*", "url": url, **keys}
+    found, problems = parse_handler(table)
+    assert found is not None, problems
+    return found
+
+
+@asynccontextmanager
+async def running(rules: WebhookRules | None = None) -> AsyncIterator[Host]:
+    """A handler host that may send to loopback."""
+    rules = rules or WebhookRules(open_networks=LOOPBACK)
+    built_in = {"webhook": webhooks(rules)}
+    host = Host((), ListLog(), environment=os.environ, limits=LIMITS, built_in=built_in)
+    async with trio.open_nursery() as nursery:
+        with trio.fail_after(60):
+            await nursery.start(host.run)
+            yield host
+        nursery.cancel_scope.cancel()
+
+
+async def sent(host: Host, handler: HandlerDefinition, number: int = 1) -> Outcome:
+    """One attempt at a write of the key "a"."""
+    return await host.execute(attempt(handler, write_event(key="a", value=b"1"), number=number))
+
+
+async def test_an_event_is_a_signed_request(tmp_path: Path) -> None:
+    """The receiver can tell who sent it, by each of two secrets while they rotate."""
+    (tmp_path / "secrets").write_text("\n".join(SECRETS) + "\n")
+    (tmp_path / "token").write_text("t0ken\n")
+    with receiving() as receiver:
+        handler = webhook(
+            receiver.url,
+            secret_file=str(tmp_path / "secrets"),
+            token_file=str(tmp_path / "token"),
+            headers={"X-Team": "a"},
+        )
+        async with running() as host:
+            assert isinstance(await sent(host, handler), Succeeded)
+        (request,) = receiver.received
+    assert request.headers["x-team"] == "a"
+    assert request.headers["authorization"] == "Bearer t0ken"
+    assert request.headers["content-type"] == "application/json"
+    document = json.loads(request.body)
+    assert document["type"] == "hooks.kv.write_committed"
+    assert document["data"]["key"] == "a"
+    for secret in SECRETS:
+        assert signing.holds([secret], request.headers, int(time.time()), request.body)
+
+
+async def test_a_repetition_has_the_id_of_the_first(tmp_path: Path) -> None:
+    """So that receivers can tell one, in the other form as well."""
+    with receiving() as receiver:
+        async with running() as host:
+            for number in (1, 2):
+                await sent(host, webhook(receiver.url, form="cloudevents"), number)
+        first, second = receiver.received
+    assert first.headers[signing.ID] == second.headers[signing.ID] == json.loads(first.body)["id"]
+    assert first.headers["content-type"] == "application/cloudevents+json"
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "pause_ms", "holds_ms"),
+    [
+        (500, {}, None, None),
+        (404, {}, None, None),
+        (301, {"Location": "http://127.0.0.1:1/"}, None, None),  # never followed
+        (429, {"Retry_After": "60"}, 60_000, 60_000),  # the receiver as a whole
+        (503, {}, None, 0),
+        (500, {"Retry_After": "99999999"}, 86_400_000, None),
+        (500, {"Retry_After": "soon"}, None, None),
+    ],
+)
+async def test_what_is_not_taken_comes_again(
+    status: int, headers: dict[str, str], pause_ms: int | None, holds_ms: int | None
+) -> None:
+    """No sooner than the receiver says."""
+    with receiving(answering(status, b"no <b>", **headers)) as receiver:
+        async with running() as host:
+            outcome = await sent(host, webhook(receiver.url))
+        assert len(receiver.received) == 1
+    assert isinstance(outcome, Failed)
+    assert not outcome.final
+    assert (outcome.pause_ms, outcome.holds_ms) == (pause_ms, holds_ms)
+    assert f"answered {status}: no <b>" in outcome.error
+
+
+def test_whatever_failed_comes_again_by_the_schedule() -> None:
+    """Also what timed out or took its process down: a receiver may be gone for three days."""
+    work = HandlerWork(webhook("https://a.example"), LIMITS, 1 << 20)
+    owned = [Assignment("hook.tell", number, 1, 0, releasing=False) for number in range(16)]
+    work.assign(owned, lambda partition: ())
+    now_ms = 0
+    assert work.wants(1)
+    work.offer(deliver(write_event()))
+    work.advance(1)
+    for pause_ms in SCHEDULE_MS:
+        work.wake(now_ms)
+        items = work.take(now_ms)
+        assert items
+        work.end(items, Failed(FailureKind.TIMEOUT, "no answer"), now_ms, random=0.5)
+        due_ms = work.due_ms(now_ms)
+        assert due_ms == now_ms + pause_ms + pause_ms // 20
+        now_ms = due_ms
+    assert not work.finished
+
+
+@pytest.mark.parametrize(
+    ("status", "finals", "is_over"),
+    [(410, (410,), True), (404, (410,), False), (404, ("4xx",), True), (429, ("4xx",), False),
+     (429, ("4xx", 429), True), (500, ("4xx",), False)],
+)  # fmt: skip
+def test_a_handler_says_which_answers_are_final(
+    status: int, finals: tuple[int | str, ...], is_over: bool
+) -> None:
+    """One by one or a whole class, but for what says itself that it passes."""
+    assert is_final(status, finals) is is_over
+
+
+async def test_who_is_gone_is_not_asked_again() -> None:
+    """410 means it; other statuses where the handler says so."""
+    with receiving(answering(410), answering(400)) as receiver:
+        async with running() as host:
+            gone = await sent(host, webhook(receiver.url))
+            refused = await sent(host, webhook(receiver.url, final_statuses=[400]))
+    assert isinstance(gone, Failed)
+    assert gone.final
+    assert isinstance(refused, Failed)
+    assert refused.final
+
+
+async def test_a_receiver_that_never_ends_costs_a_bounded_time_and_size() -> None:
+    """Of an endless answer the beginning is read; a silent receiver ends with the timeout."""
+
+    def endless(handler: BaseHTTPRequestHandler) -> None:
+        handler.send_response(200)
+        handler.send_header("Content-Length", str(1 << 40))
+        handler.end_headers()
+        try:
+            while True:
+                handler.wfile.write(b"x" * 65_536)
+        except OSError:
+            handler.close_connection = True
+
+    with receiving(endless) as receiver, socket.create_server(("127.0.0.1", 0)) as silent:
+        async with running() as host:
+            assert isinstance(await sent(host, webhook(receiver.url)), Succeeded)
+            url = f"http://127.0.0.1:{silent.getsockname()[1]}/"
+            outcome = await sent(host, webhook(url, timeout_ms=200))
+    assert isinstance(outcome, Failed)
+    assert outcome.kind is FailureKind.TIMEOUT
+
+
+def dripping(head: bytes, part: bytes) -> Answers:
+    """A receiver that sends so much at once, and then something every 50 ms for ever."""
+
+    def answer(handler: BaseHTTPRequestHandler) -> None:
+        handler.close_connection = True
+        try:
+            handler.wfile.write(head)
+            while True:
+                handler.wfile.write(part)
+                time.sleep(0.05)
+        except OSError:
+            pass
+
+    return answer
+
+
+TAKEN = b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_taken", "error"),
+    [
+        (dripping(TAKEN, b"x"), True, ""),
+        (dripping(TAKEN.replace(b"200 OK", b"500 No"), b"x"), False, "answered 500: xxx"),
+        (dripping(b"", b"H"), False, "timeout"),
+        (dripping(b"HTTP/1.1 200 OK\r\n", b"X-A: " + b"b" * 8_000 + b"\r\n"), False, "Protocol"),
+        (lambda handler: handler.wfile.write(TAKEN + b"short"), True, ""),
+        (lambda handler: handler.wfile.write(b"nonsense\r\n\r\n"), False, "ProtocolError"),
+        (lambda handler: handler.connection.close(), False, "Error"),
+    ],
+    ids=["slow", "slow failure", "slow head", "endless head", "short", "nonsense", "reset"],
+)
+async def test_a_lying_receiver_costs_a_bounded_time(
+    answer: Answers, is_taken: bool, error: str
+) -> None:
+    """One deadline is around the whole exchange; a status that came counts, whatever follows."""
+
+    def closing(handler: BaseHTTPRequestHandler) -> None:
+        handler.close_connection = True
+        answer(handler)
+
+    with receiving(closing) as receiver:
+        async with running() as host:
+            began = time.monotonic()
+            outcome = await sent(host, webhook(receiver.url, timeout_ms=1_500))
+            assert time.monotonic() - began < 5
+    assert isinstance(outcome, Succeeded) == is_taken
+    assert isinstance(outcome, Succeeded) or error in outcome.error
+
+
+async def test_receivers_that_hang_take_no_place_of_others() -> None:
+    """However many requests wait for an answer, the next one finds a connection."""
+    with (
+        receiving() as receiver,
+        socket.create_server(("127.0.0.1", 0), backlog=200) as silent,
+        ExitStack() as accepted,
+    ):
+        hanging = webhook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_ms=20_000)
+        async with running() as host, trio.open_nursery() as nursery:
+            nursery.cancel_scope.deadline = trio.current_time() + 15  # before any of them gives up
+            for number in range(100):
+                nursery.start_soon(sent, host, hanging, number + 1)
+            for _ in range(100):
+                connection, _ = await trio.to_thread.run_sync(silent.accept, abandon_on_cancel=True)
+                accepted.enter_context(connection)
+            assert isinstance(await sent(host, webhook(receiver.url, timeout_ms=5_000)), Succeeded)
+            nursery.cancel_scope.cancel()
+        assert len(receiver.received) == 1
+
+
+async def test_a_receiver_with_a_form_of_its_own_gets_it(tmp_path: Path) -> None:
+    """The token stands where address or template have it, and in no error; else in a header."""
+    (tmp_path / "token").write_text("T1/t0ken\n")
+    (tmp_path / "login").write_text("ann:pass word\n")
+    (tmp_path / "form.json").write_text('{"key": "{event.key}", "token": "{token}"}')
+    token = {"token_file": str(tmp_path / "token")}
+    with receiving(*[answering(204)] * 3, answering(500)) as receiver:
+        async with running() as host:
+            key = webhook(receiver.url, headers={"X-Api-Key": "k {token}"}, **token)
+            assert isinstance(await sent(host, key), Succeeded)
+            own = webhook(receiver.url, body_file=str(tmp_path / "form.json"), **token)
+            assert isinstance(await sent(host, own), Succeeded)
+            login = {"basic_auth_file": str(tmp_path / "login")}
+            assert isinstance(await sent(host, webhook(receiver.url, **login)), Succeeded)
+            slack = webhook(f"{receiver.url}/{{token}}", template="slack", **token)
+            outcome = await sent(host, slack)
+    header, first, second, third = receiver.received
+    assert header.headers["x-api-key"] == "k T1/t0ken"
+    assert "authorization" not in header.headers
+    assert json.loads(first.body) == {"key": "a", "token": "T1/t0ken"}
+    assert "authorization" not in first.headers
+    assert second.headers["authorization"] == f"Basic {b64encode(b'ann:pass word').decode()}"
+    assert third.path == "/hook/T1/t0ken"
+    assert "authorization" not in third.headers
+    assert isinstance(outcome, Failed)
+    assert "t0ken" not in outcome.error
+
+
+async def test_a_batch_is_one_request_and_a_body_has_a_bound() -> None:
+    """In the order of the log; what is too large says how large, and what to do."""
+    with receiving() as receiver:
+        handler = webhook(receiver.url, batch_max=4)
+        events = tuple(deliver(write_event(number, key="a")) for number in (3, 4))
+        async with running() as host:
+            both = replace(attempt(handler), deliveries=events)
+            assert isinstance(await host.execute(both), Succeeded)
+            outcome = await sent(host, webhook(receiver.url, body_bytes_max=50))
+        (request,) = receiver.received
+    assert [each["id"] for each in json.loads(request.body)] == ["c1-3", "c1-4"]
+    assert isinstance(outcome, Failed)
+    assert outcome.final
+    assert outcome.error.startswith("the body has ")
+
+
+async def test_a_receiver_may_end_the_attempts_at_an_event() -> None:
+    """By the header that other senders know as well."""
+    with receiving(answering(500, webhook_delivery="abort-message")) as receiver:
+        async with running() as host:
+            outcome = await sent(host, webhook(receiver.url))
+    assert isinstance(outcome, Failed)
+    assert outcome.final
+
+
+async def test_nothing_is_sent_inside_unless_a_network_is_open() -> None:
+    """By the address that a name stands for; nothing reaches the receiver. The event is not lost to
+    a node whose file lacks what those of others have."""
+    with receiving() as receiver:
+        async with running(WebhookRules()) as host:
+            outcome = await sent(host, webhook(receiver.url))
+        assert receiver.received == []
+    assert isinstance(outcome, Failed)
+    assert not outcome.final
+    assert "127.0.0.1 is not on the internet" in outcome.error
+
+
+async def test_a_secret_that_is_none_fails_with_its_file(tmp_path: Path) -> None:
+    """The error names the file and what is wrong, and never the secret."""
+    (tmp_path / "secrets").write_text("whsec_c2VjcmV0")
+    with receiving() as receiver:
+        async with running() as host:
+            handler = webhook(receiver.url, secret_file=str(tmp_path / "secrets"))
+            outcome = await sent(host, handler)
+        assert receiver.received == []
+    assert isinstance(outcome, Failed)
+    assert "secrets: a secret has from 16 to 64 bytes, not 6" in outcome.error
+    assert "c2VjcmV0" not in outcome.error
+
+
+@pytest.mark.parametrize(
+    ("key", "content", "reason"),
+    [
+        ("token_file", None, "No such file or directory"),
+        ("body_file", None, "No such file or directory"),
+        ("body_file", '{"a": "{evnt}"}', "there is no {evnt}"),
+        ("token_file", "", "is empty"),
+    ],
+)
+async def test_what_somebody_can_mend_is_waited_for(
+    key: str, content: str | None, reason: str, tmp_path: Path
+) -> None:
+    """As long as for a receiver that is gone: no event is given up for a file. Its node warns."""
+    file = tmp_path / "file"
+    if content is not None:
+        file.write_text(content)
+    handler = webhook("http://127.0.0.1:1/", **{key: str(file)})
+    if content != "":
+        assert str(file) in str(missing(handler, {}))
+    async with running() as host:
+        outcome = await sent(host, handler)
+    assert isinstance(outcome, Failed)
+    assert not outcome.final
+    assert reason in outcome.error
+    assert "Traceback" not in outcome.error
+    assert ".py" not in outcome.error
+
+
+@pytest.mark.parametrize(
+    ("keys", "reason"),
+    [
+        ({"url": "example.com/hook"}, "https://example.com/hook"),
+        ({"url": "https://ann:pw@example.com/"}, "no name and password"),
+        ({"url": "https://example.com/a b"}, "no spaces"),
+        ({"headers": {"Webhook-Id": "a"}}, "set by the node"),
+        ({"headers": {"X-A": "a\r\nX-B: b"}}, "printable ASCII"),
+        ({"headers": {"X A": "a"}}, "no name of a header"),
+        ({"retry_pauses": "5s"}, "a list of durations"),
+        ({"final_statuses": [200]}, "from 300 to 599"),
+        ({"command": "true"}, 'only a handler of type "shell"'),
+    ],
+)
+def test_a_definition_that_makes_no_sense_is_refused(keys: dict[str, object], reason: str) -> None:
+    """With the nearest right thing."""
+    table = {"name": "tell", "type": "webhook", "pattern": "a", "url": "https://a.example", **keys}
+    found, problems = parse_handler(table)
+    assert found is None
+    assert reason in "; ".join(map(str, problems))
+
+
+def test_networks_are_opened_by_name() -> None:
+    """A word that is none is refused."""
+    config, problems = parse_hooks({"webhooks": {"open_networks": ["10.0.0.0/8"]}})
+    assert config is not None, problems
+    assert config.webhooks.open_networks == ("10.0.0.0/8",)
+    _, problems = parse_hooks({"webhooks": {"open_networks": ["inside"]}})
+    assert "a network is written like 10.0.0.0/8" in str(problems[0])
+
+
+def test_older_nodes_know_a_webhook_as_a_function_that_they_lack() -> None:
+    """The first release refuses types that it does not know."""
+    handler = webhook("https://example.com/")
+    assert handler.policy()["type"] == "in_process"
+    assert handler.with_policy(handler.policy()) == handler
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [tomli.loads(file.read_text())["handlers"] for file in sorted(EXAMPLES.glob("*.toml"))],
+    ids=lambda tables: str(tables[0]["name"]),
+)
+async def test_the_examples_reach_a_receiver(tables: list[dict[str, Any]], tmp_path: Path) -> None:
+    """Each as it stands there, but for where it goes: no event of a test leaves the machine."""
+    (tmp_path / "token").write_text("t0ken")
+    for table in tables:
+        with receiving() as receiver:
+            url = receiver.url + ("/{token}" if "{token}" in table["url"] else "")
+            if "body_file" in table:
+                table["body_file"] = str(EXAMPLES / table["body_file"])
+            handler, problems = parse_handler(
+                {**table, "url": url, "token_file": str(tmp_path / "token")}
+            )
+            assert handler is not None, problems
+            async with running() as host:
+                assert isinstance(await sent(host, handler), Succeeded)
+            (request,) = receiver.received
+        assert "t0ken" in request.path + request.body.decode()

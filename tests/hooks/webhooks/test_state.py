@@ -1,0 +1,252 @@
+"""What the cluster knows of its webhooks, and what is remembered of their requests."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cluster.machine import operations
+from cluster.machine.operations import REGULAR
+from hooks.limits import DEFAULT_LIMITS, DELIVERIES_KEPT_MAX, ENDPOINT_SECRETS_BYTES_MAX
+from hooks.replicated import registrations
+from hooks.webhooks import attempt_log
+from hooks.webhooks import state as webhook_state
+from hooks.webhooks.state import UNVERIFIED
+from hooks.webhooks.stored_handlers import defined
+from pubsub import groups
+from pubsub.rejection import Rejection
+from tests.cluster.entries import Driver
+
+SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
+CONTENTS = {"secret_file": [[SECRET, None]]}
+URL = "https://shop.example/hook"
+
+
+def arguments(
+    webhook: str = "ep_shop", version: int = 1, *, contents: Any = CONTENTS, **keys: Any
+) -> list[Any]:
+    """What a node proposes that somebody asked for a webhook."""
+    table = {"url": URL, "pattern": "orders.>", **keys}
+    handler, problems = defined(webhook, version, table, contents, DEFAULT_LIMITS)
+    assert handler is not None, problems
+    return [webhook, "a", handler.policy(), table, contents]
+
+
+def add(driver: Driver, *, is_verified: bool | None = None, **keys: Any) -> Any:
+    return driver.do("webhook.add", *arguments(**keys), is_verified, actor="ann")
+
+
+def reported(driver: Driver, node: str, version: int = 1) -> Any:
+    """A node says that it has the webhook, as its service does."""
+    policy = arguments(version=version)[2]
+    return driver.do("hook.register", node, [[policy, True, None]])
+
+
+def is_enabled(driver: Driver) -> tuple[bool, str | None]:
+    known = registrations.load(driver.connection)["ep_shop"]
+    return known.enabled, known.disabled_reason
+
+
+def test_nothing_is_missed_that_follows_a_new_webhook() -> None:
+    """Its group stands where the log ended, before any node has heard of it."""
+    driver = Driver()
+    driver.do("publish", "orders.old", None, b"")
+    assert add(driver) == 1
+    following = driver.do("publish", "orders.new", None, b"")
+    described = groups.describe(driver.connection, "hook.ep_shop")
+    assert described is not None
+    floors = {partition["floor"] for partition in described["partitions"]}
+    assert len(floors) == 1
+    assert 1 < floors.pop() < following
+    assert reported(driver, "b") == [["ep_shop", 1, "same", None]]
+
+
+def test_whoever_takes_a_handler_for_a_webhook_is_told() -> None:
+    """Some commands are for both, and others for the cluster's own alone."""
+    driver = Driver()
+    policy = arguments()[2] | {"name": "tell", "type": "in_process"}
+    driver.do("hook.register", "a", [[policy, True, None]])
+    answer = driver.do("webhook.delete", "tell")
+    assert (answer.code, answer.detail) == (
+        "unknown_webhook",
+        '"tell" is a handler in a file of a node, and no webhook of the cluster',
+    )
+
+
+def test_events_and_answers_have_no_secret() -> None:
+    """The log is for many eyes, and is exported."""
+    driver = Driver()
+    add(driver)
+    driver.do("webhook.rekey", *arguments(version=2, contents=CONTENTS))
+    changes = [("ann", "webhook.create", "ep_shop"), (None, "webhook.rotate", "ep_shop")]
+    assert driver.told() == changes
+    assert SECRET not in repr(driver.log())
+    assert SECRET not in repr(registrations.load(driver.connection))
+    handler, _ = defined("ep_shop", 1, arguments()[3], CONTENTS, DEFAULT_LIMITS)
+    assert handler is not None
+    assert SECRET not in repr(handler) + repr(handler.as_dict())
+
+
+def test_of_two_changes_at_a_time_the_second_is_refused() -> None:
+    """Or one of them would be lost without a word."""
+    driver = Driver()
+    add(driver)
+    assert driver.do("webhook.change", *arguments(version=2, filter="true")) == 2
+    for version, code in ((2, "webhook_changed"), (1, "webhook_exists")):
+        refused = driver.do("webhook.change", *arguments(version=version))
+        assert isinstance(refused, Rejection)
+        assert refused.code == code
+    known = webhook_state.find(driver.connection, "ep_shop")
+    assert known is not None
+    assert known.definition["filter"] == "true"
+
+
+def test_an_unverified_receiver_gets_nothing() -> None:
+    """By no way, until it has shown the secret of this very version."""
+    driver = Driver()
+    add(driver, is_verified=False)
+    assert is_enabled(driver) == (False, UNVERIFIED)
+    refused = driver.do("hook.enable", "ep_shop")
+    assert isinstance(refused, Rejection)
+    assert refused.code == "webhook_unverified"
+    assert isinstance(driver.do("webhook.verified", "ep_shop", 2), Rejection)
+    assert driver.do("webhook.verified", "ep_shop", 1) is True
+    assert is_enabled(driver) == (True, None)
+    driver.do("webhook.change", *arguments(version=2, timeout_ms=1_000), False)
+    assert is_enabled(driver) == (False, UNVERIFIED)
+
+
+def test_whoever_disabled_a_webhook_keeps_it_so() -> None:
+    """That its receiver has answered is no reason to go on."""
+    driver = Driver()
+    add(driver)
+    driver.do("hook.disable", "ep_shop", "moving")
+    driver.do("webhook.change", *arguments(version=2), False)
+    assert driver.do("webhook.verified", "ep_shop", 2) is True
+    assert is_enabled(driver) == (False, "moving")
+
+
+def test_a_deleted_webhook_does_not_come_back() -> None:
+    """A node that has not heard of it yet says that it has it."""
+    driver = Driver()
+    add(driver)
+    reported(driver, "a")
+    assert driver.do("webhook.delete", "ep_shop") is True
+    assert reported(driver, "b") == []
+    assert registrations.load(driver.connection) == {}
+    assert groups.names(driver.connection) == []
+    assert isinstance(driver.do("webhook.delete", "ep_shop"), Rejection)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_late_report_of_a_deleted_webhook_leaves_its_successor_alone(version: int) -> None:
+    """The new receiver must not get the events of the old pattern."""
+    driver = Driver()
+    add(driver)
+    driver.do("webhook.change", *arguments(version=2))
+    driver.do("webhook.delete", "ep_shop")
+    add(driver, pattern="refunds.>")
+    assert reported(driver, "b", version) == [["ep_shop", 1, "kept", None]]
+    assert registrations.load(driver.connection)["ep_shop"].policy["pattern"] == "refunds.>"
+    assert driver.do("webhook.change", *arguments(version=2, pattern="refunds.*")) == 2
+
+
+def test_a_webhook_needs_no_node_that_has_it() -> None:
+    """Retention waits for it while all nodes are away, and nobody forgets it by the way."""
+    driver = Driver()
+    add(driver)
+    reported(driver, "a")
+    driver.do("hook.register", "a", [])
+    assert not registrations.load(driver.connection)["ep_shop"].removed
+    assert groups.protected_floors(driver.connection)
+    refused = driver.do("hook.forget", "ep_shop")
+    assert isinstance(refused, Rejection)
+    assert refused.code == "handler_in_use"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {0: "shop"}, {0: "ep_a.b"}, {0: "ep_other"}, {1: 7}, {2: {}}, {2: "ep_shop"}, {3: None},
+        {3: {"headers": 1.5}}, {4: {"secret_file": []}}, {4: {"secret_file": [[1, None]]}},
+        {4: {"secret_file": [["x" * ENDPOINT_SECRETS_BYTES_MAX, None]]}}, {5: 1},
+    ],
+)  # fmt: skip
+def test_what_is_no_webhook_is_refused(change: dict[int, Any]) -> None:
+    """And changes nothing."""
+    driver = Driver()
+    given = dict(enumerate([*arguments(), None])) | change
+    assert isinstance(driver.do("webhook.add", *given.values()), Rejection)
+    assert webhook_state.load(driver.connection) == []
+    assert registrations.load(driver.connection) == {}
+
+
+def test_a_file_keeps_its_handler() -> None:
+    """A webhook of the cluster does not take its name."""
+    driver = Driver()
+    policy = arguments()[2] | {"type": "in_process"}
+    driver.do("hook.register", "a", [[policy, True, None]])
+    refused = add(driver)
+    assert isinstance(refused, Rejection)
+    assert refused.code == "webhook_exists"
+
+
+# --- what is remembered of requests ---
+
+
+def working(driver: Driver) -> list[Any]:
+    """A member that owns a partition of the webhook, as the beginning of a checkpoint's row."""
+    driver.do("group.join", "hook.ep_shop", "a/1", 10_000)
+    owned = groups.assignments(driver.connection, "a/1")[0]
+    return [owned.partition, owned.token, owned.floor, [], False, 0, [], [], []]
+
+
+def attempt(number: int, **facts: Any) -> list[Any]:
+    return [7, number, 1_000 + number, 12, {"url": URL, "status": 500, **facts}, b"no"]
+
+
+def test_attempts_come_with_checkpoints() -> None:
+    """Once, though a checkpoint whose answer was lost is sent again; the newest are kept."""
+    driver = Driver()
+    add(driver)
+    row = working(driver)
+    for _ in range(2):
+        noted = [attempt(1), attempt(2)]
+        assert driver.do("group.checkpoint", "hook.ep_shop", "a/1", [[*row, noted]], []) == []
+    newest, oldest = attempt_log.page(driver.connection, "ep_shop", None, 10)
+    assert (newest["number"], newest["attempt"], newest["status"]) == (2, 2, 500)
+    assert oldest["duration_ms"] == 12
+    assert "no" not in map(str, newest.values())
+    assert attempt_log.answer(driver.connection, "ep_shop", 2) == b"no"
+    assert attempt_log.answer(driver.connection, "ep_shop", 9) is None
+    many = [attempt(number) for number in range(3, DELIVERIES_KEPT_MAX + 3)]
+    driver.do("group.checkpoint", "hook.ep_shop", "a/1", [[*row, many]], [])
+    count = driver.connection.execute("SELECT count(*) FROM deliveries").get
+    assert count == DELIVERIES_KEPT_MAX
+
+
+def test_an_owner_of_before_adds_nothing() -> None:
+    """What a fenced member says does not count."""
+    driver = Driver()
+    add(driver)
+    row = working(driver)
+    row[1] += 1
+    refused = driver.do("group.checkpoint", "hook.ep_shop", "a/1", [[*row, [attempt(1)]]], [])
+    assert isinstance(refused, Rejection)
+    assert attempt_log.page(driver.connection, "ep_shop", None, 10) == []
+
+
+def test_older_entries_know_neither() -> None:
+    """While a cluster is upgraded, both releases come to the same state."""
+    driver = Driver()
+    driver.do("group.define", "hook.audit", "orders.>", 1, "latest", 0)
+
+    def old(name: str, *given: Any) -> Any:
+        packed = operations.pack(0, 0, name, given)
+        body = operations.seal([packed], driver.wall_ms, driver.elapsed_ms, 8)
+        return driver.apply(bytes((REGULAR,)) + body).results[0]
+
+    assert old("webhook.add", *arguments()).code == "unknown_operation"
+    row = [0, 1, 0, [], False, 0, [], [], [], [attempt(1)]]
+    assert old("group.checkpoint", "hook.audit", "a/1", [row], []).code == "malformed"

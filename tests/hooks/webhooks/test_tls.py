@@ -1,0 +1,52 @@
+"""Webhooks over TLS: the address that was judged is connected to, and the name is still proved."""
+
+from __future__ import annotations
+
+import ssl
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from cluster.security.certs import create_authority, issue
+from cluster.security.identity import Kind
+from hooks.webhooks.address_guard import networks
+from hooks.webhooks.http_client import NotSent, Sender
+from tests.hooks.receiver import LOOPBACK, receiving
+
+
+def serving(folder: Path, host: str) -> ssl.SSLContext:
+    """Of a server with a certificate for a host."""
+    now = datetime.now(UTC)
+    create_authority(folder, "tests", now)
+    issue(folder, "server", kind=Kind.NODE, hosts=(host,), days=1, now=now)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / "server.crt", folder / "server.key")
+    return context
+
+
+@pytest.mark.parametrize(
+    ("host", "trusts", "problem"),
+    [
+        ("localhost", True, None),
+        ("other.example", True, "certificate is not valid for 'localhost'"),
+        ("localhost", False, "certificate verify failed"),
+    ],
+)
+async def test_a_receiver_proves_its_name(
+    host: str, trusts: bool, problem: str | None, tmp_path: Path
+) -> None:
+    """By a certificate of somebody whom this machine trusts; nothing is sent to others."""
+    context = serving(tmp_path, host)
+    trusted = ssl.create_default_context(cafile=str(tmp_path / "ca.crt")) if trusts else None
+    with receiving(tls=context) as receiver:
+        sender = Sender(networks([*LOOPBACK, "::1/128"]), trusted)
+        try:
+            if problem is None:
+                assert (await sender.post(receiver.url, {}, b"{}")).is_taken
+            else:
+                with pytest.raises(NotSent, match=problem):
+                    await sender.post(receiver.url, {}, b"{}")
+        finally:
+            await sender.aclose()
+        assert len(receiver.received) == (problem is None)

@@ -1,0 +1,40 @@
+"""Which readers an event concerns."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from pubsub.reader_index import Interests
+from pubsub.topics import Pattern
+from tests.pubsub.test_topics import patterns, topics
+
+keys = st.text("ab/", max_size=4)
+wants = st.tuples(patterns, keys)
+events = st.lists(st.tuples(topics, st.none() | keys), min_size=1, max_size=8)
+
+
+@given(st.lists(st.tuples(wants, st.booleans()), max_size=12), events)
+def test_each_reader_is_found_once(
+    readers: list[tuple[tuple[str, str], bool]], events: list[tuple[str, str | None]]
+) -> None:
+    """As by asking each of them, also after some have gone."""
+    interests: Interests[int] = Interests()
+    for number, ((pattern, prefix), _) in enumerate(readers):
+        interests.add(number, Pattern(pattern), prefix)
+
+    def check(staying: list[int]) -> None:
+        for topic, key in events:
+            expected = [
+                number
+                for number in staying
+                if Pattern(readers[number][0][0]).matches(topic)
+                and (key or "").startswith(readers[number][0][1])
+            ]
+            assert expected == sorted(interests.concerned(topic, key))
+
+    check([*range(len(readers))])
+    for number, ((pattern, prefix), is_leaving) in enumerate(readers):
+        if is_leaving:
+            interests.remove(number, Pattern(pattern), prefix)
+    check([number for number, (_, is_leaving) in enumerate(readers) if not is_leaving])
