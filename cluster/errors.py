@@ -2,8 +2,9 @@
 
 `DefiniteError`: the request did not happen and never will. `OutcomeUnknown`: it may have happened.
 When in doubt an error is `OutcomeUnknown`. Each class has a stable `kind`, the key of `REGISTRY`;
-docs/errors.md describes each and a test keeps it complete. An exception carries fields and builds
-its message from them; it never carries prose made elsewhere, except details of a refusal.
+docs/reference/errors.md describes each and a test keeps it complete. An exception carries fields
+and builds its message from them; it never carries prose made elsewhere, except details of a
+refusal.
 
 May not: know sockets, trio or how a request travels.
 """
@@ -158,7 +159,7 @@ class Rejected(DefiniteError):
 
 @dataclass(eq=False)
 class Vetoed(DefiniteError):
-    """A veto rule of the cluster forbids it (docs/veto.md)."""
+    """A veto rule of the cluster forbids it (docs/guides/veto.md)."""
 
     kind = "vetoed"
     rule: str
@@ -170,7 +171,7 @@ class Vetoed(DefiniteError):
 
 @dataclass(eq=False)
 class LimitExceeded(DefiniteError):
-    """Something is larger than its limit (docs/limits.md)."""
+    """Something is larger than its limit (docs/reference/limits.md)."""
 
     kind = "limit_exceeded"
     limit: str

@@ -2,8 +2,8 @@
 
 All of these decide what apply accepts, so they are constants, the same on every node of one entry
 version: a limit that differed between two nodes would let their states drift apart. What a node
-offers to its clients is configurable below them (cluster/server/limits.py). docs/limits.md lists
-each one, and a test keeps it complete.
+offers to its clients is configurable below them (cluster/server/limits.py).
+docs/reference/limits.md lists each one, and a test keeps it complete.
 """
 
 from typing import Final

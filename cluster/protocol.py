@@ -1,7 +1,8 @@
 """The native protocol between clients and a node: a stream of msgpack values in each direction.
 
 Greeting, then requests `[id, name, args, meta]` one way, responses `[id, status, value]` the other,
-in any order. docs/protocol.md is the specification; this file is what both ends share of it.
+in any order. docs/reference/protocol.md is the specification; this file is what both ends share of
+it.
 
 May not: do anything but encode and decode. Every decoder is bounded, because its input is a
 stranger's: in bytes, and in the items that an array may claim to have (msgpack reserves memory for
@@ -57,7 +58,7 @@ LOCAL: Final = "local"
 GREETING_BYTES_MAX: Final = 12 * 1024
 GREETING_ITEMS_MAX: Final = 64
 # A frame may claim this many items per array or map: more than the operations of the largest batch
-# (10,000, docs/limits.md), and 128 KiB of pointers reserved for each level of nesting.
+# (10,000, docs/reference/limits.md), and 128 KiB of pointers reserved for each level of nesting.
 REQUEST_ITEMS_MAX: Final = 16_384
 # The items of all arrays and maps of a request, for each operation that a batch may have (and at
 # least 1,000 of those). A publish with all its headers has some 50; each costs every node 50 ns.

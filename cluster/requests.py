@@ -1,8 +1,8 @@
 """Every request of the cluster and every operation of its log: one row each.
 
-The client port, the state machine, the clients and docs/protocol.md all go by this table. A row
-names its function and does not import it: a client asks only what may be repeated, and need not
-load a node for that.
+The client port, the state machine, the clients and docs/reference/protocol.md all go by this table.
+A row names its function and does not import it: a client asks only what may be repeated, and need
+not load a node for that.
 
 Arguments stand in their order as `name`, `name:type` or, where nil or nothing will do, with a `?`.
 The port checks what has a type (cluster/server/arguments.py). The state machine checks the

@@ -207,8 +207,8 @@ class HookContext:
         return event_id(self.cluster_id, self.revision)
 
     def payload(self) -> Any:
-        """The event's payload as plain values (docs/events.md); of a batch the newest one's. Of a
-        job what was submitted: the value, or bytes."""
+        """The event's payload as plain values (docs/reference/events.md); of a batch the newest
+        one's. Of a job what was submitted: the value, or bytes."""
         return self.delivery.payload()
 
     def payloads(self) -> list[dict[str, Any]]:
@@ -267,9 +267,9 @@ def hook(
     """Mark a function, sync or async, as a handler for topics that match `pattern`.
 
     Without a pattern the function only runs when a `[[hooks.handlers]]` table names it. The
-    arguments are the keys of that table (docs/hooks.md), and everything is checked when the node
-    starts, by the same rules; what is not given has the table's default. A misspelt one is told
-    there as well: an error here would take the other functions of the module with it.
+    arguments are the keys of that table (docs/guides/hooks.md), and everything is checked when the
+    node starts, by the same rules; what is not given has the table's default. A misspelt one is
+    told there as well: an error here would take the other functions of the module with it.
     """
     given = dict(locals())
     if callable(pattern):

@@ -1,5 +1,5 @@
-"""docs/client.md is true: its programs run against a node, and have the types that it promises, as
-those of all pages do."""
+"""docs/guides/client.md is true: its programs run against a node, and have the types that it
+promises, as those of all pages do."""
 
 import re
 import subprocess
@@ -11,7 +11,9 @@ import pytest
 from tests.cluster.cli_node import running_node
 
 ROOT = Path(__file__).parents[1]
-PROGRAMS = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "client.md").read_text(), re.DOTALL)
+PROGRAMS = re.findall(
+    r"```python\n(.*?)```", (ROOT / "docs/guides/client.md").read_text(), re.DOTALL
+)
 OTHERS = ("flask", "ca.crt")  # what a test has not got
 OURS = [program for program in PROGRAMS if not any(name in program for name in OTHERS)]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]

@@ -279,7 +279,7 @@ def _dev(folder: Path, lines: list[list[str]], *options: str) -> str:
 
 def test_the_glossary_has_the_words_of_the_house() -> None:
     """Each term has an entry, and none has two."""
-    text = (ROOT / "docs" / "glossary.md").read_text()
+    text = (ROOT / "docs/concepts/glossary.md").read_text()
     heads = [line.split("|")[1] for line in text.splitlines() if line.startswith("| **")]
     entries = [term for head in heads for term in re.findall(r"\*\*([^*]+)\*\*", head)]
     assert [term for term in map(str.strip, TERMS.split(",")) if term not in entries] == []

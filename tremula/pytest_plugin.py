@@ -59,7 +59,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     """A cluster of production nodes on virtual time: `simulated_cluster.run(scenario, hooks=...)`.
 
-    See docs/testing-hooks.md of Tremula.
+    See docs/guides/testing-hooks.md of Tremula.
     """
     from tremula.testing import SimulatedCluster
 

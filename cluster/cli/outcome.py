@@ -40,7 +40,8 @@ class Exit(IntEnum):
 
 class Failure(Exception):
     """A command cannot go on: what is wrong, what to do next, the exit code, and for programs the
-    word to branch on (docs/errors.md). `happened`: what was asked for is done, and not its end."""
+    word to branch on (docs/reference/errors.md). `happened`: what was asked for is done, and not
+    its end."""
 
     def __init__(
         self,
@@ -121,7 +122,7 @@ def report(failure: Failure, out: Output) -> None:
 
 def _hint(error: TremulaError) -> str:
     if isinstance(error, Unreachable) and "TLS" in error.detail:  # so somebody runs there
-        return "--ca (TREMULA_CA) turns TLS on; docs/operations.md says under TLS what it needs."
+        return "--ca (TREMULA_CA) turns TLS on; see TLS in docs/guides/operations.md."
     if isinstance(error, Unreachable):
         return "Is a node running there? `cluster dev` starts a cluster on this machine."
     if isinstance(error, (NoLeader, NoMajority)):
@@ -132,11 +133,11 @@ def _hint(error: TremulaError) -> str:
             "--key-file. On a node's machine its DATA_DIR/operator-token will do."
         )
     if isinstance(error, Forbidden):
-        return "An administrator can add it: `cluster token`; docs/access.md has all grants."
+        return "An administrator can add it: `cluster token`; docs/guides/access.md has all grants."
     if isinstance(error, OutcomeUnknown):
         return "It may have happened: read before you repeat it."
     if isinstance(error, LimitExceeded):
-        return "docs/limits.md says which limits can be raised."
+        return "docs/reference/limits.md says which limits can be raised."
     if isinstance(error, UnknownRequest):
         return "The node may be older than this command: `cluster status` shows versions."
     if isinstance(error, Rejected):

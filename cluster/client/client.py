@@ -84,8 +84,8 @@ class Client(Publishing, Asking, EventStore, Queueing):
         return client
 
     def breaking_glass(self, reason: str) -> Client:
-        """The same client, whose writes no veto rule is asked about (docs/veto.md). That needs a
-        grant of its own, and the log keeps who did it and the reason."""
+        """The same client, whose writes no veto rule is asked about (docs/guides/veto.md). That
+        needs a grant of its own, and the log keeps who did it and the reason."""
         client = self.with_meta()
         client._override = reason
         return client
@@ -112,7 +112,7 @@ class Client(Publishing, Asking, EventStore, Queueing):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """Any request of docs/protocol.md.
+        """Any request of docs/reference/protocol.md.
 
         `trace` is [correlation id, causation id, hops, traceparent]; `identity` see `Dispatcher`.
         """

@@ -52,8 +52,8 @@ class Group:
 
         "partitioned": the members share the partitions, each key is in order with one of them.
         "competing": any member takes the next event, under a lease. Mode and partitions stay for
-        ever; another pattern or other options need a higher `version`. docs/consumers.md describes
-        the options.
+        ever; another pattern or other options need a higher `version`. docs/guides/consumers.md
+        describes the options.
         """
         if backoff is not None:
             steps = [backoff] if isinstance(backoff, str) else backoff

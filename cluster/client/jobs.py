@@ -3,8 +3,8 @@
     job = await client.submit("mail", "send", {"to": "ann@example.org"}, delay="10m")
     result = await job.wait(timeout="1h")
 
-docs/jobs.md describes the options. Working on jobs has files of its own: job_consumer.py is the
-loop, working.py runs functions.
+docs/guides/jobs.md describes the options. Working on jobs has files of its own: job_consumer.py is
+the loop, working.py runs functions.
 """
 
 from __future__ import annotations
@@ -222,7 +222,7 @@ class Queueing(Requesting):
         **options: Unpack[JobOptions],
     ) -> JobHandle:
         """Give a job to a queue. The payload is a value that JSON can hold, or bytes. `timeout` is
-        that of an attempt; docs/jobs.md has the other options."""
+        that of an attempt; docs/guides/jobs.md has the other options."""
         effect = effects.submit(
             queue, name, payload, content_type=content_type, headers=headers, **options
         )
@@ -273,8 +273,8 @@ class Queueing(Requesting):
         """Run a function for each job of a queue, or the one that has the job's name, until the
         program gets SIGTERM or Ctrl-C.
 
-        A function gets the job. Async ones run under trio, others in threads. docs/jobs.md says
-        what follows from how they end.
+        A function gets the job. Async ones run under trio, others in threads. docs/guides/jobs.md
+        says what follows from how they end.
         """
         from cluster.client import job_worker
 

@@ -18,7 +18,7 @@ class ClientOptions:
     # off from its cluster must not eat the whole timeout while another one would answer.
     attempt_timeout_ms: int = 3_000
     # Mutations of this client under way. The cluster remembers the last 512 results per client
-    # (docs/limits.md); half of that leaves room for those that a slow retry holds back.
+    # (docs/reference/limits.md); half of that leaves room for those that a slow retry holds back.
     mutations_in_flight_max: int = 256
     # Requests under way on the connection: the node's own bound, above it only its queue grows.
     requests_in_flight_max: int = 1_024

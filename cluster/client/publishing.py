@@ -55,7 +55,8 @@ class Publishing(Requesting):
     async def publish_batch(
         self, events: Iterable[Effect | Sequence[Any]], **wait: Unpack[Waiting]
     ) -> Written:
-        """All events or none: each an effect `publish(...)`, or a row of docs/protocol.md.
+        """All events or none: each an effect `publish(...)`, or a row of
+        docs/reference/protocol.md.
 
         Returns the revisions of those that are new; `publish_all` says more.
         """

@@ -75,7 +75,7 @@ class Requesting(ABC):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """Any request of docs/protocol.md."""
+        """Any request of docs/reference/protocol.md."""
 
 
 async def wait_for(

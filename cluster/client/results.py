@@ -13,7 +13,7 @@ class Event(events.Event):
     __slots__ = ()
 
     def fields(self) -> dict[str, Any]:
-        """Its payload as plain values with names, as handlers get it (docs/events.md)."""
+        """Its payload as plain values with names, as handlers get it (docs/reference/events.md)."""
         from hooks.events import publisher  # most programs never need the catalogue
 
         return publisher.payload(self)

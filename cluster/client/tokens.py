@@ -3,7 +3,7 @@
     created = await client.tokens.create("ci", ["keys.read:app/", "topics.publish:builds.>"])
     print(created["token"])  # now, and never again
 
-docs/access.md describes grants and roles. Times are in milliseconds since 1970.
+docs/guides/access.md describes grants and roles. Times are in milliseconds since 1970.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
     created["secret"]       # what the receiver verifies with; nobody is told it again
 
 `settings` are the keys of a handler of type webhook, as a file has them: {"timeout": "5s"}.
-docs/webhooks.md describes them.
+docs/guides/webhooks.md describes them.
 """
 
 from __future__ import annotations

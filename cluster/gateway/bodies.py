@@ -1,7 +1,7 @@
 """What the cluster answers, as JSON that any language reads.
 
 Bytes stand as text where they are UTF-8, else in Base64; `NAME_encoding` beside them says which. An
-event has the fields that docs/events.md gives its topic.
+event has the fields that docs/reference/events.md gives its topic.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ T = TypeVar("T")
 PREFIX: Final = "/api/v1"
 STREAM_PATH: Final = f"{PREFIX}/events/stream"
 BREAK_GLASS: Final = b"tremula-break-glass"
-"""With a reason: no veto rule is asked (docs/veto.md)."""
+"""With a reason: no veto rule is asked (docs/guides/veto.md)."""
 INLINE_BODY_BYTES_MAX: Final = 32 * 1024
 """A JSON body up to this size is decoded on the event loop, in at most some 20 ms."""
 

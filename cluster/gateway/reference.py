@@ -58,7 +58,8 @@ GRANTS: Final = {
     "webhook.answer()": "webhooks.answers",
     "webhook.test()": "handlers and webhooks.answers",
 }
-"""Permissions of cluster/requests.py that are no plain grants, as docs/access.md writes them."""
+"""Permissions of cluster/requests.py that are no plain grants, as docs/guides/access.md writes
+them."""
 _WORDS: Final = {"string": "text", "array": "list", "boolean": "true or false"}
 _CODE: Final = re.compile(r"`([^`]+)`")
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
@@ -143,7 +144,7 @@ def _route(route: Route) -> str:
     own = [status for status in openapi.errors_of(route) if str(status) in route.errors.split()]
     needs = f"<code>{escape(grant_of(route))}</code>"
     if route.request.also:
-        needs += "; also the grants for the state behind the name (docs/access.md)"
+        needs += "; also the grants for the state behind the name (docs/guides/access.md)"
     facts = [("answer", _result(route)), ("needs", needs)]
     if own:
         facts.append(("errors", "; ".join(f"{status}: {_meaning(status)}" for status in own)))

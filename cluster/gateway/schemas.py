@@ -134,7 +134,10 @@ _EVENT: Final[dict[str, Schema]] = {
     "correlation_id": {"type": ["string", "integer", "null"]},
     "causation_id": {"type": ["string", "integer", "null"]},
     "traceparent": _TEXT_OR_NULL,
-    "data": {"type": "object", "description": "What events of this topic have: docs/events.md."},
+    "data": {
+        "type": "object",
+        "description": "What events of this topic have: docs/reference/events.md.",
+    },
 }
 
 NAMED: Final[dict[str, Schema]] = {
@@ -188,7 +191,7 @@ NAMED: Final[dict[str, Schema]] = {
             status=_NUMBER, title=TEXT, detail=TEXT, kind_=TEXT, code_=TEXT,
             outcome={"enum": ["did not happen", "unknown"]},
         ),
-        "description": "RFC 9457, with the fields of docs/errors.md.",
+        "description": "RFC 9457, with the fields of docs/reference/errors.md.",
     },
 }  # fmt: skip
 """What is described once and named elsewhere."""

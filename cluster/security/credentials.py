@@ -53,7 +53,9 @@ class Credentials:
         try:
             for problem in credential_problems(self._config):
                 # only a warning: others may know more authorities than this node does
-                yield Finding("certificate", "warning", problem, "See docs/operations.md, TLS.")
+                yield Finding(
+                    "certificate", "warning", problem, "See docs/guides/operations.md, TLS."
+                )
         except CertificateError as error:
             yield Finding("certificate", "problem", str(error), "The node would not start again.")
 

@@ -1,7 +1,7 @@
 """What a request would do, in the form of the events that rules are asked about.
 
 A rule sees what a handler would get if the request was done: the same topics, payloads and fields
-(docs/events.md), before there is an event. Deciding code.
+(docs/reference/events.md), before there is an event. Deciding code.
 """
 
 from __future__ import annotations

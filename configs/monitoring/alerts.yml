@@ -1,4 +1,4 @@
-# Rules for Prometheus: `rule_files: ["alerts.yml"]`. docs/metrics.md says what each metric means.
+# Rules for Prometheus: `rule_files: ["alerts.yml"]`. docs/reference/metrics.md says what each metric means.
 # `severity` is "page" where somebody has to act now, and "ticket" where tomorrow will do.
 groups:
   - name: tremula-nodes

@@ -35,8 +35,8 @@ _MULTIBYTE: Final = re.compile(r"^\.|^\[\^|\\[DsSWuUx]|[^\x00-\x7f]")
 
 
 def regex_weight(pattern: str) -> int:
-    """Return the weight of a condition's pattern (docs/conditions.md). Raises ExpressionError if it
-    is unclear what a counted repetition repeats."""
+    """Return the weight of a condition's pattern (docs/reference/conditions.md). Raises
+    ExpressionError if it is unclear what a counted repetition repeats."""
 
     def weigh(atom: str) -> int:
         classes = sum(len(wide.findall(atom)) * each for wide, each in _CLASS_WEIGHTS)

@@ -21,7 +21,7 @@ JSON: Final = "application/json"
 
 
 class JobOptions(TypedDict, total=False):
-    """What can be said of a job: docs/jobs.md describes each."""
+    """What can be said of a job: docs/guides/jobs.md describes each."""
 
     priority: Literal["critical", "high", "normal", "low"]
     delay: str | None

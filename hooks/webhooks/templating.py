@@ -2,10 +2,10 @@
 
     {"text": "{event.topic}: {json.total}", "details": "{data}"}
 
-A place has the names that conditions use (docs/conditions.md), and `{data.value:100}` is at most so
-many characters of it. A text that is nothing but one place becomes the value itself; within others
-its text is put in. The document was read before anything is put in, so that whatever users have
-written stays a text in it.
+A place has the names that conditions use (docs/reference/conditions.md), and `{data.value:100}` is
+at most so many characters of it. A text that is nothing but one place becomes the value itself;
+within others its text is put in. The document was read before anything is put in, so that whatever
+users have written stays a text in it.
 
 Deciding code.
 """

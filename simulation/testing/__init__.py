@@ -1,4 +1,4 @@
-"""Tests of your own hooks on a simulated cluster, with pytest (docs/testing-hooks.md).
+"""Tests of your own hooks on a simulated cluster, with pytest (docs/guides/testing-hooks.md).
 
     def test_each_order_is_charged_once(simulated_cluster):
         bank = Bank()

@@ -1,4 +1,4 @@
-"""A client as somebody else would write it from docs/protocol.md: bytes in, bytes out."""
+"""A client as somebody else would write it from docs/reference/protocol.md: bytes in, bytes out."""
 
 from __future__ import annotations
 

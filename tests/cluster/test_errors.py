@@ -31,7 +31,7 @@ from cluster.errors import (
 from pubsub.rejection import Rejection
 
 ROOT = Path(__file__).parents[2]
-DOCUMENT = (ROOT / "docs" / "errors.md").read_text()
+DOCUMENT = (ROOT / "docs/reference/errors.md").read_text()
 EXAMPLES = {
     "str": "word",
     "str | None": "word",
@@ -84,7 +84,7 @@ def test_every_error_is_registered() -> None:
 
 @pytest.mark.parametrize("kind", REGISTRY)
 def test_every_error_is_documented_where_it_belongs(kind: str) -> None:
-    """docs/errors.md has the kind under the right outcome, with all of its fields."""
+    """docs/reference/errors.md has the kind under the right outcome, with all of its fields."""
     error = REGISTRY[kind]
     heading = "Definite" if issubclass(error, DefiniteError) else "Unknown outcome"
     row = rows(heading)[kind]
@@ -98,7 +98,7 @@ def test_no_other_error_is_documented() -> None:
 
 
 def test_the_reasons_of_rejections_are_documented() -> None:
-    """Each reason in the source stands in docs/errors.md, and no other does."""
+    """Each reason in the source stands in docs/reference/errors.md, and no other does."""
     assert set(rows("Reasons of a rejection")) == set(rejection_reasons())
 
 

@@ -1,4 +1,5 @@
-"""docs/limits.md lists every fixed limit of the cluster, the log and hooks, with its value."""
+"""docs/reference/limits.md lists every fixed limit of the cluster, the log and hooks, with its
+value."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from cluster import limits as cluster_limits
 from hooks import limits as hooks_limits
 from pubsub import limits as pubsub_limits
 
-PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 UNITS = {"KiB": 1024, "MiB": 1024 * 1024, "bytes": 1, "ms": 1, "": 1}
 NO_LIMITS = ("KIB", "MIB", "DEFAULT_LIMITS")
 

@@ -26,7 +26,7 @@ from tests.cluster.waiting import BOUND_S
 FIRST = "protocol.md"
 PAGES = {
     path.name: path.read_text()
-    for path in sorted((Path(__file__).parents[2] / "docs").glob("protocol*.md"))
+    for path in sorted((Path(__file__).parents[2] / "docs/reference").glob("protocol*.md"))
 }
 DOCUMENT = "".join(PAGES.values())
 IN_PROSE = ("subscribe", "credit", "cancel")

@@ -1,4 +1,4 @@
-"""The configurations of docs/http-proxy.md, with nginx and Caddy themselves."""
+"""The configurations of docs/guides/http-proxy.md, with nginx and Caddy themselves."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.real.ports import free_port_numbers
 from tests.real.processes import ROOT
 
 NAME = "tremula.example.com"
-PAGE = (ROOT / "docs" / "http-proxy.md").read_text()
+PAGE = (ROOT / "docs/guides/http-proxy.md").read_text()
 AROUND = {
     "nginx": """
 user {user}; daemon off; pid {at}/pid; error_log stderr;

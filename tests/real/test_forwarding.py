@@ -170,8 +170,8 @@ async def test_keys_are_mirrored_both_ways(tmp_path: Path) -> None:
 
 
 async def test_a_site_takes_over_and_gives_back(tmp_path: Path) -> None:
-    """As docs/forwarding.md says: late writes of the lost site replace nothing, and it gets what
-    was written meanwhile."""
+    """As docs/guides/forwarding.md says: late writes of the lost site replace nothing, and it gets
+    what was written meanwhile."""
     east = RealCluster(tmp_path / "east", ["e"])
     west = RealCluster(tmp_path / "west", ["w"])
     for node, there in (

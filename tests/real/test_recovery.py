@@ -1,4 +1,5 @@
-"""`cluster node recover` after the loss of a majority, by the steps of docs/operations.md."""
+"""`cluster node recover` after the loss of a majority, by the steps of
+docs/guides/operations.md."""
 
 from __future__ import annotations
 

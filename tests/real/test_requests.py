@@ -15,7 +15,7 @@ from cluster.client.results import Reply
 from tests.real.ports import HOST
 from tests.real.processes import ROOT, RealCluster, eventually
 
-PAGE = ROOT / "docs" / "request-reply.md"
+PAGE = ROOT / "docs/guides/request-reply.md"
 PROGRAM = re.compile(r"```python\n(.*?)```", re.DOTALL)
 
 

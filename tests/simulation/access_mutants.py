@@ -36,7 +36,7 @@ def nodes_do_not_hear_of_changes(patch: pytest.MonkeyPatch) -> None:
         )
         changes = staticmethod(lambda connection: 0)
 
-    patch.setattr(cluster.server.admission, "access", Deaf)
+    patch.setattr(cluster.server.admission, "access_state", Deaf)
 
 
 def a_role_or_grant_is_not_looked_at(patch: pytest.MonkeyPatch) -> None:

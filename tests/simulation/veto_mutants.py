@@ -1,4 +1,4 @@
-"""Bugs planted into the veto rules, at least one for each promise of docs/veto.md."""
+"""Bugs planted into the veto rules, at least one for each promise of docs/guides/veto.md."""
 
 from __future__ import annotations
 

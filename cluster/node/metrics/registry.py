@@ -1,5 +1,5 @@
-"""The metrics of one node, in a registry of its own: /metrics shows these and docs/metrics.md
-describes them (a test compares the two).
+"""The metrics of one node, in a registry of its own: /metrics shows these and
+docs/reference/metrics.md describes them (a test compares the two).
 
 There are two ways in. What happens rarely is counted here (`metrics.strangers.labels(...).inc()`).
 What happens on a hot path is counted by its owner as a plain integer, and asked for when somebody

@@ -1,4 +1,4 @@
-"""Which jobs a queue may deliver, and in which order: the options of docs/jobs.md."""
+"""Which jobs a queue may deliver, and in which order: the options of docs/guides/jobs.md."""
 
 from __future__ import annotations
 

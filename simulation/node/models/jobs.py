@@ -1,4 +1,5 @@
-"""The life of a job as docs/jobs.md describes it: submission, attempts, ends, operator commands."""
+"""The life of a job as docs/guides/jobs.md describes it: submission, attempts, ends, operator
+commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Schedules as docs/schedules.md describes them: which slots fire, when, and what they count."""
+"""Schedules as docs/guides/schedules.md describes them: which slots fire, when, and what they
+count."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Forwarding to another cluster, checked against the promises of docs/forwarding.md.
+"""Forwarding to another cluster, checked against the promises of docs/guides/forwarding.md.
 
 Each transaction there moves the position of a handler. The model derives from the log what the
 transaction must contain: exactly the events or changes between the old and the new position.

@@ -1,4 +1,4 @@
-"""Incoming webhooks at several gateways, checked against the promises of docs/webhooks.md.
+"""Incoming webhooks at several gateways, checked against the promises of docs/guides/webhooks.md.
 
 Senders of every kind repeat their deliveries, and all gateways that are free get the same one at
 the same moment, while nodes die and leaders change. Some requests are forged. The gateway's

@@ -1,7 +1,7 @@
 """An operator who changes the members while faults run: adds nodes, promotes, removes, replaces.
 
-One procedure at a time, each gone through to its end, as docs/operations.md tells people to do it:
-a voter whose disk is lost is removed before its successor is added.
+One procedure at a time, each gone through to its end, as docs/guides/operations.md tells people to
+do it: a voter whose disk is lost is removed before its successor is added.
 """
 
 from __future__ import annotations

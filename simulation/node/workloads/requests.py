@@ -1,4 +1,4 @@
-"""Request and reply while nodes die, checked against the promises of docs/request-reply.md.
+"""Request and reply while nodes die, checked against the promises of docs/guides/request-reply.md.
 
 Clients and a handler compete to reply, often within milliseconds of the deadline. The model finds
 each reply in the committed entries, whose clocks decide which reply was the first one in time.

@@ -1,6 +1,6 @@
 """Veto rules that come and go while nodes fail, and clients that write against them in every way.
 
-The invariants follow docs/veto.md, with the model in veto_model.py:
+The invariants follow docs/guides/veto.md, with the model in veto_model.py:
 
 - What is in the log was allowed at that position, apart from overrides and writes of handlers.
 - Each refusal and each success is correct for some position between the request and its response.

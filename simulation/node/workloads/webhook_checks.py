@@ -1,4 +1,4 @@
-"""The promises of docs/webhooks.md that the recorded requests and the log must keep."""
+"""The promises of docs/guides/webhooks.md that the recorded requests and the log must keep."""
 
 from __future__ import annotations
 

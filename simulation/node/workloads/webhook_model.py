@@ -1,4 +1,5 @@
-"""What docs/webhooks.md says a webhook must send, given what its owner requested and the log.
+"""What docs/guides/webhooks.md says a webhook must send, given what its owner requested and the
+log.
 
 The model calls no code of the product. It has its own patterns, signatures and bodies.
 """

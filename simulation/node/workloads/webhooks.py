@@ -1,4 +1,4 @@
-"""Outgoing webhooks while nodes die, checked against the promises of docs/webhooks.md.
+"""Outgoing webhooks while nodes die, checked against the promises of docs/guides/webhooks.md.
 
 A shop publishes events. Owners create and manage webhooks through the API (`webhook_owner.py`).
 One more webhook is defined in the nodes' files, and its receiver is gone for long again and again.

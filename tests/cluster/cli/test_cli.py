@@ -24,11 +24,11 @@ from cluster.errors import (
 from cluster.security.certs import facts
 from tests.cluster.cli_node import every_command, run
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "cli.md"
+DOCUMENT = Path(__file__).parents[3] / "docs/reference/cli.md"
 
 
 def test_every_command_is_documented() -> None:
-    """docs/cli.md names each command, and no command that does not exist."""
+    """docs/reference/cli.md names each command, and no command that does not exist."""
     text = DOCUMENT.read_text()
     documented = {
         line.split("`")[1].split(" --")[0].split(" [")[0]

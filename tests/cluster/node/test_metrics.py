@@ -8,11 +8,12 @@ import pytest
 from cluster.node.metrics.registry import SAMPLED, NodeMetrics
 
 ROOT = Path(__file__).parents[3]
-DOCUMENT = ROOT / "docs" / "metrics.md"
+DOCUMENT = ROOT / "docs/reference/metrics.md"
 
 
 def test_every_metric_is_documented_and_nothing_else() -> None:
-    """docs/metrics.md has one row for each metric that a node can show, with its labels."""
+    """docs/reference/metrics.md has one row for each metric that a node can show, with its
+    labels."""
     counted = {family.name for family in NodeMetrics().registry.collect()}
     # prometheus_client strips `_total` from the names of its own counters.
     text = DOCUMENT.read_text()

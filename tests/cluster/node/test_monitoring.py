@@ -133,7 +133,7 @@ def test_each_alert_tells_its_trouble_and_no_other() -> None:
 
 def test_the_commands_that_alerts_name_exist() -> None:
     """Whoever is woken up types what the alert says."""
-    document = (FOLDER.parents[1] / "docs" / "cli.md").read_text()
+    document = (FOLDER.parents[1] / "docs/reference/cli.md").read_text()
     named = re.findall(r"`(cluster(?: [a-z-]+)+)", json.dumps(ALERTS))
     assert len(named) > 5
     assert [command for command in named if f"`{command}" not in document] == []

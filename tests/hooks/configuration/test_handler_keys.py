@@ -415,7 +415,7 @@ def test_a_policy_survives_its_registration(table: Mapping[str, Any]) -> None:
 
 def test_the_page_of_hooks_lists_every_key() -> None:
     """With its default, and whether it is part of the registered policy."""
-    page = (FilePath(__file__).parents[3] / "docs" / "hooks.md").read_text()
+    page = (FilePath(__file__).parents[3] / "docs/guides/hooks.md").read_text()
     tables = [[cell.strip() for cell in line.split("|")[1:-1]] for line in page.splitlines()]
     rows = [[cells[0].strip("`"), *cells[1:]] for cells in tables if cells and "`" in cells[0]]
     durations = without_unit(KEYS)  # as which these keys are documented

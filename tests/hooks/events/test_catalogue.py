@@ -9,7 +9,7 @@ from hooks.events.catalogue import CATALOGUE
 from pubsub.events import SYSTEM_TOPICS
 from tests.hooks.events.test_publisher import SYSTEM_DATA
 
-PAGE = Path(__file__).parents[3] / "docs" / "events.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/events.md"
 
 # Version and fields of each type as they were released. Fields are only ever appended, and then
 # the version of the type rises, and that of the catalogue: change all of it here together.
@@ -89,7 +89,8 @@ def test_the_document_has_every_schema() -> None:
 
 
 def test_the_page_is_the_catalogue() -> None:
-    """docs/events.md has a table for each type, with exactly its fields and what they mean."""
+    """docs/reference/events.md has a table for each type, with exactly its fields and what they
+    mean."""
     text = PAGE.read_text()
 
     for event_type in CATALOGUE.values():

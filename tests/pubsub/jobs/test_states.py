@@ -1,4 +1,4 @@
-"""docs/jobs.md draws the table of states that the code has."""
+"""docs/guides/jobs.md draws the table of states that the code has."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pubsub.jobs.states import NAMES, TRANSITIONS
 
-PAGE = Path(__file__).parents[3] / "docs" / "jobs.md"
+PAGE = Path(__file__).parents[3] / "docs/guides/jobs.md"
 
 
 def table() -> str:
