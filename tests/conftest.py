@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+pytest_plugins = ["tests.clocks", "tests.timeouts"]
+
 # How long an example takes says how busy the machine is, and nothing about the code.
 settings.register_profile("tremula", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("tremula")

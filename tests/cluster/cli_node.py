@@ -22,8 +22,8 @@ from cluster.config import NodeConfig, load
 from cluster.logs import NodeLog
 from cluster.node.daemon import RealPorts
 from cluster.node.node import Node
-from tests.cluster.waiting import until
 from tests.real.ports import free_ports
+from tests.waiting import until
 
 START_S = 60.0
 

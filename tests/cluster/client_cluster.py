@@ -19,7 +19,7 @@ from cluster.machine.operations import pack
 from cluster.net.network import Listener, TcpNetwork
 from cluster.server import Server, ServerLimits
 from tests.cluster.fake_node import FakeNode
-from tests.cluster.waiting import BOUND_S, until
+from tests.waiting import TIMEOUT_S, until
 
 QUICK = ClientOptions(
     backoff_s=0.001,
@@ -77,7 +77,7 @@ async def cluster_of(ports: int, limits: ServerLimits | None = None) -> AsyncIte
         for _ in range(ports):
             await cluster.add_port(limits)
         nursery.start_soon(cluster.node.run)
-        with trio.fail_after(BOUND_S):
+        with trio.fail_after(TIMEOUT_S):
             yield cluster
         nursery.cancel_scope.cancel()
 

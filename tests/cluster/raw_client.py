@@ -8,7 +8,7 @@ import msgpack
 import trio
 
 from cluster.net.network import Session
-from tests.cluster.waiting import BOUND_S
+from tests.waiting import TIMEOUT_S
 
 
 class RawClient:
@@ -29,7 +29,7 @@ class RawClient:
 
     async def receive(self) -> Any:
         """The next message; None once the node has closed the connection."""
-        with trio.fail_after(BOUND_S):
+        with trio.fail_after(TIMEOUT_S):
             while True:
                 for message in self._unpacker:
                     return message

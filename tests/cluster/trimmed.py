@@ -1,24 +1,18 @@
-"""Waiting until a rule of retention has done its work on a real node."""
+"""Wait for a retention rule on a real node."""
 
 from typing import Any
 
-import trio
-
-from cluster.client import open_client
-from cluster.config import parse_address
-from tests.cluster.waiting import BOUND_S
+from cluster.client.blocking import open_client
+from tests.waiting import until_sync
 
 
 def wait_until_trimmed(endpoint: str, pattern: str, revision: int) -> dict[str, Any]:
-    """The rule, once it has taken everything of its own up to a revision."""
+    """Return the rule once it has removed its events up to `revision`."""
+    with open_client(endpoint) as client:
 
-    async def wait() -> dict[str, Any]:
-        async with open_client([parse_address(endpoint)]) as client:
-            with trio.fail_after(BOUND_S):
-                while True:
-                    rules = await client.request("retention.list")
-                    rule = next(rule for rule in rules if rule["pattern"] == pattern)
-                    if rule["trimmed_to"] >= revision:
-                        return dict(rule)
+        def trimmed_rule() -> dict[str, Any] | None:
+            rules = client.request("retention.list")
+            rule = next(rule for rule in rules if rule["pattern"] == pattern)
+            return dict(rule) if rule["trimmed_to"] >= revision else None
 
-    return trio.run(wait)
+        return until_sync(trimmed_rule)

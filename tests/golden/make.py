@@ -24,7 +24,8 @@ import trio
 from cluster.client import Client, ClientOptions, open_client
 from cluster.errors import Vetoed
 from cluster.storage.datadir import LOCK
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 LATE_S, LATE_FOR_S = 3600.0, 10.0  # the node's clock is so far behind, for so long
 NAMED_MS = 2_082_758_400_000  # 2036
@@ -130,7 +131,7 @@ async def make_losses(client: Client) -> None:
     async def lost() -> bool:
         return bool((await client.group("careless").describe())["lost"])
 
-    await eventually(lost, "the group has lost events")
+    await until(lost, "the group has lost events")
 
 
 async def make_time(client: Client) -> None:
@@ -141,7 +142,7 @@ async def make_time(client: Client) -> None:
         events, _, _ = await client.read_events(revision)
         return abs(events[0].wall_ms / 1000 - time.time()) < LATE_S / 2
 
-    await eventually(is_right, "the cluster's clock is right")
+    await until(is_right, "the cluster's clock is right")
 
 
 async def make_schedules(client: Client) -> None:
@@ -190,7 +191,7 @@ async def make_failure(client: Client) -> None:
     async def has_failed() -> bool:
         return len(await client.request("hooks.history", ["tell"])) > 2
 
-    await eventually(has_failed, "nobody took the bill")
+    await until(has_failed, "nobody took the bill")
 
 
 async def make_webhook(client: Client) -> None:
@@ -202,7 +203,7 @@ async def make_webhook(client: Client) -> None:
     async def is_remembered() -> bool:
         return bool(await client.webhooks.deliveries("tell"))
 
-    await eventually(is_remembered, "the attempt is written down")
+    await until(is_remembered, "the attempt is written down")
 
 
 async def make_vetoes(client: Client) -> None:

@@ -18,6 +18,7 @@ from hooks.registry import HookContext, Registry, hook
 from pubsub.topics import Pattern
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import definition
+from tests.waiting import until
 
 Body = Callable[[HookContext], Awaitable[Any]]
 
@@ -167,15 +168,10 @@ class Fleet:
             if run.handler == handler and node in (None, run.node)
         ]
 
-    async def until(self, condition: Callable[[], object], seconds: float = 120) -> None:
-        with trio.fail_after(seconds):
-            while not condition():  # noqa: ASYNC110 - on virtual time
-                await trio.sleep(0.01)
-
     async def until_done(self, handler: str, revision: int | None = None) -> None:
         """Wait until the cluster knows that everything was handled."""
         target = self.cluster.revision if revision is None else revision
-        await self.until(lambda: self.cluster.described(handler)["floor"] >= target)
+        await until(lambda: self.cluster.described(handler)["floor"] >= target)
 
 
 @asynccontextmanager

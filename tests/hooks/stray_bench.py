@@ -10,8 +10,9 @@ import trio
 
 from hooks.handlers.orphans import Strays
 from hooks.handlers.shell import ShellRunner
-from tests.hooks.waiting import is_alive, until
+from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition
+from tests.waiting import until
 
 DAEMON = Path(__file__).parents[1] / "real" / "daemon.py"
 

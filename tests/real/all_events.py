@@ -26,7 +26,8 @@ from hooks.events.catalogue import CATALOGUE, TRIGGERED, TRIGGERED_TOPIC_HEADER
 from hooks.events.publisher import payload
 from pubsub.events import Event
 from tests.real import membership
-from tests.real.processes import NAMES, RealCluster, RealNode, eventually
+from tests.real.processes import NAMES, RealCluster, RealNode
+from tests.waiting import until
 
 Facts = Mapping[str, Any]
 
@@ -206,7 +207,7 @@ class Story:
             ]
             return found[-1] if len(found) >= count else None
 
-        return await eventually(ask, f"{topic} is in the log")
+        return await until(ask, f"{topic} is in the log")
 
     async def reloaded(self, node: RealNode, after: int) -> None:
         """Wait until a node says that it runs what its file says."""
@@ -239,7 +240,7 @@ class Story:
             rows = {row["handler"]: row for row in await self.client.hooks.metrics()}
             return all(rows[handler]["lag"] == 0 for handler in handlers)
 
-        await eventually(ask, "nothing is left to do")
+        await until(ask, "nothing is left to do")
 
     # --- what happens ---
 
@@ -413,7 +414,7 @@ class Story:
         async def ask() -> bool:
             return all(self.file_shows(file, name, text) == is_there for name in names)
 
-        await eventually(ask, f"{file} {'shows' if is_there else 'does not show'} {text}")
+        await until(ask, f"{file} {'shows' if is_there else 'does not show'} {text}")
 
     def file_shows(self, file: str, node: str, text: str) -> bool:
         """Whether a node's file has a name in it."""

@@ -15,7 +15,7 @@ import trio
 
 from cluster.client import Client
 from cluster.errors import TremulaError
-from tests.real.processes import BOUND_S, eventually
+from tests.waiting import TIMEOUT_S, until
 
 PREFIX: Final = "load/"
 PAUSE_S: Final = 0.01  # a refused writer does not spin
@@ -48,14 +48,14 @@ class Load:
             except TremulaError:
                 await trio.sleep(PAUSE_S)
 
-    async def more(self, count: int, bound_s: float = BOUND_S) -> None:
+    async def more(self, count: int, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until `count` more writes have been acknowledged."""
         goal = self.count + count
 
         async def ask() -> bool:
             return self.count >= goal
 
-        await eventually(ask, f"{count} more writes are acknowledged", bound_s)
+        await until(ask, f"{count} more writes are acknowledged", timeout_s=timeout_s)
 
     async def verify(self) -> None:
         """Read the whole log, and hold it against what was acknowledged."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 from cluster.client import Client
 from cluster.errors import Rejected
 from tests.real.ports import HOST
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 # What passes by itself while a node starts, catches up or is elected.
 FOR_NOW = ("member_unreachable", "member_lags", "membership_change_pending")
@@ -18,7 +19,7 @@ async def outsider(cluster: RealCluster, label: str) -> None:
         status = await cluster.status(label)
         return status is not None and str(status["problem"]).startswith("not a member")
 
-    await eventually(ask, f"{label} knows that it is no member")
+    await until(ask, f"{label} knows that it is no member")
 
 
 async def add_learner(cluster: RealCluster, client: Client, label: str) -> None:
@@ -53,4 +54,4 @@ async def _change(client: Client, request: str, args: list[str]) -> None:
             raise
         return True
 
-    await eventually(ask, f"{request} {args[0]}")
+    await until(ask, f"{request} {args[0]}")

@@ -16,13 +16,13 @@ import signal
 import ssl
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -34,30 +34,14 @@ from cluster.security.certs import create_authority, issue
 from cluster.security.identity import Kind
 from cluster.security.tls import client_context
 from tests.real.ports import HOST, Ports, free_ports
+from tests.waiting import TIMEOUT_S, until
 
 ROOT: Final = Path(__file__).parents[2]
 NAMES: Final = ("a", "b", "c")
 CLIENT: Final = "tests"
 CERTIFICATE_DAYS: Final = 7
-READY_S: Final = 90.0  # ends what hangs; three interpreters that start take long on a busy machine
-BOUND_S: Final = 90.0
 PROBE_MS: Final = 1_000
-POLL_S: Final = 0.02
 LOG_TAIL_LINES: Final = 30
-
-T = TypeVar("T")
-
-
-async def eventually(
-    ask: Callable[[], Awaitable[T | None]], what: str, bound_s: float = BOUND_S
-) -> T:
-    """Ask until the answer is true and return it; AssertionError naming `what` after the bound."""
-    with trio.move_on_after(bound_s):
-        while True:
-            if found := await ask():
-                return found
-            await trio.sleep(POLL_S)
-    raise AssertionError(f"not within {bound_s:.0f} s: {what}")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -121,13 +105,13 @@ class RealNode:
                 start_new_session=True,  # Ctrl-C is for the tests, which end their nodes in order
             )
 
-    async def ended(self, bound_s: float = BOUND_S) -> int:
+    async def ended(self, timeout_s: float = TIMEOUT_S) -> int:
         """Wait until the process has ended; returns its exit code."""
         assert self.process is not None, f"{self.label} was never started"
         self.may_end = True
-        with trio.move_on_after(bound_s):
+        with trio.move_on_after(timeout_s):
             return await self.process.wait()
-        raise AssertionError(f"{self.label} did not end within {bound_s:.0f} s\n{self.tail()}")
+        raise AssertionError(f"{self.label} did not end within {timeout_s:.0f} s\n{self.tail()}")
 
     def send(self, number: signal.Signals) -> None:
         """Signal the process, if it still runs."""
@@ -240,7 +224,7 @@ class RealCluster:
             await self.nodes[label].start()
         await self.ready(*labels)
 
-    async def ready(self, *labels: str, bound_s: float = READY_S) -> None:
+    async def ready(self, *labels: str, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until /readyz of each says so; a node that ends first fails at once."""
         for label in labels:
             node = self.nodes[label]
@@ -249,7 +233,7 @@ class RealCluster:
                 assert node.running, f"{node.label} ended instead of being ready\n{node.tail()}"
                 return await is_ready(Address(HOST, node.ports.http))
 
-            await eventually(ask, f"{label} is ready", bound_s)
+            await until(ask, f"{label} is ready", timeout_s=timeout_s)
 
     async def stop(self, label: str) -> int:
         """SIGTERM, and wait; returns the exit code."""
@@ -303,7 +287,7 @@ class RealCluster:
         except TremulaError:
             return None
 
-    async def leader(self, *, other_than: str | None = None, bound_s: float = BOUND_S) -> str:
+    async def leader(self, *, other_than: str | None = None, timeout_s: float = TIMEOUT_S) -> str:
         """Wait until some node leads and says so itself; returns its label."""
 
         async def ask() -> str | None:
@@ -314,9 +298,9 @@ class RealCluster:
             return None
 
         but = f" other than {other_than}" if other_than else ""
-        return await eventually(ask, f"there is a leader{but}", bound_s)
+        return await until(ask, f"there is a leader{but}", timeout_s=timeout_s)
 
-    async def same_state(self, *labels: str, bound_s: float = BOUND_S) -> dict[str, Any]:
+    async def same_state(self, *labels: str, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         """Wait until all answer at one applied index, and compare their digests; returns one."""
 
         async def ask() -> list[dict[str, Any]] | None:
@@ -325,24 +309,24 @@ class RealCluster:
             indexes = {status["applied_index"] for status in answers}
             return answers if len(answers) == len(found) and len(indexes) == 1 else None
 
-        answers = await eventually(ask, "all nodes are at one applied index", bound_s)
+        answers = await until(ask, "all nodes are at one applied index", timeout_s=timeout_s)
         digests = {status["node"]: status["digest"] for status in answers}
         assert len(set(digests.values())) == 1, f"the states differ: {digests}"
         return answers[0]
 
-    async def logged(self, label: str, text: str, bound_s: float = BOUND_S) -> None:
+    async def logged(self, label: str, text: str, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until a node's log holds `text`."""
 
         async def ask() -> bool:
             return text in self.nodes[label].log()
 
-        await eventually(ask, f"{label} logs {text!r}", bound_s)
+        await until(ask, f"{label} logs {text!r}", timeout_s=timeout_s)
 
     async def cli(
         self, *arguments: str, via: Iterable[str] = ()
     ) -> subprocess.CompletedProcess[str]:
         """Run `cluster ARGUMENTS` as a user would, against these nodes or all."""
-        with trio.fail_after(BOUND_S):
+        with trio.fail_after(TIMEOUT_S):
             done = await trio.run_process(
                 [sys.executable, "-m", "cluster.cli", *arguments],
                 env=self.cli_environment(via),

@@ -25,11 +25,12 @@ from cluster.client.effects import submit
 from cluster.client.jobs import JobHandle
 from tests.real.job_runner import BEGUN, HASHED, QUEUE, REFUSED
 from tests.real.job_workers import Note, Relay, Workers, open_relay
-from tests.real.processes import BOUND_S, RealCluster, eventually
+from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof.command import run_proof
 from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
+from tests.waiting import TIMEOUT_S, until
 
 WORKERS: Final = 4
 LEASE: Final = "3s"
@@ -216,7 +217,7 @@ class _Course:
                 bar.show(ended := await self._ended())
                 return ended == len(self.jobs)
 
-            await eventually(ask, "all jobs are over", BOUND_S + options.jobs / 200)
+            await until(ask, "all jobs are over", timeout_s=TIMEOUT_S + options.jobs / 200)
         self.seconds = trio.current_time() - began
 
     async def _ended(self) -> int:
@@ -251,7 +252,7 @@ class _Course:
 
     async def _all_claim(self, processes: Iterable[trio.Process]) -> None:
         before = {process: self._workers.begun(process) for process in processes}
-        with trio.move_on_after(BOUND_S):
+        with trio.move_on_after(TIMEOUT_S):
             while idle := [
                 each for each, runs in before.items() if self._workers.begun(each) <= runs
             ]:
@@ -261,7 +262,7 @@ class _Course:
                 await trio.sleep(0.02)
             return
         raise AssertionError(
-            f"workers {[each.pid for each in idle]} claimed nothing in {BOUND_S} s"
+            f"workers {[each.pid for each in idle]} claimed nothing in {TIMEOUT_S} s"
         )
 
 

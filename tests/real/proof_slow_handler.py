@@ -20,7 +20,8 @@ from typing import Final, NamedTuple
 import trio
 
 from cluster.client import Client
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 WRITERS: Final = 4
 KEYS: Final = 40
@@ -120,7 +121,7 @@ async def _until_lag(client: Client, lag: int) -> None:
     async def ask() -> bool:
         return await _lag(client) == lag
 
-    await eventually(ask, f"the handler has a lag of {lag}", BOUND_S)
+    await until(ask, f"the handler has a lag of {lag}", timeout_s=BOUND_S)
 
 
 def main() -> None:

@@ -20,12 +20,13 @@ import typer
 from cluster.bench.receiver import receive
 from cluster.client import Client
 from cluster.client.effects import publish
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof.command import run_proof
 from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
 from tests.real.proof_groups.memory import MIB, Memory
+from tests.waiting import until
 
 TOPIC: Final = "bills.sent"
 HANDLER: Final = "tell"
@@ -115,7 +116,7 @@ async def prove(folder: Path, options: Options, bars: Bars) -> Outcome:
                     bar.show(len(receiver.arrived))
                     return await completed(client) >= options.events
 
-                await eventually(is_over, "all events arrived", 120 + options.events / 50)
+                await until(is_over, "all events arrived", timeout_s=120 + options.events / 50)
             seconds = trio.current_time() - began
             (row,) = await client.hooks.metrics(HANDLER)
             state = await cluster.same_state(*cluster.nodes)

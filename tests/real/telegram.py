@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Condition, Thread
 from typing import Any, Final
 
-from tests.real.processes import eventually
+from tests.waiting import until
 
 TOKEN: Final = "123:abc"
 CHAT: Final = 7
@@ -55,7 +55,7 @@ class Telegram(ThreadingHTTPServer):
         async def ask() -> bool:
             return text in self.said
 
-        await eventually(ask, f"the bot says {text!r}")
+        await until(ask, f"the bot says {text!r}")
 
     def answer(self, method: str, arguments: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         """Status and body for a request."""

@@ -22,8 +22,9 @@ import pytest
 import trio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tests.real.processes import ROOT, eventually
+from tests.real.processes import ROOT
 from tests.real.telegram import CHAT, LONGEST_TEXT, TOKEN, telegram
+from tests.waiting import until
 
 EXAMPLES = ROOT / "examples"
 COMMAND_S = 60
@@ -73,7 +74,7 @@ class Application:
                 assert process.poll() is None, self.output.read_text()
                 return "Dashboard:" in self.output.read_text()
 
-            await eventually(ready, "it runs")
+            await until(ready, "it runs")
             yield
         finally:
             with trio.CancelScope(shield=True):
@@ -95,7 +96,7 @@ class Application:
                 return True
             return False
 
-        await eventually(gone, "nothing of it is left")
+        await until(gone, "nothing of it is left")
 
     async def does(self, line: str) -> str:
         """Run a line of its page; what it prints."""
@@ -122,7 +123,7 @@ class Application:
         async def ask() -> bool:
             return text in self.output.read_text()
 
-        await eventually(ask, f"the terminal shows {text!r}")
+        await until(ask, f"the terminal shows {text!r}")
 
     async def comes_to(self, line: str, text: str) -> None:
         """Wait until a command prints a text."""
@@ -130,7 +131,7 @@ class Application:
         async def ask() -> bool:
             return text in await self.do(line)
 
-        await eventually(ask, f"{line} prints {text!r}")
+        await until(ask, f"{line} prints {text!r}")
 
 
 def test_the_page_of_examples_has_each() -> None:

@@ -17,7 +17,8 @@ from cluster.client import Client, ClientOptions, open_client
 from cluster.errors import Forbidden, Unauthorized
 from tests.cluster.cli_node import Ran, run
 from tests.real.ports import HOST, free_port_numbers
-from tests.real.processes import CLIENT, RealCluster, eventually
+from tests.real.processes import CLIENT, RealCluster
+from tests.waiting import until
 
 HOOKS = '[hooks]\nmodules = ["copying"]\n'
 FORWARD = """
@@ -99,7 +100,7 @@ async def test_a_certificate_alone_grants_nothing_once_its_role_is_none(tmp_path
             source = RealCluster(tmp_path / "source", ("c",), settings=forward)
             async with source, source.client() as publisher:
                 await publisher.publish("orders.created", b"1")
-                await eventually(partial(client.get, "copied"), "both handlers ran")
+                await until(partial(client.get, "copied"), "both handlers ran")
             audit = await client.query_events(pattern="hooks.audit.changed")
             last = audit.events[-1]
             assert (last.actor, *last.data[1:3]) == (CLIENT, "certificate_role.set", "none")

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from cluster.client import Client
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 HOUR_S = 3600.0
 TTL_MS = 2_000
@@ -48,7 +49,7 @@ async def lead(cluster: RealCluster, label: str) -> None:
     async def ask() -> bool:
         return await cluster.leader() == label
 
-    await eventually(ask, f"{label} leads")
+    await until(ask, f"{label} leads")
 
 
 async def expires(client: Client, key: str) -> None:
@@ -59,5 +60,5 @@ async def expires(client: Client, key: str) -> None:
     async def gone() -> bool:
         return await client.get(key) is None
 
-    await eventually(gone, f"{key} has expired")
+    await until(gone, f"{key} has expired")
     assert time.monotonic() - before >= TTL_MS / 1000

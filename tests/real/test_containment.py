@@ -14,9 +14,10 @@ import pytest
 from cluster.client import Client
 from cluster.errors import Rejected
 from pubsub.limits import EFFECT_HOPS_MAX
-from tests.hooks.waiting import is_alive
+from tests.hooks.process_state import is_alive
 from tests.real.harmful_handlers import GIANT_BYTES, PATIENT_MS, TIMEOUT_MS
-from tests.real.processes import ROOT, RealCluster, eventually
+from tests.real.processes import ROOT, RealCluster
+from tests.waiting import until
 
 DAEMON = Path(__file__).with_name("daemon.py")
 SETTINGS = """
@@ -99,7 +100,7 @@ async def letter_of(client: Client, handler: str) -> str:
         except Rejected:  # the node has only just started: its handlers have no groups yet
             return []
 
-    (letter,) = await eventually(ask, f"{handler} gives up")
+    (letter,) = await until(ask, f"{handler} gives up")
     return str(letter["error"])
 
 
@@ -110,7 +111,7 @@ async def others_go_on(client: Client, key: str) -> None:
     async def ask() -> object:
         return await client.get(f"good/{key}")
 
-    await eventually(ask, "the good handler handles its event")
+    await until(ask, "the good handler handles its event")
 
 
 def children(pid: int) -> list[int]:
@@ -194,7 +195,7 @@ async def test_a_daemon_is_found_and_killed(tmp_path: Path) -> None:
                 pid = number_in(note)
                 return pid is not None and not is_alive(pid)
 
-            await eventually(gone, f"the daemon of {name} is gone")
+            await until(gone, f"the daemon of {name} is gone")
         log = cluster.nodes["a"].log()
         assert log.count("a process that a handler left behind is killed") >= 2
         assert "handler=daemon" in log
@@ -223,7 +224,7 @@ async def shows(path: Path, text: str) -> None:
     async def ask() -> bool:
         return text in text_of(path)
 
-    await eventually(ask, f"{path.name} shows {text!r}")
+    await until(ask, f"{path.name} shows {text!r}")
 
 
 def text_of(path: Path) -> str:
@@ -267,7 +268,7 @@ async def ended(client: Client, handler: str) -> dict[str, Any]:
         (row,) = [row for row in rows if row["handler"] == handler]
         return row if row["completed"] + row["dead_letters"] == 1 else None
 
-    return await eventually(ask, f"{handler} ends its event")
+    return await until(ask, f"{handler} ends its event")
 
 
 async def only_hosts_are_left(cluster: RealCluster) -> None:
@@ -277,7 +278,7 @@ async def only_hosts_are_left(cluster: RealCluster) -> None:
         below = [command_of(pid) for pid in children(cluster.nodes["a"].pid)]
         return all("hooks.handlers.host_main" in command for command in below)
 
-    await eventually(ask, "only handler hosts are left")
+    await until(ask, "only handler hosts are left")
 
 
 def number_in(note: Path) -> int | None:

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from cluster.client import Client
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 SETTINGS = """
 [limits.hooks]
@@ -58,7 +59,7 @@ async def until_members(client: Client, handler: str, count: int) -> None:
         rows = {row["handler"]: row for row in await client.hooks.list()}
         return handler in rows and bool(rows[handler]["members"] == count)
 
-    await eventually(ask, f"{count} members of {handler}")
+    await until(ask, f"{count} members of {handler}")
 
 
 async def explained(
@@ -76,4 +77,4 @@ async def explained(
         (row,) = json.loads(ran.stdout)["handlers"]
         return row if row["stage"] == stage else None
 
-    return await eventually(ask, f"event {revision} is {stage}")
+    return await until(ask, f"event {revision} is {stage}")

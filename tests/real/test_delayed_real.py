@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 EVENTS = 300
 LAST_DUE_MS = 4_000
@@ -30,7 +31,7 @@ async def test_a_killed_leader_loses_and_repeats_no_delayed_event(tmp_path: Path
             async def nothing_waits() -> bool:
                 return not (await client.delayed_events())[0]
 
-            await eventually(nothing_waits, "every delayed event comes out")
+            await until(nothing_waits, "every delayed event comes out")
             events, _, _ = await client.read_events(1, pattern="late")
             assert len(events) == EVENTS
             assert sorted(int(event.data[0]) for event in events) == list(range(EVENTS))

@@ -34,8 +34,8 @@ async def test_a_node_serves_as_many_clients_as_its_files_allow(tmp_path: Path) 
         refusals = [greeting[2] for each in clients if (greeting := await each.greet())[1] == 0]
         assert 0 < len(refusals) < CLIENTS
         assert {error[1] for error in refusals} == {"overloaded"}
-        until = trio.current_time() + WRITING_S
-        while trio.current_time() < until:
+        deadline = trio.current_time() + WRITING_S
+        while trio.current_time() < deadline:
             await client.put("key", b"value")
             await trio.sleep(0.05)
         (finding,) = [

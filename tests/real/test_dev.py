@@ -17,7 +17,7 @@ import trio
 
 from cluster.cli.dev_file import DevCluster, note_path, read_note
 from cluster.cli.dev_nodes import prepare
-from tests.real.processes import eventually
+from tests.waiting import until
 
 CLUSTER = (sys.executable, "-P", "-m", "cluster.cli")
 START_S = 120.0
@@ -152,12 +152,12 @@ async def test_dev_is_found_follows_events_and_stops_on_sigint(tmp_path: Path) -
             stderr=stream,
         )
     try:
-        found = await eventually(partial(_noted, process, note), "the note of the cluster")
+        found = await until(partial(_noted, process, note), "the note of the cluster")
         put = await trio.to_thread.run_sync(_run, tmp_path, "kv", "put", "greeting", "hello")
         assert put.returncode == 0, put.stderr
-        await eventually(partial(_shows, output, "write_committed  greeting"), "the event")
+        await until(partial(_shows, output, "write_committed  greeting"), "the event")
         (dashboard,) = re.findall(r"Dashboard: (\S+)", _read(output))
-        page = await eventually(partial(_page, dashboard), "the dashboard")
+        page = await until(partial(_page, dashboard), "the dashboard")
         assert "<title>Tremula</title>" in page
         second = await trio.to_thread.run_sync(_run, tmp_path, "dev")
         assert (second.returncode, "runs already" in second.stderr) == (1, True)
@@ -196,10 +196,10 @@ async def test_nodes_end_with_dev(tmp_path: Path, terminal: tuple[str, ...]) -> 
         stderr=subprocess.DEVNULL,
     )
     try:
-        found = await eventually(partial(_noted, process, note), "the note of the cluster")
+        found = await until(partial(_noted, process, note), "the note of the cluster")
     finally:
         process.kill()
         await process.wait()
     for name in ("a", "b", "c"):
-        await eventually(partial(_shows, tmp_path / "data" / f"{name}.log", " stopped"), "its end")
-    await eventually(partial(_is_gone, found.pid), "the end of `cluster dev`")
+        await until(partial(_shows, tmp_path / "data" / f"{name}.log", " stopped"), "its end")
+    await until(partial(_is_gone, found.pid), "the end of `cluster dev`")

@@ -13,8 +13,9 @@ from cluster.client import Client
 from cluster.errors import DiskFull, NoLeader, Overloaded, Timeout
 from tests.real.load import open_load
 from tests.real.membership import add_learner, outsider, promote, remove
-from tests.real.processes import NAMES, RealCluster, eventually
+from tests.real.processes import NAMES, RealCluster
 from tests.real.small_disk import DISK_BYTES, small_disk
+from tests.waiting import until
 
 NEEDLE = b"N" * 300
 RECOVERY = ("remove the node", "add it again")
@@ -69,7 +70,7 @@ async def test_flipped_byte_in_a_page_is_never_served(tmp_path: Path) -> None:
                 return False
             raise AssertionError(f"served {entry}")
 
-        await eventually(ask, "c notices and stops")
+        await until(ask, "c notices and stops")
         assert await node.ended() == 1
         assert "state.db is corrupt" in " ".join(node.log().split()), node.tail()
         assert await client.put("x", b"1") > 0
@@ -209,7 +210,7 @@ async def test_disks_of_one_size_end_no_node(tmp_path: Path) -> None:
                 except DiskFull:
                     return False
 
-            await eventually(takes, "writes are taken again")
+            await until(takes, "writes are taken again")
             assert all(node.running for node in cluster.nodes.values())
 
 
@@ -259,7 +260,7 @@ async def caught_up(cluster: RealCluster, client: Client, label: str) -> None:
         status = await cluster.status(label)
         return status is not None and status["revision"] >= revision
 
-    await eventually(ask, f"{label} has applied revision {revision}")
+    await until(ask, f"{label} has applied revision {revision}")
 
 
 async def marked(cluster: RealCluster, label: str) -> None:
@@ -271,4 +272,4 @@ async def marked(cluster: RealCluster, label: str) -> None:
         mark = (cluster.nodes[label].data_dir / "raft.mark").read_text()
         return any(word == str(status["applied_index"]) for word in mark.split())
 
-    await eventually(ask, f"the mark of {label} has followed")
+    await until(ask, f"the mark of {label} has followed")

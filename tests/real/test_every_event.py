@@ -12,7 +12,8 @@ from cluster.errors import Rejected
 from hooks.control.stage import Row, merge
 from hooks.events.catalogue import CATALOGUE
 from tests.real.all_events import Story, reload, settings
-from tests.real.processes import NAMES, eventually
+from tests.real.processes import NAMES
+from tests.waiting import until
 
 WRITERS = ("python", "command")  # of deeds
 LEADING = ("python-leading", "command-leading")
@@ -126,7 +127,7 @@ async def held_by(
 
         for revision in sorted(revision for revision in story.events if revision > began):
             await look(revision)
-        await eventually(newest, "the newest event is debounced: the others are coalesced")
+        await until(newest, "the newest event is debounced: the others are coalesced")
     return held
 
 
@@ -148,7 +149,7 @@ async def all_noted(story: Story, handlers: Iterable[str]) -> None:
         async def ask(handler: str = handler) -> bool:
             return {deed.revision for deed in story.deeds(handler)} >= {*story.events}
 
-        await eventually(ask, f"{handler} has had every event")
+        await until(ask, f"{handler} has had every event")
         deeds = [deed for deed in story.deeds(handler) if deed.revision <= story.newest]
         noted = {deed.revision: (deed.topic, deed.triggered) for deed in deeds}
         assert noted == story.expected(), handler

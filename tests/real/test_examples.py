@@ -8,7 +8,8 @@ import shutil
 from pathlib import Path
 
 from cluster.client import Client
-from tests.real.processes import ROOT, RealCluster, eventually
+from tests.real.processes import ROOT, RealCluster
+from tests.waiting import until
 
 EXAMPLES = ROOT / "configs" / "examples"
 NAMES = (
@@ -72,7 +73,7 @@ async def leader_notified(cluster: RealCluster, places: dict[str, Path]) -> None
         lines = [line for path in found if path.exists() for line in path.read_text().splitlines()]
         return [line for line in lines if f'"new_leader": "{leader}"' in line]
 
-    assert len(await eventually(ask, "the election of the new leader is told")) == 1
+    assert len(await until(ask, "the election of the new leader is told")) == 1
 
 
 async def pages_forgotten(client: Client, places: dict[str, Path]) -> None:
@@ -85,7 +86,7 @@ async def pages_forgotten(client: Client, places: dict[str, Path]) -> None:
     async def ask() -> bool:
         return not any((place / "cache" / "about").exists() for place in places.values())
 
-    await eventually(ask, "the cached page is gone on every node")
+    await until(ask, "the cached page is gone on every node")
     assert all((place / "cache" / "news").exists() for place in places.values())
 
 
@@ -117,7 +118,7 @@ async def orders_exported(client: Client, places: dict[str, Path]) -> None:
         sizes = [len(json.loads(path.read_text())) for path in found if path.exists()]
         return max(sizes, default=0) == ORDERS
 
-    await eventually(ask, "all orders are exported")
+    await until(ask, "all orders are exported")
     rows = {row["handler"]: row for row in await client.request("hooks.metrics")}
     assert rows["export_orders"]["completed"] >= 1
 
@@ -133,12 +134,12 @@ async def night_exported(client: Client, places: dict[str, Path]) -> None:
     assert (await client.schedules.info("nightly-export"))["files"] == sorted(places)
     await client.queue("exports").define(backoff=["100ms"])
     await client.schedules.run("nightly-export")
-    (mail,) = await eventually(lambda: has("mails"), "the failure is told")
+    (mail,) = await until(lambda: has("mails"), "the failure is told")
     assert json.loads(mail)["data"]["attempt"] == 5
     for place in places.values():
         (place / "data").write_text("rows\n")
     await client.schedules.run("nightly-export")
-    assert await eventually(lambda: has("export"), "there is an export") == ["rows\n"]
+    assert await until(lambda: has("export"), "there is an export") == ["rows\n"]
 
 
 async def everything_audited(client: Client, places: dict[str, Path]) -> None:
@@ -148,7 +149,7 @@ async def everything_audited(client: Client, places: dict[str, Path]) -> None:
     async def ask() -> bool:
         return all(audited(place)[-1:] >= [newest] for place in places.values())
 
-    await eventually(ask, "the last write is audited everywhere")
+    await until(ask, "the last write is audited everywhere")
     for place in places.values():
         revisions = audited(place)
         assert revisions == list(range(revisions[0], revisions[-1] + 1))
@@ -167,4 +168,4 @@ async def on_every_node(places: dict[str, Path], file: str, text: str, there: bo
     async def ask() -> bool:
         return all((path.exists() and text in path.read_text()) == there for path in files)
 
-    await eventually(ask, f"{file} {'has' if there else 'has no'} {text!r} on every node")
+    await until(ask, f"{file} {'has' if there else 'has no'} {text!r} on every node")

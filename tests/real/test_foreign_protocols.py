@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from tests.real.ports import HOST
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 RUBBISH = {
     "noise": bytes(range(256)) * 64,
@@ -53,7 +54,7 @@ async def counted(http: int, port: str) -> None:
         lines = [line for line in page.splitlines() if line.startswith("tremula_strangers_total{")]
         return any(f'port="{port}"' in line for line in lines)
 
-    await eventually(ask, f"strangers on the {port} port are counted")
+    await until(ask, f"strangers on the {port} port are counted")
 
 
 async def get(port: int, path: str) -> str:

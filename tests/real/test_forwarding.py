@@ -9,7 +9,8 @@ from pathlib import Path
 
 from cluster.access.operator_token import token_of
 from cluster.client import Client, ClientOptions, Entry, open_client
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 EVENTS = 600
 HANDLER = """
@@ -45,7 +46,7 @@ async def test_two_clusters_have_each_event_once(tmp_path: Path) -> None:
             async def ask(client: Client = client) -> bool:
                 return len(await payloads(client)) >= EVENTS
 
-            await eventually(ask, "all events on both sides")
+            await until(ask, "all events on both sides")
             assert Counter(await payloads(client)) == wanted
 
 
@@ -72,9 +73,9 @@ async def test_three_clusters_that_all_forward_to_each_other(tmp_path: Path) -> 
         async def is_idle() -> bool:
             return not [1 for one in clients for each in await one.hooks.list() if each["lag"]]
 
-        await eventually(are_there, "all events everywhere")
+        await until(are_there, "all events everywhere")
         for _ in clients:  # the last copies may still be on their way
-            await eventually(is_idle, "nothing is under way")
+            await until(is_idle, "nothing is under way")
         for client in clients:
             assert sorted(map(int, await payloads(client))) == list(range(60))
 
@@ -109,7 +110,7 @@ async def test_a_token_needs_no_more_than_its_page_says(tmp_path: Path) -> None:
                     page = await owner.read_events(1, pattern="shop.>")
                     return [event.topic for event in page.events] == ["shop.orders.created"]
 
-                await eventually(arrived, "the event with its new topic")
+                await until(arrived, "the event with its new topic")
                 await same(client, owner, 1)
 
 
@@ -220,7 +221,7 @@ async def same(one: Client, other: Client, number: int) -> None:
         ]
         return found[0] == found[1] and len(found[0]) == number
 
-    await eventually(ask, f"both have the same {number} keys")
+    await until(ask, f"both have the same {number} keys")
 
 
 async def entries(client: Client) -> AsyncIterator[Entry]:

@@ -17,7 +17,8 @@ import trio
 
 from cluster.gateway.call import PREFIX
 from tests.real.ports import HOST, free_port_numbers
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 WRITE_S_MAX: Final = 5.0
 FLOOD_CONNECTIONS: Final = 60
@@ -49,7 +50,7 @@ async def gateway_of(cluster: RealCluster) -> dict[str, Any]:
         found: dict[str, Any] = status["gateway"]
         return found if found["problem"] is None else None
 
-    return await eventually(serving, "the node says that its gateway serves")
+    return await until(serving, "the node says that its gateway serves")
 
 
 @asynccontextmanager
@@ -65,12 +66,12 @@ async def test_a_node_goes_on_whatever_becomes_of_its_gateway(tmp_path: Path) ->
     (port,) = free_port_numbers(1)
     async with one_node(tmp_path, port) as cluster, trio.open_nursery() as nursery:
         nursery.start_soon(write, cluster)
-        await eventually(partial(serves, port), "the gateway")
+        await until(partial(serves, port), "the gateway")
         for number in (signal.SIGKILL, signal.SIGSTOP):
             before = await gateway_of(cluster)
             os.kill(before["process"], number)
             await cluster.logged("a", f"gateway does not run problem={SAID[number]}")
-            await eventually(partial(serves, port), "the next gateway")
+            await until(partial(serves, port), "the next gateway")
             assert (await gateway_of(cluster))["process"] != before["process"]
         await trio.to_thread.run_sync(flood, port)
         assert await serves(port)
@@ -126,14 +127,14 @@ async def test_a_gateway_asks_other_nodes_where_its_own_is_silent(tmp_path: Path
             status = await cluster.status("a")
             return status is not None and len(status["client_addresses"]) == 3
 
-        await eventually(is_acquainted, "the addresses of all nodes")
-        await eventually(partial(serves, port), "the gateway")
+        await until(is_acquainted, "the addresses of all nodes")
+        await until(partial(serves, port), "the gateway")
         before = await gateway_of(cluster)
         os.kill(before["process"], signal.SIGKILL)  # the next one is told of them at its start
         await cluster.logged("a", "gateway does not run")
-        await eventually(partial(serves, port), "the next gateway")
+        await until(partial(serves, port), "the next gateway")
         cluster.pause("a")
-        await eventually(partial(serves, port), "an answer of another node")
+        await until(partial(serves, port), "an answer of another node")
         cluster.resume("a")
 
 
@@ -147,22 +148,22 @@ async def test_a_gateway_that_cannot_listen_is_told(tmp_path: Path) -> None:
                 done = await cluster.cli(command)
                 assert "Address already in use" in done.stdout + done.stderr, command
             taken.close()
-            await eventually(partial(serves, port), "the gateway")
+            await until(partial(serves, port), "the gateway")
 
 
 async def test_a_gateway_ends_with_its_node(tmp_path: Path) -> None:
     """Also with one that is killed; one that hangs does not hold up the stop of its node."""
     (port,) = free_port_numbers(1)
     async with one_node(tmp_path, port) as cluster:
-        await eventually(partial(serves, port), "the gateway")
+        await until(partial(serves, port), "the gateway")
         await cluster.kill("a")
 
         async def is_gone() -> bool:
             return await trio.to_thread.run_sync(fetched, port, "/livez") is None
 
-        await eventually(is_gone, "the end of the gateway")
+        await until(is_gone, "the end of the gateway")
         await cluster.start("a")
-        await eventually(partial(serves, port), "the gateway")
+        await until(partial(serves, port), "the gateway")
         os.kill((await gateway_of(cluster))["process"], signal.SIGSTOP)
         with trio.fail_after(30):
             assert await cluster.stop("a") == 0

@@ -7,8 +7,9 @@ from typing import Any
 
 from cluster.client import Client
 from hooks.limits import DEFAULT_LIMITS
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
 from tests.real.proof.verify import Change, check_runs, read_runs
+from tests.waiting import until
 
 TEMPERS = ("loops", "blocks", "kills")
 SETTINGS = """
@@ -90,7 +91,7 @@ async def some_done(client: Client) -> None:
     async def ask() -> int:
         return int((await metrics(client))["worker"]["completed"])
 
-    assert await eventually(ask, "some events are completed") < EVENTS
+    assert await until(ask, "some events are completed") < EVENTS
 
 
 async def ended(client: Client, handler: str, **counters: int) -> None:
@@ -101,7 +102,7 @@ async def ended(client: Client, handler: str, **counters: int) -> None:
         assert all(row.get(name, 0) <= number for name, number in counters.items()), row
         return all(row.get(name) == number for name, number in counters.items())
 
-    await eventually(ask, f"{handler} has {counters}", 60.0)
+    await until(ask, f"{handler} has {counters}")
 
 
 async def members(client: Client, handler: str, count: int) -> None:
@@ -110,7 +111,7 @@ async def members(client: Client, handler: str, count: int) -> None:
     async def ask() -> bool:
         return bool((await metrics(client)).get(handler, {}).get("members") == count)
 
-    await eventually(ask, f"{count} members run {handler}")
+    await until(ask, f"{count} members run {handler}")
 
 
 async def metrics(client: Client) -> dict[str, dict[str, Any]]:

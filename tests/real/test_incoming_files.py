@@ -12,7 +12,8 @@ from pathlib import Path
 import trio
 
 from tests.real.ports import free_port_numbers
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 Answer = tuple[int, bytes]
 SPACES = "It's a Secret to Everybody"
@@ -83,7 +84,7 @@ async def serving(cluster: RealCluster, *labels: str) -> None:
         return status is not None and status["gateway"]["problem"] is None
 
     for label in labels:
-        await eventually(lambda label=label: serves(label), f"the gateway of {label}")  # type: ignore[misc]
+        await until(lambda label=label: serves(label), f"the gateway of {label}")  # type: ignore[misc]
 
 
 async def test_whoever_has_a_line_of_the_file_is_let_in(tmp_path: Path) -> None:
@@ -179,7 +180,7 @@ async def test_a_repetition_after_the_leader_died_is_none(tmp_path: Path) -> Non
                 async def taken(body: bytes = body, label: str = label) -> bool:
                     return (await sent(ports[label], "orders", "one", body))[0] == 204
 
-                await eventually(taken, "a gateway that takes it")
+                await until(taken, "a gateway that takes it")
         async with cluster.client(*(ports.keys() - {leader})) as client:
             page = await client.read_events(1, pattern="orders", limit=1_000)
         assert [event.payload for event in page.events] == [*bodies(), b"new"]

@@ -18,7 +18,8 @@ from hooks.webhooks.http_client import Sender
 from hooks.webhooks.verification import verification_problem
 from tests.hooks.receiver import LOOPBACK
 from tests.real.ports import free_ports
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 SECRET = "s3cret"
 SHARED = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
@@ -80,7 +81,7 @@ topic = "github.other"
             status = await cluster.status("a")
             return status is not None and status["gateway"]["problem"] is None
 
-        await eventually(serves, "the gateway")
+        await until(serves, "the gateway")
         answers = [
             await trio.to_thread.run_sync(post, *each)
             for each in ((BODY, BODY), (BODY, BODY), (BODY + b" ", BODY), (BODY, b""))
@@ -145,7 +146,7 @@ reply_within = "2500ms"
             status = await cluster.status("a")
             return status is not None and status["gateway"]["problem"] is None
 
-        await eventually(serves, "the gateway")
+        await until(serves, "the gateway")
         asked = [
             await trio.to_thread.run_sync(command, name) for name in ("recall", "recall", "silence")
         ]

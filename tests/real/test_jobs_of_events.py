@@ -6,8 +6,9 @@ from pathlib import Path
 
 from cluster.client import Client, Event
 from cluster.errors import TremulaError
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
 from tests.real.test_hooks_real import SETTINGS as HANDLERS
+from tests.waiting import until
 
 SETTINGS = HANDLERS.replace("tempers", "job_handlers")
 ROUNDS = 2
@@ -33,7 +34,7 @@ async def test_each_event_is_exactly_one_job_though_leaders_die(tmp_path: Path) 
                 return False
             return queue is not None and queue["ended"] >= ROUNDS * EVENTS and not queue["waiting"]
 
-        await eventually(ended, "every job is over", 120.0)
+        await until(ended, "every job is over", timeout_s=120.0)
         submitted = await events(client, "hooks.job.submitted")
         assert len(submitted) == ROUNDS * EVENTS
         worked = await events(client, "work.a")

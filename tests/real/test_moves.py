@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.real.ports import HOST, free_ports
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 
 def move(cluster: RealCluster, *labels: str) -> None:
@@ -25,7 +26,7 @@ async def all_follow(cluster: RealCluster) -> None:
         async with cluster.client() as client:
             return {row[0]: row[2] for row in await client.members()} == expected
 
-    await eventually(ask, f"the members are {expected}")
+    await until(ask, f"the members are {expected}")
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])

@@ -11,7 +11,8 @@ import trio
 
 from cluster.client import Client
 from hooks.events.publisher import payload
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 SETTINGS = """
 [limits.hooks]
@@ -80,7 +81,7 @@ async def logged(cluster: RealCluster, label: str, what: str, times: int = 1) ->
     async def ask() -> bool:
         return cluster.nodes[label].log().count(what) >= times
 
-    await eventually(ask, f'{label} logs "{what}" {times} times')
+    await until(ask, f'{label} logs "{what}" {times} times')
 
 
 async def test_a_changed_module_reloads_under_load_and_nothing_runs_twice(tmp_path: Path) -> None:
@@ -94,7 +95,7 @@ async def test_a_changed_module_reloads_under_load_and_nothing_runs_twice(tmp_pa
             async def ask() -> bool:
                 return any(by == edition for _, by in runs(tmp_path))
 
-            await eventually(ask, f"an event is handled by the {edition} edition")
+            await until(ask, f"an event is handled by the {edition} edition")
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publishing, client, published, stop)
@@ -109,7 +110,7 @@ async def test_a_changed_module_reloads_under_load_and_nothing_runs_twice(tmp_pa
         async def all_done() -> bool:
             return {revision for revision, _ in runs(tmp_path)} >= set(published)
 
-        await eventually(all_done, "every event is handled")
+        await until(all_done, "every event is handled")
         times = Counter(revision for revision, _ in runs(tmp_path))
         assert set(times) == set(published)
         assert [revision for revision, count in times.items() if count > 1] == []
@@ -138,7 +139,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
                 found: list[dict[str, str]] = (await other.hooks.settings())["load_problems"]
                 return found
 
-        (problem,) = await eventually(refused, "another node tells of it")
+        (problem,) = await until(refused, "another node tells of it")
         assert (problem["node"], problem["name"]) == (node.name, str(node.file))
         assert "patern: no such key; did you mean" in problem["problem"]
         (tmp_path / "mine.py").write_text("this is no Python")
@@ -150,7 +151,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
         async def handled() -> bool:
             return (first, "first") in runs(tmp_path)
 
-        await eventually(handled, "the old code goes on")
+        await until(handled, "the old code goes on")
 
         write_module(tmp_path, "second")
         added = tmp_path / "added"
@@ -164,7 +165,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
             rows = {row["handler"]: row for row in await client.request("hooks.list")}
             return bool(rows.get("added", {}).get("members") == 1)
 
-        await eventually(is_member, "the new handler is there")
+        await until(is_member, "the new handler is there")
         assert await refused() == []
         second = await client.publish("work.done", b"", key="k")
 
@@ -172,7 +173,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
             told = added.read_text().split() if added.exists() else []
             return str(second) in told and second in {revision for revision, _ in runs(tmp_path)}
 
-        await eventually(by_both, "old and new handler have the event")
+        await until(by_both, "old and new handler have the event")
         assert added.read_text().split() == [str(second)], "it starts at the latest event"
         assert node.pid == pid
         told = await reloads(client, 3)
@@ -187,5 +188,5 @@ async def reloads(client: Client, count: int) -> list[tuple[bool, list[str]]]:
         events, _, _ = await client.read_events(1, pattern="hooks.system.config_reloaded")
         return [payload(event) for event in events] if len(events) >= count else None
 
-    found = await eventually(ask, f"{count} reloads are told")
+    found = await until(ask, f"{count} reloads are told")
     return [(data["accepted"], data["changes"]) for data in found]

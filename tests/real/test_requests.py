@@ -13,7 +13,8 @@ import trio
 
 from cluster.client.results import Reply
 from tests.real.ports import HOST
-from tests.real.processes import ROOT, RealCluster, eventually
+from tests.real.processes import ROOT, RealCluster
+from tests.waiting import until
 
 PAGE = ROOT / "docs/guides/request-reply.md"
 PROGRAM = re.compile(r"```python\n(.*?)```", re.DOTALL)
@@ -96,7 +97,7 @@ with open_client("{cluster.endpoint("a")}") as client:
             names = ("tremula_requests_waiting", "tremula_replies_bytes")
             return [await shown(cluster, name) for name in names] == [0, 0]
 
-        await eventually(is_gone, "nothing of the request is left")
+        await until(is_gone, "nothing of the request is left")
 
 
 async def shown(cluster: RealCluster, name: str) -> float:

@@ -8,7 +8,8 @@ from typing import Final
 import trio
 
 from tests.real.load import open_load
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 WRITE_EVERY_S: Final = 0.005
 PATIENT_MS: Final = 120_000  # longer than nodes take to start on a busy machine
@@ -76,12 +77,12 @@ async def test_a_busy_client_is_back_with_its_cluster(tmp_path: Path) -> None:
 
             nursery.start_soon(write)
             goal = 200
-            await eventually(are_written, "the first puts are answered")
+            await until(are_written, "the first puts are answered")
             await cluster.kill(*others)
             goal = started + MANY
-            await eventually(are_started, "more puts wait than get a number at once")
+            await until(are_started, "more puts wait than get a number at once")
             await cluster.start(*others)
             await other.put("other", b"")
-            await eventually(are_written, "what waited is written", BACK_S)
+            await until(are_written, "what waited is written", timeout_s=BACK_S)
             assert {type(result) for result in results} == {int}
             nursery.cancel_scope.cancel()

@@ -16,7 +16,8 @@ from cluster.client import Client
 from cluster.errors import Malformed, Rejected
 from hooks.webhooks.signing import CHALLENGE, RESPONSE
 from tests.hooks.receiver import Answers, Received, Receiver, answering, receiving
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 OPENED = """
 [hooks.webhooks]
@@ -39,7 +40,7 @@ async def arrived(receiver: Receiver, number: int) -> list[Received]:
         found = {each.headers["webhook-id"]: each for each in list(receiver.received)}
         return list(found.values()) if len(found) >= number else None
 
-    return await eventually(ask, f"{number} events have arrived")
+    return await until(ask, f"{number} events have arrived")
 
 
 async def deliveries(client: Client, webhook: str, number: int) -> list[dict[str, Any]]:
@@ -49,7 +50,7 @@ async def deliveries(client: Client, webhook: str, number: int) -> list[dict[str
         found = await client.webhooks.deliveries(webhook)
         return found if len(found) >= number else None
 
-    return await eventually(ask, f"{number} deliveries are remembered")
+    return await until(ask, f"{number} deliveries are remembered")
 
 
 async def test_a_killed_leader_loses_no_event(tmp_path: Path) -> None:
@@ -80,7 +81,7 @@ async def test_a_killed_leader_loses_no_event(tmp_path: Path) -> None:
                     last = receiver.received[-1]
                     return last if " " in last.headers["webhook-signature"] else None
 
-                last = await eventually(signed_by_both, "the nodes know the new secret")
+                last = await until(signed_by_both, "the nodes know the new secret")
                 for secret in (renewed["secret"], made["secret"]):
                     assert Webhook(secret).verify(last.body, last.headers)["data"] == {"id": 12}
                 with pytest.raises(WebhookVerificationError):
@@ -92,7 +93,7 @@ async def test_a_killed_leader_loses_no_event(tmp_path: Path) -> None:
                 async def is_repeated() -> bool:
                     return [each.body for each in receiver.received].count(requests[3].body) > 1
 
-                await eventually(is_repeated, "the event came again")
+                await until(is_repeated, "the event came again")
                 assert (await client.webhooks.info("ep_shop"))["last"]["status"] == 204
             await cluster.start(killed)
             await cluster.same_state()
@@ -134,7 +135,7 @@ async def test_what_was_given_up_comes_again(tmp_path: Path) -> None:
             async def is_forgotten() -> bool:
                 return await client.hooks.list() == []
 
-            await eventually(is_forgotten, "the node has let go of it")
+            await until(is_forgotten, "the node has let go of it")
             with pytest.raises(Rejected, match="unknown_webhook"):
                 await client.webhooks.deliveries("ep_shop")
 
@@ -176,7 +177,7 @@ async def test_an_unproven_receiver_waits(tmp_path: Path) -> None:
             async def has_event() -> bool:
                 return CHALLENGE not in receiver.received[-1].headers
 
-            await eventually(has_event, "the event that waited arrived")
+            await until(has_event, "the event that waited arrived")
             moved = await client.webhooks.update(webhook, url=f"{stranger.url}?{{token}}")
             assert (moved["enabled"], moved["is_verified"]) == (False, False)
             tried = await client.webhooks.test(webhook, {"payload": {"id": 7}})

@@ -10,7 +10,8 @@ from cluster import __version__
 from hooks.events.catalogue import CATALOGUE
 from hooks.events.publisher import payload
 from pubsub.events import Event
-from tests.real.processes import NAMES, RealCluster, eventually
+from tests.real.processes import NAMES, RealCluster
+from tests.waiting import until
 
 SMALL_LOG = "[raft]\nlog_entries_max = 1000\n"
 WRITES = 1_200  # entries of their own: one after the other
@@ -42,7 +43,7 @@ async def told(
         found = [payload(event) for event in await log_of(cluster, *via) if event.topic == topic]
         return found if wanted(found) else None
 
-    return await eventually(ask, f"{name} is in the log")
+    return await until(ask, f"{name} is in the log")
 
 
 async def written_until_snapshots(

@@ -14,7 +14,8 @@ import trio
 from cluster.client import Client
 from cluster.errors import Vetoed
 from hooks.effects import put
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import until
 
 CODE = """
 [hooks]
@@ -122,7 +123,7 @@ async def test_a_rule_of_one_file_holds_on_all_nodes(tmp_path: Path) -> None:
             async with cluster.client("b") as client:
                 return not await client.request("veto.list")
 
-        await eventually(is_gone, "the rule is gone with its file")
+        await until(is_gone, "the rule is gone with its file")
         async with cluster.client("c") as client:
             assert await client.put("orders/1", '{"total": 0}') > 0
 
@@ -162,7 +163,7 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
             sent = await cluster.cli("request", "send", "prices.get", '"nuts"', "--within", "1m")
             return sent.returncode == 0
 
-        await eventually(is_read, "the schema of the changed file is in force")
+        await until(is_read, "the schema of the changed file is in force")
         node = cluster.nodes["a"]
         node.file.write_text(node.file.read_text().replace("fruit.json", "other.json"))
         await cluster.logged("a", "reload refused")
@@ -173,7 +174,7 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
             sent = await cluster.cli("request", "send", "prices.get", '"nuts"', "--within", "1m")
             return '"nuts" is not one of' in sent.stderr
 
-        await eventually(is_refused, "a file that was mended is read when somebody asks for it")
+        await until(is_refused, "a file that was mended is read when somebody asks for it")
 
 
 async def test_the_process_of_a_rule_takes_nothing_with_it(tmp_path: Path) -> None:
@@ -184,7 +185,7 @@ async def test_the_process_of_a_rule_takes_nothing_with_it(tmp_path: Path) -> No
         assert await client.put("texts/1", "a word") > 0
         (host,) = hosts_of(cluster.nodes["a"].pid)
         os.kill(host, signal.SIGSTOP)
-        await eventually(partial(is_stopped, host), "the handler host has stopped")
+        await until(partial(is_stopped, host), "the handler host has stopped")
         assert "no answer within 500 ms" in await refuses(client, "texts/2", "a word")
         with trio.fail_after(ANSWERED_S):
             assert await client.put("notes/1", "a bad word") > 0
@@ -201,7 +202,7 @@ async def test_the_process_of_a_rule_takes_nothing_with_it(tmp_path: Path) -> No
             except Vetoed:
                 return False
 
-        await eventually(answers, "the rule answers again")
+        await until(answers, "the rule answers again")
         assert await refuses(client, "texts/3", "a bad word") == "no bad words"
 
 
@@ -229,6 +230,6 @@ async def test_rules_that_rewrite_and_rules_that_ask_a_subscriber(tmp_path: Path
             except Vetoed:
                 return False
 
-        await eventually(is_answered, "the subscriber answers")
+        await until(is_answered, "the subscriber answers")
         assert await refuses(client, "asked/3", "evil") == "not good"
         nursery.cancel_scope.cancel()

@@ -10,9 +10,10 @@ from time import monotonic
 from rich.console import Console
 
 from tests.hooks.receiver import Answers, Receiver, answering, receiving
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof_webhooks import Options, check, prove
+from tests.waiting import until
 
 NODES = 3
 KEYS = 24
@@ -71,7 +72,7 @@ async def test_a_busy_receiver_gets_nothing_from_any_node_for_a_while(tmp_path: 
             async def all_came() -> bool:
                 return len({request.body for request in receiver.received}) == KEYS
 
-            await eventually(all_came, "all bills arrived")
+            await until(all_came, "all bills arrived")
     refused = [at for at in asked if is_busy([asked[0], at])]
     assert 0 < len(refused) <= NODES
 
@@ -98,7 +99,7 @@ async def test_a_receiver_that_is_left_alone_loses_nothing(tmp_path: Path) -> No
             async def is_disabled() -> bool:
                 return await told() == list(ENDS)
 
-            await eventually(is_disabled, "the receiver is left alone")
+            await until(is_disabled, "the receiver is left alone")
             answers.append(answering(204))
             refused = len(receiver.received)
             await client.hooks.enable("tell")
@@ -106,7 +107,7 @@ async def test_a_receiver_that_is_left_alone_loses_nothing(tmp_path: Path) -> No
             async def all_came() -> bool:
                 return len(receiver.received) >= refused + KEYS
 
-            await eventually(all_came, "all bills arrived")
+            await until(all_came, "all bills arrived")
     arrived = [json.loads(request.body)["data"] for request in receiver.received[refused:]]
     assert arrived == list(range(KEYS))
 
@@ -124,11 +125,11 @@ async def test_a_receiver_may_say_that_it_wants_no_more(tmp_path: Path) -> None:
             async def reason() -> str:
                 return str((await client.hooks.info("tell"))["disabled_reason"] or "")
 
-            assert "webhook-delivery: disable" in await eventually(reason, "it is disabled")
+            assert "webhook-delivery: disable" in await until(reason, "it is disabled")
             assert len(receiver.received) == 1
             await client.hooks.enable("tell")
 
             async def came_again() -> bool:
                 return len(receiver.received) == 2
 
-            await eventually(came_again, "the event is sent again")
+            await until(came_again, "the event is sent again")

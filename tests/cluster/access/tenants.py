@@ -23,9 +23,9 @@ from cluster.node.daemon import RealPorts
 from cluster.node.node import Node
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import ERROR, OK
-from tests.cluster.waiting import until
 from tests.hooks.receiver import Receiver, answering, receiving
 from tests.real.ports import free_ports
+from tests.waiting import until
 
 SECRET: Final = "S3CR3T"
 HIDDEN_NAME: Final = "whop-hidden"

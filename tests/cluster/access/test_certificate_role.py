@@ -15,6 +15,8 @@ from tests.cluster.client_cluster import cluster_of
 from tests.cluster.entries import Driver
 from tests.cluster.server.test_admission import apply, token_with
 
+pytestmark = pytest.mark.idle_clock
+
 
 def code_of(result: Any) -> str:
     """Return the code of a rejection."""

@@ -11,7 +11,9 @@ from cluster.access import secrets
 from cluster.machine.operations import pack
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import BOOKMARK, ERROR, OK, Port, served
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 TOKEN = secrets.make(bytes)
 

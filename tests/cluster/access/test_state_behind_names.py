@@ -22,7 +22,7 @@ from tests.cluster.access.tenants import (
     two_tenants,
 )
 from tests.cluster.served_node import ERROR
-from tests.cluster.waiting import until
+from tests.waiting import until
 
 
 async def test_narrow_grants_cover_the_state_behind_a_name(tmp_path: Path) -> None:

@@ -14,7 +14,9 @@ from cluster.client.effects import publish, put
 from cluster.errors import Fenced, Malformed, Rejected
 from pubsub.limits import REDELIVERY_DELAY_MS_MAX
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 MODES = pytest.mark.parametrize("mode", ["partitioned", "competing"])
 

@@ -25,8 +25,8 @@ from cluster.client.schedules import Schedules
 from cluster.client.tokens import Tokens
 from cluster.errors import Closed, Fenced, Rejected, Unreachable
 from tests.cluster.cli_node import running_node
+from tests.waiting import TIMEOUT_S
 
-BOUND_S = 60.0
 NOT_OFFERED = {
     "request_nowait", "dispatcher", "nursery", "random", "consumers",
     "cancelling", "delivery", "end_nowait", "is_settled", "started_at", "timeout_ms",
@@ -177,7 +177,7 @@ def test_many_threads_share_a_blocking_client(endpoint: Endpoint) -> None:
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(BOUND_S)
+            thread.join(TIMEOUT_S)
         assert client.count("thread/", "thread0") == 160
 
 
@@ -214,7 +214,7 @@ def test_asyncio_reads_writes_and_subscribes(endpoint: Endpoint) -> None:
             with pytest.raises(Closed):
                 await anext(left_open)
 
-    asyncio.run(asyncio.wait_for(main(), BOUND_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
 @pytest.mark.parametrize("mode", ["partitioned", "competing"])
@@ -239,4 +239,4 @@ def test_asyncio_consumes(endpoint: Endpoint, mode: str) -> None:
             assert (await group.describe())["completed"] == 100
             await group.delete()
 
-    asyncio.run(asyncio.wait_for(main(), BOUND_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))

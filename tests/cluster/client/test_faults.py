@@ -41,7 +41,9 @@ from tests.cluster.client_cluster import (
     outcome_of,
 )
 from tests.cluster.fake_node import FakeNode
-from tests.cluster.waiting import BOUND_S, until
+from tests.waiting import TIMEOUT_S, until
+
+pytestmark = pytest.mark.idle_clock
 
 
 async def test_a_cut_connection_repeats_and_applies_once() -> None:
@@ -133,7 +135,7 @@ async def test_a_stopping_node_is_left() -> None:
     async with cluster_of(2) as cluster, client_of(cluster) as client:
         subscription = client.subscribe("t")
         await client.put("k", b"0")
-        await cluster.servers[0].drain(BOUND_S)
+        await cluster.servers[0].drain(TIMEOUT_S)
         await client.publish("t", b"")
         assert (await anext(subscription)).topic == "t"
         assert cluster.connected == [0, 1]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from cluster.client.effects import submit
 from tests.cluster.client_cluster import client_of, cluster_of
+
+pytestmark = pytest.mark.idle_clock
 
 
 async def test_a_worker_claims_again_after_its_connection_was_cut() -> None:

@@ -12,8 +12,7 @@ import trio
 from cluster.client import Client, open_client
 from cluster.client.connector import Endpoint
 from tests.cluster.cli_node import running_node
-
-BOUND_S = 60.0
+from tests.waiting import TIMEOUT_S
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +30,7 @@ async def group_of(endpoint: Endpoint, name: str, **options: int) -> AsyncIterat
     async with open_client([endpoint]) as client:
         await client.group(name).create(f"{name}.>", mode="competing", **options)  # type: ignore[arg-type]
         await client.publish(f"{name}.a", b"")
-        with trio.fail_after(BOUND_S):
+        with trio.fail_after(TIMEOUT_S):
             yield client
 
 

@@ -21,8 +21,8 @@ from cluster.client.connector import ON_THIS_MACHINE, parse_endpoints
 from cluster.config.models import ListenSection
 from cluster.errors import Closed
 from tests.cluster.cli_node import running_node
+from tests.waiting import TIMEOUT_S
 
-BOUND_S = 60.0
 FORKING = """
 import os, sys
 from cluster.client.blocking import open_client
@@ -65,7 +65,7 @@ def test_a_client_serves_in_a_forked_process(endpoint: str, tmp_path: Path) -> N
     program.write_text(FORKING)
     run = subprocess.run(
         [sys.executable, program, endpoint],
-        capture_output=True, text=True, timeout=BOUND_S, check=False,
+        capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
     )  # fmt: skip
     assert (run.returncode, run.stderr) == (0, "")
     assert "this process was forked" in run.stdout

@@ -9,6 +9,8 @@ from cluster.errors import Malformed, Rejected
 from pubsub.limits import READ_ROWS_MAX
 from tests.cluster.client_cluster import client_of, cluster_of
 
+pytestmark = pytest.mark.idle_clock
+
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 

@@ -10,7 +10,9 @@ from cluster.client.client import Client
 from cluster.client.results import Reply
 from cluster.errors import Malformed, Rejected, Timeout
 from tests.cluster.client_cluster import QUICK, Cluster, client_of, cluster_of
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 
 def waiting(cluster: Cluster) -> int:

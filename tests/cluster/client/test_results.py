@@ -11,6 +11,8 @@ from cluster.errors import Malformed
 from hooks.effects import compare, delete, get, publish, put
 from tests.cluster.client_cluster import client_of, cluster_of
 
+pytestmark = pytest.mark.idle_clock
+
 
 async def test_one_spelling_of_a_change_serves_everywhere() -> None:
     """Batches, transactions and batches of events take the effects that handlers return."""

@@ -19,7 +19,9 @@ from tests.cluster.client_cluster import (
     client_of,
     cluster_of,
 )
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 
 async def test_a_subscription_survives_its_connections() -> None:

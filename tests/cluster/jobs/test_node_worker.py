@@ -14,8 +14,7 @@ from cluster.client import open_client
 from cluster.client.jobs import JobHandle
 from hooks.jobs.submission import EVENT_TYPE
 from tests.cluster.cli_node import running_node
-from tests.cluster.waiting import until
-from tests.real.processes import eventually
+from tests.waiting import until
 
 MODULE = """
 import time
@@ -116,7 +115,7 @@ async def ended(job: JobHandle) -> dict[str, Any]:
     async def ask() -> bool:
         return (await job.info())["ended_ms"] is not None
 
-    await eventually(ask, "the job is over")
+    await until(ask, "the job is over")
     return await job.info()
 
 
@@ -160,7 +159,7 @@ async def test_a_command_is_asked_to_end_when_its_job_is_cancelled(site: Site) -
         async def ask() -> bool:
             return "half done" in (await job.info())["log"]
 
-        await eventually(ask, "it has printed something")
+        await until(ask, "it has printed something")
         await job.cancel()
         found = await ended(job)
         assert found["state"] == "cancelled"
@@ -205,7 +204,7 @@ async def test_a_function_tells_how_far_it_is_and_hears_that_it_is_cancelled(sit
             found = await job.info()
             return bool(found["progress"] == 40 and found["log"] == "at work\n")
 
-        await eventually(ask, "it has told how far it is")
+        await until(ask, "it has told how far it is")
         await job.cancel(grace="10m")
         found = await ended(job)
         assert found["state"] == "cancelled"
@@ -236,7 +235,7 @@ async def test_an_event_becomes_a_job_that_runs(site: Site) -> None:
     """The handler gets the event, and the job is there to be looked at."""
     async with open_client(site.endpoint) as client:
         await client.publish("orders.placed", b"paid", key="a")
-        await eventually(lambda: client.get("copy/a"), "the job has run")
+        await until(lambda: client.get("copy/a"), "the job has run")
         (job,) = await client.queue("hooks").list(name="copy")
         assert job["state"] == "completed"
 
@@ -273,7 +272,7 @@ async def test_what_each_handler_of_a_queue_did_is_counted(site: Site) -> None:
         async def ask() -> bool:
             return await counts() == {**before, "double": before["double"] + 3}
 
-        await eventually(ask, "the node has heard of the end of each")
+        await until(ask, "the node has heard of the end of each")
         rows = {row["handler"]: row["queue"] for row in await client.hooks.list()}
         assert (rows["double"], rows["bill"]) == ("work", None)
 

@@ -19,7 +19,9 @@ from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 from tests.cluster.fake_node import FakeNode, requests_of
 from tests.cluster.served_node import ERROR, NO_SESSION, OK, RESULTS, served
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 KEYS = st.sampled_from(["a", "b", "c"])
 CALLS = {

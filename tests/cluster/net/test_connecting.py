@@ -13,7 +13,7 @@ import trio
 from trio.abc import HostnameResolver
 
 from cluster.net import connecting
-from tests.cluster.waiting import BOUND_S
+from tests.waiting import TIMEOUT_S
 
 GOOD, OTHER = "127.0.0.1", "127.0.0.2"
 
@@ -67,7 +67,7 @@ def refusing(host: str) -> tuple[str, int]:
 
 async def test_an_address_that_swallows_connections_hides_none_that_works() -> None:
     """The next one is tried beside it, a moment later."""
-    with ExitStack() as stack, trio.fail_after(BOUND_S):
+    with ExitStack() as stack, trio.fail_after(TIMEOUT_S):
         silent, good = swallowing(stack).getsockname(), listening(stack, GOOD).getsockname()
         with resolving(silent, good):
             connected = stack.enter_context(await connecting.connect("name", 1))
@@ -76,7 +76,7 @@ async def test_an_address_that_swallows_connections_hides_none_that_works() -> N
 
 async def test_a_silent_address_is_asked_again_and_again() -> None:
     """Whoever listens there at last is reached before the kernel would repeat the first packet."""
-    with ExitStack() as stack, trio.fail_after(BOUND_S):
+    with ExitStack() as stack, trio.fail_after(TIMEOUT_S):
         server = swallowing(stack)
         async with trio.open_nursery() as nursery:
 

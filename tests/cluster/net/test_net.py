@@ -18,7 +18,7 @@ from cluster.errors import Malformed
 from cluster.net.network import Listener, Session, TcpNetwork
 from cluster.protocol import server_refusal
 from tests.cluster.certificates import Authority
-from tests.cluster.waiting import BOUND_S, until
+from tests.waiting import TIMEOUT_S, until
 
 LOOPBACK = "127.0.0.1"
 
@@ -58,7 +58,7 @@ async def test_bytes_arrive_in_order_both_ways(contexts: Contexts, nursery: trio
     listener = await network.serve(LOOPBACK, 0, contexts[0], echo, nursery)
     session = await network.connect(LOOPBACK, listener.port, contexts[1])
     data = bytes(range(256)) * 16_384
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         for start in range(0, len(data), 300_000):
             session.send_nowait(data[start : start + 300_000])
         assert session.buffered_bytes > 0
@@ -82,7 +82,7 @@ async def test_the_peer_is_named_by_its_certificate(tmp_path: Path, nursery: tri
     listener = await network.serve(LOOPBACK, 0, authority.server_context("node-a"), look, nursery)
     session = await network.connect(LOOPBACK, listener.port, authority.client_context("alice"))
     session.send_nowait(b"hello")
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         assert await receive_exactly(session, 5) == b"hello"
     assert seen == ["alice"]
     assert session.peer.name == "node-a"
@@ -109,7 +109,7 @@ async def test_a_foreign_authority_is_refused_by_the_client(
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, server.server_context("node"), echo, nursery)
     with (
-        trio.fail_after(BOUND_S),
+        trio.fail_after(TIMEOUT_S),
         pytest.raises(ssl.SSLError, match="an authority that we do not know"),
     ):
         await network.connect(LOOPBACK, listener.port, client.client_context("alice"))
@@ -125,7 +125,7 @@ async def test_a_wrong_name_is_answered_with_the_right_ones(
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, authority.server_context("node"), echo, nursery)
     context = authority.client_context("alice")
-    with trio.fail_after(BOUND_S), pytest.raises(ssl.SSLError) as refused:
+    with trio.fail_after(TIMEOUT_S), pytest.raises(ssl.SSLError) as refused:
         await network.connect(LOOPBACK, listener.port, context, "elsewhere")
     assert str(refused.value) == "TLS: its certificate is for '127.0.0.1', not for 'elsewhere'"
     listener.close()
@@ -141,7 +141,7 @@ async def test_a_server_without_tls_is_called_that(tmp_path: Path, nursery: trio
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, None, refuse, nursery)
     context = Authority(tmp_path, "authority").client_context("alice")
-    with trio.fail_after(BOUND_S), pytest.raises(ssl.SSLError, match="speaks no TLS"):
+    with trio.fail_after(TIMEOUT_S), pytest.raises(ssl.SSLError, match="speaks no TLS"):
         await network.connect(LOOPBACK, listener.port, context)
     listener.close()
 
@@ -158,7 +158,7 @@ async def test_a_caller_without_tls_is_told_in_plain_bytes(
     listener = await network.serve(LOOPBACK, 0, context, echo, nursery)
     session = await network.connect(LOOPBACK, listener.port)
     session.send_nowait(said)
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         assert (await session.receive()).startswith(heard)
     session.close()
     listener.close()
@@ -171,7 +171,7 @@ async def test_a_client_without_a_certificate_is_told_why(
     authority = Authority(tmp_path, "authority")
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, authority.server_context("node"), echo, nursery)
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         session = await network.connect(LOOPBACK, listener.port, authority.client_context(None))
         assert await session.receive() == b""
     assert "certificate required" in str(session.close_reason).lower().replace("_", " ")
@@ -188,7 +188,7 @@ async def test_a_silent_stranger_on_a_tls_port_is_closed_in_time(
         LOOPBACK, 0, context, echo, nursery
     )
     session = await TcpNetwork(nursery).connect(LOOPBACK, listener.port)
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         assert await session.receive() == b""
     await until(lambda: listener.refused_handshake == 1)
     assert listener.open == 0
@@ -207,7 +207,7 @@ async def test_a_server_that_never_shakes_hands_times_out(
     context = Authority(tmp_path, "authority").client_context("alice")
     listener = await TcpNetwork(nursery).serve(LOOPBACK, 0, None, silent, nursery)
     network = TcpNetwork(nursery, connect_s=0.05)
-    with trio.fail_after(BOUND_S), pytest.raises(TimeoutError):
+    with trio.fail_after(TIMEOUT_S), pytest.raises(TimeoutError):
         await network.connect(LOOPBACK, listener.port, context)
     listener.close()
 
@@ -231,7 +231,7 @@ async def test_a_slow_peer_is_closed_at_the_bound(
     assert sessions[0].closed
     assert "slow peer" in str(sessions[0].close_reason)
     sessions[0].send_nowait(b"nothing happens")
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         assert await sessions[0].receive() == b""
         await sessions[0].drain()
     client.close()
@@ -267,7 +267,7 @@ async def test_connections_above_the_bound_are_refused(nursery: trio.Nursery) ->
     first = await network.connect(LOOPBACK, listener.port)
     await until(lambda: listener.open == 1)
     second = await network.connect(LOOPBACK, listener.port)
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         assert await second.receive() == b""
         assert listener.refused_full == 1
         first.close()
@@ -309,7 +309,7 @@ async def test_a_closed_listener_keeps_open_sessions(nursery: trio.Nursery) -> N
     with pytest.raises(OSError, match="Connection refused"):
         await network.connect(LOOPBACK, listener.port)
     session.send_nowait(b"still here")
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         assert await receive_exactly(session, 10) == b"still here"
     session.close()
 

@@ -16,7 +16,6 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.blocking import in_thread
 from cluster.logs import NodeLog
 from cluster.storage import indexing
 from cluster.storage.indexing import LOOK_EVERY_S, RETRY_S, EventIndex
@@ -27,7 +26,7 @@ from pubsub.index.event_terms import RUN_EVENTS, Recent
 from pubsub.limits import INDEX_LAG_EVENTS_MAX
 from pubsub.log import Columns
 from pubsub.topics import Pattern
-from tests.cluster.waiting import until
+from tests.waiting import until
 
 
 class FakeLog:
@@ -66,6 +65,12 @@ class FakeLog:
         return log.columns(self.connection, from_revision, events_max, bytes_max)
 
 
+async def run_inline(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Replace the worker thread, which the mock clock would not wait for."""
+    await trio.lowlevel.checkpoint()
+    return function(*arguments)
+
+
 class Home:
     """An index in a folder."""
 
@@ -73,16 +78,13 @@ class Home:
         self.log = followed
         self.told = io.StringIO()
         tell = NodeLog(self.told, node="a", level="info", format="text", wall_ms=lambda: 0)
-        self.index = EventIndex(folder / "index.db", cluster_id, followed, in_thread, tell)
+        self.index = EventIndex(folder / "index.db", cluster_id, followed, run_inline, tell)
 
     async def catch_up(self) -> None:
         """Let it index all that there is."""
         self.index.applied()
-        for _ in range(10_000):
-            await trio.sleep(LOOK_EVERY_S)
-            if not self.index.lag and not self.index._has_work():
-                return
-        raise AssertionError("it does not catch up")
+        await trio.sleep(LOOK_EVERY_S)
+        await until(lambda: not self.index.lag and not self.index._has_work())
 
     def find(self, key: str) -> list[int]:
         """Revisions, by the index or without it."""
@@ -390,8 +392,7 @@ async def test_a_busy_loop_is_left_alone(
         await trio.sleep(20 * LOOK_EVERY_S)
         assert home.index.lag > INDEX_LAG_EVENTS_MAX // 4
         home.log.append(2 * INDEX_LAG_EVENTS_MAX)
-        with trio.fail_after(600):
-            await until(lambda: home.index.lag <= INDEX_LAG_EVENTS_MAX)
+        await until(lambda: home.index.lag <= INDEX_LAG_EVENTS_MAX)
         nursery.cancel_scope.cancel()
     home.index.close()
 
@@ -423,7 +424,7 @@ async def test_a_disk_that_refuses_is_tried_again(
 async def test_the_write_ahead_file_stays_small(
     tmp_path: Path, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is moved into the file every now and then, by a thread."""
+    """Regular checkpoints move it into the database file."""
     monkeypatch.setattr(indexing, "CHECKPOINT_BYTES", 100_000)
     home = Home(tmp_path, FakeLog(60 * RUN_EVENTS))
     await lived(home)

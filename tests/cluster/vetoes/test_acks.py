@@ -10,6 +10,8 @@ from hooks.effects import put
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.vetoes.test_gate import BAD, GOOD, TOTALS, rule, stored
 
+pytestmark = pytest.mark.idle_clock
+
 
 @pytest.mark.parametrize("mode", ["partitioned", "competing"])
 async def test_an_ack_with_a_forbidden_effect_stops_no_consumer(mode: str) -> None:

@@ -19,6 +19,8 @@ from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.entries import Driver
 from tests.cluster.server.test_admission import apply, client_with
 
+pytestmark = pytest.mark.idle_clock
+
 TOTALS = {"name": "totals", "keys": "orders/", "require": "json.total > 0", "reason": "no total"}
 GOOD, BAD = b'{"total": 1}', b'{"total": 0}'
 

@@ -13,6 +13,8 @@ from hooks.effects import delete, put
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.vetoes.test_gate import rule
 
+pytestmark = pytest.mark.idle_clock
+
 
 async def test_twice_in_a_series() -> None:
     """Requests that a client sends together are judged one after the other."""

@@ -12,6 +12,8 @@ from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.server.test_admission import client_with
 from tests.cluster.vetoes.test_gate import rule
 
+pytestmark = pytest.mark.idle_clock
+
 NUMBER = {"type": "object", "properties": {"price": {"type": "number"}}, "required": ["price"]}
 FRUIT = {"enum": ["apples", "pears"]}
 

@@ -18,7 +18,9 @@ from hooks.effects import put
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.server.test_admission import apply
 from tests.cluster.vetoes.test_gate import BAD, GOOD, TOTALS, rule, stored
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 COSTLY = {"name": "costly", "keys": "slow/", "require": r"data.value.matches(r'(?i)^[\S]+$')"}
 

@@ -19,7 +19,9 @@ from pubsub.rejection import Rejection
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of
 from tests.cluster.server.test_admission import apply
 from tests.cluster.vetoes.test_gate import rule, stored
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 ONCE = {"name": "r", "keys": "k", "require": "data.is_create"}
 NEVER = {"name": "r", "operations": ["put", "delete", "publish", "job", "member"]}

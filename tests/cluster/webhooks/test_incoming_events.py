@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from cluster.client import Client, open_client
 from cluster.gateway.incoming_events import Published, publish_once, remember_reply
 from hooks.effects import publish, put
 from tests.cluster.client_cluster import QUICK, client_of, cluster_of
+
+pytestmark = pytest.mark.idle_clock
 
 REMEMBERED = "tremula/received/7461096c46049c07942674edb046d819c2779b60b97ed3394f89ed1cebba9f36"
 """Where earlier programs remember delivery 17 of /hooks/shop."""

@@ -12,6 +12,7 @@ from hooks.execution.attempt import DRY_RUN_TOKEN
 from hooks.registry import HookContext
 from pubsub.rejection import Rejection
 from tests.hooks.fleet import Fleet, Node, a_fleet, at_once
+from tests.waiting import until
 
 
 async def tried(
@@ -38,7 +39,7 @@ async def test_routing_and_conditions_are_counted_over_history(clock: MockClock)
         for key in ("a", "b", "c"):
             fleet.cluster.put(key)
         fleet.cluster.do("publish", "orders.created", None, b"{}", None, None)
-        await fleet.until(lambda: len(fleet.ended) == 2)
+        await until(lambda: len(fleet.ended) == 2)
         last = fleet.cluster.revision
         found = await tried(node, "h")
         assert (found["examined"], found["next_revision"]) == (last, None)

@@ -14,6 +14,7 @@ from hooks.registry import HookContext
 from pubsub.events import Event
 from pubsub.rejection import Rejection
 from tests.hooks.fleet import Fleet, Node, a_fleet, at_once
+from tests.waiting import until
 
 
 async def never(context: HookContext) -> None:
@@ -47,7 +48,7 @@ async def explained(fleet: Fleet, node: Node, **what: Any) -> dict[str, dict[str
 
 async def settle(fleet: Fleet, name: str = "h") -> None:
     """Until the handler's partitions have their owners."""
-    await fleet.until(
+    await until(
         lambda: any(
             partition["owner"] for partition in fleet.cluster.described(name).get("partitions", ())
         )
@@ -94,7 +95,7 @@ async def test_what_the_cluster_keeps_from_handlers_is_said(clock: MockClock) ->
         assert (row["stage"], row["decision"]) == ("no_match", "not_published")
         assert "hooks.cluster.*" in row["because"]
         triggered, _ = fleet.cluster.do("hook.trigger", "hooks.kv.write_committed", "k", b"{}")
-        await fleet.until(lambda: triggered in fleet.revisions("h"))
+        await until(lambda: triggered in fleet.revisions("h"))
         assert (await explained(fleet, a, revision=triggered))["h"]["decision"] == "match"
 
 
@@ -106,7 +107,7 @@ async def test_an_event_in_hand_has_its_stage_and_its_attempt(clock: MockClock) 
         (a,) = await fleet.start("a")
         await settle(fleet)
         first, second = fleet.cluster.put("k"), fleet.cluster.put("k")
-        await fleet.until(lambda: len(fleet.begun) == 2)
+        await until(lambda: len(fleet.begun) == 2)
         await trio.sleep(0.05)
         rows = await explained(fleet, a, revision=first)
         assert (rows["stuck"]["stage"], rows["stuck"]["attempt"]) == ("running", 1)
@@ -177,7 +178,7 @@ async def test_whoever_owns_the_partition_knows_and_the_others_say_so(clock: Moc
         fleet.handle("h", never, timeout_ms=30_000)
         a, b = await fleet.start("a", "b")
         await settle(fleet)
-        await fleet.until(lambda: fleet.cluster.described("h").get("members", [1])[1:])
+        await until(lambda: fleet.cluster.described("h").get("members", [1])[1:])
         await trio.sleep(2)
         revision = fleet.cluster.put("k")
         await trio.sleep(0.5)
@@ -346,7 +347,7 @@ async def test_every_event_of_a_batch_names_its_attempt(clock: MockClock) -> Non
         (a,) = await fleet.start("a")
         await settle(fleet)
         revisions = [fleet.cluster.put(key) for key in ("x", "y", "z")]
-        await fleet.until(lambda: fleet.begun)
+        await until(lambda: fleet.begun)
         for revision in revisions:
             row = (await explained(fleet, a, revision=revision))["h"]
             assert (row["stage"], row["attempt"]) == ("running", 1)

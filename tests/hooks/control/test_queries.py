@@ -11,6 +11,7 @@ from hooks.control.failing import FAILURES_TOLD, failing
 from hooks.registry import HookContext
 from pubsub.rejection import Rejection
 from tests.hooks.fleet import a_fleet, at_once
+from tests.waiting import until
 
 
 async def test_a_trigger_runs_once_per_cluster_and_matching_handler(clock: MockClock) -> None:
@@ -27,7 +28,7 @@ async def test_a_trigger_runs_once_per_cluster_and_matching_handler(clock: MockC
         fleet.handle("elections", at_once, pattern="hooks.cluster.*")
         fleet.handle("everything", at_once, pattern="hooks.>")
         nodes = await fleet.start("a", "b")
-        await fleet.until(lambda: all(n.service.works[0].partitions for n in nodes))
+        await until(lambda: all(n.service.works[0].partitions for n in nodes))
         result = await control_queries.trigger(
             nodes[0].service, "hooks.kv.write_committed", {"key": "k", "value": "v"}, key="k"
         )
@@ -67,7 +68,7 @@ async def test_a_trigger_that_would_do_nothing_is_refused(
     async with a_fleet() as fleet:
         fleet.handle("writes", at_once)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         refused = await control_queries.trigger(a.service, topic, payload)
         assert isinstance(refused, Rejection)
         assert refused.code == code
@@ -85,10 +86,10 @@ async def test_what_fails_again_and_again_is_named(clock: MockClock) -> None:
     async with a_fleet() as fleet:
         fleet.handle("h", fails, on_failure="block")
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         fleet.cluster.put("k")
         assert list(failing(a.service)) == []
-        await fleet.until(lambda: len(fleet.begun) > FAILURES_TOLD)
+        await until(lambda: len(fleet.begun) > FAILURES_TOLD)
         (found,) = failing(a.service)
         assert (found.handler, found.revision) == ("h", 1)
         assert found.failures >= FAILURES_TOLD

@@ -16,6 +16,7 @@ from pubsub.limits import EXECUTED_MAX
 from tests.hooks.execution.test_shaping import FAILURE, one_partition, read, take_all
 from tests.hooks.fleet import Fleet, a_fleet, at_once, takes_10_ms
 from tests.hooks.workbench import TIGHT_LIMITS, definition, write_event
+from tests.waiting import until
 
 EXECUTED = "hooks.hook.executed"
 
@@ -105,13 +106,13 @@ async def test_each_event_is_said_once_whatever_becomes_of_nodes(clock: MockCloc
         fleet.handle("h", fails_for_some, pattern="hooks.>", report_executions=True, retry_count=1)
         fleet.handle("silent", at_once, pattern="hooks.>")
         a, _, _ = await fleet.start("a", "b", "c")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         keys = ("bad", "refused", *(f"k{number}" for number in range(30)))
         for key in keys:
             fleet.cluster.put(key)
-        await fleet.until(lambda: len(fleet.ended) > 8)
+        await until(lambda: len(fleet.ended) > 8)
         await a.kill()
-        await fleet.until(lambda: fleet.cluster.described("h")["floor"] == fleet.cluster.revision)
+        await until(lambda: fleet.cluster.described("h")["floor"] == fleet.cluster.revision)
         events = {event.revision: event for event in fleet.cluster.read(1, 100_000, 1 << 30)}
         found = said(fleet)
         expected = {

@@ -10,6 +10,7 @@ from hooks.execution.history import History
 from hooks.limits import HookLimits
 from hooks.registry import HookContext
 from tests.hooks.fleet import Fleet, Node, a_fleet
+from tests.waiting import until
 
 
 async def asks_too_much(context: HookContext) -> list[Effect]:
@@ -51,11 +52,11 @@ async def test_a_refusal_whose_answer_was_lost_is_told_all_the_same(clock: MockC
     async with a_fleet() as fleet:
         fleet.handle("h", asks_too_much, pattern="orders.*")
         (node,) = await fleet.start("a")
-        await fleet.until(lambda: node.service.works[0].partitions)
+        await until(lambda: node.service.works[0].partitions)
         node.port.unavailable = 2
         order(fleet, "bad")
         await fleet.until_done("h")
-        await fleet.until(lambda: not node.service.works[0].finished)
+        await until(lambda: not node.service.works[0].finished)
         assert [past[:2] for past in told(node)] == [([1], "effects_refused")]
         metrics = node.service.works[0].metrics
         assert (metrics.effects_refused, metrics.completed) == (1, 0)
@@ -70,7 +71,7 @@ async def test_a_batch_whose_effects_were_refused_is_one_attempt(clock: MockCloc
         (node,) = await fleet.start("a")
         for key in ("x", "y", "z"):
             order(fleet, key)
-        await fleet.until(lambda: len(fleet.cluster.letters("h")) == 3)
+        await until(lambda: len(fleet.cluster.letters("h")) == 3)
         await fleet.until_done("h")
         assert [past[:2] for past in told(node)] == [([1, 2, 3], "effects_refused")]
 

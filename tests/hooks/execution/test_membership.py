@@ -5,6 +5,7 @@ from trio.testing import MockClock
 
 from hooks.registry import HookContext
 from tests.hooks.fleet import a_fleet, assert_in_order, at_once, takes_10_ms
+from tests.waiting import until
 
 
 async def test_a_killed_node_is_taken_over_and_little_runs_again(clock: MockClock) -> None:
@@ -14,7 +15,7 @@ async def test_a_killed_node_is_taken_over_and_little_runs_again(clock: MockCloc
         a, _ = await fleet.start("a", "b")
         for number in range(400):
             fleet.cluster.put(f"k{number % 50}")
-        await fleet.until(lambda: len(fleet.ended) > 100)
+        await until(lambda: len(fleet.ended) > 100)
         before = len([run for run in fleet.begun if run.node == "a"])
         assert before > 0
         await a.kill()
@@ -32,10 +33,10 @@ async def test_a_stopped_node_leaves_nothing_to_run_again(clock: MockClock) -> N
         a, b = await fleet.start("a", "b")
         for number in range(300):
             fleet.cluster.put(f"k{number % 50}")
-        await fleet.until(lambda: len(fleet.ended) > 50)
+        await until(lambda: len(fleet.ended) > 50)
         stopped_at = trio.current_time()
         await a.stop()
-        await fleet.until(lambda: len(b.service.works[0].partitions) == 16)
+        await until(lambda: len(b.service.works[0].partitions) == 16)
         assert trio.current_time() - stopped_at < 1, "nobody waits for the session to end"
         await fleet.until_done("h")
         assert sorted(fleet.revisions("h")) == list(range(1, 301))
@@ -55,7 +56,7 @@ async def test_a_restart_of_the_only_node_continues_where_it_stopped(clock: Mock
         (a,) = await fleet.start("a")
         for number in range(50):
             fleet.cluster.put(f"k{number}")
-        await fleet.until(lambda: len(fleet.ended) == 49)
+        await until(lambda: len(fleet.ended) == 49)
         await a.stop()
         await a.start()
         await fleet.until_done("h")
@@ -69,7 +70,7 @@ async def test_a_new_member_gets_its_share_without_a_repetition(clock: MockClock
         await fleet.start("a")
         for number in range(600):
             fleet.cluster.put(f"k{number % 50}")
-        await fleet.until(lambda: len(fleet.ended) > 50)
+        await until(lambda: len(fleet.ended) > 50)
         (b,) = await fleet.start("b")
         await fleet.until_done("h")
         assert len(b.service.works[0].partitions) == 8
@@ -88,11 +89,9 @@ async def test_a_stop_amid_a_hand_over_waits_only_for_what_runs(clock: MockClock
         (a,) = await fleet.start("a")
         for number in range(50):
             fleet.cluster.put(f"k{number}")
-        await fleet.until(lambda: fleet.running)
+        await until(lambda: fleet.running)
         await fleet.start("b")
-        await fleet.until(
-            lambda: any(part.releasing for part in a.service.works[0].partitions.values())
-        )
+        await until(lambda: any(part.releasing for part in a.service.works[0].partitions.values()))
         began = trio.current_time()
         await a.stop()
         assert trio.current_time() - began < 3
@@ -110,7 +109,7 @@ async def test_tokens_rise_with_each_owner(clock: MockClock) -> None:
         owner = fleet.nodes[fleet.ended[-1].node]
         await owner.stop()
         fleet.cluster.put("k")
-        await fleet.until(lambda: len(fleet.ended) == 2)
+        await until(lambda: len(fleet.ended) == 2)
         assert fleet.ended[1].token > fleet.ended[0].token
 
 
@@ -123,12 +122,12 @@ async def test_a_member_that_is_cut_off_stops_before_its_successor_starts(clock:
 
         fleet.handle("h", slow, timeout_ms=5000, concurrency=1)
         a, b = await fleet.start("a", "b")
-        await fleet.until(lambda: len(b.service.works[0].partitions) == 8)
+        await until(lambda: len(b.service.works[0].partitions) == 8)
         for number in range(16):
             fleet.cluster.put(f"k{number}")
         await trio.sleep(1)
         a.port.disconnect()
-        await fleet.until(lambda: len(b.service.works[0].partitions) == 16)
+        await until(lambda: len(b.service.works[0].partitions) == 16)
         assert a.service.works[0].running == 0
         assert "hook lease ended" in a.port.log.messages("warning")
         a.port.reconnect()
@@ -148,15 +147,15 @@ async def test_a_lease_counts_from_the_question_and_not_from_the_answer(clock: M
 
         fleet.handle("h", slow, concurrency=16, timeout_ms=30_000)
         a, b = await fleet.start("a", "b")
-        await fleet.until(lambda: len(b.service.works[0].partitions) == 8)
+        await until(lambda: len(b.service.works[0].partitions) == 8)
         a.port.answer_seconds = 2
         for number in range(16):
             fleet.cluster.put(f"k{number}")
         keepalive = ("a", "group.keepalive")
-        await fleet.until(lambda: fleet.cluster.submitted.count(keepalive) == 2)
+        await until(lambda: fleet.cluster.submitted.count(keepalive) == 2)
         await trio.sleep(2.1)
         a.port.disconnect()
-        await fleet.until(lambda: b.service.works[0].running == 16)
+        await until(lambda: b.service.works[0].running == 16)
         assert fleet.overlaps == 0
 
 
@@ -180,7 +179,7 @@ async def test_without_a_leader_nothing_runs_and_afterwards_it_goes_on(clock: Mo
     async with a_fleet(unsettled_events_max=4, checkpoint_events=4) as fleet:
         fleet.handle("h", takes_10_ms)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         a.port.disconnect()
         for number in range(100):
             fleet.cluster.put(f"k{number}")
@@ -198,10 +197,10 @@ async def test_a_stop_without_a_cluster_ends_and_says_so(clock: MockClock) -> No
     async with a_fleet() as fleet:
         fleet.handle("h", at_once)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         fleet.cluster.put("k")
         a.port.disconnect()
-        await fleet.until(lambda: fleet.ended)
+        await until(lambda: fleet.ended)
         began = trio.current_time()
         await a.stop()
         assert trio.current_time() - began <= 5
@@ -217,7 +216,7 @@ async def test_a_session_that_the_cluster_ended_begins_anew(clock: MockClock) ->
     async with a_fleet() as fleet:
         fleet.handle("h", takes_10_ms)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         fleet.cluster.do("group.leave", a.service.member)
         for number in range(50):
             fleet.cluster.put(f"k{number}")
@@ -237,7 +236,7 @@ async def test_a_replay_stops_what_runs_and_begins_again(clock: MockClock) -> No
         fleet.handle("h", slow)
         (a,) = await fleet.start("a")
         fleet.cluster.put("k")
-        await fleet.until(lambda: fleet.running)
+        await until(lambda: fleet.running)
         fleet.cluster.do("group.seek", "hook.h", "earliest")
         await fleet.until_done("h")
         assert [run.revision for run in fleet.begun] == [1, 1]
@@ -255,7 +254,7 @@ async def test_a_session_that_began_anew_in_one_group_is_missed_in_the_others(
         fleet.handle("h", takes_10_ms)
         fleet.handle("g", takes_10_ms)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: all(work.partitions for work in a.service.works))
+        await until(lambda: all(work.partitions for work in a.service.works))
         fleet.cluster.do("group.leave", a.service.member)
         fleet.cluster.do("group.join", "hook.g", a.service.member, fleet.limits.member_ttl_ms)
         for number in range(50):

@@ -9,6 +9,7 @@ from hooks.registry import HookContext
 from pubsub.consumer_groups import dead_letters
 from pubsub.rejection import Rejection
 from tests.hooks.fleet import a_fleet, assert_in_order
+from tests.waiting import until
 
 
 async def test_a_failing_event_is_tried_again_and_then_a_dead_letter(clock: MockClock) -> None:
@@ -73,7 +74,7 @@ async def test_a_blocking_key_waits_alone(clock: MockClock) -> None:
         (a,) = await fleet.start("a")
         for number in range(400):
             fleet.cluster.put("poison" if number % 4 == 0 else f"k{number % 40}")
-        await fleet.until(lambda: len(fleet.ended) >= 200)
+        await until(lambda: len(fleet.ended) >= 200)
         await trio.sleep(30)
         work = a.service.works[0]
         assert sum(partition.unfinished for partition in work.partitions.values()) <= 16 + 8
@@ -114,7 +115,7 @@ async def test_a_lost_answer_applies_effects_once(clock: MockClock) -> None:
     async with a_fleet() as fleet:
         fleet.handle("h", answers, pattern="orders.*")
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         a.port.unavailable = 3
         fleet.cluster.do("publish", "orders.created", "k", b"", None, None)
         await fleet.until_done("h", 1)
@@ -149,7 +150,7 @@ async def test_a_handler_that_writes_what_it_watches_is_stopped(clock: MockClock
         fleet.handle("h", echoes)
         await fleet.start("a")
         fleet.cluster.put("k")
-        await fleet.until(lambda: fleet.cluster.letters("h"))
+        await until(lambda: fleet.cluster.letters("h"))
         await trio.sleep(10)
         assert "hops_exceeded" in fleet.cluster.letters("h")[0]["error"]
         assert fleet.cluster.revision == 1 + 16 + 1, "the last one says that the handler failed"
@@ -164,7 +165,7 @@ async def test_a_handler_finds_room_again_after_dead_letters_were_full(clock: Mo
     async with a_fleet() as fleet:
         fleet.handle("h", fails, retry_count=0)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         held = "UPDATE consumer_groups SET dead_held = ?"
         fleet.cluster.connection.execute(held, (10_000,))
         fleet.cluster.put("k")

@@ -9,6 +9,7 @@ from hooks.registry import HookContext
 from hooks.replicated import registrations
 from tests.hooks.fleet import Fleet, a_fleet, assert_in_order, at_once, takes_10_ms
 from tests.hooks.workbench import definition
+from tests.waiting import until
 
 
 async def writing(fleet: Fleet, events: int, keys: int = 50, pause: float = 0.002) -> None:
@@ -59,12 +60,12 @@ async def test_a_reload_lets_what_runs_end_and_makes_it_never_again(clock: MockC
         fleet.handle("h", slow_on_one_key)
         (a,) = await fleet.start("a")
         fleet.cluster.put("slow")
-        await fleet.until(lambda: fleet.running)
+        await until(lambda: fleet.running)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(a.reload)
-            await fleet.until(lambda: a.boots == 2)
+            await until(lambda: a.boots == 2)
             await writing(fleet, 200, keys=200)
-            await fleet.until(lambda: len(fleet.revisions("h")) >= 150, seconds=2)
+            await until(lambda: len(fleet.revisions("h")) >= 150, timeout_s=2)
             assert fleet.running == [("h", "slow")], "it is still in the hands of the old service"
             assert {run.boot for run in fleet.ended[-50:]} == {2}
         await fleet.until_done("h")
@@ -78,10 +79,10 @@ async def test_nothing_moves_between_nodes_when_one_reloads(clock: MockClock) ->
     async with a_fleet() as fleet:
         fleet.handle("h", takes_10_ms)
         a, b = await fleet.start("a", "b")
-        await fleet.until(lambda: len(b.service.works[0].partitions) == 8)
+        await until(lambda: len(b.service.works[0].partitions) == 8)
         before = {number: part.token for number, part in b.service.works[0].partitions.items()}
         await a.reload()
-        await fleet.until(lambda: len(a.service.works[0].partitions) == 8)
+        await until(lambda: len(a.service.works[0].partitions) == 8)
         after = {number: part.token for number, part in b.service.works[0].partitions.items()}
         assert after == before
         members = fleet.cluster.described("h")["members"]
@@ -101,7 +102,7 @@ async def test_a_changed_pattern_holds_from_the_reload_on(clock: MockClock) -> N
         await fleet.until_done("h")
         redefine(fleet, "h", pattern="orders.*", version=2)
         await a.reload()
-        await fleet.until(lambda: b.service.works[0].definition.pattern.text == "orders.*")
+        await until(lambda: b.service.works[0].definition.pattern.text == "orders.*")
         second = publish("orders.paid")
         await fleet.until_done("h")
         assert fleet.revisions("h") == [first, second]
@@ -123,7 +124,7 @@ async def test_a_changed_filter_holds_for_every_node_from_the_reload_on(clock: M
         redefine(fleet, "h", filter='event.key == "no"', version=2)
         await a.reload()
         wanted = 'event.key == "no"'
-        await fleet.until(lambda: b.service.works[0].definition.filter == wanted)
+        await until(lambda: b.service.works[0].definition.filter == wanted)
         kept += [fleet.cluster.put("no")]
         fleet.cluster.put("yes")
         await fleet.until_done("h")
@@ -135,7 +136,7 @@ async def test_an_older_policy_does_not_come_back_with_a_reload(clock: MockClock
     async with a_fleet() as fleet:
         fleet.handle("h", at_once, version=2, timeout_ms=1_000)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         redefine(fleet, "h", version=1, timeout_ms=9_000)
         await a.reload()
         assert a.service.works[0].definition.timeout_ms == 1_000
@@ -153,14 +154,14 @@ async def test_a_removed_handler_ends_and_lets_go_of_retention(clock: MockClock)
         fleet.handle("stays", at_once)
         (a,) = await fleet.start("a")
         first = fleet.cluster.put("k")
-        await fleet.until(lambda: ("gone", "k") in fleet.running)
+        await until(lambda: ("gone", "k") in fleet.running)
         later = fleet.cluster.put("k")
         fleet.handlers = [handler for handler in fleet.handlers if handler.name == "stays"]
         await a.reload()
         assert fleet.revisions("gone") == [first]
         assert registered(fleet, "gone").removed
         assert fleet.cluster.described("gone")["members"] == []
-        await fleet.until(lambda: fleet.revisions("stays") == [first, later])
+        await until(lambda: fleet.revisions("stays") == [first, later])
         fleet.handle("gone", at_once)
         await a.reload()
         await fleet.until_done("gone")
@@ -202,9 +203,9 @@ async def test_a_scope_that_changes_moves_the_handler_to_other_groups(clock: Moc
                 for lane in node.service.lanes
             )
 
-        await fleet.until(is_everywhere)
+        await until(is_everywhere)
         second = fleet.cluster.put("k")
-        await fleet.until(lambda: len(fleet.ended) == 3)
+        await until(lambda: len(fleet.ended) == 3)
         assert fleet.revisions("h") == [first, second, second]
         assert {run.node for run in fleet.ended[1:]} == {"a", "b"}
 
@@ -222,12 +223,12 @@ async def test_a_node_that_stops_amid_a_reload_leaves_nothing_to_run_again(
         a, _ = await fleet.start("a", "b")
         for number in range(100):
             fleet.cluster.put(f"k{number}")
-        await fleet.until(lambda: any(run.node == "a" for run in fleet.begun))
+        await until(lambda: any(run.node == "a" for run in fleet.begun))
         old = a.service
         with trio.CancelScope() as reloading:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(a.reload)
-                await fleet.until(lambda: a.boots == 2)
+                await until(lambda: a.boots == 2)
                 await trio.sleep(0.1)
                 reloading.cancel()
         async with trio.open_nursery() as nursery:
@@ -247,17 +248,17 @@ async def test_a_node_that_dies_amid_a_reload_repeats_no_more_than_at_any_time(
         a, b = await fleet.start("a", "b")
         for number in range(400):
             fleet.cluster.put(f"k{number % 50}")
-        await fleet.until(lambda: len(fleet.ended) > 100)
+        await until(lambda: len(fleet.ended) > 100)
         with trio.CancelScope() as reloading:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(a.reload)
-                await fleet.until(lambda: a.boots == 2)
+                await until(lambda: a.boots == 2)
                 await trio.sleep(0.01)
                 reloading.cancel()
         await a.kill()
-        await fleet.until(lambda: len(b.service.works[0].partitions) >= 8)
+        await until(lambda: len(b.service.works[0].partitions) >= 8)
         assert not reloading.cancelled_caught or fleet.overlaps == 0
-        await fleet.until(lambda: set(fleet.revisions("h")) == set(fleet.cluster.written))
+        await until(lambda: set(fleet.revisions("h")) == set(fleet.cluster.written))
         assert len(fleet.begun) - 400 <= 2 * (8 + 4) + 4
         assert_in_order(fleet, "h")
 
@@ -316,7 +317,7 @@ async def test_a_node_that_cannot_load_a_module_still_says_what_it_had(clock: Mo
         handlers, fleet.handlers = fleet.handlers, []
         fleet.load_problems = {"mine": "mine: SyntaxError"}
         await a.start()
-        await fleet.until(lambda: "mine" in str(registered(fleet, "h").nodes["a"].problem))
+        await until(lambda: "mine" in str(registered(fleet, "h").nodes["a"].problem))
         assert not registered(fleet, "h").removed
         missed = fleet.cluster.put("k")
         fleet.handlers, fleet.load_problems = handlers, {}
@@ -337,8 +338,8 @@ async def test_every_node_hears_that_a_file_was_not_read_again(clock: MockClock)
             return registrations.load_problems(fleet.cluster.connection)
 
         a.service.note_problem("/etc/a.toml", "not reloaded: line 3")
-        await fleet.until(told)
+        await until(told)
         assert told() == [("a", "/etc/a.toml", "not reloaded: line 3")]
         assert registered(fleet, "h").nodes["a"].problem is None
         await a.reload()
-        await fleet.until(lambda: not told())
+        await until(lambda: not told())

@@ -19,7 +19,8 @@ from hooks.limits import HookLimits
 from hooks.registry import HookContext, Registry, hook
 from pubsub import groups
 from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.waiting import is_alive, until
+from tests.hooks.process_state import is_alive
+from tests.waiting import until
 
 SAMPLES = "tests.hooks.sample_handlers"
 LIMITS = HookLimits(

@@ -13,7 +13,8 @@ from hooks.execution.generation import Surroundings
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.limits import HookLimits
 from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.waiting import is_alive, until
+from tests.hooks.process_state import is_alive
+from tests.waiting import until
 
 LIMITS = HookLimits(
     host_grace_ms=100, checkpoint_ms=20, floor_checkpoint_ms=50, assignments_poll_ms=10

@@ -6,6 +6,7 @@ from trio.testing import MockClock
 from hooks.registry import HookContext
 from hooks.replicated import registrations
 from tests.hooks.fleet import Fleet, a_fleet, assert_in_order, at_once, takes_10_ms
+from tests.waiting import until
 
 
 def members(fleet: Fleet, handler: str) -> list[str]:
@@ -20,15 +21,15 @@ async def test_every_node_handles_each_event_once(clock: MockClock) -> None:
         _, b, _ = await fleet.start("a", "b", "c")
         for number in range(100):
             fleet.cluster.put(f"k{number % 20}")
-        await fleet.until(lambda: len(fleet.revisions("h", "b")) == 100)
+        await until(lambda: len(fleet.revisions("h", "b")) == 100)
         await b.stop()
         for number in range(100):
             fleet.cluster.put(f"k{number % 20}")
-        await fleet.until(lambda: len(fleet.revisions("h", "a")) == 200)
+        await until(lambda: len(fleet.revisions("h", "a")) == 200)
         await trio.sleep(60)
         assert len(fleet.revisions("h", "b")) == 100
         await b.start()
-        await fleet.until(lambda: len(fleet.ended) == 600)
+        await until(lambda: len(fleet.ended) == 600)
         await trio.sleep(10)
         for node in ("a", "b", "c"):
             assert sorted(fleet.revisions("h", node)) == fleet.cluster.written
@@ -56,7 +57,7 @@ async def test_a_selector_chooses_the_nodes(clock: MockClock) -> None:
             "d": {},
         }
         await fleet.start(*labels, labels=labels)
-        await fleet.until(lambda: members(fleet, "h") == ["a/1", "c/1"])
+        await until(lambda: members(fleet, "h") == ["a/1", "c/1"])
         for number in range(100):
             fleet.cluster.put(f"k{number}")
         await fleet.until_done("h")
@@ -82,7 +83,7 @@ async def test_exactly_the_node_of_the_leader_handles(clock: MockClock) -> None:
                 fleet.cluster.put(f"k{number % 5}")
                 await trio.sleep(0.01)
             await fleet.until_done("h")
-            await fleet.until(is_alone)
+            await until(is_alone)
         assert sorted(run.revision for run in fleet.begun) == fleet.cluster.written
         assert_in_order(fleet, "h")
         for after, leader in changes:
@@ -118,13 +119,13 @@ async def test_an_old_leader_that_is_cut_off_is_put_out_and_fenced(clock: MockCl
         fleet.handle("h", slow, scope="leader")
         a, b = await fleet.start("a", "b")
         fleet.cluster.lead("a")
-        await fleet.until(lambda: members(fleet, "h") == ["a/1"])
+        await until(lambda: members(fleet, "h") == ["a/1"])
         event = fleet.cluster.put("k")
-        await fleet.until(lambda: fleet.running)
+        await until(lambda: fleet.running)
         a.port.disconnect()  # it believes that it leads, and ends its attempt
         fleet.cluster.lead("b")
         began = trio.current_time()
-        await fleet.until(lambda: members(fleet, "h") == ["b/1"])
+        await until(lambda: members(fleet, "h") == ["b/1"])
         assert trio.current_time() - began < 10, "far sooner than its session would have ended"
         await fleet.until_done("h")
         assert [(run.node, run.revision) for run in fleet.ended] == [("a", event), ("b", event)]
@@ -133,7 +134,7 @@ async def test_an_old_leader_that_is_cut_off_is_put_out_and_fenced(clock: MockCl
         warned = b.port.log.messages("warning")
         assert "member put out of a handler of the leader" in warned
         a.port.reconnect()
-        await fleet.until(lambda: a.service.works[0].metrics.checkpoints_fenced == 1)
+        await until(lambda: a.service.works[0].metrics.checkpoints_fenced == 1)
         later = fleet.cluster.put("k")
         await fleet.until_done("h")
         assert [(run.node, run.revision) for run in fleet.ended[2:]] == [("b", later)]
@@ -151,9 +152,9 @@ async def test_an_old_leader_that_knows_ends_a_long_attempt_in_time(clock: MockC
         fleet.handle("h", long, scope="leader", timeout_ms=30_000)
         a, b = await fleet.start("a", "b")
         fleet.cluster.lead("a")
-        await fleet.until(lambda: members(fleet, "h") == ["a/1"])
+        await until(lambda: members(fleet, "h") == ["a/1"])
         fleet.cluster.put("k")
-        await fleet.until(lambda: fleet.running)
+        await until(lambda: fleet.running)
         fleet.cluster.lead("b")
         await fleet.until_done("h")
         assert [run.node for run in fleet.begun] == ["a", "b"]
@@ -177,7 +178,7 @@ async def test_a_leader_that_reloads_keeps_its_handlers(clock: MockClock) -> Non
         fleet.cluster.lead("a")
         for number in range(20):
             fleet.cluster.put(f"k{number}")
-        await fleet.until(lambda: len(fleet.ended) == 8)
+        await until(lambda: len(fleet.ended) == 8)
         await a.reload()
         await fleet.until_done("h")
         assert sorted(run.revision for run in fleet.begun) == fleet.cluster.written
@@ -190,7 +191,7 @@ async def test_a_restarted_leader_does_not_wait_for_its_former_self(clock: MockC
         fleet.handle("h", at_once, scope="leader")
         (a,) = await fleet.start("a")
         fleet.cluster.lead("a")
-        await fleet.until(lambda: members(fleet, "h") == ["a/1"])
+        await until(lambda: members(fleet, "h") == ["a/1"])
         await a.kill()
         await a.start()
         fleet.cluster.put("k")
@@ -213,13 +214,13 @@ async def test_a_disabled_handler_keeps_its_place(clock: MockClock) -> None:
         await trio.sleep(10)
         assert fleet.revisions("h") == [first]
         fleet.cluster.do("hook.enable", "h", None)
-        await fleet.until(lambda: len(fleet.revisions("h")) == 2)
+        await until(lambda: len(fleet.revisions("h")) == 2)
         assert fleet.revisions("h") == [first, second]
         assert fleet.revisions("off") == []
         third = fleet.cluster.put("k")
         fleet.cluster.do("hook.enable", "off", "latest")
         fourth = fleet.cluster.put("k")
-        await fleet.until(lambda: fleet.revisions("off"))
+        await until(lambda: fleet.revisions("off"))
         await fleet.until_done("h")
         assert fleet.revisions("off") == [fourth]
         assert fleet.revisions("h") == [first, second, third, fourth]
@@ -245,11 +246,11 @@ async def test_a_handler_waits_for_those_that_it_comes_after(clock: MockClock) -
         fleet.handle("alone", at_once, after=["nobody"])
         await fleet.start("a", "b", "c")
         fleet.cluster.lead("a")
-        await fleet.until(lambda: members(fleet, "first"))
-        await fleet.until(lambda: len(members(fleet, "then")) == 3)
+        await until(lambda: members(fleet, "first"))
+        await until(lambda: len(members(fleet, "then")) == 3)
         keys = ("good", "bad", "other", *(f"k{number}" for number in range(40)))
         events = {key: fleet.cluster.put(key) for key in keys}
-        await fleet.until(lambda: len(fleet.revisions("then")) == len(keys))
+        await until(lambda: len(fleet.revisions("then")) == len(keys))
         for key, revision in events.items():
             if key != "other":
                 assert is_late("then", revision), key
@@ -259,7 +260,7 @@ async def test_a_handler_waits_for_those_that_it_comes_after(clock: MockClock) -
         fleet.cluster.do("hook.disable", "first", None)
         await trio.sleep(1)
         later = fleet.cluster.put("good")
-        await fleet.until(lambda: later in fleet.revisions("then"))
+        await until(lambda: later in fleet.revisions("then"))
         assert later not in [run.revision for run in fleet.begun if run.handler == "first"]
 
 
@@ -284,7 +285,7 @@ async def test_code_of_another_kind_than_registered_does_not_run(clock: MockCloc
         fleet.cluster.do("hook.register", "z", [[policy, True, None]])
         (a,) = await fleet.start("a")
         fleet.cluster.put("k")
-        await fleet.until(lambda: 'type "shell"' in a.service.problems.get("h", ""))
+        await until(lambda: 'type "shell"' in a.service.problems.get("h", ""))
         await trio.sleep(10)
         assert fleet.begun == []
         found = registrations.load(fleet.cluster.connection)["h"]

@@ -6,6 +6,7 @@ from trio.testing import MockClock
 from hooks.registry import HookContext
 from pubsub.topics import Pattern
 from tests.hooks.fleet import a_fleet, assert_in_order, at_once, takes_10_ms
+from tests.waiting import until
 
 
 async def test_every_event_runs_once_in_the_cluster_in_order_per_key(clock: MockClock) -> None:
@@ -79,7 +80,7 @@ async def test_priority_orders_the_starts_for_one_event(clock: MockClock) -> Non
         await fleet.start("a")
         await trio.sleep(1)
         fleet.cluster.put("k")
-        await fleet.until(lambda: len(fleet.ended) == 2)
+        await until(lambda: len(fleet.ended) == 2)
         assert [run.handler for run in fleet.begun] == ["early", "late"]
 
 
@@ -88,7 +89,7 @@ async def test_retention_that_outran_a_handler_is_counted_and_reported(clock: Mo
     async with a_fleet() as fleet:
         fleet.handle("h", at_once)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: fleet.cluster.described("h")["floor"] == 0)
+        await until(lambda: fleet.cluster.described("h")["floor"] == 0)
         for number in range(10):
             fleet.cluster.put(f"k{number}")
         fleet.cluster.trim(6)
@@ -131,7 +132,7 @@ async def test_a_changed_pattern_is_registered_with_a_higher_version(clock: Mock
         fleet.handle("h", at_once, pattern="hooks.kv.write_committed")
         fleet.cluster.do("group.define", "hook.h", "hooks.kv.*", 16, "latest", 0)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         described = fleet.cluster.described("h")
         assert (described["pattern"], described["version"]) == ("hooks.kv.write_committed", 1)
 
@@ -142,7 +143,7 @@ async def test_triggered_and_filtered_topics_are_told_apart(clock: MockClock) ->
         fleet.handle("h", at_once)
         fleet.publish_topics = (Pattern("hooks.cluster.*"),)
         await fleet.start("a")
-        await fleet.until(lambda: fleet.cluster.described("h")["floor"] == 0)
+        await until(lambda: fleet.cluster.described("h")["floor"] == 0)
         fleet.cluster.put("k")
         by_hand, _ = fleet.cluster.do("hook.trigger", "hooks.kv.write_committed", None, b"{}")
         await fleet.until_done("h")

@@ -6,6 +6,7 @@ from trio.testing import MockClock
 
 from hooks.registry import HookContext
 from tests.hooks.fleet import a_fleet, assert_in_order, at_once, takes_10_ms
+from tests.waiting import until
 
 KEYS = [f"k{number}" for number in range(12)]
 
@@ -62,7 +63,7 @@ async def test_the_handler_is_told_how_many_events_one_stands_for(clock: MockClo
     async with a_fleet() as fleet:
         fleet.handle("h", counts, debounce_ms=500)
         (a,) = await fleet.start("a")
-        await fleet.until(lambda: a.service.works[0].partitions)
+        await until(lambda: a.service.works[0].partitions)
         for _ in range(5):
             fleet.cluster.put("k")
         await fleet.until_done("h")

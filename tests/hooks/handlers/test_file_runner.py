@@ -13,8 +13,8 @@ from hooks.execution.attempt import Failed, Outcome, Succeeded
 from hooks.handlers.file_runner import FileRunner
 from hooks.limits import HookLimits
 from tests.hooks.fake_cluster import FakeCluster, FakePort
-from tests.hooks.waiting import until
 from tests.hooks.workbench import attempt, definition
+from tests.waiting import until
 
 HEAD = "# Made by the handler h: changes are overwritten.\n"
 

@@ -14,8 +14,9 @@ from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succe
 from hooks.execution.runner import Tasks
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.limits import HookLimits
-from tests.hooks.waiting import is_alive, until
+from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
+from tests.waiting import until
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 TIMED_OUT = Failed(FailureKind.TIMEOUT, "killed at its timeout: it did not return")

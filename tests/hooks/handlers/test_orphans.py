@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.hooks.waiting import is_alive
+from tests.hooks.process_state import is_alive
 
 # What an entrypoint may leave behind before it becomes the node: a helper that runs on and, once a
 # command runs, lets another process loose, which ends soon.

@@ -14,8 +14,9 @@ from hooks.execution.attempt import Failed, FailureKind, Outcome, Succeeded
 from hooks.handlers.shell import BASE_ENVIRONMENT, ShellRunner
 from hooks.limits import HookLimits
 from pubsub.events import Event
-from tests.hooks.waiting import is_alive, until
+from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
+from tests.waiting import until
 
 LIMITS = HookLimits(shell_grace_ms=200)
 

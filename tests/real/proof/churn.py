@@ -12,8 +12,8 @@ from typing import Final
 import trio
 
 from cluster.client import Client
-from tests.real.processes import eventually
 from tests.real.proof.packages import History, digest
+from tests.waiting import until
 
 PREFIX: Final = "churn/"
 KEYS: Final = 20
@@ -54,4 +54,4 @@ class Churn:
         async def ask() -> bool:
             return self._progress() >= share
 
-        await eventually(ask, f"the import is at {share:.0%}", STEP_S)
+        await until(ask, f"the import is at {share:.0%}", timeout_s=STEP_S)

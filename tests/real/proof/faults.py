@@ -14,7 +14,8 @@ import trio
 
 from cluster.client import Client
 from cluster.errors import TremulaError
-from tests.real.processes import POLL_S, READY_S, RealCluster, eventually
+from tests.real.processes import RealCluster
+from tests.waiting import POLL_S_MAX, until
 
 FIRST_KILL: Final = 0.25
 SECOND_KILL: Final = 0.6
@@ -39,13 +40,13 @@ class Progress:
                 self.revision = max(self.revision, status["revision"])
             except TremulaError:
                 pass
-            await trio.sleep(POLL_S)
+            await trio.sleep(POLL_S_MAX)
 
-    async def reach(self, share: float, bound_s: float) -> None:
+    async def reach(self, share: float, timeout_s: float) -> None:
         async def ask() -> bool:
             return self() >= share
 
-        await eventually(ask, f"{share:.0%} of the records are in the log", bound_s)
+        await until(ask, f"{share:.0%} of the records are in the log", timeout_s=timeout_s)
 
 
 class Import:
@@ -68,7 +69,7 @@ class Import:
     def running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
-    async def run(self, bound_s: float) -> None:
+    async def run(self, timeout_s: float) -> None:
         """To its end; AssertionError with its output when that is not a success."""
         began = trio.current_time()
         with self._output.open("wb") as output:
@@ -80,7 +81,7 @@ class Import:
                 stderr=subprocess.STDOUT,
             )
         try:
-            with trio.move_on_after(bound_s):
+            with trio.move_on_after(timeout_s):
                 await self._process.wait()
         finally:
             self.send(signal.SIGKILL)
@@ -105,16 +106,16 @@ class Faults:
     cluster: RealCluster
     importing: Import
     progress: Progress
-    bound_s: float
+    timeout_s: float
     killed: list[str] = field(default_factory=list)
     importing_at_kills: list[bool] = field(default_factory=list)
 
     async def run(self) -> None:
-        await self.progress.reach(FIRST_KILL, self.bound_s)
+        await self.progress.reach(FIRST_KILL, self.timeout_s)
         leader = await self.cluster.leader()
         await self._kill_and_start(leader)
         await self._hold_until_ready(leader)
-        await self.progress.reach(SECOND_KILL, self.bound_s)
+        await self.progress.reach(SECOND_KILL, self.timeout_s)
         new_leader = await self.cluster.leader()
         other = next(name for name in self.cluster.nodes if name not in (leader, new_leader))
         await self._kill_and_start(other)
@@ -136,4 +137,4 @@ class Faults:
                 self.importing.send(signal.SIGSTOP)
             return status is not None and status["problem"] is None
 
-        await eventually(ask, f"{name} is back", READY_S)
+        await until(ask, f"{name} is back")

@@ -12,7 +12,7 @@ import trio
 
 from cluster.client import Client
 from hooks.limits import DEFAULT_LIMITS
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
 from tests.real.proof import recorder
 from tests.real.proof.bars import Bars
 from tests.real.proof.churn import KEYS, Churn
@@ -27,6 +27,7 @@ from tests.real.proof.verify import (
     check_values,
     read_runs,
 )
+from tests.waiting import until
 
 SHELL: Final = "deletes"
 SETTINGS: Final = f"""\
@@ -104,15 +105,15 @@ class _Proof:
         self._outcome = outcome
         self._deletes = options.churn_rounds * KEYS
         self._events = 0
-        self._bound_s = 60.0
+        self._timeout_s = 60.0
 
     async def write(self, file: Path, records: int) -> History:
         """Import and churn, with the faults; returns what the churn was told is written."""
         self._events = records + 3 * self._deletes
-        self._bound_s = 60.0 + records / 200
+        self._timeout_s = 60.0 + records / 200
         importing = Import(self._cluster, file, records)
         progress = Progress(records)
-        faults = Faults(self._cluster, importing, progress, self._bound_s)
+        faults = Faults(self._cluster, importing, progress, self._timeout_s)
         async with self._cluster.client(timeout_ms=60_000) as client:
             churn = Churn(client, self._options.churn_rounds, progress)
             with self._bars.phase("import, kill -9, start again") as bar:
@@ -122,7 +123,7 @@ class _Proof:
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(churn.run)
                         nursery.start_soon(faults.run)
-                        nursery.start_soon(importing.run, self._bound_s)
+                        nursery.start_soon(importing.run, self._timeout_s)
                     helpers.cancel_scope.cancel()
         leader, other = faults.killed
         self._outcome.facts += [
@@ -181,7 +182,7 @@ class _Proof:
                 ended = {name: row["completed"] + row["dead_letters"] for name, row in rows.items()}
                 return all(ended.get(name, 0) >= number for name, number in wanted.items())
 
-            await eventually(ask, "the handlers have completed every event", self._bound_s)
+            await until(ask, "the handlers have completed every event", timeout_s=self._timeout_s)
 
     async def _check_metrics(self, wanted: dict[str, int]) -> None:
         done = await self._cluster.cli("hook", "metrics", "--json")

@@ -11,9 +11,10 @@ import trio
 
 from cluster.client import Client
 from cluster.errors import TremulaError
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
 from tests.real.proof.faults import Progress
 from tests.real.proof_groups.programs import Program
+from tests.waiting import until
 
 GIVEN_UP_S: Final = 60.0  # of a session of ten seconds, on a machine that is busy
 ASK_MS: Final = 1_000
@@ -32,7 +33,7 @@ class Faults:
     partitioned: list[Program]
     competing: list[Program]
     progress: Progress
-    bound_s: float
+    timeout_s: float
     say: Callable[[str], None]
     nodes_killed: list[str] = field(default_factory=list)
     killed: list[int] = field(default_factory=list)  # process ids of consumers
@@ -60,7 +61,7 @@ class Faults:
     async def _go_through(self, *steps: tuple[float, Fault]) -> None:
         ends = [share for share, _ in steps[1:]] + [LAST_HOLD]
         for (share, fault), end in zip(steps, ends, strict=True):
-            await self.progress.reach(share, self.bound_s)
+            await self.progress.reach(share, self.timeout_s)
             self.published_at.append(self.progress())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._hold, end)
@@ -69,7 +70,7 @@ class Faults:
 
     async def _hold(self, share: float) -> None:
         """A fault that lasts long stops the publishers where the next one belongs."""
-        await self.progress.reach(share, self.bound_s)
+        await self.progress.reach(share, self.timeout_s)
         began = trio.current_time()
         for program in self.publishers:
             program.send(signal.SIGSTOP)
@@ -137,7 +138,7 @@ class Faults:
             members = [row["member"] for row in (*found["members"], *leases)]
             return member not in (*members, *owners)
 
-        await eventually(ask, f"the cluster has given up {member} of {group}", GIVEN_UP_S)
+        await until(ask, f"the cluster has given up {member} of {group}", timeout_s=GIVEN_UP_S)
 
     async def leave(self) -> None:
         """SIGTERM of one of each group, which leaves it; started again."""

@@ -13,7 +13,8 @@ from typing import Any
 
 import trio
 
-from tests.real.processes import BOUND_S, CLIENT, ROOT, RealCluster
+from tests.real.processes import CLIENT, ROOT, RealCluster
+from tests.waiting import TIMEOUT_S
 
 
 @dataclass(slots=True)
@@ -62,12 +63,12 @@ class Program:
         self.send(signal.SIGKILL)
         await self.ended()
 
-    async def ended(self, bound_s: float = BOUND_S) -> int:
+    async def ended(self, timeout_s: float = TIMEOUT_S) -> int:
         """Wait until the process has ended; returns its exit code."""
         assert self.process is not None, f"{self.name} was never started"
-        with trio.move_on_after(bound_s):
+        with trio.move_on_after(timeout_s):
             return await self.process.wait()
-        raise AssertionError(f"{self.name} did not end within {bound_s:.0f} s: {self.said()}")
+        raise AssertionError(f"{self.name} did not end within {timeout_s:.0f} s: {self.said()}")
 
     def said(self) -> str:
         """Everything that it has printed."""

@@ -18,7 +18,7 @@ from cluster.client import Client
 from cluster.client.consumer import MEMBER_TTL_MS
 from cluster.client.partitioned import UNCONFIRMED_MAX
 from cluster.errors import TremulaError
-from tests.real.processes import RealCluster, eventually
+from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof.faults import Progress
 from tests.real.proof.run import Outcome
@@ -38,6 +38,7 @@ from tests.real.proof_groups.verify import (
     check_repeats,
     handle_all,
 )
+from tests.waiting import until
 
 PARTITIONED: Final = "partitioned"
 COMPETING: Final = "competing"
@@ -111,7 +112,7 @@ class _Proof:
         self._bars = bars
         self._outcome = outcome
         self._written = written
-        self._bound_s = 120.0 + written.lines / 500
+        self._timeout_s = 120.0 + written.lines / 500
         self._memory = Memory(folder)
         self._publishers = [self._publisher(number) for number in range(PUBLISHERS)]
         self._members = {
@@ -125,7 +126,7 @@ class _Proof:
             partitioned=self._members[PARTITIONED],
             competing=self._members[COMPETING],
             progress=Progress(written.lines),
-            bound_s=self._bound_s,
+            timeout_s=self._timeout_s,
             say=bars.say,
         )
 
@@ -199,7 +200,7 @@ class _Proof:
 
     async def _publish(self) -> None:
         for program in self._publishers:
-            code = await program.ended(self._bound_s)
+            code = await program.ended(self._timeout_s)
             assert code == 0, f"{program.name} ended with {code}: {program.said()}"
 
     async def _show(self, published: Any, partitioned: Any, competing: Any) -> None:
@@ -229,7 +230,7 @@ class _Proof:
                     return False
             return True
 
-        await eventually(ask, "both groups have completed every event", self._bound_s)
+        await until(ask, "both groups have completed every event", timeout_s=self._timeout_s)
 
     # --- checks ---
 
@@ -243,7 +244,7 @@ class _Proof:
             return all(summary(row, revision)["lag"] == 0 for row in found.values())
 
         try:
-            await eventually(ask, "no group lags", 30.0)
+            await until(ask, "no group lags", timeout_s=30.0)
         except AssertionError:
             pass  # the check says it
         done = await self._cluster.cli("group", "list", "--json")
