@@ -233,6 +233,11 @@ def sizes(connection: apsw.Connection) -> tuple[int, int]:
     return pages[0] * page_bytes, pages[1] * page_bytes
 
 
+def pages_written(connection: apsw.Connection) -> int:
+    """Return how many pages this connection has added to the write-ahead file."""
+    return connection.status(apsw.SQLITE_DBSTATUS_CACHE_WRITE)[0]
+
+
 def note_entry_version(connection: apsw.Connection, version: int) -> None:
     """Entries of this version are applied from now on, or are what the cluster begins with."""
     connection.execute("UPDATE entry_format SET version = ?", (version,))

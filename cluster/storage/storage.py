@@ -36,6 +36,11 @@ VERIFIED_AT_START_BYTES_MAX = 1 << 30
 """Up to this size a node reads its whole state before it serves (about a second and a half), so
 that it never answers from a file that has a flipped byte; above it pages are checked when read."""
 
+LOOP_PAGES_MAX = 1_500
+"""Pages that a checkpoint in the event loop should move at most: about 20 ms."""
+CHECKPOINT_ROUNDS_MAX = 16
+"""If writes outrun this many checkpoints in a thread, the event loop moves the rest all the same.
+That slows the writers down, and keeps the write-ahead file bounded."""
 NO_ROOM_PAUSE_S = 1.0
 GIVEN_BACK_BYTES_MIN = 64 << 20  # less is not worth the time that it takes at the start
 
@@ -149,24 +154,31 @@ class Storage:
             self.machine.commit()
 
     async def checkpoint(self) -> int | None:
-        """Make what is applied durable; returns the log index up to which the log may be cut."""
+        """Make the applied state durable, and return the index up to which the log may be cut.
+
+        Only a checkpoint between two writes empties the write-ahead file, so the last one runs in
+        the event loop. Checkpoints in a thread go first, until little is left for it.
+        """
         self.machine.commit()
-        if not await self._blocking(self._checkpoint_in_thread):
-            return None
-        self.machine.commit()
-        # the rest is little by now, and only the writer's own turn finds nothing more to move
+        for _ in range(CHECKPOINT_ROUNDS_MAX):
+            written = state.pages_written(self.machine.connection)
+            done = await self._blocking(self._checkpoint_in_thread)
+            if done is None or done.wal_pages - done.moved_pages > LOOP_PAGES_MAX:
+                return None  # out of file descriptors, or a reader still needs the old pages
+            self.machine.commit()
+            if state.pages_written(self.machine.connection) - written <= LOOP_PAGES_MAX:
+                break
         return state.checkpoint(self.machine.connection).applied_index
 
-    def _checkpoint_in_thread(self) -> bool:
-        """False where no more files can be opened now: the log keeps what it has until then."""
+    def _checkpoint_in_thread(self) -> state.Checkpoint | None:
+        """Return None if no more files can be opened: the log keeps its entries until then."""
         try:
             with self._lock, state.connected(self._directory.state_path) as connection:
-                state.checkpoint(connection)
+                return state.checkpoint(connection)
         except StorageFailed as failed:
             if isinstance(failed.__cause__, apsw.CantOpenError):
-                return False
+                return None
             raise
-        return True
 
     def open_reader(self) -> apsw.Connection:
         """Another connection to what is committed of the state, for a read in a thread, and opened

@@ -442,3 +442,23 @@ def test_after_a_clean_stop_there_is_nothing_to_recover(
     assert "state.db-wal" not in home.files()
     home.storage = home.open()
     assert kv.get(home.storage.machine.connection, "x") is not None
+
+
+@pytest.mark.parametrize("busy_rounds", [0, 3, 100])
+async def test_large_writes_during_a_checkpoint_are_moved_in_the_thread(
+    tmp_path: Path, homes: Callable[..., Home], monkeypatch: pytest.MonkeyPatch, busy_rounds: int
+) -> None:
+    """The thread repeats its checkpoint until little is left, or the rounds are used up."""
+    monkeypatch.setattr(storage, "LOOP_PAGES_MAX", 20)
+    home, rounds = homes(tmp_path / "a"), 0
+
+    async def write_meanwhile(function: Callable[[], object]) -> object:
+        nonlocal rounds
+        result = function()
+        home.write(f"k{rounds}", value=b"v" * (100_000 if rounds < busy_rounds else 1))
+        rounds += 1
+        return result
+
+    monkeypatch.setattr(home.storage, "_blocking", write_meanwhile)
+    assert await home.storage.checkpoint() == home.storage.machine.applied_index
+    assert rounds == min(busy_rounds + 1, storage.CHECKPOINT_ROUNDS_MAX)
