@@ -12,6 +12,7 @@ then on: it keeps what it has until it has released it, and gets nothing more.
 """
 
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any, Final
 
 import apsw
@@ -48,6 +49,9 @@ CREATE TABLE IF NOT EXISTS group_leavers(
 TABLES_BY_GROUP: Final = ("group_moves", "group_leavers")
 SLICED_SINCE: Final = 4
 """The entry version from which on a member leaves a bounded number of groups at once."""
+SLICED_BY_PARTITIONS_SINCE: Final = 10
+REASSIGNED_PARTITIONS_MAX: Final = 4_096
+"""Partitions of the groups that members leave in one command: about 30 ms."""
 
 
 def join(
@@ -119,6 +123,7 @@ def leave(apply: Apply, member: Any, group: Any = None) -> int | Rejection:
     if group is not None:
         groups = [row for row in groups if row.name == group]
     at_once = groups if apply.version < SLICED_SINCE else groups[:EXPIRE_MEMBERSHIPS_MAX]
+    at_once = _within_partitions(apply, at_once, REASSIGNED_PARTITIONS_MAX)
     _leave_groups(apply, member, at_once, left=True)
     for row in groups[len(at_once) :]:
         competing_leases.end(apply, row.id, member, left=True)
@@ -142,13 +147,15 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
         "SELECT member FROM group_sessions WHERE deadline_ms <= ? ORDER BY deadline_ms, member",
         (min(up_to_elapsed_ms, apply.elapsed_ms),),
     ).fetchall()
-    removed = 0
+    removed, partitions_left = 0, REASSIGNED_PARTITIONS_MAX
     for (name,) in expired:
         member = str(name)
         groups = groups_of(apply.connection, member)[: EXPIRE_MEMBERSHIPS_MAX - removed]
-        _leave_groups(apply, member, groups, left=False)
-        removed += len(groups)
-        if removed >= EXPIRE_MEMBERSHIPS_MAX:
+        at_once = _within_partitions(apply, groups, partitions_left)
+        _leave_groups(apply, member, at_once, left=False)
+        removed += len(at_once)
+        partitions_left -= sum(row.partitions for row in at_once)
+        if removed >= EXPIRE_MEMBERSHIPS_MAX or len(at_once) < len(groups):
             break
     _give_back(apply)
     return removed
@@ -187,6 +194,14 @@ def groups_of(connection: apsw.Connection, member: str) -> list[Group]:
         (member,),
     )
     return [Group(*row) for row in rows]
+
+
+def _within_partitions(apply: Apply, groups: list[Group], partitions_max: int) -> list[Group]:
+    """Return the first groups that have at most `partitions_max` partitions together."""
+    if apply.version < SLICED_BY_PARTITIONS_SINCE:
+        return groups
+    totals = accumulate(row.partitions for row in groups)
+    return groups[: sum(total <= partitions_max for total in totals)]
 
 
 def _deadline(apply: Apply, member: Any) -> int | None:

@@ -309,6 +309,22 @@ def test_expiry_takes_bounded_steps(machine: SmallMachine) -> None:
     assert groups.next_deadline(machine.connection) is None
 
 
+@pytest.mark.parametrize(("version", "slices"), [(9, [0, 0, 0]), (10, [16, 3, 0])])
+def test_leaving_reassigns_a_bounded_number_of_partitions(
+    machine: SmallMachine, version: int, slices: list[int]
+) -> None:
+    """`expire` removes the member from the other groups."""
+    machine._apply.version = version
+    for n in range(35):
+        machine.do(groups.define, f"h{n:03}", ">", 256, "latest", 1)
+        machine.do(groups.join, f"h{n:03}", "a", TTL)
+
+    assert machine.do(groups.leave, "a") == 35
+
+    assert [machine.do(groups.expire, machine.elapsed_ms) for _ in slices] == slices
+    assert groups.memberships(machine.connection, "a") == []
+
+
 @pytest.mark.parametrize(
     ("operation", "arguments", "expected"),
     [
