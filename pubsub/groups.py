@@ -265,8 +265,11 @@ def patterns(connection: apsw.Connection) -> dict[str, str]:
     return {str(name): str(pattern) for name, pattern in rows}
 
 
-def describe(connection: apsw.Connection, group: str) -> dict[str, Any] | None:
-    """Everything about a group but its completions and dead letters, or None if there is none."""
+def describe(
+    connection: apsw.Connection, group: str, *, slowest_only: bool = False
+) -> dict[str, Any] | None:
+    """Describe a group without its completions and dead letters, or return None if it is unknown.
+    `slowest_only` lists only the partition with the lowest floor, which determines the lag."""
     row = tables.load_group(connection, group)
     if row is None:
         return None
@@ -303,7 +306,7 @@ def describe(connection: apsw.Connection, group: str) -> dict[str, Any] | None:
                 "next_owner": partition.next_owner,
                 "floor": partition.floor,
             }
-            for partition in tables.load_partitions(connection, row.id)
+            for partition in tables.load_partitions(connection, row.id, slowest_only=slowest_only)
             if not settings.is_queue  # which is nowhere in the log: no program is to reckon its lag
         ],
         "competing": competing_tables.describe(connection, row.id)

@@ -45,7 +45,7 @@ class GroupFindings:
         names = dict.fromkeys([*held, *groups.names(connection)[:GROUPS_SHOWN_MAX]])
         with counting(connection, self._open_index) as ask:
             for name in names:
-                described = groups.describe(connection, name)
+                described = groups.describe(connection, name, slowest_only=True)
                 if described is not None:
                     yield from _one(machine, described, held.get(name, []), ask, now_ms)
                     yield from _lost(described, stamps[0])

@@ -115,11 +115,14 @@ def load_group(connection: apsw.Connection, name: object) -> Group | None:
     return None if row is None else Group(*row)
 
 
-def load_partitions(connection: apsw.Connection, group_id: int) -> list[Partition]:
-    """All partitions of a group, by number."""
+def load_partitions(
+    connection: apsw.Connection, group_id: int, *, slowest_only: bool = False
+) -> list[Partition]:
+    """Return the partitions of a group by number, or only the one with the lowest floor."""
+    order = "floor, partition LIMIT 1" if slowest_only else "partition"
     rows = connection.execute(
         "SELECT partition, owner, token, next_owner, floor FROM group_partitions"
-        " WHERE group_id = ? ORDER BY partition",
+        f" WHERE group_id = ? ORDER BY {order}",
         (group_id,),
     )
     return [Partition(*row) for row in rows]
