@@ -18,6 +18,7 @@ from hooks.control.known_handlers import (
 from hooks.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
 from hooks.execution.service import HookService
 from hooks.replicated import registrations, settings
+from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
 from pubsub import groups
 from pubsub.rejection import Rejection
 from pubsub.topics import is_reserved
@@ -125,6 +126,8 @@ async def trigger(
     """
     if topic == TRIGGER_TOPIC:
         return Rejection("malformed", "topic: a triggered event has the topic that it imitates")
+    if isinstance(payload, str | bytes) and len(payload) > PAYLOAD_BYTES_MAX:  # before parsing it
+        return Rejection("malformed", f"payload: at most {PAYLOAD_BYTES_MAX} bytes are expected")
     try:
         encoded = payload_bytes(topic, payload)
     except (TypeError, ValueError) as error:
