@@ -380,20 +380,25 @@ class Queue(CompetingGroup):
 
     def _note_failure(self, job: Job, error: str) -> None:
         execute = self._apply.connection.execute
-        log = execute("SELECT log FROM job_notes WHERE id = ?", (job.id,)).get or ""
-        last = execute("SELECT max(number) FROM job_failures WHERE id = ?", (job.id,)).get or 0
+        log, last = execute(
+            "SELECT (SELECT log FROM job_notes WHERE id = ?1), coalesce(max(number), 0)"
+            " FROM job_failures WHERE id = ?1",
+            (job.id,),
+        ).get
         execute(
             "INSERT INTO job_failures VALUES(?, ?, ?, ?, ?, ?)",
             (
                 job.id, last + 1, job.started_ms, self._apply.wall_ms,
-                group_tables.cut_error(error), log,
+                group_tables.cut_error(error), log or "",
             ),
         )  # fmt: skip
-        execute(
-            "DELETE FROM job_failures WHERE id = ? AND number <= ?",
-            (job.id, last + 1 - JOB_FAILURES_MAX),
-        )
-        execute("UPDATE job_notes SET log = '', progress = NULL WHERE id = ?", (job.id,))
+        if last >= JOB_FAILURES_MAX:
+            execute(
+                "DELETE FROM job_failures WHERE id = ? AND number <= ?",
+                (job.id, last + 1 - JOB_FAILURES_MAX),
+            )
+        if log is not None:
+            execute("UPDATE job_notes SET log = '', progress = NULL WHERE id = ?", (job.id,))
 
     def _lowest(self) -> int:
         """A queue is nowhere in the log."""

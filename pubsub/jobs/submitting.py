@@ -85,8 +85,9 @@ def _insert(
             options.get("unique_key"), correlation, hops, apply.wall_ms,
         ),
     )  # fmt: skip
-    for tag in dict.fromkeys(options.get("tags") or ()):
-        execute("INSERT INTO job_tags VALUES(?, ?)", (tag, identity))
+    if tags := options.get("tags"):
+        rows = [(tag, identity) for tag in dict.fromkeys(tags)]
+        apply.connection.executemany("INSERT INTO job_tags VALUES(?, ?)", rows)
     execute(
         "UPDATE job_queues SET jobs = jobs + 1, bytes = bytes + ? WHERE group_id = ?",
         (size_bytes, group_id),
