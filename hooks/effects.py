@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
-from pubsub.consumer_groups.cursor import steps_of
+from pubsub.consumer_groups.steps import operation_steps
 from pubsub.durations import in_ms
 from pubsub.limits import INTEGER_MAX
 
@@ -45,8 +45,8 @@ class Effect:
 
     @property
     def steps(self) -> int:
-        """How much there is to do: each compare and each item of a transaction counts."""
-        return steps_of(self.arguments)
+        """The estimated work of applying it."""
+        return operation_steps(self.name, self.arguments)
 
     @property
     def size_bytes(self) -> int:

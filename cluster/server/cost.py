@@ -13,30 +13,53 @@ from cluster.errors import REPLACED_BYTES, LimitExceeded
 from cluster.limits import REPLACED_BYTES_MAX, VALUE_BYTES_MAX
 from cluster.machine import kv, state
 from cluster.machine.operations import unwrapped
-from cluster.nesting import contents
+from cluster.nesting import Call, contents
 from cluster.requests import REQUESTS
-from pubsub.consumer_groups.cursor import steps_of
+from pubsub.consumer_groups.steps import (
+    REQUEST_STEPS_MAX,
+    count_operations,
+    operation_steps,
+    verdict_steps,
+)
 from pubsub.limits import CHECKPOINT_STEPS_MAX
 
 _ON_KEYS = tuple(name for name, row in REQUESTS.items() if row.permission == "keys.write key")
 
 
 def check_counts(name: str, args: list[Any], items_max: int) -> None:
-    """Refuse a request with too many nested operations, before anything looks at each of them.
+    """Refuse a request with too many nested operations or steps, before they are validated.
     `items_max` bounds each list of a batch or a transaction."""
     row = REQUESTS.get(name)
     if row is None or not row.nests:
         return
+    calls: list[Call] = [(name, args)]
+    steps = 0
     if row.effect:
         for arg in args:
             if isinstance(arg, list) and len(arg) > items_max:
                 raise LimitExceeded("batch_operations_max", len(arg), items_max)
-        return
-    # Clients fill an acknowledgement up to the first; one transaction may have the second.
-    steps_max = max(CHECKPOINT_STEPS_MAX, 3 * items_max + 1)
-    inside = (arguments for _, arguments in contents(row, args) if type(arguments) is list)
-    if (steps := sum(map(steps_of, inside))) > steps_max:
-        raise LimitExceeded("nested_operations", steps, steps_max)
+    else:
+        # Clients fill an acknowledgement up to the first; one transaction may have the second.
+        count_max = max(CHECKPOINT_STEPS_MAX, 3 * items_max + 1)
+        calls = [call for call in contents(row, args) if type(call[1]) is list]
+        if (count := sum(count_operations(arguments) for _, arguments in calls)) > count_max:
+            raise LimitExceeded("nested_operations", count, count_max)
+        if name == "group.settle" and len(args) > 3:
+            steps = _settle_steps(args[2], args[3])
+    steps += sum(operation_steps(*call) for call in calls)
+    if steps > (steps_max := REQUEST_STEPS_MAX * max(items_max, 1_000) // 1_000):
+        raise LimitExceeded("request_steps", steps, steps_max)
+
+
+def _settle_steps(items: Any, effects: Any) -> int:
+    """Estimate `group.settle` without its effects. An ack with effects is applied by itself."""
+    if type(items) is not list or type(effects) is not list:
+        return 0
+    return 2 * len(effects) + sum(
+        verdict_steps(item[2], item[3])
+        for item in items
+        if type(item) is list and len(item) == 4 and (item[3] is not None or item[2] != "ack")
+    )
 
 
 def check_replaced_bytes(connection: apsw.Connection, name: str, args: list[Any]) -> None:

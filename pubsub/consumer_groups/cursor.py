@@ -17,15 +17,10 @@ in hand.
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from pubsub.consumer_groups.steps import operation_steps
 from pubsub.limits import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, COMPLETIONS_MAX
 
 Operations = Sequence[Any]  # [[operation, [argument, ...]], ...] as `group.checkpoint` takes them
-
-
-def steps_of(arguments: Iterable[object]) -> int:
-    """How much an operation with these arguments does: each item of a batch and each compare of a
-    transaction counts."""
-    return sum((len(each) for each in arguments if isinstance(each, list | tuple)), 1)
 
 
 class Verdict(NamedTuple):
@@ -39,8 +34,8 @@ class Verdict(NamedTuple):
 
     @property
     def steps(self) -> int:
-        """How much its operations do."""
-        return sum(steps_of(arguments) for _, arguments in self.operations or ())
+        """The estimated work of applying its operations."""
+        return sum(operation_steps(*operation) for operation in self.operations or ())
 
 
 class Budget:

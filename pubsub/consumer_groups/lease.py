@@ -11,6 +11,7 @@ from math import inf
 from typing import Any, Final, Generic, TypeVar
 
 from pubsub.consumer_groups.cursor import Verdict
+from pubsub.consumer_groups.steps import verdict_steps
 from pubsub.limits import CHECKPOINT_STEPS_MAX, FETCH_EVENTS_MAX, SETTLE_ITEMS_MAX
 
 LINGER_S: Final = 0.02
@@ -175,6 +176,8 @@ class LeasedEvents(Generic[W]):
             if verdict is not None:
                 size += verdict.size_bytes + len(verdict.error or "")
                 steps += verdict.steps
+            if item[3] is not None or item[2] != "ack":
+                steps += verdict_steps(item[2], item[3])
             is_too_much = size > SETTLE_BYTES_MAX or steps > CHECKPOINT_STEPS_MAX
             if item[0] in named or (batch and is_too_much):
                 break

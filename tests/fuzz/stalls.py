@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,7 +18,7 @@ import trio
 
 from cluster.node.process import COLLECTOR_THRESHOLDS
 from cluster.protocol import ERROR
-from tests.fuzz.examples import HOUR_MS, JOB_OPTIONS
+from tests.fuzz.examples import HOUR_MS, JOB_OPTIONS, TXN
 from tests.fuzz.session import CALLERS, open_session
 from tests.real.ports import HOST, free_ports
 
@@ -26,6 +27,7 @@ SHOWN_FROM_MS = 25
 MIB = b"x" * 1_000_000
 HEADERS = {f"header-{n}": "v" * 80 for n in range(32)}
 COMPETING = {"mode": "competing", "lease_ms": HOUR_MS, "max_in_flight": 10_000}
+FULL_JOBS_MAX = 307  # with every option and 16 tags, within the steps of one request
 Ask = Callable[..., Awaitable[Any]]
 
 
@@ -95,9 +97,11 @@ async def events(ask: Ask) -> None:
 async def effects(ask: Ask) -> None:
     await ask("group.define", "g", "t", 1, "latest", 1, COMPETING)
     await ask("group.join", "g", "m", HOUR_MS)
-    one_job = [[["job.submit", job[1:]]] for job in jobs(1_000, "a")]
     for units in (
-        one_job,
+        [[["job.submit", job[1:]]] for job in jobs(1_000, "a")],
+        [[["job.submit", job[1:]]] for job in jobs(FULL_JOBS_MAX - 25, "a")],
+        [[["job.submit", ["q", "send", b"{}"]]] * 2] * 1_000,
+        [[["txn", TXN]]] * 500,
         [[["batch", [puts(10_000)]]] * 3],
         [[["batch", [puts(30)]]]] * 1_000,
         [[["txn", [[], jobs(1_000, f"b{n}")]] for n in range(3)]],
@@ -115,25 +119,32 @@ async def effects(ask: Ask) -> None:
 
 
 async def queues(ask: Ask) -> None:
-    await ask("txn", [], jobs(900, queue="queue-{}"))
+    await ask("txn", [], jobs(1_000))
+    await ask("txn", [], [["job.submit", f"queue-{n}", "send", b""] for n in range(900)])
     await ask("queue.list")
-    for number in range(10):
-        _, submitted = await ask("txn", [], jobs(1_000, f"{number}-"))
-    ids = [identity for identity, _ in submitted]
+    ids: list[int] = []
+    for number in (0, *range(30)):  # the second request replaces the jobs of the first
+        _, submitted = await ask("txn", [], jobs(FULL_JOBS_MAX, f"{number}-"))
+        ids = [*ids, *(job_id for job_id, _ in submitted)][-1_000:]
     await ask("queue.list")
     await ask("queue.show", "q")
     await ask("job.change", "q", ids, {"priority": "low"})
     await ask("job.move", "q", ids, "queue-1")
     await ask("job.cancel", "queue-1", ids)
     await ask("group.join", "job.q", "m", HOUR_MS)
-    for verdict, argument in (
-        ("ack", b"r" * 4_000),
-        ("nack", [0, "e" * 4_000]),
-        ("dead", "e" * 4_000),
+    for verdict, argument, count_max in (
+        ("ack", b"r", 1_000),
+        ("ack", b"r" * 4_000, 727),
+        ("nack", [0, "e"], 1_000),
+        ("nack", [0, "e" * 4_000], 615),
+        ("dead", "e" * 1_500, 1_000),
+        ("dead", "e" * 4_000, 615),
     ):
         lease, _, leased, *_ = await ask("group.fetch", "job.q", "m", 1_000, 1 << 20)
         ids = [event[0] for _, event in leased]
-        await ask("group.settle", "job.q", "m", [[n, lease, verdict, argument] for n in ids], [])
+        items = [[job_id, lease, verdict, argument] for job_id in ids]
+        await ask("group.settle", "job.q", "m", items, [])
+        await ask("group.settle", "job.q", "m", items[:count_max], [])
     await ask("dlq.list", "job.q", 0, 1_000)
     await ask("job.retry", "q", ids)
     await ask("group.fetch", "job.q", "m", 1_000, 1 << 20)
@@ -159,7 +170,8 @@ async def dead_letters(ask: Ask) -> None:
         lease, _, leased, *_ = await ask("group.fetch", "g", "m", 1_000, 1 << 20)
         dead += [event[0] for _, event in leased]
         answers = [[event[0], lease, "dead", "e" * 4_000] for _, event in leased]
-        await ask("group.settle", "g", "m", answers, [])
+        for half in (answers[:500], answers[500:]):
+            await ask("group.settle", "g", "m", half, [])
     await ask("dlq.list", "g", 0, 1_000)
     await ask("dlq.redrive", "g", dead[:1_000])
     await ask("group.discard", "g", dead[-1_000:])
@@ -185,11 +197,11 @@ async def schedules(ask: Ask) -> None:
     for name, done in (
         ("puts", [["batch", [puts(1_000)]]] * 2),
         ("puts", [["batch", [puts(1_000)]]] * 20),
-        ("jobs", [["txn", [[], jobs(1_000)]]]),
+        ("jobs", [["txn", [[], jobs(FULL_JOBS_MAX)]]]),
     ):
         await ask("schedule.add", name, {"when": "0 0 1 1 *"}, done)
         await ask("schedule.run", name)
-        await ask("schedule.run", name, 1)
+        await ask("schedule.run", name, int(time.time() * 1_000) - 3 * 366 * 24 * HOUR_MS)
     await ask(
         "schedule.add", "leap", {"when": "0 0 29 2 *", "zone": "Europe/Paris"}, [["delete", ["k"]]]
     )
@@ -221,11 +233,20 @@ async def webhooks(ask: Ask) -> None:
         await ask(name)
     await ask("hooks.explain", {"topic": "t.1"})
     await ask("hooks.trigger", "t", [[0] * 16_000] * 12)
+    for topic in ("t", "hooks.kv.write_committed"):
+        for count in (250_000, 1_000_000):
+            await ask("hooks.trigger", topic, b"[" + b"1.0," * count + b"1]")
+
+
+async def oversized(ask: Ask) -> None:
+    await ask("veto.override", "why", "txn", [[], [TXN[2][1]] * 9_000])
+    await ask("veto.override", "why", "txn", [TXN] * 9_000)
+    await ask("group.checkpoint", "g", "m", [], [[0, 1, [["txn", TXN]]]] * 9_000)
 
 
 SCENARIOS = (
     keys, large_values, events, effects, queues, large_jobs, dead_letters, groups, schedules,
-    access, webhooks,
+    access, webhooks, oversized,
 )  # fmt: skip
 
 

@@ -10,10 +10,12 @@ from cluster.cli.bulk import write_all
 from cluster.errors import LimitExceeded
 from cluster.server import cost
 from hooks.effects import delete
+from pubsub.consumer_groups.lease import LeasedEvents
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.served_node import ERROR, served
 
 PUTS = [["put", "k", b""]] * 1_000
+JOBS = [["job.submit", "q", "n", b"", None, None, {"tags": [*"abcdefghijklmnop"]}]] * 1_000
 KEYS = [f"k{number}" for number in range(8)]
 
 
@@ -28,6 +30,15 @@ KEYS = [f"k{number}" for number in range(8)]
             "nested_operations",
         ),
         ("schedule.add", ["s", {"when": "1h"}, [["batch", [PUTS]]] * 4], "nested_operations"),
+        ("txn", [[], JOBS], "request_steps"),
+        ("veto.override", ["why", "txn", [[], [], JOBS]], "request_steps"),
+        ("schedule.add", ["s", {"when": "1h"}, [["txn", [[], JOBS]]]], "request_steps"),
+        ("group.settle", ["g", "m", [[1, 1, "dead", "e" * 2_000]] * 1_000, []], "request_steps"),
+        (
+            "group.settle",
+            ["g", "m", [], [[1, [["job.cancel", ["q", [1] * 1_001]]]]]],
+            "request_steps",
+        ),
         ("schedule.show", ["s" * 20_000], "argument_characters"),
     ],
 )
@@ -39,6 +50,29 @@ async def test_a_request_past_a_limit_costs_no_entry(
         status, error = await (await port.open()).ask(1, name, *args)
         assert (status, error[1], error[3]["limit"]) == (ERROR, "limit_exceeded", limit)
         assert port.node.operations == 0
+
+
+def test_the_largest_ordinary_requests_are_within_the_limits() -> None:
+    """Clients of the last release fill an acknowledgement with up to 2,000 jobs."""
+    job = ["q", "n", b"", None, None, {"priority": "low", "unique_key": "u", "tags": ["a", "b"]}]
+    cost.check_counts("txn", [[], [["job.submit", *job]] * 1_000], 1_000)
+    effects = [[1, [["job.submit", job[:3]]] * 2]] * 1_000
+    cost.check_counts("group.settle", ["g", "m", [[1, 1, "ack", None]] * 1_000, effects], 1_000)
+
+
+@pytest.mark.parametrize(
+    ("verdict", "argument"), [("nack", [0, "e" * 4_000]), ("dead", "e"), ("ack", b"r" * 60_000)]
+)
+def test_a_consumer_splits_its_results_and_errors(verdict: str, argument: Any) -> None:
+    """Every item is sent, and the node accepts each request."""
+    leased: LeasedEvents[None] = LeasedEvents(1_000, 60.0)
+    for revision in range(1_000):
+        leased.say(([revision, 1, verdict, argument], None, None), 0.0)
+    batches = [[item for item, _, _ in batch] for batch in iter(lambda: leased.gather(0.0), [])]
+    assert len(batches) > 1
+    assert sum(map(len, batches)) == 1_000
+    for items in batches:
+        cost.check_counts("group.settle", ["g", "m", items, []], 1_000)
 
 
 async def test_a_batch_may_not_replace_too_many_stored_bytes(
