@@ -1,4 +1,4 @@
-"""What holds for all tests, whichever process runs them."""
+"""Plugins, Hypothesis profiles and fixtures for all tests."""
 
 from __future__ import annotations
 
@@ -11,18 +11,19 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.clocks", "tests.timeouts"]
+pytest_plugins = ["tests.clocks", "tests.quick", "tests.timeouts"]
 
-# How long an example takes says how busy the machine is, and nothing about the code.
+# The duration of an example depends on the machine's load, so it must not fail a test.
 settings.register_profile("tremula", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("tremula")
 settings.register_profile("quick", max_examples=20)  # for ./dev test --quick
+settings.register_profile("full", max_examples=1_000)  # for ./dev test --full
 
 
 @pytest.fixture
 def only_dev_cluster() -> Iterator[None]:
-    """`cluster dev` chooses the first ports that are free, and its nodes listen on them a little
-    later: one that another process of tests starts meanwhile would choose the same."""
+    """Run one `cluster dev` at a time. It picks the first free ports and binds them a little
+    later, so two test workers would pick the same ports."""
     file = Path(tempfile.gettempdir()) / f"tremula-tests-{os.getuid()}.lock"
     with file.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -42,6 +42,8 @@ def blocks(context: HookContext) -> None:
 
 @hook()
 async def blocks_its_loop(context: HookContext) -> None:
+    if (value := context.payload()["value"]).startswith("/"):
+        os.mkdir(value)  # tells the test that the loop is blocked from now on
     time.sleep(600)  # noqa: ASYNC251 - that is its temper
 
 

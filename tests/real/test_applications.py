@@ -143,6 +143,7 @@ def test_the_page_of_examples_has_each() -> None:
     assert [name for name in names if f'Application("{name}"' not in source] == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_orders(tmp_path: Path) -> None:
     """A good order reaches the warehouse; one that cannot be paid waits, and is mended."""
@@ -169,6 +170,7 @@ async def test_orders(tmp_path: Path) -> None:
             await orders.shows(f"warehouse: {{'order': {number}, 'items': ['tea']}}")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_a_nights_work(tmp_path: Path) -> None:
     """There is an export; without its folder there is a mail, and with it the same job succeeds."""
@@ -192,6 +194,7 @@ async def test_a_nights_work(tmp_path: Path) -> None:
         await night.shows("orders/2 is no order")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_team_memory(tmp_path: Path) -> None:
     """Notes are linked and committed, questions answered; the bot remembers and recalls, also what
@@ -229,6 +232,7 @@ async def test_team_memory(tmp_path: Path) -> None:
         assert server.said.count("I will remember that.") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_team_memory_in_discord(tmp_path: Path) -> None:
     """Signed commands are answered in the time that Discord has, and unsigned ones not at all."""

@@ -16,6 +16,7 @@ TTL_MS = 2_000
 FAR_S = 60.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("off_s", [HOUR_S, -HOUR_S])
 async def test_a_clock_that_is_an_hour_off_moves_no_expiry(tmp_path: Path, off_s: float) -> None:
     """Nothing expires early or never, no session is lost, and time runs forward in the log."""

@@ -148,6 +148,7 @@ HARM = {  # topic: handler, what its dead letter says
 }
 
 
+@pytest.mark.slow
 async def test_every_harm_ends_as_reported_and_hurts_nobody_else(tmp_path: Path) -> None:
     """Crash, exit, hang, rubbish, too much memory, a deaf command: the event becomes a dead letter
     that says so, the node leads on, good handlers handle on, and no process is left."""
@@ -169,6 +170,7 @@ async def test_every_harm_ends_as_reported_and_hurts_nobody_else(tmp_path: Path)
         await only_hosts_are_left(cluster)
 
 
+@pytest.mark.slow
 async def test_a_flood_of_output_is_drained_and_kept_short(tmp_path: Path) -> None:
     """100 MB from a function and from a command: both succeed, the node's log stays small."""
     async with opened(tmp_path) as cluster, cluster.client() as client:
@@ -181,6 +183,7 @@ async def test_a_flood_of_output_is_drained_and_kept_short(tmp_path: Path) -> No
         await others_go_on(client, "after")
 
 
+@pytest.mark.slow
 async def test_a_daemon_is_found_and_killed(tmp_path: Path) -> None:
     """Of a command and of a function: it left its group and its session, and dies all the same."""
     async with opened(tmp_path) as cluster, cluster.client() as client:

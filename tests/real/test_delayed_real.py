@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.real.processes import RealCluster
 from tests.waiting import until
 
@@ -11,6 +13,7 @@ EVENTS = 300
 LAST_DUE_MS = 4_000
 
 
+@pytest.mark.slow
 async def test_a_killed_leader_loses_and_repeats_no_delayed_event(tmp_path: Path) -> None:
     """Whoever leads then goes on: each comes out once, never early, in the order of its time; a
     message that was published before the kill is still known after it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import resource
 from pathlib import Path
 
+import pytest
 import trio
 
 from cluster.net.network import TcpNetwork
@@ -17,6 +18,7 @@ CLIENTS = 100
 WRITING_S = 2.5  # some checkpoints, each of which opens files
 
 
+@pytest.mark.slow
 async def test_a_node_serves_as_many_clients_as_its_files_allow(tmp_path: Path) -> None:
     """The others are told that it is overloaded, and its databases go on. The doctor hears from
     the node itself how many files it may open."""
@@ -37,7 +39,7 @@ async def test_a_node_serves_as_many_clients_as_its_files_allow(tmp_path: Path) 
         deadline = trio.current_time() + WRITING_S
         while trio.current_time() < deadline:
             await client.put("key", b"value")
-            await trio.sleep(0.05)
+            await trio.sleep(0.05)  # sleep: paces the writes
         (finding,) = [
             each for each in await client.request("doctor.node") if each["check"] == "descriptors"
         ]

@@ -117,6 +117,7 @@ def test_its_folder_is_left_out_of_the_repository_around_it(tmp_path: Path) -> N
     assert not (tmp_path / "mine" / ".gitignore").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 def test_command_runs_against_a_cluster_with_tls_of_its_own(tmp_path: Path) -> None:
     """`cluster dev --tls -- COMMAND` runs the command, stops, and passes its exit code on; files of
@@ -139,6 +140,7 @@ def test_command_runs_against_a_cluster_with_tls_of_its_own(tmp_path: Path) -> N
     assert kept.returncode == 7, kept.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_dev_is_found_follows_events_and_stops_on_sigint(tmp_path: Path) -> None:
     """While it runs other commands find it; its output shows events; SIGINT ends all of it."""
@@ -183,6 +185,7 @@ pty.spawn(sys.argv[1:])
 IN_A_TERMINAL = (sys.executable, "-c", SPAWN)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 @pytest.mark.parametrize("terminal", [(), IN_A_TERMINAL], ids=["itself", "its terminal"])
 async def test_nodes_end_with_dev(tmp_path: Path, terminal: tuple[str, ...]) -> None:

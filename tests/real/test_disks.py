@@ -22,6 +22,7 @@ RECOVERY = ("remove the node", "add it again")
 SILENCE_S = 2.0  # more than three election timeouts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["raft.db", "state.db"])
 async def test_corrupt_file_refuses_to_start_and_recovers_as_told(
     tmp_path: Path, file: str
@@ -50,6 +51,7 @@ async def test_corrupt_file_refuses_to_start_and_recovers_as_told(
         assert entry.value == NEEDLE
 
 
+@pytest.mark.slow
 async def test_flipped_byte_in_a_page_is_never_served(tmp_path: Path) -> None:
     """A page of state.db that rotted is noticed when it is read: the node stops, nobody sees it."""
     async with RealCluster(tmp_path) as cluster, cluster.client("a", "b") as client:
@@ -76,6 +78,7 @@ async def test_flipped_byte_in_a_page_is_never_served(tmp_path: Path) -> None:
         assert await client.put("x", b"1") > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["older copy", "truncated", "deleted"])
 async def test_a_node_that_forgot_does_not_vote(tmp_path: Path, fault: str) -> None:
     """Without what it acknowledged a node is no voter: with one other of three it elects nobody."""
@@ -115,6 +118,7 @@ async def test_a_node_that_forgot_does_not_vote(tmp_path: Path, fault: str) -> N
         assert await client.count("later/", "later0") == 20
 
 
+@pytest.mark.slow
 async def test_a_whole_older_directory_is_refused_by_the_leader(tmp_path: Path) -> None:
     """An older copy of everything, marker and all, looks whole: the leader that remembers what the
     node had acknowledged stops it, with words. Started again, it puts the copy aside."""
@@ -182,6 +186,7 @@ async def test_a_full_disk_stops_one_node_and_loses_nothing(tmp_path: Path, role
             await cluster.same_state()
 
 
+@pytest.mark.slow
 async def test_disks_of_one_size_end_no_node(tmp_path: Path) -> None:
     """Nothing is added any more, the rest goes on, and with room again everything does."""
     with ExitStack() as stack:
@@ -270,6 +275,7 @@ async def marked(cluster: RealCluster, label: str) -> None:
 
     async def ask() -> bool:
         mark = (cluster.nodes[label].data_dir / "raft.mark").read_text()
-        return any(word == str(status["applied_index"]) for word in mark.split())
+        _, _, index, _ = mark.split()
+        return int(index) >= status["applied_index"]  # more entries may have arrived meanwhile
 
     await until(ask, f"the mark of {label} has followed")

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
+
 from cluster.client import Client
 from cluster.errors import Rejected
 from hooks.control.stage import Row, merge
@@ -21,6 +23,7 @@ FILES = ("hosts", "members")
 HOLD_MS = 600_000  # longer than a test may take: only a new policy ends it
 
 
+@pytest.mark.slow
 async def test_every_kind_of_handler_deals_with_every_type_of_event(tmp_path: Path) -> None:
     """Functions, commands and files get each event, as what it is and in order per key; a type that
     the catalogue has and this story has not fails it."""
@@ -38,6 +41,7 @@ async def test_every_kind_of_handler_deals_with_every_type_of_event(tmp_path: Pa
             assert in_order(done, dict.fromkeys(done, handler)), handler
 
 
+@pytest.mark.slow
 async def test_what_a_leader_had_in_hand_when_it_was_killed_is_dealt_with(tmp_path: Path) -> None:
     """Events of every type are applied and held back when the leader dies: the others deal with
     what it had in hand, and itself with what is a matter of each node, once it is back."""

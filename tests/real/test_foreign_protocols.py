@@ -19,6 +19,7 @@ RUBBISH = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True], ids=["plaintext", "tls"])
 async def test_strangers_are_turned_away_and_counted(tmp_path: Path, tls: bool) -> None:
     """Rubbish on the client and peer ports, and on the third what is no request."""

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
+
 from cluster.access.operator_token import token_of
 from cluster.client import Client, ClientOptions, Entry, open_client
 from tests.real.processes import RealCluster
@@ -23,6 +25,7 @@ target_cluster = "{target}"
 """
 
 
+@pytest.mark.slow
 async def test_two_clusters_have_each_event_once(tmp_path: Path) -> None:
     """Whoever dies on either side, nothing is lost or doubled, and nothing goes in circles."""
     east = RealCluster(tmp_path / "east")
@@ -80,6 +83,7 @@ async def test_three_clusters_that_all_forward_to_each_other(tmp_path: Path) -> 
             assert sorted(map(int, await payloads(client))) == list(range(60))
 
 
+@pytest.mark.slow
 async def test_a_token_needs_no_more_than_its_page_says(tmp_path: Path) -> None:
     """To publish, and the keys that say how far the handler has got."""
     target = RealCluster(tmp_path / "target", ["a"])
@@ -127,6 +131,7 @@ mode = "hash"
 """
 
 
+@pytest.mark.slow
 async def test_keys_are_mirrored_both_ways(tmp_path: Path) -> None:
     """What was there before, and what happens later on either side while a node is killed: each
     write arrives once, with what is left of its time, and does not come back."""
@@ -170,6 +175,7 @@ async def test_keys_are_mirrored_both_ways(tmp_path: Path) -> None:
                 assert entry.version == 15, "each write arrives once"
 
 
+@pytest.mark.slow
 async def test_a_site_takes_over_and_gives_back(tmp_path: Path) -> None:
     """As docs/guides/forwarding.md says: late writes of the lost site replace nothing, and it gets
     what was written meanwhile."""

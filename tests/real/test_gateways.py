@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.request import urlopen
 
+import pytest
 import trio
 
 from cluster.gateway.call import PREFIX
@@ -61,6 +62,7 @@ async def one_node(folder: Path, port: int) -> AsyncIterator[RealCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 async def test_a_node_goes_on_whatever_becomes_of_its_gateway(tmp_path: Path) -> None:
     """Killed, stopped or flooded: it is there again, and writes to the node never waited."""
     (port,) = free_port_numbers(1)
@@ -94,7 +96,7 @@ async def write(cluster: RealCluster) -> None:
         while True:
             with trio.fail_after(WRITE_S_MAX):
                 await client.put("native", b"1")
-            await trio.sleep(0.01)
+            await trio.sleep(0.01)  # sleep: paces the writes
 
 
 def flood(port: int) -> None:
@@ -116,6 +118,7 @@ def flood(port: int) -> None:
         connection.close()
 
 
+@pytest.mark.slow
 async def test_a_gateway_asks_other_nodes_where_its_own_is_silent(tmp_path: Path) -> None:
     """Each with the certificate that it should have."""
     (port,) = free_port_numbers(1)
@@ -138,6 +141,7 @@ async def test_a_gateway_asks_other_nodes_where_its_own_is_silent(tmp_path: Path
         cluster.resume("a")
 
 
+@pytest.mark.slow
 async def test_a_gateway_that_cannot_listen_is_told(tmp_path: Path) -> None:
     """By `cluster doctor` and `cluster status`; it serves as soon as the port is free."""
     (port,) = free_port_numbers(1)
@@ -151,6 +155,7 @@ async def test_a_gateway_that_cannot_listen_is_told(tmp_path: Path) -> None:
             await until(partial(serves, port), "the gateway")
 
 
+@pytest.mark.slow
 async def test_a_gateway_ends_with_its_node(tmp_path: Path) -> None:
     """Also with one that is killed; one that hangs does not hold up the stop of its node."""
     (port,) = free_port_numbers(1)

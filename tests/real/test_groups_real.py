@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
 from pubsub.events import Event
@@ -28,6 +29,7 @@ EVENTS = 5_000
 KEYS = {1: "k", 2: "other", 3: "k", 4: "k"}
 
 
+@pytest.mark.slow
 async def test_groups_in_short(tmp_path: Path) -> None:
     """Through kill -9 of the leader and of a consumer of each mode no event is lost, none is
     doubled in the log, keys stay in order, and what is handled again is explained."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cluster.client import Client
 from hooks.limits import DEFAULT_LIMITS
 from tests.real.processes import RealCluster
@@ -30,6 +32,7 @@ KEYS = 30
 REPEATS_MAX = DEFAULT_LIMITS.unsettled_events_max + DEFAULT_LIMITS.attempts_in_flight_max
 
 
+@pytest.mark.slow
 async def test_handlers_that_loop_block_and_kill_do_not_disturb_raft(tmp_path: Path) -> None:
     """Each bad event becomes a dead letter, every good one is completed, the leader stays."""
     async with opened(tmp_path) as cluster, cluster.client() as client:
@@ -60,6 +63,7 @@ async def test_another_node_takes_over_from_one_that_was_killed(tmp_path: Path) 
         check(tmp_path, changes, REPEATS_MAX)
 
 
+@pytest.mark.slow
 async def test_nothing_runs_twice_when_a_node_stops_in_order(tmp_path: Path) -> None:
     """SIGTERM of a node amid its events: it finishes and hands over, so each event runs once."""
     async with opened(tmp_path) as cluster, cluster.client() as client:

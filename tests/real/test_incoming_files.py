@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 
+import pytest
 import trio
 
 from tests.real.ports import free_port_numbers
@@ -156,6 +157,7 @@ async def test_whoever_has_a_line_of_the_file_is_let_in(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.slow
 async def test_a_repetition_after_the_leader_died_is_none(tmp_path: Path) -> None:
     """Sent to another gateway, while the cluster elects: it is answered, and the event is there
     once."""

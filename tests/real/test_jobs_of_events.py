@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from cluster.client import Client, Event
 from cluster.errors import TremulaError
 from tests.real.processes import RealCluster
@@ -15,6 +17,7 @@ ROUNDS = 2
 EVENTS = 150
 
 
+@pytest.mark.slow
 async def test_each_event_is_exactly_one_job_though_leaders_die(tmp_path: Path) -> None:
     """kill -9 of the leader amid the events of each round: none is lost, none becomes two jobs."""
     async with RealCluster(tmp_path, settings=SETTINGS) as cluster, cluster.client() as client:

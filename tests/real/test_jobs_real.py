@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
 from tests.real.job_runner import BEGUN, REFUSED
@@ -14,6 +15,7 @@ from tests.real.proof_jobs import Committed, Options, check, prove
 DEAD, ALIVE = 1, 2
 
 
+@pytest.mark.slow
 async def test_every_job_is_done_whoever_dies(tmp_path: Path) -> None:
     """Each is committed once, and runs again only if its worker was killed or lost it. Workers
     claim again by themselves after a leader died, a connection was cut, or a lease ended."""

@@ -42,6 +42,7 @@ async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> Non
         assert await refusal(cluster, "member", "remove", "d") == "member_leads"
 
 
+@pytest.mark.slow
 async def test_a_wiped_node_must_be_added_again(tmp_path: Path) -> None:
     """A node that lost its data directory is no member until it was removed and added again."""
     async with RealCluster(tmp_path) as cluster, cluster.client("a", "b") as client:
@@ -63,6 +64,7 @@ async def test_a_wiped_node_must_be_added_again(tmp_path: Path) -> None:
         await cluster.same_state()
 
 
+@pytest.mark.slow
 async def test_two_operators_do_not_take_the_cluster_apart(tmp_path: Path) -> None:
     """Each removes one of three, through the node that goes: both hear how that ended, and two
     members are left."""
@@ -87,6 +89,7 @@ async def test_two_operators_do_not_take_the_cluster_apart(tmp_path: Path) -> No
             assert len(await client.members()) == 2
 
 
+@pytest.mark.slow
 async def test_nodes_that_are_turned_away(tmp_path: Path) -> None:
     """A second node of one name and one with certificates of another authority get no further
     than the greeting; the member keeps its sessions, and the cluster its leader."""
@@ -113,6 +116,7 @@ async def test_nodes_that_are_turned_away(tmp_path: Path) -> None:
         assert after["term"] == before["term"]
 
 
+@pytest.mark.slow
 async def test_a_node_of_another_cluster_is_turned_away(tmp_path: Path) -> None:
     """Nodes that find each other under an old address, and belong to two clusters, both say so."""
     async with RealCluster(tmp_path / "other", ["e", "g"]) as other:
@@ -126,6 +130,7 @@ async def test_a_node_of_another_cluster_is_turned_away(tmp_path: Path) -> None:
             await ours.logged("d", "code=wrong_cluster")
 
 
+@pytest.mark.slow
 async def test_nodes_that_refuse_to_start(tmp_path: Path) -> None:
     """Another node's directory, one that is in use, a taken port: one sentence, exit code 2."""
     async with RealCluster(tmp_path) as cluster:

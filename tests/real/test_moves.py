@@ -29,6 +29,7 @@ async def all_follow(cluster: RealCluster) -> None:
     await until(ask, f"the members are {expected}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 async def test_members_that_move_are_followed(tmp_path: Path, tls: bool) -> None:
     """One node, and then two at once, come back elsewhere; no file names their new places."""
@@ -44,6 +45,7 @@ async def test_members_that_move_are_followed(tmp_path: Path, tls: bool) -> None
         assert f"c: a is at {HOST}:{cluster.nodes['a'].ports.peer}" in doctor.stdout
 
 
+@pytest.mark.slow
 async def test_a_cluster_moves_as_a_whole(tmp_path: Path) -> None:
     """Their files say where the others are now: that is enough."""
     async with RealCluster(tmp_path) as cluster, cluster.client() as client:

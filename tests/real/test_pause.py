@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 import trio.testing
 
@@ -37,6 +38,7 @@ async def test_paused_leader_serves_no_stale_read_when_it_wakes(tmp_path: Path) 
             await cluster.same_state()
 
 
+@pytest.mark.slow
 async def test_paused_leader_comes_back_without_an_election(tmp_path: Path) -> None:
     """Under load a stopped leader is replaced; when it wakes it follows, and the term stays."""
     async with RealCluster(tmp_path) as cluster, cluster.client() as client:

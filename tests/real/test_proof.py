@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
 from pubsub.events import Event
@@ -34,6 +35,7 @@ lease_margin_ms = 500
 """
 
 
+@pytest.mark.slow
 async def test_the_proof_in_short(tmp_path: Path) -> None:
     """An import through kill -9 of the leader and of another node loses and doubles nothing."""
     console = Console()

@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
 from cluster.client import Client
@@ -72,7 +73,7 @@ async def publishing(client: Client, published: list[int], stop: trio.Event) -> 
     while not stop.is_set():
         key = f"k{len(published) % 40}"
         published.append(await client.publish("work.done", b"", key=key))
-        await trio.sleep(0.002)
+        await trio.sleep(0.002)  # sleep: paces the writes
 
 
 async def logged(cluster: RealCluster, label: str, what: str, times: int = 1) -> None:
@@ -116,6 +117,7 @@ async def test_a_changed_module_reloads_under_load_and_nothing_runs_twice(tmp_pa
         assert [revision for revision, count in times.items() if count > 1] == []
 
 
+@pytest.mark.slow
 async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path: Path) -> None:
     """SIGHUP: nothing for what is the same, a refusal that names the line for what is wrong, and
     the handlers that the file has now for the rest; other sections wait for a restart."""

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from urllib.request import urlopen
 
+import pytest
 import trio
 
 from cluster.client.results import Reply
@@ -75,6 +76,7 @@ async def test_commands_ask_and_answer(tmp_path: Path) -> None:
         assert (alone.returncode, json.loads(alone.stderr)["code"]) == (1, "no_reply")
 
 
+@pytest.mark.slow
 async def test_who_is_killed_while_waiting_leaves_nothing(tmp_path: Path) -> None:
     """Neither the question, when its time is over, nor a reply that came too late for the asker."""
     async with RealCluster(tmp_path, ("a",)) as cluster, cluster.client() as client:

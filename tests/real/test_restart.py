@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+import pytest
 import trio
 
 from tests.real.load import open_load
@@ -48,6 +49,7 @@ async def test_leader_that_is_told_to_stop_hands_over(tmp_path: Path) -> None:
         await cluster.same_state()
 
 
+@pytest.mark.slow
 async def test_a_busy_client_is_back_with_its_cluster(tmp_path: Path) -> None:
     """200 puts a second, whatever happens, while two of three nodes are killed and started: once
     another client can write again, all is written that this one had to keep."""
@@ -73,7 +75,7 @@ async def test_a_busy_client_is_back_with_its_cluster(tmp_path: Path) -> None:
                 while True:
                     busy.request_nowait("put", [f"k{started}", b"", None, None], results.append)
                     started += 1
-                    await trio.sleep(WRITE_EVERY_S)
+                    await trio.sleep(WRITE_EVERY_S)  # sleep: paces the writes
 
             nursery.start_soon(write)
             goal = 200

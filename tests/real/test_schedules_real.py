@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
 from pubsub.events import Event
@@ -11,6 +12,7 @@ from tests.real.proof.bars import Bars
 from tests.real.proof_schedules import Options, check, prove
 
 
+@pytest.mark.slow
 async def test_killed_leaders_lose_and_repeat_no_slot(tmp_path: Path) -> None:
     """Whoever leads then makes up for what was missed, once."""
     options = Options(slots=400, schedules=40, lead_s=0.5)

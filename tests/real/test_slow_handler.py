@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.real.proof_slow_handler import prove
 from tests.real.test_every_event import in_order
 
@@ -11,6 +13,7 @@ SECONDS = 8.0
 SLOWER_MAX = 3  # times: other programs on the machine count for more than the handler
 
 
+@pytest.mark.slow
 async def test_a_slow_handler_lags_and_nobody_else_suffers(tmp_path: Path) -> None:
     """Writes are acknowledged as fast as before, the lag is shown as it grows and is worked off,
     and every event is handled, once, in order per key."""

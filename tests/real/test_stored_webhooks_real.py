@@ -99,6 +99,7 @@ async def test_a_killed_leader_loses_no_event(tmp_path: Path) -> None:
             await cluster.same_state()
 
 
+@pytest.mark.slow
 async def test_what_was_given_up_comes_again(tmp_path: Path) -> None:
     """All of it by one command; what came while the webhook was disabled was never lost."""
     with receiving(answering(410, b"gone away"), answering(204)) as receiver:
@@ -188,6 +189,7 @@ async def test_an_unproven_receiver_waits(tmp_path: Path) -> None:
                 await client.webhooks.test(webhook, {"data": {"id": 7}})
 
 
+@pytest.mark.slow
 async def test_enable_verifies_and_goes_on_at_the_start(tmp_path: Path) -> None:
     """The events before the start are not sent, although the proof enables the webhook."""
     secrets: list[str] = []
@@ -202,6 +204,7 @@ async def test_enable_verifies_and_goes_on_at_the_start(tmp_path: Path) -> None:
             assert (await deliveries(client, made["webhook"], 1))[-1]["revision"] == start
 
 
+@pytest.mark.slow
 async def test_a_key_pair_signs_for_the_id(tmp_path: Path) -> None:
     """By scheme v2a, as the public package verifies it with what `create` prints."""
     with receiving() as receiver:

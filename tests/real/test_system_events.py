@@ -6,6 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cluster import __version__
 from hooks.events.catalogue import CATALOGUE
 from hooks.events.publisher import payload
@@ -61,6 +63,7 @@ async def written_until_snapshots(
     )
 
 
+@pytest.mark.slow
 async def test_a_cluster_tells_its_own_story(tmp_path: Path) -> None:
     """Starts, a death and a return, snapshots made and installed, a stop: each once, and true."""
     async with RealCluster(tmp_path, settings=SMALL_LOG) as cluster:

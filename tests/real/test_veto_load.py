@@ -17,6 +17,7 @@ from tests.real.processes import RealCluster
 MAIL = r'json.mail.matches("^\\w+@\\w+\\.\\w+$") && json.name.matches("^\\w+ \\w+$")'
 
 
+@pytest.mark.slow
 async def test_costly_rules_stall_no_node(tmp_path: Path) -> None:
     """The node that evaluates a slow batch completes other writes before it."""
     async with RealCluster(tmp_path) as cluster:

@@ -128,6 +128,7 @@ async def test_a_rule_of_one_file_holds_on_all_nodes(tmp_path: Path) -> None:
             assert await client.put("orders/1", '{"total": 0}') > 0
 
 
+@pytest.mark.slow
 async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
     """One stands in a file beside that of a node, the other is set by a command; both hold at every
     node, and a reply that does not fit leaves the request to the next one."""
@@ -177,6 +178,7 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
         await until(is_refused, "a file that was mended is read when somebody asks for it")
 
 
+@pytest.mark.slow
 async def test_the_process_of_a_rule_takes_nothing_with_it(tmp_path: Path) -> None:
     """Stopped, its rule has no answer and all else goes on; killed, it is there again soon."""
     cluster = RealCluster(tmp_path, names=("a",), settings=CODE)
@@ -206,6 +208,7 @@ async def test_the_process_of_a_rule_takes_nothing_with_it(tmp_path: Path) -> No
         assert await refuses(client, "texts/3", "a bad word") == "no bad words"
 
 
+@pytest.mark.slow
 async def test_rules_that_rewrite_and_rules_that_ask_a_subscriber(tmp_path: Path) -> None:
     """What a function made of a value is what the others judge; a program elsewhere may say no."""
     cluster = RealCluster(tmp_path, names=("a",), settings=REWRITTEN)

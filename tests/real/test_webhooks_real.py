@@ -7,6 +7,7 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from time import monotonic
 
+import pytest
 from rich.console import Console
 
 from tests.hooks.receiver import Answers, Receiver, answering, receiving
@@ -31,6 +32,7 @@ retry_pauses = ["100ms"]
 """
 
 
+@pytest.mark.slow
 async def test_a_burst_arrives_whole_and_in_order(tmp_path: Path) -> None:
     """After a time without the receiver, and while one request in twenty fails."""
     outcome = await prove(tmp_path, Options(events=3_000, gone_s=2.0), Bars(Console(), None))
@@ -55,6 +57,7 @@ def cluster_for(tmp_path: Path, receiver: Receiver, more: str = "") -> RealClust
     return RealCluster(tmp_path, settings=SETTINGS.format(url=receiver.url) + more)
 
 
+@pytest.mark.slow
 async def test_a_busy_receiver_gets_nothing_from_any_node_for_a_while(tmp_path: Path) -> None:
     """One request from each node tells it, whatever other keys there are; then all arrives."""
     asked: list[float] = []
@@ -82,6 +85,7 @@ def is_busy(asked: list[float]) -> bool:
     return asked[-1] - asked[0] < BUSY_S
 
 
+@pytest.mark.slow
 async def test_a_receiver_that_is_left_alone_loses_nothing(tmp_path: Path) -> None:
     """There is a warning, then the handler is disabled; enabling it goes on where it stopped."""
     more = 'on_failure = "block"\nbreaker_failures = 0\ndisable_after = "2s"\n'
@@ -115,6 +119,7 @@ async def test_a_receiver_that_is_left_alone_loses_nothing(tmp_path: Path) -> No
 ENDS = ("hooks.webhook.disabling", "hooks.hook.disabled")
 
 
+@pytest.mark.slow
 async def test_a_receiver_may_say_that_it_wants_no_more(tmp_path: Path) -> None:
     """Its answer disables the handler; an event that it did not take is sent when that is over."""
     wanted = [answering(500, webhook_delivery="disable"), answering(204)]

@@ -112,6 +112,7 @@ class Run:
         self.before, self._letters = state, letters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_narrow_token_reaches_nothing_outside_its_grants(seed: int, tmp_path: Path) -> None:
     """Every row of the request table is sent many times, so a new row is covered."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cluster.access.group_permissions import HTTP_SESSION_MS
 from cluster.access.redaction import REDACTED
 from cluster.access.state import BUILT_IN
@@ -25,6 +27,7 @@ from tests.cluster.served_node import ERROR
 from tests.waiting import until
 
 
+@pytest.mark.slow
 async def test_narrow_grants_cover_the_state_behind_a_name(tmp_path: Path) -> None:
     """The steps share one node, because filling it takes seconds."""
     async with two_tenants(tmp_path) as tenants:

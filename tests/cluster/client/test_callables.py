@@ -97,6 +97,7 @@ def _worker(address: str, kind: str, functions: Functions) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["blocking", "asyncio", "trio"])
 def test_a_job_ends_as_the_wrapped_work_does(address: str, kind: str) -> None:
     """Async code can await the job's methods even if a sync wrapper received the job."""

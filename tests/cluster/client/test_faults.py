@@ -162,14 +162,12 @@ async def test_an_idle_link_is_not_given_up() -> None:
     """Silence counts only while something is owed; a ping keeps a waiting request's link."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.get("k")
-        started = trio.current_time()
-        await until(lambda: trio.current_time() - started > 2 * QUICK.silence_s_max)
+        await trio.sleep(2 * QUICK.silence_s_max)
         cluster.node.held = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client.request, "member.add", ["d", "x:1"])
             nursery.start_soon(client.get, "k")
-            started = trio.current_time()
-            await until(lambda: trio.current_time() - started > 2 * QUICK.silence_s_max)
+            await trio.sleep(2 * QUICK.silence_s_max)
             cluster.node.release()
         assert cluster.listeners[0].accepted == 1
 

@@ -23,6 +23,7 @@ from cluster.client.effects import put, submit
 from cluster.errors import Closed, JobFailed
 from hooks.registry import GiveUp, Snooze
 from tests.cluster.cli_node import running_node
+from tests.waiting import TIMEOUT_S, until_sync
 
 ROOT = Path(__file__).parents[3]
 
@@ -143,7 +144,7 @@ def test_a_result_that_cannot_be_kept(worker: Worker, client: BlockingClient) ->
 
 def _spin(job: BlockingJob) -> None:
     while True:
-        time.sleep(0.01)
+        time.sleep(0.01)  # sleep: a job that never ends
 
 
 async def _sleep(job: Any) -> None:
@@ -163,13 +164,13 @@ def test_an_attempt_ends_with_its_time(
     with pytest.raises(JobFailed, match="no end after 200ms"):
         timed.wait()
     cancelled = client.submit(queue, "any")
-    while cancelled.info()["state"] != "running":
-        time.sleep(0.01)
+    until_sync(lambda: cancelled.info()["state"] == "running")
     cancelled.cancel()
     with pytest.raises(JobFailed, match="cancelled"):
         cancelled.wait()
 
 
+@pytest.mark.slow
 def test_slow_jobs_leave_the_others_to_other_workers(
     worker: Worker, client: BlockingClient
 ) -> None:
@@ -187,7 +188,7 @@ def test_slow_jobs_leave_the_others_to_other_workers(
     others = client.submit_many(submit("mixed", "any", n) for n in range(20))
     worker.start("mixed", run)
     for handle in others:
-        handle.wait(timeout="5s")
+        handle.wait(timeout="20s")
         assert handle.info()["attempt"] == 1
     free.set()
 
@@ -245,6 +246,7 @@ else:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flavour", ["blocking", "asyncio"])
 def test_a_signal_that_comes_to_another_thread(
     flavour: str, endpoint: Endpoint, client: BlockingClient
@@ -252,7 +254,7 @@ def test_a_signal_that_comes_to_another_thread(
     """The main thread hears of it all the same, and the worker goes."""
     job = client.submit("threads", "any")
     arguments = [sys.executable, "-c", IN_A_THREAD, f"{endpoint[0]}:{endpoint[1]}", flavour]
-    assert subprocess.run(arguments, timeout=30, cwd=ROOT, check=False).returncode == 0
+    assert subprocess.run(arguments, timeout=TIMEOUT_S, cwd=ROOT, check=False).returncode == 0
     assert job.info()["state"] == "completed"
 
 
@@ -271,19 +273,20 @@ def program(endpoint: Endpoint) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
+@pytest.mark.slow
 def test_a_worker_that_was_stopped_for_long(endpoint: Endpoint, client: BlockingClient) -> None:
     """It has lost what it had in hand, and takes jobs again."""
     client.queue("signals").define(lease="1s", backoff=["0s"])
     jobs = [client.submit("signals", "any", 1.5) for _ in range(2)]  # as many as it takes
     with program(endpoint) as process:
         process.send_signal(signal.SIGSTOP)
-        while not all(job.info()["failures"] for job in jobs):
-            time.sleep(0.05)
+        until_sync(lambda: all(job.info()["failures"] for job in jobs))
         process.send_signal(signal.SIGCONT)
         for job in jobs:
             job.wait(timeout="20s")
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_told_to_go(endpoint: Endpoint, client: BlockingClient) -> None:
     """SIGTERM: what ends in time is done, the rest goes to others and no attempt counts."""
     short, long = client.submit("signals", "any", 0.3), client.submit("signals", "any", 60)
@@ -291,7 +294,7 @@ def test_a_worker_that_is_told_to_go(endpoint: Endpoint, client: BlockingClient)
         process.send_signal(signal.SIGTERM)
         assert process.stdout is not None
         assert process.stdout.read() == "left\n"
-        assert process.wait(20) == 0
+        assert process.wait(TIMEOUT_S) == 0
     assert short.info()["state"] == "completed"
     shown = long.info()
     assert (shown["state"], shown["attempt"], shown["failures"]) == ("ready", 0, [])

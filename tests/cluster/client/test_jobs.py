@@ -17,6 +17,7 @@ from cluster.client.connector import Endpoint
 from cluster.client.effects import put, submit
 from cluster.errors import Fenced, JobFailed, LimitExceeded, Malformed, Rejected, Timeout
 from tests.cluster.cli_node import running_node
+from tests.waiting import until_sync
 
 
 @pytest.fixture(scope="module")
@@ -242,6 +243,7 @@ async def test_a_fetch_that_does_not_wait_gets_jobs_too(endpoint: Endpoint) -> N
         assert (attempt, identity, name) == (1, job.id, "any")
 
 
+@pytest.mark.slow
 def test_a_loop_that_is_left_keeps_no_job(client: blocking.BlockingClient) -> None:
     """The program goes on; as long as it has the job, the job is its."""
 
@@ -250,12 +252,11 @@ def test_a_loop_that_is_left_keeps_no_job(client: blocking.BlockingClient) -> No
 
     job = client.submit("breaks", "any")
     assert look() == job.id
-    while job.info()["state"] == "running":
-        time.sleep(0.05)
+    until_sync(lambda: job.info()["state"] != "running")
     assert "without a word" in job.info()["failures"][0]["error"]
     assert job.retry()
     kept = next(client.jobs("breaks"))
-    time.sleep(1.5)
+    time.sleep(1.5)  # sleep: work that outlasts the lease
     kept.complete("mine")
     assert job.wait() == "mine"
 

@@ -29,6 +29,7 @@ async def test_a_worker_claims_again_after_its_connection_was_cut() -> None:
         assert (queue["ended"], queue["waiting"]) == (200, 0)
 
 
+@pytest.mark.slow
 async def test_a_worker_is_back_after_its_session_ended() -> None:
     """What it had in hand is lost, and it hears of that; the next jobs come all the same."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:

@@ -51,7 +51,7 @@ async def test_what_is_in_hand_is_extended(endpoint: Endpoint) -> None:
         client.group("slow").consume(auto_ack=False) as consumer,
     ):
         delivery = await anext(consumer)
-        await trio.sleep(1.5)
+        await trio.sleep(1.5)  # sleep: work that outlasts the lease
         assert delivery.is_valid
         await delivery.extend(5_000)
         await delivery.ack()

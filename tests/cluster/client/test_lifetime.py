@@ -59,6 +59,7 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield address
 
 
+@pytest.mark.slow
 def test_a_client_serves_in_a_forked_process(endpoint: str, tmp_path: Path) -> None:
     """The child opens it again; what its parent has in hand there ends with a sentence."""
     program = tmp_path / "forking.py"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -79,6 +80,7 @@ def test_a_partition_that_is_gone_leaves_nothing() -> None:
     assert parked.due(9.0) == []
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_key_stays_in_order(data: st.DataObject) -> None:
     """A program takes as much as there is, settles some of it and sends the rest back: in each

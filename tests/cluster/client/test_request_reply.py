@@ -73,7 +73,7 @@ async def test_a_waiter_goes_on_at_another_port() -> None:
         async with trio.open_nursery() as nursery:
 
             async def answer() -> None:
-                await trio.sleep(0.02)
+                await until(lambda: waiting(cluster))
                 cluster.cut()
                 assert await client.respond(identity, b"yes")
                 cluster.cut()

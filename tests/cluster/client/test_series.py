@@ -75,6 +75,7 @@ calls = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(calls, max_size=40), st.sampled_from([SERIES_NAMES, ("put",), ()]))
 def test_a_node_reads_what_the_client_meant(every: list[Any], names: tuple[str, ...]) -> None:

@@ -43,6 +43,7 @@ RUNS = st.sampled_from(sorted(CALLS)).flatmap(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.lists(RUNS, min_size=1, max_size=5), st.data())
 def test_together_or_alone_comes_to_the_same(runs: list[Run], data: st.DataObject) -> None:

@@ -226,6 +226,7 @@ garbage = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(garbage, min_size=1, max_size=8))
 def test_apply_is_total(payloads: list[bytes]) -> None:

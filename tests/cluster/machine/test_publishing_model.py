@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -96,6 +97,7 @@ def expected_of(model: Model, name: str, argument: Any) -> Any:
     return [*answer, old] if old else answer
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(scripts)
 def test_options_do_what_the_model_does(script: list[tuple[int, list[Any], bool]]) -> None:

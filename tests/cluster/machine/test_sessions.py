@@ -118,6 +118,7 @@ def test_numbers_may_arrive_in_any_order() -> None:
     assert driver.machine.revision == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True])
 def test_an_old_request_is_refused_and_never_applied_again(tmp_path: Path, restart: bool) -> None:
     """What fell out of the window is refused; the newest are all remembered."""
@@ -237,6 +238,7 @@ def test_the_memory_of_a_session_is_bounded_in_bytes() -> None:
     assert code(driver.do("txn", [], [["get", "big"]], client=client, seq=many)) is None
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.lists(st.lists(st.integers(1, 40), min_size=1, max_size=8), max_size=20),

@@ -15,6 +15,8 @@ from trio.abc import HostnameResolver
 from cluster.net import connecting
 from tests.waiting import TIMEOUT_S
 
+pytestmark = pytest.mark.idle_clock
+
 GOOD, OTHER = "127.0.0.1", "127.0.0.2"
 
 

@@ -71,6 +71,7 @@ def test_flipped_byte_and_missing_file_are_found(stopped: Path, tmp_path: Path, 
     assert _verify(tmp_path).code == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["verify"], ["recover", "--yes"], ["start"]])
 def test_what_is_older_than_the_first_release_is_refused(
     stopped: Path, tmp_path: Path, command: list[str]
@@ -91,6 +92,7 @@ def test_other_folder_is_no_data_directory(tmp_path: Path) -> None:
     assert (refused.code, "is not the data directory of a node" in refused.err) == (2, True)
 
 
+@pytest.mark.slow
 def test_who_looks_into_the_databases_of_a_running_node_does_no_harm(tmp_path: Path) -> None:
     """Not while the node reads through its files itself, nor after it: it goes on writing, and
     nothing is lost with the write-ahead file."""

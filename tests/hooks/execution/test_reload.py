@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -29,6 +30,7 @@ def registered(fleet: Fleet, name: str) -> registrations.Registration:
     return registrations.load(fleet.cluster.connection)[name]
 
 
+@pytest.mark.slow
 async def test_every_event_runs_once_over_reloads_under_load(clock: MockClock) -> None:
     """Three nodes reload again and again while events come: none twice, none lost, all in order."""
     async with a_fleet() as fleet:

@@ -20,7 +20,7 @@ from hooks.registry import HookContext, Registry, hook
 from pubsub import groups
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.process_state import is_alive
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 
 SAMPLES = "tests.hooks.sample_handlers"
 LIMITS = HookLimits(
@@ -39,7 +39,7 @@ def runtime(cluster: FakeCluster, table: dict[str, Any], **options: Any) -> Hook
 
 @asynccontextmanager
 async def running(hooks: HookRuntime) -> AsyncIterator[HookRuntime]:
-    with trio.fail_after(30):
+    with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             await nursery.start(hooks.run)
             await hooks.serve()

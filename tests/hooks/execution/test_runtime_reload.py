@@ -54,6 +54,7 @@ def order(cluster: FakeCluster, key: str) -> None:
     cluster.do("publish", "orders.created", key, b"", None, None)
 
 
+@pytest.mark.slow
 async def test_only_what_loads_takes_the_place_of_what_runs(tmp_path: Path) -> None:
     """A broken module refuses the reload and the old code goes on; a good one has a new host, and
     the old host ends with the old service."""

@@ -356,6 +356,7 @@ SHAPES: list[dict[str, object]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: ",".join(shape))
 def test_shaping_keeps_the_same_promises(seed: int, shape: dict[str, object]) -> None:

@@ -14,7 +14,7 @@ from hooks.handlers.file_runner import FileRunner
 from hooks.limits import HookLimits
 from tests.hooks.fake_cluster import FakeCluster, FakePort
 from tests.hooks.workbench import attempt, definition
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 
 HEAD = "# Made by the handler h: changes are overwritten.\n"
 
@@ -204,7 +204,7 @@ async def test_a_start_that_fails_is_a_problem_until_the_file_is_there(
     def note(name: str, problem: str | None) -> None:
         noted.append((name, problem))
 
-    with trio.fail_after(10):
+    with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(bench.runner.start, [bench.handler], note)
             await until(lambda: len(noted) > (not by_event))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from hooks.effects import put
 from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
@@ -16,7 +17,7 @@ from hooks.handlers.host import Host, HostNotStarted
 from hooks.limits import HookLimits
 from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 TIMED_OUT = Failed(FailureKind.TIMEOUT, "killed at its timeout: it did not return")
@@ -27,9 +28,9 @@ SAMPLES = "tests.hooks.sample_handlers"
 async def running(*modules: str, log: ListLog | None = None) -> AsyncIterator[Host]:
     host = Host(modules, log or ListLog(), environment=os.environ, limits=LIMITS)
     async with trio.open_nursery() as nursery:
-        with trio.fail_after(20):
+        with trio.fail_after(TIMEOUT_S):
             await nursery.start(host.run)
-        with trio.fail_after(60):
+        with trio.fail_after(TIMEOUT_S):
             yield host
         nursery.cancel_scope.cancel()
 
@@ -133,12 +134,15 @@ async def test_attempts_go_on_side_by_side_after_one_was_cancelled() -> None:
     """A slow receiver of a webhook holds up nobody: a cancelled attempt has harmed no process."""
     async with running(SAMPLES) as host:
         await run(host, "sleeps", "600", timeout_ms=50)
-        with trio.fail_after(8):  # in turns it would be ten
-            async with trio.open_nursery() as nursery:
-                for _ in range(10):
-                    nursery.start_soon(run, host, "sleeps", "1")
+        async with trio.open_nursery() as nursery:
+            for _ in range(9):
+                nursery.start_soon(run, host, "sleeps", "600", 30_000)
+            await trio.testing.wait_all_tasks_blocked()
+            assert await run(host, "sleeps", "0") == Succeeded()
+            nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["blocks", "blocks_its_loop", "ignores_cancellation", "holds_the_interpreter"]
 )
@@ -245,7 +249,7 @@ async def test_a_host_killed_from_outside_is_started_again() -> None:
         assert host.restarts == 1
 
 
-async def test_a_host_leaves_with_its_node() -> None:
+async def test_a_host_leaves_with_its_node(tmp_path: Path) -> None:
     """When nobody reads its pipe any more, the host is gone, whatever its handlers do."""
     spawned: list[trio.Process] = []
 
@@ -256,8 +260,8 @@ async def test_a_host_leaves_with_its_node() -> None:
     host = Host([SAMPLES], ListLog(), environment=os.environ, limits=LIMITS, spawn=spawn)
     async with trio.open_nursery() as nursery:
         await nursery.start(host.run)
-        nursery.start_soon(run, host, "blocks_its_loop", "0", 30_000)
-        await trio.sleep(0.1)
+        nursery.start_soon(run, host, "blocks_its_loop", str(tmp_path / "blocked"), 30_000)
+        await until((tmp_path / "blocked").exists)
         (process,) = spawned
         assert process.stdin is not None
         await process.stdin.aclose()  # what the death of the node does
@@ -283,7 +287,7 @@ async def test_a_module_that_leaves_is_one_that_does_not_load(tmp_path: Path, ki
     file.write_text(f"raise {kind}('enough')\n")
     host = Host([SAMPLES], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
     async with trio.open_nursery() as nursery:
-        with trio.fail_after(20):
+        with trio.fail_after(TIMEOUT_S):
             await nursery.start(host.run)
             (problem,) = host.main.problems
             assert problem.text.startswith(f"{kind}: enough")
@@ -296,7 +300,10 @@ async def test_a_module_that_takes_the_process_along_refuses_the_start(tmp_path:
     file = tmp_path / "leaves.py"
     file.write_text("import os\nos._exit(3)\n")
     host = Host([], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
-    with trio.fail_after(20), pytest.raises(HostNotStarted, match=r"a word: it was at .*leaves"):
+    with (
+        trio.fail_after(TIMEOUT_S),
+        pytest.raises(HostNotStarted, match=r"a word: it was at .*leaves"),
+    ):
         await host.run()
 
 
@@ -310,7 +317,7 @@ async def test_options_that_no_message_carries_take_nothing_along(tmp_path: Path
         "@hook('x')\ndef good(context): ...\n"
     )
     host = Host([], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
-    with trio.fail_after(20):
+    with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             await nursery.start(host.run)
             assert [(f.handler_id, f.pattern, f.options) for f in host.main.functions] == [
@@ -321,6 +328,7 @@ async def test_options_that_no_message_carries_take_nothing_along(tmp_path: Path
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_who_has_answered_is_not_run_again_for_who_blocks(tmp_path: Path) -> None:
     """Answers leave a host together, but one that ended before another blocked the loop is out
     before the host is killed for that: each handler ran once."""

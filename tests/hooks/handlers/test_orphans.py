@@ -37,6 +37,7 @@ async def bench(folder: Path, before: Sequence[str] = (), words: Sequence[str] =
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "handler"), [([], "quick"), (["env", "-i"], None)], ids=["plain", "empty environment"]
 )
@@ -54,6 +55,7 @@ async def test_a_daemon_ends_when_no_command_can_need_it(
     }
 
 
+@pytest.mark.slow
 async def test_who_was_there_before_the_node_is_left_alone(tmp_path: Path) -> None:
     """A helper that an entrypoint started before it became the node runs on beside a daemon that is
     killed, and what the helper let loose is buried when it has ended."""

@@ -133,6 +133,7 @@ def test_a_target_that_does_not_fit_is_left_out(value: bytes, reason: str) -> No
     assert reason in why
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.text(max_size=20), st.binary(max_size=60)), max_size=8))
 def test_any_keys_give_valid_files(entries: list[tuple[str, bytes]]) -> None:
     """Whatever stands in the keys, each line is an address and names, and the JSON is targets."""

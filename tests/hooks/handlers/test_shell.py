@@ -16,7 +16,7 @@ from hooks.limits import HookLimits
 from pubsub.events import Event
 from tests.hooks.process_state import is_alive
 from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt, definition, write_event
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 
 LIMITS = HookLimits(shell_grace_ms=200)
 
@@ -26,7 +26,7 @@ async def run(
 ) -> Outcome:
     handler = definition(type="shell", command=command, **keys)
     runner = ShellRunner({"PASSED": "yes", "HELD": "no"}, log or ListLog(), limits=LIMITS)
-    with trio.fail_after(20):
+    with trio.fail_after(TIMEOUT_S):
         return await runner.execute(attempt(handler, event, number=2))
 
 
@@ -239,7 +239,7 @@ async def test_a_command_that_ignores_term_is_killed_with_its_children(tmp_path:
 async def test_nothing_outlives_a_command_that_left_it_behind(tmp_path: Path) -> None:
     """A background process that holds the pipes open delays nobody and is killed."""
     script = f"sleep 600 & echo $! > {tmp_path}/child"
-    with trio.fail_after(5):
+    with trio.fail_after(TIMEOUT_S):
         assert await run(script, shell=True) == Succeeded()
     await until(lambda: not is_alive(int((tmp_path / "child").read_text())))
 

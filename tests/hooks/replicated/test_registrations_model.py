@@ -178,6 +178,7 @@ def run(script: list[tuple[Any, ...]]) -> Driver:
     return driver
 
 
+@pytest.mark.slow
 @given(st.lists(steps, max_size=30))
 @settings(max_examples=150)
 def test_the_state_is_what_the_model_says(script: list[tuple[Any, ...]]) -> None:

@@ -109,6 +109,7 @@ def test_rubbish_is_refused(arguments: list[Any]) -> None:
     assert not file_state.has_any(driver.connection, "a")
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from(NODES), st.sampled_from((OLD, NEW, "other", None)))),
     st.sampled_from((OLD, NEW, None)),

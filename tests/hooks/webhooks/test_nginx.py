@@ -11,10 +11,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-import trio
 
 from hooks.execution.attempt import Failed, Succeeded
 from tests.hooks.webhooks.test_sending import running, sent, webhook
+from tests.waiting import until
 
 NGINX = shutil.which("nginx")
 CONFIGURATION = """
@@ -63,17 +63,16 @@ def serving(folder: Path) -> Iterator[str]:
             process.wait(10)
 
 
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 @pytest.mark.skipif(NGINX is None, reason="there is no nginx")
 async def test_what_nginx_answers_is_understood(tmp_path: Path) -> None:
     """Nothing of it ends the attempts; what says that it has too much to do holds everything."""
     with serving(tmp_path) as url:
-        with trio.fail_after(10):
-            while True:
-                try:
-                    await (await trio.open_tcp_stream("127.0.0.1", int(url[-5:]))).aclose()
-                    break
-                except OSError:
-                    await trio.sleep(0.05)
+        await until(lambda: is_listening(int(url[-5:])))
         async with running() as host:
             assert isinstance(await sent(host, webhook(f"{url}/taken")), Succeeded)
             assert isinstance(await sent(host, webhook(f"{url}/busy")), Failed)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import product
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -211,4 +212,4 @@ class Jobs(RuleBasedStateMachine):
 
 assert {SCHEDULED, HELD} <= {way.after for way in TRANSITIONS}
 Jobs.TestCase.settings = settings(max_examples=300, stateful_step_count=50, deadline=None)
-test_jobs_keep_to_the_rules = Jobs.TestCase
+test_jobs_keep_to_the_rules = pytest.mark.slow(Jobs.TestCase)

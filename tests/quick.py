@@ -1,0 +1,37 @@
+"""A pytest plugin for `./dev test --quick`: leave out the test modules that start processes or
+whole nodes, as their imports show."""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+ROOT: Final = Path(__file__).parents[1]
+EXPENSIVE_IMPORT: Final = re.compile(
+    r"^(import|from) (subprocess|simulation\.(node|testing)|cluster\.node\.daemon"
+    r"|hooks\.handlers\.(host|runners))\b",
+    re.MULTILINE,
+)
+HELPER_IMPORT: Final = re.compile(r"^from (tests\.[\w.]+) import", re.MULTILINE)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--quick", action="store_true", help="start no processes and no whole nodes")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    is_module = collection_path.match("test_*.py")
+    return (config.getoption("quick") and is_module and _is_expensive(collection_path)) or None
+
+
+@cache
+def _is_expensive(module: Path) -> bool:
+    source = module.read_text()
+    helpers = (ROOT / f"{name.replace('.', '/')}.py" for name in HELPER_IMPORT.findall(source))
+    return bool(EXPENSIVE_IMPORT.search(source)) or any(
+        _is_expensive(helper) for helper in helpers if helper.exists()
+    )
