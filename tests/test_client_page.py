@@ -1,5 +1,4 @@
-"""docs/guides/client.md is true: its programs run against a node, and have the types that it
-promises, as those of all pages do."""
+"""Run the programs in the client guide, and type-check the programs on all pages."""
 
 import re
 import subprocess
@@ -14,46 +13,46 @@ ROOT = Path(__file__).parents[1]
 PROGRAMS = re.findall(
     r"```python\n(.*?)```", (ROOT / "docs/guides/client.md").read_text(), re.DOTALL
 )
-OTHERS = ("flask", "ca.crt")  # what a test has not got
-OURS = [program for program in PROGRAMS if not any(name in program for name in OTHERS)]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+UNAVAILABLE = ("flask", "ca.crt")  # Tests have neither Flask nor certificates.
+RUNNABLE = [program for program in PROGRAMS if not any(name in program for name in UNAVAILABLE)]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("[a-z]*.md"))]
 BOUND_S = 120.0
 
 
 def test_the_programs_run(tmp_path: Path) -> None:
-    """One after the other, as somebody does who reads the page."""
-    told = ""
+    """They run against a node, in the order of the page."""
+    output = ""
     with running_node(tmp_path) as endpoint:
-        for program in OURS:
+        for program in RUNNABLE:
             here = re.sub(r"127\.0\.0\.1:\d+[\d.:,]*", endpoint, program)
             (tmp_path / "program.py").write_text(here)
-            ran = subprocess.run(
+            result = subprocess.run(
                 [sys.executable, "program.py"],
                 cwd=tmp_path, capture_output=True, text=True, timeout=BOUND_S, check=False,
                 env={"PYTHONPATH": str(ROOT)},
             )  # fmt: skip
-            assert (ran.returncode, ran.stderr) == (0, ""), program
-            told += ran.stdout
-    assert "b'hello' True" in told
-    assert "greeting b'hello'" in told
-    assert "orders.created order-1 {'id': 1}" in told
+            assert (result.returncode, result.stderr) == (0, ""), program
+            output += result.stdout
+    assert "b'hello' True" in output
+    assert "greeting b'hello'" in output
+    assert "orders.created order-1 {'id': 1}" in output
 
 
 def test_the_programs_pass_mypy_strict(tmp_path: Path) -> None:
-    """As programs of somebody who installed the distribution, from whichever page they are."""
+    """They are checked against the installed distribution, like a user's programs."""
     if sys.prefix == sys.base_prefix:
         pytest.skip("Tremula is not installed in an environment")
     files: list[Path] = []
     for page in PAGES:
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
         for number, program in enumerate(programs):
-            if not program.startswith(" ") and not any(name in program for name in OTHERS):
+            if not program.startswith(" ") and not any(name in program for name in UNAVAILABLE):
                 files.append(tmp_path / f"{page.stem.replace('-', '_')}_{number}.py")
                 files[-1].write_text(program)
     cache = ROOT / ".mypy_cache" / "users"
     excerpts = ["--disable-error-code=name-defined", "--disable-error-code=untyped-decorator"]
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", *excerpts, "--cache-dir", cache, *files],
         cwd=tmp_path, capture_output=True, text=True, timeout=BOUND_S, check=False,
     )  # fmt: skip
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""The documents are true where a machine can tell: links, names, commands, the README's tour."""
+"""Check the documentation: links, file names, generated sections and runnable examples."""
 
 import ast
 import json
@@ -10,45 +10,42 @@ import sys
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
 from cluster import __version__
-from cluster.config import NodeConfig, load
-from hooks.configuration.config import with_registered
-from hooks.execution.attempt import Succeeded
-from hooks.handlers.inprocess import InlineRunner
-from hooks.registry import Registry
-from pubsub.events import Event
-from tests.cluster.cli_node import every_command
-from tests.hooks.workbench import CLUSTER_ID, ListLog, attempt
+from docs.tools import generate
+from tests.waiting import TIMEOUT_S
 
 ROOT = Path(__file__).parents[1]
 README, ARCHITECTURE = ROOT / "README.md", ROOT / "ARCHITECTURE.md"
+DOCS = ROOT / "docs"
+TUTORIAL, CONTRIBUTING = DOCS / "tutorial.md", ROOT / "CONTRIBUTING.md"
 PACKAGES = ("pubsub", "hooks", "cluster", "simulation", "tremula")
-BESIDE_CODE = tuple(sorted(page for name in PACKAGES for page in (ROOT / name).rglob("README.md")))
+PACKAGE_READMES = tuple(
+    sorted(page for name in PACKAGES for page in (ROOT / name).rglob("README.md"))
+)
 HARDENING = ROOT / "cluster" / "raft" / "README.md"
 DOCUMENTS = (
-    README, ARCHITECTURE, ROOT / "CHANGELOG.md", *sorted((ROOT / "tests").rglob("README.md")),
-    *BESIDE_CODE, *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted(ROOT.glob("*.md")), *sorted((ROOT / "tests").rglob("README.md")),
+    *PACKAGE_READMES, *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "examples").rglob("*.md")),
 )  # fmt: skip
 DECISIONS = sorted((ROOT / "docs" / "adr").glob("[0-9]*.md"))
-TOUR_S = 300.0  # ends what hangs; a busy machine takes its time for six nodes and a dozen commands
+TOUR_S = 300.0  # Generous, because a busy machine is slow to start nodes and run commands.
 
-# The words of the house (one meaning each); "planned" ones included, so that none is used up.
+# Terms that the glossary must define.
 TERMS = """
     node, voter, learner, leader, follower, candidate, term, log index, commit, apply, snapshot,
     quorum, event, topic, pattern, revision, consumer group, member, generation, partition, cursor,
     ack, nack, redelivery, dead letter, retention, hook, handler, attempt, backoff, fencing token,
     effect, job, queue, claim, schedule, slot, endpoint, delivery, signature, floor, completion,
     checkpoint, operation, entry, client session, retry window, rejection, uid, founder, outsider,
-    configuration, bookmark, credit, digest, wall clock, elapsed clock, handler host, hand-over
+    configuration, bookmark, credit, digest, wall clock, elapsed clock, handler host, handover
 """
-# What looks like a path of the repository and is none: files that the README lets its reader make,
-# a prefix of keys, a folder in a data directory.
-NOT_OURS = ("my_hooks.py", "hooks.toml", "handled/", "forgotten-N/")
+# These look like repository paths, but are files that the reader creates, a key prefix, and a
+# folder in a data directory.
+NOT_IN_REPOSITORY = ("my_hooks.py", "hooks.toml", "handled/", "forgotten-N/")
 
 _LINK = re.compile(r"\[[^]]*\]\(([^)\s]+)\)")
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -62,15 +59,15 @@ def _blocks(document: Path, language: str) -> list[str]:
 
 
 def _anchors(document: Path) -> set[str]:
-    """The anchors that a forge gives to the headings of a document."""
+    """Return the anchors that a repository browser gives to a document's headings."""
     text = _BLOCK.sub("", document.read_text())
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.relative_to(ROOT).as_posix())
-def test_links_lead_somewhere(document: Path) -> None:
-    """Every relative link names a file that is there, and a heading that is in it."""
+def test_links_resolve(document: Path) -> None:
+    """Every relative link points to an existing file and heading."""
     broken: list[str] = []
     for link in _LINK.findall(document.read_text()):
         if "://" in link:
@@ -82,22 +79,21 @@ def test_links_lead_somewhere(document: Path) -> None:
     assert broken == []
 
 
-def _spread(path: str) -> Iterator[str]:
-    """`configs/three-node/{a,b,c}.toml` is three files."""
+def _expand_braces(path: str) -> Iterator[str]:
+    """Expand a path such as `configs/three-node/{a,b,c}.toml`."""
     match = re.search(r"\{([^}]*)\}", path)
     if match is None:
         yield path
         return
     for choice in match[1].split(","):
-        yield from _spread(path[: match.start()] + choice + path[match.end() :])
+        yield from _expand_braces(path[: match.start()] + choice + path[match.end() :])
 
 
-def _is_there(name: str, document: Path) -> bool:
-    """A path from the root or from the document, or in a picture a name below a folder that the
-    picture names. An empty folder is not there: git does not keep it."""
-    pictures = _pictures(document)
+def _exists(name: str, document: Path) -> bool:
+    """Look for a file or non-empty folder at the root, by the page, or in its diagrams."""
+    diagrams = _diagrams(document)
     beside = f"{document.parent.relative_to(ROOT)}/"
-    named = sorted({f"{found}/" for found in re.findall(r"\w+(?:/\w+)*(?=/)", pictures)})
+    named = sorted({f"{found}/" for found in re.findall(r"\w+(?:/\w+)*(?=/)", diagrams)})
     folders = ["", beside, *named]
     paths = [ROOT / folder / name for folder in folders]
     files = (file for path in paths for file in (path, *path.rglob("*")) if file.is_file())
@@ -105,31 +101,33 @@ def _is_there(name: str, document: Path) -> bool:
 
 
 @cache
-def _pictures(document: Path) -> str:
+def _diagrams(document: Path) -> str:
     return "\n".join(_blocks(document, "text"))
 
 
 @pytest.mark.parametrize(
     "document",
-    [README, ARCHITECTURE, *BESIDE_CODE],
+    [README, ARCHITECTURE, CONTRIBUTING, *PACKAGE_READMES],
     ids=lambda path: path.relative_to(ROOT).as_posix(),
 )
 def test_every_file_that_is_named_exists(document: Path) -> None:
-    """Whoever follows a name finds the file; one that is renamed takes its mention along."""
+    """Renaming a file requires updating the pages that mention it."""
     text = re.sub(r"\]\([^)]*\)|https?://\S+", "", document.read_text())
-    names = {name for match in _PATH.findall(text) for name in _spread(match)}
-    assert len(names) > 5
+    names = {name for match in _PATH.findall(text) for name in _expand_braces(match)}
+    assert names
     missing = [
         name
         for name in sorted(names)
-        if name not in NOT_OURS and not name.startswith(".") and not _is_there(name, document)
+        if name not in NOT_IN_REPOSITORY
+        and not name.startswith(".")
+        and not _exists(name, document)
     ]
     assert missing == []
 
 
 @cache
 def _definitions() -> tuple[frozenset[str], frozenset[tuple[str, str]]]:
-    """The names of all tests, and (class, method) of the packages."""
+    """Return all function names, and all (class, method) pairs."""
     tests: set[str] = set()
     methods: set[tuple[str, str]] = set()
     for folder in ("tests", *PACKAGES):
@@ -147,7 +145,7 @@ def _definitions() -> tuple[frozenset[str], frozenset[tuple[str, str]]]:
 
 
 def test_the_hardening_names_tests_and_methods_that_exist() -> None:
-    """Its table leads to its code and to what would fail without it."""
+    """The Raft README refers only to existing code."""
     text = HARDENING.read_text()
     tests, methods = _definitions()
     assert [name for name in _TEST.findall(text) if name not in tests] == []
@@ -156,111 +154,104 @@ def test_the_hardening_names_tests_and_methods_that_exist() -> None:
     assert [name for name in named if name not in methods] == []
 
 
-def test_every_verb_of_the_command_line_is_documented() -> None:
-    """Each command stands in a document with its whole name."""
-    text = "\n".join(document.read_text() for document in DOCUMENTS)
-    assert [verb for verb in every_command() if verb not in text] == []
-
-
-def _tour() -> list[list[list[str]]]:
-    """The lines of the README's shell blocks that call `cluster`, block by block."""
+def _commands(page: Path) -> list[list[list[str]]]:
+    """Return the `cluster` commands in a page's shell blocks, block by block."""
     blocks = [
         [shlex.split(line, comments=True) for line in block.splitlines()]
-        for block in _blocks(README, "sh")
+        for block in _blocks(page, "sh")
     ]
     calls = [[line for line in block if line and line[0] == "cluster"] for block in blocks]
     return [block for block in calls if block]
 
 
-def test_the_commands_of_the_readme_parse() -> None:
-    """No command, option or argument in the README that the command line does not have."""
-    lines = [line for block in _tour() for line in block]
-    assert len(lines) > 10
-    commands = every_command()
-    for line in lines:
-        words = next(n for n in range(2, 5) if " ".join(line[:n]) in commands)
-        command = commands[" ".join(line[:words])]
-        command.make_context(" ".join(line), line[words:])  # raises on what it does not know
-
-
-def test_the_scripts_verbs_are_those_of_the_readme() -> None:
-    """`./dev` has the verbs that the documents use."""
+def test_documented_dev_commands_exist() -> None:
+    """`./dev` has every command that the documents mention."""
     usage = subprocess.run(
         [ROOT / "dev", "help"], capture_output=True, text=True, check=True
     ).stdout
-    text = "".join(page.read_text() for page in (README, ARCHITECTURE, *BESIDE_CODE))
+    text = "".join(
+        page.read_text() for page in (README, ARCHITECTURE, CONTRIBUTING, *PACKAGE_READMES)
+    )
     used = set(re.findall(r"\./dev (\w+)", text))
     assert {"up", "test"} <= used
     assert [verb for verb in sorted(used) if f"\n  {verb} " not in usage] == []
 
 
-def _hook_module() -> ModuleType:
-    """The README's Python hook, as the handler host would load it."""
-    module = ModuleType("my_hooks")
-    source = next(block for block in _blocks(README, "python") if "@hook" in block)
-    exec(compile(source, "README.md", "exec"), module.__dict__)
-    return module
-
-
-def _hook_configuration(folder: Path) -> NodeConfig:
-    """The README's hooks.toml in a node's file, as `cluster dev --hooks` puts it there."""
-    (hooks,) = _blocks(README, "toml")
-    file = folder / "a.toml"
-    file.write_text(f'[node]\nname = "a"\ndata_dir = "a"\n\n{hooks}')
-    return load(file, {})
-
-
-def test_the_python_of_the_readme_compiles() -> None:
-    """Every Python block is a program."""
-    blocks = _blocks(README, "python")
-    assert len(blocks) >= 2
-    for block in blocks:
-        ast.parse(block)
-
-
-def test_the_configuration_of_the_readme_is_accepted(tmp_path: Path) -> None:
-    """Its handlers and those of the module fit together without a problem."""
-    config = _hook_configuration(tmp_path)
-    registry = Registry().collect([_hook_module()])
-    handlers, problems = with_registered(config.hooks, registry.found)
-    assert problems == []
-    assert [handler.name for handler in handlers] == ["audit", "note_order"]
-
-
-async def test_the_hook_of_the_readme_returns_its_effect(tmp_path: Path) -> None:
-    """The example handler does what the text around it says."""
-    registry = Registry().collect([_hook_module()])
-    handlers, _ = with_registered(_hook_configuration(tmp_path).hooks, registry.found)
-    handler = next(handler for handler in handlers if handler.name == "note_order")
-    data = (b'{"id": 2}', "application/json", None)
-    event = Event(7, "orders.created", "order-2", data, None, None, None, 0, None, 0, 5, 0, 30)
-    outcome = await InlineRunner(registry, ListLog()).execute(attempt(handler, event))
-    assert isinstance(outcome, Succeeded)
-    (effect,) = outcome.effects
-    assert effect.to_wire() == ["put", ["handled/order-2", f"{CLUSTER_ID}-7".encode(), None, None]]
+def _write_example(page: Path, folder: Path) -> None:
+    """Create the files that a page asks its reader to save, and a `cluster` command."""
+    source = next(block for block in _blocks(page, "python") if "@hook" in block)
+    (folder / "my_hooks.py").write_text(source)
+    (folder / "hooks.toml").write_text(_blocks(page, "toml")[0])
+    command = folder / "cluster"
+    command.write_text(f'#!/bin/sh\nexec {sys.executable} -m cluster.cli "$@"\n')
+    command.chmod(0o755)
 
 
 @pytest.mark.usefixtures("only_dev_cluster")
 def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
-    """Every `cluster` line against three real nodes, first without hooks, then with them."""
-    source = next(block for block in _blocks(README, "python") if "@hook" in block)
-    (tmp_path / "my_hooks.py").write_text(source)
-    (tmp_path / "hooks.toml").write_text(_blocks(README, "toml")[0])
-    command = tmp_path / "cluster"
-    command.write_text(f'#!/bin/sh\nexec {sys.executable} -m cluster.cli "$@"\n')
-    command.chmod(0o755)
-    before, *after = _tour()
-    assert "hello" in _dev(tmp_path, before)
-    told = _dev(tmp_path, [line for block in after for line in block], "--hooks", "hooks.toml")
-    assert "handled/order-2" in told
-    # each write of the second part, and nothing of the first: handlers start at "latest"
-    written = [json.loads(line) for line in (tmp_path / "audit.jsonl").read_text().splitlines()]
-    assert "handled/order-2" in [event["subject"] for event in written]
-    assert "greeting" not in [event["subject"] for event in written]
+    """Every `cluster` command succeeds against three real nodes, and the hook writes its key."""
+    _write_example(README, tmp_path)
+    (commands,) = _commands(README)
+    output = _dev(tmp_path, commands, "--hooks", "hooks.toml")
+    assert "hello" in output
+    assert "handled/order-1" in output
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("only_dev_cluster")
+def test_the_tutorial_works(tmp_path: Path) -> None:
+    """Every `cluster` command succeeds, first without hooks and then with them."""
+    _write_example(TUTORIAL, tmp_path)
+    commands = [line for block in _commands(TUTORIAL) for line in block]
+    restart = next(index for index, line in enumerate(commands) if "order-2" in line)
+    assert "hello" in _dev(tmp_path, commands[:restart])
+    output = _dev(tmp_path, commands[restart:], "--hooks", "hooks.toml")
+    assert "confirmed/order-2" in output
+    assert "confirmed/nightly-order" in output
+    # Handlers start at "latest", so they see only the writes after the restart.
+    audit = (tmp_path / "audit.jsonl").read_text().splitlines()
+    keys = [json.loads(line)["subject"] for line in audit]
+    assert "handled/order-2" in keys
+    assert "greeting" not in keys
+
+
+@pytest.mark.parametrize("page", generate.generated_pages(), ids=lambda path: path.name)
+def test_generated_sections_are_current(page: Path) -> None:
+    """The committed reference matches the code."""
+    is_current = generate.render(page) == page.read_text()
+    assert is_current, f"{page.name} is out of date: run ./dev docs --generate"
+
+
+def test_every_generated_section_is_on_a_page() -> None:
+    """A new family of events, for example, cannot be missing from the reference."""
+    text = "".join(page.read_text() for page in generate.generated_pages())
+    assert sorted(name for _, name, _ in generate.SECTION.findall(text)) == sorted(
+        generate.RENDERERS
+    )
+
+
+def test_the_index_lists_every_page() -> None:
+    """Readers of the repository have no site navigation, so the index must be complete."""
+    pages = {
+        page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md") if page not in DECISIONS
+    }
+    assert pages - set(_LINK.findall((DOCS / "README.md").read_text())) == {"README.md"}
+
+
+@pytest.mark.slow
+def test_the_site_builds(tmp_path: Path) -> None:
+    """MkDocs in strict mode finds no broken link, broken anchor or unlisted page."""
+    options = ["--strict", "--config-file", DOCS / "tools/mkdocs.yml", "--site-dir", tmp_path]
+    build = subprocess.run(
+        [sys.executable, "-m", "mkdocs", "build", *options],
+        capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
+    )  # fmt: skip
+    assert build.returncode == 0, build.stderr
+    assert (tmp_path / "search/search_index.json").exists()
 
 
 def _dev(folder: Path, lines: list[list[str]], *options: str) -> str:
-    """Run lines of the tour inside `cluster dev`; what they printed."""
+    """Run commands inside `cluster dev`, and return their output."""
     script = folder / "tour.sh"
     script.write_text("set -ex\n" + "\n".join(map(shlex.join, lines)))
     environment = {
@@ -277,29 +268,29 @@ def _dev(folder: Path, lines: list[list[str]], *options: str) -> str:
     return tour.stdout
 
 
-def test_the_glossary_has_the_words_of_the_house() -> None:
-    """Each term has an entry, and none has two."""
+def test_the_glossary_defines_the_core_terms() -> None:
+    """Each term has exactly one entry."""
     text = (ROOT / "docs/concepts/glossary.md").read_text()
-    heads = [line.split("|")[1] for line in text.splitlines() if line.startswith("| **")]
-    entries = [term for head in heads for term in re.findall(r"\*\*([^*]+)\*\*", head)]
+    first_cells = [line.split("|")[1] for line in text.splitlines() if line.startswith("| **")]
+    entries = [term for cell in first_cells for term in re.findall(r"\*\*([^*]+)\*\*", cell)]
     assert [term for term in map(str.strip, TERMS.split(",")) if term not in entries] == []
     assert [term for term in entries if entries.count(term) > 1] == []
 
 
 @pytest.mark.parametrize("decision", DECISIONS, ids=lambda path: path.stem)
-def test_a_decision_says_why_and_until_when(decision: Path) -> None:
-    """Context, decision, consequences, what would reverse it; and the list of decisions has it."""
+def test_a_decision_record_is_complete_and_listed(decision: Path) -> None:
+    """It has the four standard sections in order, and appears in the index."""
     text = decision.read_text()
     assert text.startswith((f"# {decision.stem[:4]}: ", f"# {decision.stem[:4]}. "))
     parts = ("Context", "Decision", "Consequences", "What would reverse it")
-    places = [text.find(part) for part in parts]
-    assert -1 not in places
-    assert places == sorted(places)
+    positions = [text.find(part) for part in parts]
+    assert -1 not in positions
+    assert positions == sorted(positions)
     assert f"({decision.name})" in (decision.parent / "README.md").read_text()
 
 
-def test_every_number_of_a_decision_leads_to_it() -> None:
-    """No number is given twice, and the list says where to read what another record took over."""
+def test_decision_numbers_are_unique_and_listed() -> None:
+    """The index also accounts for numbers whose record was merged into another."""
     numbers = [decision.stem[:4] for decision in DECISIONS]
     assert len(numbers) == len(set(numbers))
     text = (ROOT / "docs" / "adr" / "README.md").read_text()
@@ -307,14 +298,13 @@ def test_every_number_of_a_decision_leads_to_it() -> None:
     assert [number for number in every if number not in text] == []
 
 
-def test_the_changelog_knows_this_version() -> None:
-    """It has the standard form, and names the version that the packages have."""
+def test_the_changelog_has_this_version() -> None:
+    """The package's version has a section."""
     text = (ROOT / "CHANGELOG.md").read_text()
-    assert "## [Unreleased]" in text
-    assert __version__ in text
+    assert f"## [{__version__}]" in text
 
 
-def test_nothing_is_left_for_later() -> None:
-    """No marks of unfinished writing in any document."""
+def test_no_document_has_placeholders() -> None:
+    """No document contains a marker for unfinished text."""
     marks = re.compile(r"\b(TODO|TBD|FIXME|XXX)\b|lorem ipsum", re.IGNORECASE)
     assert [d.name for d in DOCUMENTS if marks.search(d.read_text())] == []

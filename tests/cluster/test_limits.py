@@ -1,5 +1,4 @@
-"""docs/reference/limits.md lists every fixed limit of the cluster, the log and hooks, with its
-value."""
+"""Check that docs/reference/limits.md lists every fixed limit with its value."""
 
 from __future__ import annotations
 
@@ -17,27 +16,27 @@ from pubsub import limits as pubsub_limits
 
 PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
 UNITS = {"KiB": 1024, "MiB": 1024 * 1024, "bytes": 1, "ms": 1, "": 1}
-NO_LIMITS = ("KIB", "MIB", "DEFAULT_LIMITS")
+NOT_LIMITS = ("KIB", "MIB", "DEFAULT_LIMITS")
 
 
 def constants(module: ModuleType) -> dict[str, Any]:
-    """The limits that a module defines."""
+    """Return the limits that a module defines."""
     return {
         name: value
         for name, value in vars(module).items()
-        if name.isupper() and name not in NO_LIMITS
+        if name.isupper() and name not in NOT_LIMITS
     }
 
 
 def documented() -> dict[str, int]:
-    """Every limit of the page, in its smallest unit."""
+    """Return every limit on the page, in its smallest unit."""
     rows = re.findall(r"^\| `(\w+)` \| ([\d,]+) ?(\w*) \|", PAGE.read_text(), re.MULTILINE)
-    assert len(dict.fromkeys(row[0] for row in rows)) == len(rows), "a limit stands there twice"
+    assert len(dict.fromkeys(row[0] for row in rows)) == len(rows), "a limit is listed twice"
     return {name: int(number.replace(",", "")) * UNITS[unit] for name, number, unit in rows}
 
 
 LIMITS = constants(cluster_limits) | constants(pubsub_limits) | constants(hooks_limits)
-BESIDE_THEIR_CODE = (
+DEFINED_ELSEWHERE = (
     "pubsub.durations:DURATION_CHARS_MAX",
     "hooks.schedules.timing:WHEN_CHARS_MAX",
     "hooks.schedules.timing:ZONE_CHARS_MAX",
@@ -55,15 +54,15 @@ BESIDE_THEIR_CODE = (
     "hooks.conditions.worker_main:WORKER_MEMORY_BYTES_MAX",
     "hooks.conditions.schema:PATTERN_BYTES_MAX",
 )
-LIMITS |= {name.partition(":")[2]: resolve_name(name) for name in BESIDE_THEIR_CODE}
+LIMITS |= {name.partition(":")[2]: resolve_name(name) for name in DEFINED_ELSEWHERE}
 
 
 @pytest.mark.parametrize("name", LIMITS)
 def test_a_limit_is_documented_with_its_value(name: str) -> None:
-    """Name and number, so that a change of one without the other is noticed."""
+    """Changing a limit requires updating the page."""
     assert documented().get(name) == LIMITS[name]
 
 
-def test_the_page_has_no_limit_that_is_gone() -> None:
-    """What nobody checks any more must not be promised."""
+def test_the_page_lists_no_removed_limit() -> None:
+    """Every documented limit exists in the code."""
     assert set(documented()) <= set(LIMITS)

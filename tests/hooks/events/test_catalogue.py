@@ -1,15 +1,12 @@
 """The catalogue is closed and versioned: what changes in it is noticed here."""
 
 import json
-from pathlib import Path
 from typing import Any
 
 from hooks.events import catalogue
 from hooks.events.catalogue import CATALOGUE
 from pubsub.events import SYSTEM_TOPICS
 from tests.hooks.events.test_publisher import SYSTEM_DATA
-
-PAGE = Path(__file__).parents[3] / "docs/reference/events.md"
 
 # Version and fields of each type as they were released. Fields are only ever appended, and then
 # the version of the type rises, and that of the catalogue: change all of it here together.
@@ -86,37 +83,3 @@ def test_the_document_has_every_schema() -> None:
     assert len(identifiers) == len(set(identifiers))
     for entry in document["events"]:
         assert entry["schema"]["$id"].endswith(f":{entry['topic']}:{entry['version']}")
-
-
-def test_the_page_is_the_catalogue() -> None:
-    """docs/reference/events.md has a table for each type, with exactly its fields and what they
-    mean."""
-    text = PAGE.read_text()
-
-    for event_type in CATALOGUE.values():
-        assert table_of(event_type.topic) in text
-    assert text.count("\n### `") == len(CATALOGUE)
-
-
-def table_of(topic: str) -> str:
-    """How the page shows a type: run this module to print all of them."""
-    event_type = CATALOGUE[topic]
-    lines = [
-        f"### `{topic}`",
-        "",
-        f"{event_type.summary} Schema version {event_type.version}.",
-        "",
-        "| field | type | meaning |",
-        "|---|---|---|",
-    ]
-    for name, field in event_type.fields.items():
-        kind = field.kind.replace("|", " or ").replace("any", "any JSON")
-        if field.items:
-            kind += f" of {field.items}s"
-        choices = f" One of {', '.join(f'`{text}`' for text in field.choices)}."
-        lines.append(f"| `{name}` | {kind} | {field.meaning}{choices if field.choices else ''} |")
-    return "\n".join(lines)
-
-
-if __name__ == "__main__":
-    print("\n\n".join(map(table_of, CATALOGUE)))

@@ -1,0 +1,46 @@
+"""Update the generated sections of the manual: `./dev docs --generate`.
+
+A page marks a section with `<!-- generated: NAME -->` and `<!-- end generated -->`. Everything
+between the two lines is replaced, and the rest of the page is written by hand.
+"""
+
+import re
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from cluster.errors import DefiniteError, OutcomeUnknown
+from docs.tools import sections
+from docs.tools.commands import render_commands
+from hooks.events.catalogue import CATALOGUE
+
+DOCS = Path(__file__).parents[1]
+SECTION = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end generated -->)", re.DOTALL)
+
+_EVENT_PREFIXES = {topic.rpartition(".")[0] for topic in CATALOGUE}
+RENDERERS: dict[str, Callable[[], str]] = {
+    "commands": render_commands,
+    "definite-errors": partial(sections.render_errors, DefiniteError),
+    "unknown-outcomes": partial(sections.render_errors, OutcomeUnknown),
+    "rejection-reasons": sections.render_rejection_reasons,
+    "job-states": sections.render_job_states,
+    **{prefix: partial(sections.render_events, f"{prefix}.") for prefix in _EVENT_PREFIXES},
+    **{
+        f"{group}-metrics": partial(sections.render_metrics, group)
+        for group in (*sections.METRIC_GROUPS, "node")
+    },
+}
+
+
+def generated_pages() -> list[Path]:
+    return [page for page in sorted(DOCS.rglob("*.md")) if SECTION.search(page.read_text())]
+
+
+def render(page: Path) -> str:
+    """Return the page's text with all generated sections up to date."""
+    return SECTION.sub(lambda m: f"{m[1]}\n{RENDERERS[m[2]]().strip()}\n\n{m[3]}", page.read_text())
+
+
+if __name__ == "__main__":
+    for page in generated_pages():
+        page.write_text(render(page))

@@ -1,0 +1,69 @@
+site_name: Tremula
+docs_dir: ..
+site_dir: ../../.venv/site  # MkDocs does not allow its output inside docs_dir.
+use_directory_urls: false
+exclude_docs: |
+  /tools/
+  __pycache__/
+not_in_nav: |
+  /adr/0*.md
+hooks: [repository_links.py]
+theme:
+  name: material
+  font: false  # Web fonts would need internet access.
+  features: [navigation.sections, content.code.copy, search.highlight]
+markdown_extensions: [tables, pymdownx.superfences, {toc: {permalink: true}}]
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+nav:
+  - Home: README.md
+  - tutorial.md
+  - Guides:
+      - guides/hooks.md
+      - guides/handler-types.md
+      - guides/shaping.md
+      - guides/debugging-hooks.md
+      - guides/testing-hooks.md
+      - guides/jobs.md
+      - guides/schedules.md
+      - guides/webhooks.md
+      - guides/client.md
+      - guides/http.md
+      - guides/command-line.md
+      - guides/consumers.md
+      - guides/request-reply.md
+      - guides/veto.md
+      - guides/forwarding.md
+      - guides/import-export.md
+      - guides/from-celery-or-cron.md
+  - Operations:
+      - guides/operations.md
+      - guides/access.md
+      - guides/http-proxy.md
+      - guides/troubleshooting.md
+      - guides/upgrading.md
+      - guides/benchmarking.md
+  - Concepts:
+      - concepts/overview.md
+      - concepts/guarantees.md
+      - concepts/glossary.md
+      - adr/README.md
+  - Reference:
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/conditions.md
+      - reference/events.md
+      - reference/errors.md
+      - reference/metrics.md
+      - reference/limits.md
+      - reference/measurements.md
+  - Protocol:
+      - reference/protocol.md
+      - reference/protocol-events.md
+      - reference/protocol-groups.md
+      - reference/protocol-jobs.md
+      - reference/protocol-access.md
+      - reference/protocol-administration.md
