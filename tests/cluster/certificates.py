@@ -1,4 +1,4 @@
-"""Throw-away certificates for tests of TLS: a small authority and contexts signed by it."""
+"""Temporary certificates for TLS tests: a small CA and contexts that use it."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from cryptography.x509.oid import NameOID
 
 
 class Authority:
-    """Signs certificates for 127.0.0.1 and makes TLS contexts that trust only this authority.
+    """A CA that signs certificates for 127.0.0.1 and creates TLS contexts that trust only it.
 
-    Like many a company's it says nothing of key usage; `root` is who signed for it, if not itself.
+    Like many corporate CAs, it has no key usage extension. It is self-signed unless `root` is
+    given.
     """
 
     def __init__(self, folder: Path, name: str, root: Authority | None = None) -> None:
@@ -28,13 +29,13 @@ class Authority:
         self.path.write_bytes(self.certificate.public_bytes(serialization.Encoding.PEM))
 
     def server_context(self, name: str) -> ssl.SSLContext:
-        """A server that demands a certificate of this authority from its clients."""
+        """Create a server context that requires client certificates from this CA."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.verify_mode = ssl.CERT_REQUIRED
         return self._loaded(context, name)
 
     def client_context(self, name: str | None) -> ssl.SSLContext:
-        """A client, with a certificate unless `name` is None."""
+        """Create a client context, with a certificate unless `name` is None."""
         return self._loaded(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), name)
 
     def _loaded(self, context: ssl.SSLContext, name: str | None) -> ssl.SSLContext:
@@ -45,7 +46,7 @@ class Authority:
         return context
 
     def issue(self, name: str) -> Path:
-        """A file with a new certificate and its key."""
+        """Write a new certificate and its key to one file, and return the path."""
         key = ec.generate_private_key(ec.SECP256R1())
         path = self.folder / f"{self.name}-{name}.pem"
         path.write_bytes(

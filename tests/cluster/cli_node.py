@@ -1,4 +1,4 @@
-"""One real node in a thread of the test process, and commands that are run against it."""
+"""Run a real node in a thread of the test process, and run CLI commands against it."""
 
 import json
 import queue
@@ -30,7 +30,7 @@ START_S = 60.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ran:
-    """What a command printed and how it ended."""
+    """The output and exit code of a command."""
 
     code: int
     out: str
@@ -52,7 +52,7 @@ def run(*arguments: str, environment: dict[str, str] | None = None, stdin: str =
 
 
 def every_command() -> dict[str, TyperCommand]:
-    """All commands by what one types: `cluster kv get`."""
+    """Return all commands by their full name, such as `cluster kv get`."""
     return dict(_commands(typer.main.get_group(app), "cluster"))
 
 
@@ -69,7 +69,7 @@ def _commands(group: TyperGroup, path: str) -> Iterator[tuple[str, TyperCommand]
 def running_node(
     directory: Path, extra: str = "", started: Callable[[Node], None] = lambda node: None
 ) -> Iterator[str]:
-    """A cluster of one; yields its client endpoint. `started` gets the node, to read from it."""
+    """Run a single-node cluster and yield its client endpoint. Pass the node to `started`."""
     ports = free_ports()
     file = directory / "node.toml"
     file.write_text(
@@ -108,10 +108,10 @@ def _serve(config: NodeConfig, handles: "queue.Queue[Any]") -> None:
 
             async def serve() -> None:
                 await node.run(stop)
-                nursery.cancel_scope.cancel()  # what the network left running
+                nursery.cancel_scope.cancel()  # stop the remaining network tasks
 
             nursery.start_soon(serve)
-            # after what it reports of itself nothing but a test makes events
+            # After its startup event, only the test creates events.
             await until(lambda: node.not_ready() is None and _has_started(node))
             handles.put((trio.lowlevel.current_trio_token(), stop, node))
 

@@ -1,4 +1,4 @@
-"""What tests of the client talk to: client ports of one fake node, and quick options."""
+"""Servers on one fake node, and options with short timeouts, for client tests."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ QUICK = ClientOptions(
 )
 
 
-# No second attempt is under way when a short timeout ends.
+# With this backoff, no retry is in flight when a short timeout expires.
 PATIENT = replace(QUICK, backoff_s=0.2, backoff_s_max=0.2)
 
 
 class Cluster:
-    """Some client ports of one and the same state: what a client sees of a cluster."""
+    """Several client ports that share one state, which a client sees as a cluster."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.node = FakeNode()
@@ -54,7 +54,6 @@ class Cluster:
 
     @property
     def endpoints(self) -> list[tuple[str, int]]:
-        """Where the ports are."""
         return [("127.0.0.1", listener.port) for listener in self.listeners]
 
     def cut(self) -> None:
@@ -65,13 +64,13 @@ class Cluster:
 
     @property
     def connected(self) -> list[int]:
-        """How many connections each port has."""
+        """The number of connections on each port."""
         return [len(server.connections) for server in self.servers]
 
 
 @asynccontextmanager
 async def cluster_of(ports: int, limits: ServerLimits | None = None) -> AsyncIterator[Cluster]:
-    """A cluster for the time of the block."""
+    """Run a cluster with `ports` client ports during the block."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         for _ in range(ports):
@@ -84,13 +83,13 @@ async def cluster_of(ports: int, limits: ServerLimits | None = None) -> AsyncIte
 
 @asynccontextmanager
 async def client_of(cluster: Cluster, options: ClientOptions = QUICK) -> AsyncIterator[Client]:
-    """A client with a fixed seed."""
+    """Open a client with a fixed random seed."""
     async with open_client(cluster.endpoints, options=options, random=Random(1)) as client:
         yield client
 
 
 async def outcome_of(client: Client, name: str, *args: Any, **options: Any) -> Any:
-    """The result of a request, or its error as a value."""
+    """Return the result of a request, or its error."""
     try:
         return await client.request(name, args, **options)
     except TremulaError as error:
@@ -98,7 +97,7 @@ async def outcome_of(client: Client, name: str, *args: Any, **options: Any) -> A
 
 
 async def expire_sessions(node: FakeNode) -> None:
-    """Let ten minutes pass on the cluster's clock, and apply what follows from that."""
+    """Advance the cluster's clock by ten minutes, and expire the idle sessions."""
     node.clock_ms += SESSION_IDLE_MS + SESSION_TOUCH_MS + 1
     results: list[object] = []
     node.submit(pack(0, 0, "session.expire", [node.clock_ms]), results.append)

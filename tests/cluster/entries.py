@@ -1,4 +1,4 @@
-"""Feeds a machine with log entries, as the engine does, and looks at what they left behind."""
+"""Apply log entries to a state machine as the engine does, and inspect the result."""
 
 from __future__ import annotations
 
@@ -86,9 +86,9 @@ Entry = tuple[int, int, bytes]
 
 
 class Driver:
-    """A machine, the clocks of its leader, and every entry that it was given.
+    """A state machine, its leader's clocks, and all entries applied so far.
 
-    `commits_each`: write each entry, or leave it to the test what is written together.
+    With `commits_each`, every entry is committed. Otherwise the test decides when to commit.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class Driver:
         commits_each: bool = True,
         version: int = operations.VERSION,
     ) -> None:
-        self.version = version  # of the entries with operations
+        self.version = version  # of the entries that contain operations
         self.commits_each = commits_each
         self.path = path
         self.machine = Machine(state.open_state(path))
@@ -126,7 +126,7 @@ class Driver:
         return self.apply(bytes((REGULAR,)) + body)
 
     def digest_after(self, *payloads: bytes) -> bytes:
-        """The digest of the state after one more entry."""
+        """Apply one more entry and return the state's digest."""
         self.entry(*payloads)
         return self.machine.digest
 
@@ -141,31 +141,31 @@ class Driver:
         return self.apply(bytes((NO_OP,)) + self._stamped(items))
 
     def membership(self, *items: Any) -> Applied:
-        """Apply a change of the configuration."""
+        """Apply a membership change."""
         return self.apply(bytes((MEMBERSHIP,)) + self._stamped(items))
 
     def reopen(self) -> None:
-        """Stop and start: the state comes from the file, and nothing from memory."""
+        """Simulate a restart: load the state from the file and discard what is in memory."""
         self.connection.close()
         self.machine = Machine(state.open_state(self.path))
 
     def events(self, from_revision: int = 1) -> list[Event]:
-        """All events from a revision on, but those that tell who did it."""
+        """Return all events from a revision on, except audit events."""
         return [event for event in self.log(from_revision) if event.topic != CHANGED]
 
     def told(self) -> list[tuple[str | None, str, str | None]]:
-        """Who did what, and to what."""
+        """Return the actor, action and target of each audit event."""
         changes = [event for event in self.log() if event.topic == CHANGED]
         return [(event.actor, event.data[1], event.data[2]) for event in changes]
 
     def log(self, from_revision: int = 1) -> list[Event]:
-        """All events from a revision on."""
+        """Return all events from a revision on."""
         found = log.read(self.connection, from_revision, 1_000_000, 1 << 30)
         assert isinstance(found, list)
         return found
 
     def rows(self) -> dict[str, list[Any]]:
-        """Every row that entries made, by table; `meta` is left out."""
+        """Return all rows that entries wrote, by table, except `meta`."""
         return dump(self.connection)
 
     def _stamped(self, items: tuple[Any, ...]) -> bytes:
@@ -173,7 +173,7 @@ class Driver:
 
 
 def dump(connection: apsw.Connection) -> dict[str, list[Any]]:
-    """Every row of every table that entries write."""
+    """Return all rows of the tables that entries write."""
     return {
         table: sorted(connection.execute(f"SELECT * FROM {table}").fetchall(), key=repr)
         for table in TABLES
@@ -181,5 +181,5 @@ def dump(connection: apsw.Connection) -> dict[str, list[Any]]:
 
 
 def put(key: str, value: bytes = b"v", *rest: Any, client: int = 0, seq: int = 0) -> bytes:
-    """A packed put."""
+    """Pack a put operation."""
     return operations.pack(client, seq, "put", [key, value, *rest])

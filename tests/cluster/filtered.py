@@ -1,8 +1,8 @@
-"""A filter of system calls for this process, as systemd and containers set them (seccomp).
+"""Install a seccomp filter in this process, as systemd and containers do.
 
-    python -m tests.cluster.filtered ACTION CODE     run CODE where SCHED_BATCH is refused
+    python -m tests.cluster.filtered ACTION CODE     run CODE with SCHED_BATCH denied
 
-ACTION is what becomes of whoever asks: "error" or "kill".
+ACTION is the effect of the denied call: "error" or "kill".
 """
 
 import ctypes
@@ -24,11 +24,11 @@ class _Program(ctypes.Structure):
 
 
 def refuse(call: int, action: str) -> None:
-    """From now on this process, and what it starts, may not make this system call."""
+    """Deny a system call to this process and its children."""
     instructions = b"".join(
         struct.pack("HBBI", *each)
         for each in (
-            (_LOAD_WORD, 0, 0, 0),  # the number of the call
+            (_LOAD_WORD, 0, 0, 0),  # the system call number
             (_JUMP_IF_EQUAL, 0, 1, call),
             (_RETURN, 0, 0, _ACTIONS[action]),
             (_RETURN, 0, 0, _ALLOW),

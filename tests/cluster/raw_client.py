@@ -1,4 +1,4 @@
-"""A client as somebody else would write it from docs/reference/protocol.md: bytes in, bytes out."""
+"""A minimal client that follows only docs/reference/protocol.md."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class RawClient:
         self._unpacker = msgpack.Unpacker()
 
     async def greet(self) -> list[Any]:
-        """Exchange greetings; returns the node's."""
+        """Exchange greetings and return the node's greeting."""
         self.send(["tremula", [1], {"client": "raw"}])
         return list(await self.receive())
 
@@ -28,7 +28,7 @@ class RawClient:
         self.session.send_nowait(b"".join(msgpack.packb(message) for message in messages))
 
     async def receive(self) -> Any:
-        """The next message; None once the node has closed the connection."""
+        """Return the next message, or None if the node has closed the connection."""
         with trio.fail_after(TIMEOUT_S):
             while True:
                 for message in self._unpacker:

@@ -6,5 +6,5 @@ import trio.testing
 
 @pytest.fixture
 def clock(autojump_clock: trio.testing.MockClock) -> trio.testing.MockClock:
-    """Virtual time: a sleep ends as soon as nothing else can happen."""
+    """Use virtual time: a sleep ends as soon as all tasks are waiting."""
     return autojump_clock

@@ -25,7 +25,7 @@ Body = Callable[[HookContext], Awaitable[Any]]
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One attempt that a handler began; `ended` is None while it runs or if it was stopped."""
+    """One attempt that a handler started."""
 
     node: str
     handler: str
@@ -34,7 +34,7 @@ class Run:
     attempt: int
     token: int
     began: float
-    boot: int  # the how-manieth service of the node
+    boot: int  # how many services the node had started by then
 
 
 class Node:
@@ -55,8 +55,8 @@ class Node:
         await self.fleet.nursery.start(self._run, self.service, self._scope, self._gone)
 
     async def reload(self) -> None:
-        """Another service, with the fleet's handlers as they are now, takes the place of this one;
-        returns when the old one is gone."""
+        """Replace the service with one that has the fleet's current handlers, and wait until the
+        old one has stopped."""
         old, gone = self.service, self._gone
         old.retire()
         self.service = new = self._make(old)
@@ -87,7 +87,7 @@ class Node:
         await self._gone.wait()
 
     async def kill(self) -> None:
-        """As kill -9: nothing is said to anybody."""
+        """Stop without notifying the cluster, like kill -9."""
         self._scope.cancel()
         await self._gone.wait()
 
@@ -142,10 +142,10 @@ class Fleet:
         self.begun: list[Run] = []
         self.ended: list[Run] = []
         self.running: list[tuple[str, str | None]] = []
-        self.overlaps = 0  # times that one key was in the hands of two at once
+        self.overlaps = 0  # how often two attempts ran for one key at once
 
     def handle(self, name: str, body: Body, **keys: object) -> None:
-        """Give all nodes a handler."""
+        """Add a handler to all nodes."""
         self.handlers.append(definition(**{"name": name, "start": "earliest", **keys}))
         self.bodies[name] = body
 
@@ -161,7 +161,7 @@ class Fleet:
         return nodes
 
     def revisions(self, handler: str, node: str | None = None) -> list[int]:
-        """What a handler has handled, on one node or on any, in that order."""
+        """Return the revisions that a handler completed, in order, on one node or on all."""
         return [
             run.revision
             for run in self.ended
@@ -169,14 +169,14 @@ class Fleet:
         ]
 
     async def until_done(self, handler: str, revision: int | None = None) -> None:
-        """Wait until the cluster knows that everything was handled."""
+        """Wait until the cluster has recorded all events up to `revision` as handled."""
         target = self.cluster.revision if revision is None else revision
         await until(lambda: self.cluster.described(handler)["floor"] >= target)
 
 
 @asynccontextmanager
 async def a_fleet(**limits: int) -> AsyncIterator[Fleet]:
-    """A fleet whose nodes end with the block."""
+    """Run a fleet whose nodes stop at the end of the block."""
     async with trio.open_nursery() as nursery:
         fleet = Fleet(nursery, HookLimits(**limits))
         nursery.start_soon(fleet.cluster.expire_members)
@@ -185,16 +185,15 @@ async def a_fleet(**limits: int) -> AsyncIterator[Fleet]:
 
 
 async def at_once(context: HookContext) -> None:
-    """A handler that is done immediately."""
+    """Return immediately."""
 
 
 async def takes_10_ms(context: HookContext) -> None:
-    """A handler that needs a while."""
     await trio.sleep(0.01)
 
 
 def assert_in_order(fleet: Fleet, handler: str) -> None:
-    """No two attempts at one key at once, and each key's events in the order of the log."""
+    """Assert that attempts for a key never overlapped and ran in log order."""
     assert fleet.overlaps == 0
     by_key = defaultdict(list)
     for run in fleet.ended:

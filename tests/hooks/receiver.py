@@ -1,4 +1,4 @@
-"""A receiver of webhooks on loopback, which answers as a test says."""
+"""A webhook receiver on loopback with scripted responses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Received(NamedTuple):
     """One request."""
 
     path: str
-    headers: dict[str, str]  # by lower-case names
+    headers: dict[str, str]  # names are in lower case
     body: bytes
 
 
@@ -24,7 +24,7 @@ Answers = Callable[[BaseHTTPRequestHandler], None]
 
 
 class Receiver:
-    """What it got, and where it is."""
+    """The receiver's URL and the requests that it received."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -32,7 +32,7 @@ class Receiver:
 
 
 def answering(status: int, body: bytes = b"", **headers: str) -> Answers:
-    """The same answer to everybody."""
+    """Return a responder that always sends this response."""
 
     def answer(handler: BaseHTTPRequestHandler) -> None:
         handler.send_response(status)
@@ -47,7 +47,7 @@ def answering(status: int, body: bytes = b"", **headers: str) -> Answers:
 
 @contextmanager
 def receiving(*answers: Answers, tls: ssl.SSLContext | None = None) -> Iterator[Receiver]:
-    """A receiver for the time of the block: each answer once, the last one for ever."""
+    """Run a receiver during the block. It uses each responder once and repeats the last one."""
     waiting = list(answers) or [answering(204)]
 
     class Handler(BaseHTTPRequestHandler):
@@ -60,7 +60,7 @@ def receiving(*answers: Answers, tls: ssl.SSLContext | None = None) -> Iterator[
             (waiting.pop(0) if len(waiting) > 1 else waiting[0])(self)
 
         def log_message(self, format: str, *args: object) -> None:
-            """Nothing."""
+            """Log nothing."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     server.daemon_threads = True

@@ -1,4 +1,4 @@
-"""What the hook tests share: events, definitions, attempts and a log that can be read."""
+"""Shared builders for hook tests: events, handler definitions, attempts and an in-memory log."""
 
 from dataclasses import replace
 from typing import Any
@@ -22,7 +22,7 @@ TIGHT_LIMITS = HookLimits(
 
 
 class ListLog:
-    """A log whose lines can be looked at."""
+    """A log that keeps its lines in a list."""
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, str, dict[str, object]]] = []
@@ -44,7 +44,7 @@ class ListLog:
 
 
 def write_event(revision: int = 1, key: str = "k", value: bytes = b"v", **fields: Any) -> Event:
-    """A `hooks.kv.write_committed` as the log gives it."""
+    """Build a `hooks.kv.write_committed` event as read from the log."""
     event = Event(
         revision=revision,
         topic="hooks.kv.write_committed",
@@ -64,7 +64,7 @@ def write_event(revision: int = 1, key: str = "k", value: bytes = b"v", **fields
 
 
 def definition(**keys: object) -> HandlerDefinition:
-    """A handler as its table would give it; in-process and named `h` unless told otherwise."""
+    """Parse a handler table. The default is an in-process handler named `h`."""
     table = {"name": "h", "pattern": "hooks.kv.*", "type": "in_process", **keys}
     if table["type"] == "in_process":
         table.setdefault("handler_id", table["name"])
@@ -74,7 +74,7 @@ def definition(**keys: object) -> HandlerDefinition:
 
 
 def attempt(handler: HandlerDefinition, event: Event | None = None, **fields: Any) -> Attempt:
-    """The first attempt of a handler at an event."""
+    """Build a handler's first attempt at an event."""
     made = Attempt(
         handler=handler,
         deliveries=(deliver(event or write_event()),),

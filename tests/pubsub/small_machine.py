@@ -1,4 +1,4 @@
-"""A state machine as small as the consumer groups and the log need it, on a database in memory."""
+"""A minimal in-memory state machine for tests of consumer groups and the event log."""
 
 from typing import Any
 
@@ -15,7 +15,7 @@ CREATE TABLE kv(key TEXT PRIMARY KEY, value INTEGER, revision INTEGER) STRICT;
 
 
 class SmallMachine:
-    """Applies operations one per entry; knows `put`, which emits, and `refuse`, which does not."""
+    """Applies one operation per entry. `put` emits an event, and `refuse` does not."""
 
     def __init__(self) -> None:
         self.connection = apsw.Connection(":memory:")
@@ -25,7 +25,7 @@ class SmallMachine:
         self.log_index = 0
         self.wall_ms = 0
         self.elapsed_ms = 0
-        self.metas: list[Meta | None] = []  # in force when a put was applied
+        self.metas: list[Meta | None] = []  # the metadata of each applied put
 
     @property
     def revision(self) -> int:
@@ -58,12 +58,12 @@ class SmallMachine:
         return int(self.do(emit))
 
     def value(self, key: str) -> int | None:
-        """How often `key` was put, or None."""
+        """Return how often `key` was put, or None."""
         value = self.connection.execute("SELECT value FROM kv WHERE key = ?", (key,)).get
         return None if value is None else int(value)
 
     def dump(self) -> list[Any]:
-        """Every row of every table."""
+        """Return all rows of all tables."""
         tables = [
             name
             for (name,) in self.connection.execute(

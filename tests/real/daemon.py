@@ -1,7 +1,6 @@
-"""A program that becomes a daemon as the books have it: fork, a new session, fork again.
+"""A program that daemonizes in the classic way: fork, setsid, fork.
 
-It writes its process id into the file that its argument names, lets the program end, and then
-sleeps for long.
+The daemon writes its pid to the file named by the argument, lets the parent exit, and then sleeps.
 """
 
 import os

@@ -1,8 +1,8 @@
-"""Writers that never rest, and the check that nothing they were promised is lost, doubled or moved.
+"""Continuous writers, and a check that no acknowledged write is lost, duplicated or reordered.
 
-Each writer owns a key and writes rising numbers into it, one after the other, whatever happens to
-the nodes. A number that was acknowledged must be one event; one without a definite answer may be
-one; none may be two; and the numbers of a key rise through the log.
+Each writer writes increasing numbers to its own key, one at a time, regardless of faults. An
+acknowledged number must be exactly one event, and a number with an unknown outcome at most one. The
+numbers of each key must increase through the log.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from cluster.errors import TremulaError
 from tests.waiting import TIMEOUT_S, until
 
 PREFIX: Final = "load/"
-PAUSE_S: Final = 0.01  # a refused writer does not spin
+PAUSE_S: Final = 0.01  # backoff after an error
 
 
 class Load:
-    """What was written under `PREFIX`, and what of it was acknowledged."""
+    """Writes keys under `PREFIX` and records the acknowledged writes."""
 
     def __init__(self, client: Client, writers: int) -> None:
         self.acknowledged: dict[str, list[int]] = {f"{PREFIX}{n}": [] for n in range(writers)}
@@ -58,7 +58,7 @@ class Load:
         await until(ask, f"{count} more writes are acknowledged", timeout_s=timeout_s)
 
     async def verify(self) -> None:
-        """Read the whole log, and hold it against what was acknowledged."""
+        """Compare the whole event log with the acknowledged writes."""
         written: dict[str, list[int]] = {key: [] for key in self.acknowledged}
         following = 1
         while True:
@@ -69,14 +69,14 @@ class Load:
             if following > newest:
                 break
         for key, numbers in written.items():
-            assert numbers == sorted(set(numbers)), f"{key}: doubled or out of order: {numbers}"
+            assert numbers == sorted(set(numbers)), f"{key}: duplicated or out of order: {numbers}"
             lost = set(self.acknowledged[key]) - set(numbers)
             assert not lost, f"{key}: acknowledged and lost: {sorted(lost)}"
 
 
 @asynccontextmanager
 async def open_load(client: Client, writers: int = 8) -> AsyncIterator[Load]:
-    """A load for the time of the block; it has begun when the block does."""
+    """Run writers during the block, which starts after the first writes are acknowledged."""
     load = Load(client, writers)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(load.run)

@@ -1,4 +1,4 @@
-"""Waiting for what becomes of a member: turned out, added, caught up, promoted."""
+"""Change the membership of a real cluster, and wait for the change."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tests.real.ports import HOST
 from tests.real.processes import RealCluster
 from tests.waiting import until
 
-# What passes by itself while a node starts, catches up or is elected.
-FOR_NOW = ("member_unreachable", "member_lags", "membership_change_pending")
+# Rejections that are temporary while a node starts, catches up or is elected.
+TEMPORARY_REJECTIONS = ("member_unreachable", "member_lags", "membership_change_pending")
 
 
 async def outsider(cluster: RealCluster, label: str) -> None:
@@ -23,7 +23,7 @@ async def outsider(cluster: RealCluster, label: str) -> None:
 
 
 async def add_learner(cluster: RealCluster, client: Client, label: str) -> None:
-    """Add a node that runs, as soon as it is in contact, and wait until it is ready."""
+    """Add a running node as soon as it is reachable, and wait until it is ready."""
     address = f"{HOST}:{cluster.nodes[label].ports.peer}"
     await _change(client, "member.add", [cluster.nodes[label].name, address])
     await cluster.ready(label)
@@ -40,7 +40,7 @@ async def remove(client: Client, name: str) -> None:
 
 
 async def roles(client: Client) -> dict[str, str]:
-    """The configuration: name -> voter or learner."""
+    """Return each member's role (voter or learner) by name."""
     return {row[0]: row[3] for row in await client.members()}
 
 
@@ -49,7 +49,7 @@ async def _change(client: Client, request: str, args: list[str]) -> None:
         try:
             await client.request(request, args)
         except Rejected as refusal:
-            if refusal.code in FOR_NOW:
+            if refusal.code in TEMPORARY_REJECTIONS:
                 return False
             raise
         return True

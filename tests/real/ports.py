@@ -1,4 +1,4 @@
-"""Ports on loopback for the nodes of tests, that nobody else gets meanwhile."""
+"""Reserve loopback ports for test nodes."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 HOST: Final = "127.0.0.1"
-# Below the ports that the kernel hands out: the port of a node that is down must not be given to
-# one of the connections that its peers try to open to it.
+# Below the kernel's ephemeral range. Otherwise a peer's outgoing connection could take the port of
+# a node that is down.
 PORTS: Final = range(12_000, 30_000)
 BLOCK_PORTS: Final = 300
 
 
 class Ports(NamedTuple):
-    """Where a node listens, on loopback."""
+    """The loopback ports of one node."""
 
     client: int
     peer: int
@@ -23,15 +23,15 @@ class Ports(NamedTuple):
 
 
 def free_ports() -> Ports:
-    """Three ports on which nobody listens, and that were not given out before."""
+    """Return three free ports that were not returned before."""
     return Ports(*free_port_numbers(3))
 
 
 def free_port_numbers(count: int) -> list[int]:
-    """So many ports on which nobody listens, and that were not given out before."""
+    """Return `count` free ports that were not returned before."""
     found: list[int] = []
     while len(found) < count:
-        port = next(_OURS)
+        port = next(_RESERVED_PORTS)
         try:
             socket.create_server((HOST, port)).close()
         except OSError:
@@ -40,9 +40,11 @@ def free_port_numbers(count: int) -> list[int]:
     return found
 
 
-def _ours() -> Iterator[int]:
-    """Ports that no other process of tests hands out, also while nobody listens on them: each
-    process has blocks of its own, and listens on the first port of a block while it lives."""
+def _reserved_ports() -> Iterator[int]:
+    """Yield ports that no other test process uses.
+
+    Each process reserves blocks of ports by listening on the first port of each block.
+    """
     blocks = PORTS[::BLOCK_PORTS]
     for first in random.sample(blocks, len(blocks)):
         try:
@@ -54,4 +56,4 @@ def _ours() -> Iterator[int]:
 
 
 _CLAIMS: Final[list[socket.socket]] = []
-_OURS: Final = _ours()
+_RESERVED_PORTS: Final = _reserved_ports()

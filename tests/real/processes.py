@@ -1,12 +1,10 @@
-"""Real clusters for tests: one server process per node, from generated files, on loopback.
+"""Real clusters for tests: one server process per node, on loopback, with generated configuration.
 
     async with RealCluster(folder, tls=True) as cluster:
         await cluster.kill(await cluster.leader())
 
-Everything that is awaited has a bound, and what is not met within it fails with the nodes' last
-words. Only processes that were started here are ever signalled, each by its pid.
-
-May not: look into a node. What is known of it is what its ports, its exit and its log say.
+Every wait has a deadline, and a failure shows the end of the nodes' logs. Only processes started
+here are signalled, each by its pid. Tests observe a node only through its ports, exit code and log.
 """
 
 from __future__ import annotations
@@ -46,9 +44,9 @@ LOG_TAIL_LINES: Final = 30
 
 @dataclass(slots=True, kw_only=True)
 class RealNode:
-    """What a node's file says, and its process once started."""
+    """A node's configuration, and its process once started."""
 
-    label: str  # of its files; also its name, unless a test wants two of one name
+    label: str  # names its files; also the node name, unless two nodes share a name
     name: str
     folder: Path
     data_dir: Path
@@ -61,7 +59,7 @@ class RealNode:
     program: tuple[str, ...] = ("cluster.cli",)
     process: trio.Process | None = None
     paused: bool = False
-    may_end: bool = False  # a test expects it to end by itself, or has ended it
+    may_end: bool = False  # the test has stopped it, or expects it to exit
 
     @property
     def file(self) -> Path:
@@ -81,17 +79,17 @@ class RealNode:
         return self.process.pid
 
     def log(self) -> str:
-        """Everything that the node has printed, in all its lives."""
+        """Return all output of the node, across restarts."""
         return self.log_file.read_text(errors="replace") if self.log_file.exists() else ""
 
     def tail(self) -> str:
-        """The end of it, for messages."""
+        """Return the last lines of the log, for failure messages."""
         lines = self.log().splitlines()[-LOG_TAIL_LINES:]
         return "\n".join(f"  {self.label}| {line}" for line in lines)
 
     async def start(self) -> None:
-        """Write the node's file as it is now, and start its process."""
-        assert not self.running, f"{self.label} runs already"
+        """Write the current configuration file and start the process."""
+        assert not self.running, f"{self.label} is already running"
         self.file.write_text(self.text())
         self.paused = self.may_end = False
         environment = {k: v for k, v in os.environ.items() if not k.startswith("TREMULA_")}
@@ -102,16 +100,16 @@ class RealNode:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env={**environment, "PYTHONPATH": str(ROOT), **self.environment},
-                start_new_session=True,  # Ctrl-C is for the tests, which end their nodes in order
+                start_new_session=True,  # Ctrl-C goes to the tests, which then stop their nodes
             )
 
     async def ended(self, timeout_s: float = TIMEOUT_S) -> int:
-        """Wait until the process has ended; returns its exit code."""
+        """Wait for the process to exit, and return its exit code."""
         assert self.process is not None, f"{self.label} was never started"
         self.may_end = True
         with trio.move_on_after(timeout_s):
             return await self.process.wait()
-        raise AssertionError(f"{self.label} did not end within {timeout_s:.0f} s\n{self.tail()}")
+        raise AssertionError(f"{self.label} did not exit within {timeout_s:.0f} s\n{self.tail()}")
 
     def send(self, number: signal.Signals) -> None:
         """Signal the process, if it still runs."""
@@ -120,7 +118,7 @@ class RealNode:
             self.process.send_signal(number)
 
     def text(self) -> str:
-        """The node's file."""
+        """Return the contents of the configuration file."""
         peers = ", ".join(
             f'{{ name = "{name}", address = "{HOST}:{port}" }}' for name, port in self.peers.items()
         )
@@ -138,8 +136,11 @@ class RealNode:
 
 
 class RealCluster:
-    """Nodes that know each other. As a context: starts the founders and waits until all are ready;
-    at the end, ends every process, and fails if a node had ended or stumbled unasked."""
+    """A cluster of node processes.
+
+    On entry, it starts the initial members and waits until they are ready. On exit, it kills all
+    processes, and fails if a node exited unexpectedly or logged a traceback.
+    """
 
     def __init__(
         self,
@@ -150,7 +151,7 @@ class RealCluster:
         settings: str = "",
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        """`settings`: further TOML for each node's file; `environment`: for their processes."""
+        """Add the TOML in `settings` to each node's file, and `environment` to its process."""
         self.folder = folder
         self.settings = settings
         self.environment = environment or {}
@@ -167,7 +168,7 @@ class RealCluster:
             self.nodes[name].peers = peers
 
     def add(self, label: str, *, name: str | None = None, joins: bool = False) -> RealNode:
-        """Prepare another node; it is not started. Its fields may be changed before that."""
+        """Prepare another node without starting it, so that a test can change its fields first."""
         name = name or label
         if self.certificates is not None and not (self.certificates / f"{name}.crt").exists():
             make_certificate(self.certificates, name)
@@ -201,7 +202,7 @@ class RealCluster:
         traceback: TracebackType | None,
     ) -> None:
         nodes = self.nodes.values()
-        unasked = [node for node in nodes if node.process and not (node.running or node.may_end)]
+        crashed = [node for node in nodes if node.process and not (node.running or node.may_end)]
         with trio.CancelScope(shield=True):
             for node in nodes:
                 node.send(signal.SIGKILL)
@@ -211,10 +212,12 @@ class RealCluster:
         if error is not None:
             print("\n".join(node.tail() for node in nodes), file=sys.stderr)
             return
-        for node in unasked:
-            raise AssertionError(f"node {node.label} ended by itself\n{node.tail()}")
+        for node in crashed:
+            raise AssertionError(f"node {node.label} exited unexpectedly\n{node.tail()}")
         for node in nodes:
-            assert "Traceback" not in node.log(), f"node {node.label} stumbled\n{node.tail()}"
+            assert "Traceback" not in node.log(), (
+                f"node {node.label} logged a traceback\n{node.tail()}"
+            )
 
     # --- processes ---
 
@@ -225,24 +228,24 @@ class RealCluster:
         await self.ready(*labels)
 
     async def ready(self, *labels: str, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until /readyz of each says so; a node that ends first fails at once."""
+        """Wait until /readyz succeeds on each node. Fail at once if a node exits."""
         for label in labels:
             node = self.nodes[label]
 
             async def ask(node: RealNode = node) -> bool:
-                assert node.running, f"{node.label} ended instead of being ready\n{node.tail()}"
+                assert node.running, f"{node.label} exited before it was ready\n{node.tail()}"
                 return await is_ready(Address(HOST, node.ports.http))
 
             await until(ask, f"{label} is ready", timeout_s=timeout_s)
 
     async def stop(self, label: str) -> int:
-        """SIGTERM, and wait; returns the exit code."""
+        """Send SIGTERM and return the exit code."""
         self.nodes[label].may_end = True
         self.nodes[label].send(signal.SIGTERM)
         return await self.nodes[label].ended()
 
     async def kill(self, *labels: str) -> None:
-        """`kill -9` all of them at once."""
+        """Send SIGKILL to all of these nodes at once."""
         for label in labels:
             self.nodes[label].may_end = True
             self.nodes[label].send(signal.SIGKILL)
@@ -250,7 +253,7 @@ class RealCluster:
             await self.nodes[label].ended()
 
     def pause(self, label: str) -> None:
-        """SIGSTOP: the node still has its sockets, and does nothing."""
+        """Send SIGSTOP. The node's sockets stay open."""
         self.nodes[label].send(signal.SIGSTOP)
         self.nodes[label].paused = True
 
@@ -258,10 +261,10 @@ class RealCluster:
         self.nodes[label].send(signal.SIGCONT)
         self.nodes[label].paused = False
 
-    # --- what the nodes say ---
+    # --- queries ---
 
     def context(self) -> ssl.SSLContext | None:
-        """What a client of this cluster presents, when it speaks TLS."""
+        """Return the TLS context for clients, or None without TLS."""
         at = self.certificates
         if at is None:
             return None
@@ -271,13 +274,13 @@ class RealCluster:
         return Address(HOST, self.nodes[label].ports.client)
 
     def client(self, *labels: str, timeout_ms: int = 20_000) -> AbstractAsyncContextManager[Client]:
-        """A client of these nodes, in this order; of all when none is named."""
+        """Open a client for these nodes in this order, or for all nodes."""
         endpoints = [self.endpoint(label) for label in labels or self.nodes]
         options = ClientOptions(timeout_ms=timeout_ms)
         return open_client(endpoints, tls=self.context(), options=options)
 
     async def status(self, label: str) -> dict[str, Any] | None:
-        """What a node says of itself; None when it does not answer."""
+        """Return a node's status, or None if it does not respond."""
         node = self.nodes[label]
         if not node.running or node.paused:
             return None
@@ -288,7 +291,7 @@ class RealCluster:
             return None
 
     async def leader(self, *, other_than: str | None = None, timeout_s: float = TIMEOUT_S) -> str:
-        """Wait until some node leads and says so itself; returns its label."""
+        """Wait until a node reports that it is the leader, and return its label."""
 
         async def ask() -> str | None:
             for label in self.nodes:
@@ -301,21 +304,21 @@ class RealCluster:
         return await until(ask, f"there is a leader{but}", timeout_s=timeout_s)
 
     async def same_state(self, *labels: str, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
-        """Wait until all answer at one applied index, and compare their digests; returns one."""
+        """Wait for equal applied indexes, compare the digests, and return one status."""
 
         async def ask() -> list[dict[str, Any]] | None:
             found = [await self.status(label) for label in labels or self.nodes]
-            answers = [status for status in found if status is not None]
-            indexes = {status["applied_index"] for status in answers}
-            return answers if len(answers) == len(found) and len(indexes) == 1 else None
+            statuses = [status for status in found if status is not None]
+            indexes = {status["applied_index"] for status in statuses}
+            return statuses if len(statuses) == len(found) and len(indexes) == 1 else None
 
-        answers = await until(ask, "all nodes are at one applied index", timeout_s=timeout_s)
-        digests = {status["node"]: status["digest"] for status in answers}
+        statuses = await until(ask, "all nodes are at one applied index", timeout_s=timeout_s)
+        digests = {status["node"]: status["digest"] for status in statuses}
         assert len(set(digests.values())) == 1, f"the states differ: {digests}"
-        return answers[0]
+        return statuses[0]
 
     async def logged(self, label: str, text: str, timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until a node's log holds `text`."""
+        """Wait until a node's log contains `text`."""
 
         async def ask() -> bool:
             return text in self.nodes[label].log()
@@ -338,7 +341,7 @@ class RealCluster:
         return subprocess.CompletedProcess(done.args, done.returncode, out, err)
 
     def cli_environment(self, via: Iterable[str] = ()) -> dict[str, str]:
-        """What tells the command line tool where these nodes are, or all."""
+        """Return the environment that points the CLI at these nodes, or at all nodes."""
         endpoints = [str(self.endpoint(label)) for label in tuple(via) or self.nodes]
         found = {"PYTHONPATH": str(ROOT), "TREMULA_ENDPOINTS": ",".join(endpoints)}
         if (at := self.certificates) is not None:
@@ -349,14 +352,14 @@ class RealCluster:
 
 
 def make_authority(directory: Path) -> None:
-    """An authority of its own for one cluster, and the certificate of its client."""
+    """Create a CA for one cluster, and a client certificate."""
     now = datetime.now(UTC)
     create_authority(directory, "tests", now)
     issue(directory, CLIENT, kind=Kind.CLIENT, hosts=(), days=CERTIFICATE_DAYS, now=now)
 
 
 def make_certificate(directory: Path, name: str) -> None:
-    """A node's certificate, signed by the authority that is there."""
+    """Issue a node certificate with the CA in `directory`."""
     hosts = (HOST, "localhost")
     now = datetime.now(UTC)
     issue(directory, name, kind=Kind.NODE, hosts=hosts, days=CERTIFICATE_DAYS, now=now)

@@ -1,8 +1,7 @@
-"""A disk that becomes full on demand, for one node's data directory.
+"""A disk for one node's data directory that a test can fill.
 
-A small tmpfs where this user may mount one, filled up by a ballast file. Elsewhere a bound on the
-size of the files that the node's process may write, which its database also sees as a disk that
-refuses.
+If the user may mount a tmpfs, a ballast file fills it. Otherwise a file size limit on the node's
+process has the same effect on its database.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ LEFT_BYTES: Final = 256 << 10
 
 
 class SmallDisk:
-    """Give `path` to a node as its data directory before it starts."""
+    """Use `path` as a node's data directory, before the node starts."""
 
     def __init__(self, path: Path, mounted: bool) -> None:
         self.path = path / "data"
@@ -32,11 +31,11 @@ class SmallDisk:
 
     @property
     def is_mounted(self) -> bool:
-        """Whether it is a file system of its own, which says what it has left."""
+        """Whether this is a separate file system, which reports its free space."""
         return self._mounted
 
     def fill(self, node: RealNode, left_bytes: int = LEFT_BYTES) -> None:
-        """From now on only so much more can be written."""
+        """Leave only `left_bytes` free."""
         if not self._mounted:
             log = node.data_dir / "raft.db-wal"
             size = log.stat().st_size + left_bytes
@@ -48,13 +47,13 @@ class SmallDisk:
             ballast.write(b"\0" * (facts.f_bavail * facts.f_bsize - left_bytes))
 
     def clear(self) -> None:
-        """There is room again. (The other kind of bound ended with the process.)"""
+        """Free the space. A file size limit has already ended with the process."""
         self._ballast.unlink(missing_ok=True)
 
 
 @contextmanager
 def small_disk(path: Path) -> Iterator[SmallDisk]:
-    """A small disk at `path`, an empty folder that is made here."""
+    """Create the directory `path` and provide a small disk there."""
     path.mkdir()
     size = f"size={DISK_BYTES}"
     mount = ["mount", "-t", "tmpfs", "-o", size, "tmpfs", str(path)]
@@ -64,5 +63,5 @@ def small_disk(path: Path) -> Iterator[SmallDisk]:
         yield SmallDisk(path, mounted)
     finally:
         if mounted:
-            # lazily: a host process of the node that was just killed may still leave it
+            # Lazy, because a handler host of the killed node may still be exiting.
             subprocess.run(["umount", "--lazy", str(path)], check=True)

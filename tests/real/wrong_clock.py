@@ -1,8 +1,7 @@
-"""`python -m tests.real.wrong_clock SECONDS[/FOR] ...`: the command line under a clock that is off,
-for so many seconds if that is said.
+"""Run the CLI with a wrong wall clock: `python -m tests.real.wrong_clock SECONDS[/FOR] ...`.
 
-The machine has one clock for all processes, so the process's own look at it is moved. The time
-since start, which Raft's timers go by, is right.
+The clock is SECONDS ahead, for FOR seconds or forever. The machine's clock is shared, so only this
+process's time functions are patched. The monotonic clock, which Raft's timers use, is unchanged.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from math import inf
 
 
 def move_clock(seconds: float, for_s: float = inf) -> None:
-    """From here on this process reads a wall clock that is so far ahead, until it is put right."""
+    """Move this process's wall clock ahead by `seconds` for the next `for_s` seconds."""
     right, right_ns = time.time, time.time_ns
     until = time.monotonic() + for_s
 
