@@ -123,7 +123,7 @@ async def test_a_certificate_alone_grants_nothing_once_its_role_is_none(tmp_path
 
 
 def test_issuing_a_client_certificate_warns_on_standard_error(tmp_path: Path) -> None:
-    """Standard output keeps its form."""
+    """The JSON on standard output is unchanged."""
     run("certs", "init", str(tmp_path))
     issued = run("certs", "issue", "ann", "--client", "--dir", str(tmp_path), "--json")
     assert [*issued.json] == ["certificate", "key"]

@@ -18,8 +18,10 @@ FAR_S = 60.0
 
 @pytest.mark.slow
 @pytest.mark.parametrize("off_s", [HOUR_S, -HOUR_S])
-async def test_a_clock_that_is_an_hour_off_moves_no_expiry(tmp_path: Path, off_s: float) -> None:
-    """Nothing expires early or never, no session is lost, and time runs forward in the log."""
+async def test_a_clock_that_is_an_hour_off_does_not_affect_expiry(
+    tmp_path: Path, off_s: float
+) -> None:
+    """Keys expire on time, no session is lost, and timestamps in the log never decrease."""
     cluster = RealCluster(tmp_path)
     cluster.nodes["b"].program = ("tests.real.wrong_clock", str(off_s))
     async with cluster, cluster.client("a", "c") as client:
@@ -42,7 +44,7 @@ async def test_a_clock_that_is_an_hour_off_moves_no_expiry(tmp_path: Path, off_s
 
 
 async def lead(cluster: RealCluster, label: str) -> None:
-    """Let this node lead, if it does not already."""
+    """Transfer leadership to this node, unless it is the leader already."""
     if await cluster.leader() != label:
         done = await cluster.cli("leader", "transfer", label)
         assert done.returncode == 0, done.stderr
@@ -54,7 +56,7 @@ async def lead(cluster: RealCluster, label: str) -> None:
 
 
 async def expires(client: Client, key: str) -> None:
-    """A key lives as long as it was given, and not much longer."""
+    """Put a key with a TTL, wait until it expires, and check that it did not expire early."""
     before = time.monotonic()
     await client.put(key, b"", ttl_ms=TTL_MS)
 

@@ -1,4 +1,4 @@
-"""Questions about handlers, asked of three real nodes of which one knows the answer."""
+"""Handler queries on three real nodes, of which only one runs the event."""
 
 from __future__ import annotations
 
@@ -31,9 +31,12 @@ command = ["true"]
 """
 
 
-async def test_every_node_is_asked_and_a_wait_outlives_one(tmp_path: Path) -> None:
-    """The owner of a partition says what it has in hand, the others whose matter it is; when it is
-    killed, the next owner. A wait on one node is answered for work of another."""
+async def test_explain_and_wait_work_on_every_node_after_a_kill(tmp_path: Path) -> None:
+    """The partition's owner reports the running attempt, and the other nodes name the owner.
+
+    After a kill, the next owner reports it. A wait on one node also sees work that another node
+    did.
+    """
     async with RealCluster(tmp_path, settings=SETTINGS) as cluster, cluster.client() as client:
         await until_members(client, "stuck", 3)
         revision = await client.publish("slow.a", b"", key="k")
@@ -41,19 +44,19 @@ async def test_every_node_is_asked_and_a_wait_outlives_one(tmp_path: Path) -> No
         owner = row["owner"]
         others = [name for name in ("a", "b", "c") if name != owner]
         for name in others:
-            async with cluster.client(name) as asked:
-                (told,) = (await asked.hooks.explain(revision, handler="stuck"))["handlers"]
+            async with cluster.client(name) as node_client:
+                (told,) = (await node_client.hooks.explain(revision, handler="stuck"))["handlers"]
                 assert (told["stage"], told["owner"]) == ("elsewhere", owner)
         await cluster.kill(owner)
         assert (await explained(cluster, revision, "running", *others))["owner"] != owner
-        async with cluster.client(others[0]) as asked:
+        async with cluster.client(others[0]) as node_client:
             for number in range(10):
-                written = await asked.put(f"k{number}", b"")
-                assert (await asked.wait_handled("quick", written, timeout_ms=20_000)).is_done
+                written = await node_client.put(f"k{number}", b"")
+                assert (await node_client.wait_handled("quick", written, timeout_ms=20_000)).is_done
 
 
 async def until_members(client: Client, handler: str, count: int) -> None:
-    """So many nodes work for a handler."""
+    """Wait until `count` nodes run the handler."""
 
     async def ask() -> bool:
         rows = {row["handler"]: row for row in await client.hooks.list()}
@@ -65,7 +68,7 @@ async def until_members(client: Client, handler: str, count: int) -> None:
 async def explained(
     cluster: RealCluster, revision: int, stage: str, *labels: str
 ) -> dict[str, Any]:
-    """What `cluster hook explain` says once the event is there."""
+    """Wait until `cluster hook explain` reports this stage, and return its row."""
 
     async def ask() -> dict[str, Any] | None:
         ran = await cluster.cli(

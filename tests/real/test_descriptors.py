@@ -1,4 +1,4 @@
-"""More clients than a node may have files open."""
+"""A node with more clients than its file descriptor limit allows."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ WRITING_S = 2.5  # some checkpoints, each of which opens files
 
 @pytest.mark.slow
 async def test_a_node_serves_as_many_clients_as_its_files_allow(tmp_path: Path) -> None:
-    """The others are told that it is overloaded, and its databases go on. The doctor hears from
-    the node itself how many files it may open."""
+    """Further clients get `overloaded`, and the databases keep working.
+
+    `doctor` reports the node's own limit.
+    """
     async with (
         RealCluster(tmp_path, ["solo"]) as cluster,
         cluster.client() as client,

@@ -70,25 +70,27 @@ def _read(output: Path) -> str:
     return output.read_text()
 
 
-def test_hooks_that_are_not_there_are_told(tmp_path: Path) -> None:
-    """A misspelt --hooks is wrong usage, before anything starts."""
+def test_a_missing_hooks_file_is_a_usage_error(tmp_path: Path) -> None:
+    """A misspelled --hooks path is a usage error, reported before anything starts."""
     done = _run(tmp_path, "dev", "--data", str(tmp_path / "data"), "--hooks", "nowhere.toml")
     assert (done.returncode, done.stderr) == (
         2, "error: --hooks nowhere.toml: No such file or directory\n",
     )  # fmt: skip
 
 
-def test_what_this_machine_does_not_have_is_told_in_a_sentence(tmp_path: Path) -> None:
-    """A program to run, before any node starts, and a folder for the nodes."""
+def test_a_missing_program_or_unusable_directory_is_a_usage_error(tmp_path: Path) -> None:
+    """Both errors are reported in one line before any node starts."""
     done = _run(tmp_path, "dev", "--", "no-such-program")
     assert (done.returncode, done.stderr) == (2, "error: there is no program 'no-such-program'\n")
     done = _run(tmp_path, "dev", "--data", "/proc/mine")
     assert (done.returncode, done.stderr) == (2, "error: /proc/mine: No such file or directory\n")
 
 
-def test_hooks_that_are_wrong_change_nothing(tmp_path: Path) -> None:
-    """The mistake is told with its place in the file that was named; what an earlier run left
-    stays, also with --fresh, and of a new cluster nothing is begun."""
+def test_an_invalid_hooks_file_changes_nothing(tmp_path: Path) -> None:
+    """The error names the file and line.
+
+    Data of an earlier run is kept, even with --fresh, and no new cluster is created.
+    """
     bad, data = tmp_path / "bad.toml", tmp_path / "data"
     bad.write_text('[[hooks.handlers]]\nname = "h"\npatern = "x"\n')
     arguments = ("dev", "--data", str(data), "--hooks", str(bad))
@@ -108,8 +110,8 @@ def test_hooks_that_are_wrong_change_nothing(tmp_path: Path) -> None:
         assert {file.name: file.read_text() for file in data.iterdir()} == before
 
 
-def test_its_folder_is_left_out_of_the_repository_around_it(tmp_path: Path) -> None:
-    """git passes over what the nodes keep, but not over a folder that was there before."""
+def test_a_new_data_directory_is_ignored_by_git(tmp_path: Path) -> None:
+    """A new data directory gets a .gitignore, but an existing directory does not."""
     prepare(tmp_path / "dev", tls=False, hooks=None)
     assert (tmp_path / "dev" / ".gitignore").read_text() == "*\n"
     (tmp_path / "mine").mkdir()
@@ -119,15 +121,17 @@ def test_its_folder_is_left_out_of_the_repository_around_it(tmp_path: Path) -> N
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
-def test_command_runs_against_a_cluster_with_tls_of_its_own(tmp_path: Path) -> None:
-    """`cluster dev --tls -- COMMAND` runs the command, stops, and passes its exit code on; files of
-    a user's own that have the names of our packages, or of Python's, are in nobody's way."""
+def test_a_command_runs_against_a_temporary_tls_cluster(tmp_path: Path) -> None:
+    """`cluster dev --tls -- COMMAND` runs the command, stops, and returns its exit code.
+
+    User files named like our packages or Python's do not shadow them.
+    """
     for name in ("cluster", "hooks", "queue"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('not this one')")
     put = ("--", *CLUSTER, "kv", "put", "a", "b", "--json")
     done = _run(tmp_path, "dev", "--tls", "--data", str(tmp_path / "data"), *put)
     assert (done.returncode, json.loads(done.stdout)["key"]) == (0, "a"), done.stderr
-    # handlers are found beside the file that names them
+    # Handler modules are found next to the file that names them.
     folder = tmp_path / "elsewhere"
     folder.mkdir()
     (folder / "mine.py").write_text(
@@ -143,7 +147,7 @@ def test_command_runs_against_a_cluster_with_tls_of_its_own(tmp_path: Path) -> N
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_dev_is_found_follows_events_and_stops_on_sigint(tmp_path: Path) -> None:
-    """While it runs other commands find it; its output shows events; SIGINT ends all of it."""
+    """Other commands find the cluster, its output shows events, and SIGINT stops everything."""
     note = note_path(_environment(tmp_path))
     output = tmp_path / "output"
     with output.open("w") as stream:
@@ -188,8 +192,8 @@ IN_A_TERMINAL = (sys.executable, "-c", SPAWN)
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 @pytest.mark.parametrize("terminal", [(), IN_A_TERMINAL], ids=["itself", "its terminal"])
-async def test_nodes_end_with_dev(tmp_path: Path, terminal: tuple[str, ...]) -> None:
-    """When `cluster dev` is killed, or the terminal that it runs in, its nodes stop cleanly."""
+async def test_nodes_stop_when_dev_is_killed(tmp_path: Path, terminal: tuple[str, ...]) -> None:
+    """The nodes stop cleanly when `cluster dev` or its terminal is killed."""
     note = note_path(_environment(tmp_path))
     process = await trio.lowlevel.open_process(
         [*terminal, *CLUSTER, "dev", "--data", str(tmp_path / "data")],

@@ -1,4 +1,5 @@
-"""Disks that lie, forget or fill up: the node stops or stands aside, and the cluster goes on."""
+"""Corrupt, rolled-back and full disks: the node stops or does not vote, and the cluster
+continues."""
 
 from __future__ import annotations
 
@@ -24,10 +25,8 @@ SILENCE_S = 2.0  # more than three election timeouts
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", ["raft.db", "state.db"])
-async def test_corrupt_file_refuses_to_start_and_recovers_as_told(
-    tmp_path: Path, file: str
-) -> None:
-    """A node with a flipped byte does not start, says how to recover, and recovers that way."""
+async def test_a_corrupt_file_prevents_start_until_recovery(tmp_path: Path, file: str) -> None:
+    """A node with a flipped byte does not start. It logs recovery steps, which work."""
     async with RealCluster(tmp_path) as cluster, cluster.client("a", "b") as client:
         await client.put("needle", NEEDLE)
         await caught_up(cluster, client, "c")
@@ -36,10 +35,10 @@ async def test_corrupt_file_refuses_to_start_and_recovers_as_told(
         corrupt(node.data_dir / file, NEEDLE if file == "raft.db" else b"SQLite format 3")
         await node.start()
         assert await node.ended() == 1
-        words = " ".join(node.log().split())
-        assert f"{file} is corrupt" in words, node.tail()
-        assert all(text in words for text in RECOVERY), node.tail()
-        # what the words say:
+        log_text = " ".join(node.log().split())
+        assert f"{file} is corrupt" in log_text, node.tail()
+        assert all(text in log_text for text in RECOVERY), node.tail()
+        # Follow the logged steps.
         shutil.move(node.data_dir, tmp_path / "moved-away")
         await remove(client, "c")
         await node.start()
@@ -53,7 +52,8 @@ async def test_corrupt_file_refuses_to_start_and_recovers_as_told(
 
 @pytest.mark.slow
 async def test_flipped_byte_in_a_page_is_never_served(tmp_path: Path) -> None:
-    """A page of state.db that rotted is noticed when it is read: the node stops, nobody sees it."""
+    """The node detects a corrupt page of state.db when it reads it, and stops without serving
+    it."""
     async with RealCluster(tmp_path) as cluster, cluster.client("a", "b") as client:
         await client.put("needle", NEEDLE)
         await caught_up(cluster, client, "c")
@@ -68,7 +68,7 @@ async def test_flipped_byte_in_a_page_is_never_served(tmp_path: Path) -> None:
             try:
                 async with cluster.client("c", timeout_ms=500) as at_c:
                     entry = await at_c.get("needle", level="local")
-            except Exception:  # whatever it says, it is not a value
+            except Exception:  # any error is fine; only a value would be wrong
                 return False
             raise AssertionError(f"served {entry}")
 
@@ -80,8 +80,8 @@ async def test_flipped_byte_in_a_page_is_never_served(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["older copy", "truncated", "deleted"])
-async def test_a_node_that_forgot_does_not_vote(tmp_path: Path, fault: str) -> None:
-    """Without what it acknowledged a node is no voter: with one other of three it elects nobody."""
+async def test_a_node_that_lost_entries_does_not_vote(tmp_path: Path, fault: str) -> None:
+    """A node that lost acknowledged entries cannot form a majority with one other node of three."""
     async with RealCluster(tmp_path) as cluster, cluster.client() as client:
         await caught_up(cluster, client, "c")
         node = cluster.nodes["c"]
@@ -120,8 +120,11 @@ async def test_a_node_that_forgot_does_not_vote(tmp_path: Path, fault: str) -> N
 
 @pytest.mark.slow
 async def test_a_whole_older_directory_is_refused_by_the_leader(tmp_path: Path) -> None:
-    """An older copy of everything, marker and all, looks whole: the leader that remembers what the
-    node had acknowledged stops it, with words. Started again, it puts the copy aside."""
+    """An older copy of the whole directory, including the marker, looks consistent.
+
+    The leader knows what the node had acknowledged and stops it with an explanation. After a
+    restart, the node moves the copy aside.
+    """
     async with RealCluster(tmp_path) as cluster, cluster.client() as client:
         leader = await cluster.leader()
         label = "c" if leader != "c" else "a"
@@ -138,18 +141,18 @@ async def test_a_whole_older_directory_is_refused_by_the_leader(tmp_path: Path) 
         shutil.copytree(tmp_path / "older", node.data_dir)
         await node.start()
         assert await node.ended() == 1
-        words = " ".join(node.log().split())
-        assert "an older copy was restored" in words, node.tail()
-        assert all(text in words for text in RECOVERY), node.tail()
+        log_text = " ".join(node.log().split())
+        assert "an older copy was restored" in log_text, node.tail()
+        assert all(text in log_text for text in RECOVERY), node.tail()
         await node.start()
         await outsider(cluster, label)
         assert (node.data_dir / "forgotten-1" / "state.db").exists()
 
 
-async def test_a_data_directory_that_is_deleted_ends_its_node_with_a_sentence(
+async def test_a_deleted_data_directory_stops_its_node(
     tmp_path: Path,
 ) -> None:
-    """It says what happened and what to do, also where nobody writes."""
+    """The node logs what happened and what to do, even if there are no writes."""
     async with RealCluster(tmp_path, ["a"]) as cluster:
         node = cluster.nodes["a"]
         shutil.rmtree(node.data_dir)
@@ -159,8 +162,10 @@ async def test_a_data_directory_that_is_deleted_ends_its_node_with_a_sentence(
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_a_full_disk_stops_one_node_and_loses_nothing(tmp_path: Path, role: str) -> None:
-    """The node whose disk is full stops and says so, the others go on, and with room again it
-    comes back and has everything."""
+    """The node with the full disk stops with an error and the others continue.
+
+    With free space again, it restarts and catches up.
+    """
     with small_disk(tmp_path / "disk") as disk:
         cluster = RealCluster(tmp_path)
         cluster.nodes["a"].data_dir = disk.path
@@ -187,8 +192,9 @@ async def test_a_full_disk_stops_one_node_and_loses_nothing(tmp_path: Path, role
 
 
 @pytest.mark.slow
-async def test_disks_of_one_size_end_no_node(tmp_path: Path) -> None:
-    """Nothing is added any more, the rest goes on, and with room again everything does."""
+async def test_nearly_full_disks_on_all_nodes_stop_no_node(tmp_path: Path) -> None:
+    """Writes that add data are refused, reads and deletes work, and writes resume once there is
+    space."""
     with ExitStack() as stack:
         cluster = RealCluster(tmp_path)
         disks = [stack.enter_context(small_disk(tmp_path / f"disk-{name}")) for name in NAMES]
@@ -204,8 +210,8 @@ async def test_disks_of_one_size_end_no_node(tmp_path: Path) -> None:
             await nothing_else_is_added(client)
             assert await client.get("small") is not None
             await client.delete("small")
-            told = await cluster.cli("doctor")
-            assert "writes are refused" in told.stdout
+            doctor = await cluster.cli("doctor")
+            assert "writes are refused" in doctor.stdout
             for disk in disks[1:]:
                 disk.clear()
 
@@ -239,7 +245,7 @@ async def nothing_else_is_added(client: Client) -> None:
 
 
 async def refused(client: Client) -> list[str]:
-    """Write until nothing more is taken; returns whose disks are named as the reason."""
+    """Write until a write is refused, and return the nodes that the error names."""
     for number in range(200):
         try:
             await client.put(f"large/{number}", bytes(100_000))
@@ -249,11 +255,11 @@ async def refused(client: Client) -> list[str]:
 
 
 def corrupt(file: Path, needle: bytes) -> None:
-    """Flip one bit in the first place where a file holds `needle`."""
+    """Flip one bit in the first occurrence of `needle` in the file."""
     data = bytearray(file.read_bytes())
-    place = data.find(needle)
-    assert place >= 0, f"{file} does not hold {needle[:20]!r}"
-    data[place + 1] ^= 0x10
+    offset = data.find(needle)
+    assert offset >= 0, f"{file} does not hold {needle[:20]!r}"
+    data[offset + 1] ^= 0x10
     file.write_bytes(data)
 
 
@@ -269,7 +275,7 @@ async def caught_up(cluster: RealCluster, client: Client, label: str) -> None:
 
 
 async def marked(cluster: RealCluster, label: str) -> None:
-    """Wait until the marker of how far the log has been, which is written lazily, has followed."""
+    """Wait until the lazily written log marker has reached the applied index."""
     status = await cluster.status(label)
     assert status is not None
 

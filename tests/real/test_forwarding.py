@@ -27,7 +27,7 @@ target_cluster = "{target}"
 
 @pytest.mark.slow
 async def test_two_clusters_have_each_event_once(tmp_path: Path) -> None:
-    """Whoever dies on either side, nothing is lost or doubled, and nothing goes in circles."""
+    """Despite a leader kill on each side, no event is lost, duplicated or forwarded in a loop."""
     east = RealCluster(tmp_path / "east")
     west = RealCluster(tmp_path / "west")
     for here, there, name in ((east, west, "west"), (west, east, "east")):
@@ -54,7 +54,7 @@ async def test_two_clusters_have_each_event_once(tmp_path: Path) -> None:
 
 
 async def test_three_clusters_that_all_forward_to_each_other(tmp_path: Path) -> None:
-    """An event reaches each by two ways, and is there once, with the place where it was born."""
+    """An event reaches each cluster by two routes and is stored once."""
     sites = {name: RealCluster(tmp_path / name, [name]) for name in ("east", "west", "south")}
     for name, site in sites.items():
         site.nodes[name].settings = "".join(
@@ -77,15 +77,15 @@ async def test_three_clusters_that_all_forward_to_each_other(tmp_path: Path) -> 
             return not [1 for one in clients for each in await one.hooks.list() if each["lag"]]
 
         await until(are_there, "all events everywhere")
-        for _ in clients:  # the last copies may still be on their way
+        for _ in clients:  # the last copies may still be in flight
             await until(is_idle, "nothing is under way")
         for client in clients:
             assert sorted(map(int, await payloads(client))) == list(range(60))
 
 
 @pytest.mark.slow
-async def test_a_token_needs_no_more_than_its_page_says(tmp_path: Path) -> None:
-    """To publish, and the keys that say how far the handler has got."""
+async def test_the_documented_grants_are_enough_for_forwarding(tmp_path: Path) -> None:
+    """The token needs only to publish, and to access the keys that store the handler's position."""
     target = RealCluster(tmp_path / "target", ["a"])
     source = RealCluster(tmp_path / "source", ["b"])
     token = tmp_path / "token"
@@ -97,10 +97,10 @@ async def test_a_token_needs_no_more_than_its_page_says(tmp_path: Path) -> None:
         )
     )
     async with target, target.client() as operator:
-        places = "tremula/forwarded/"
+        positions = "tremula/forwarded/"
         grants = ["topics.publish:shop.>"]
         grants += [
-            f"keys.{verb}:{prefix}" for verb in ("read", "write") for prefix in (places, "shop/")
+            f"keys.{verb}:{prefix}" for verb in ("read", "write") for prefix in (positions, "shop/")
         ]
         async with source, source.client() as client:
             made = await operator.tokens.create("shop", grants)
@@ -133,8 +133,10 @@ mode = "hash"
 
 @pytest.mark.slow
 async def test_keys_are_mirrored_both_ways(tmp_path: Path) -> None:
-    """What was there before, and what happens later on either side while a node is killed: each
-    write arrives once, with what is left of its time, and does not come back."""
+    """Existing keys and later writes on either side are mirrored while a node is killed.
+
+    Each write arrives once, keeps its remaining TTL, and is not mirrored back.
+    """
     east = RealCluster(tmp_path / "east")
     west = RealCluster(tmp_path / "west", ["w"])
     target = ",".join(str(east.endpoint(label)) for label in east.nodes)
@@ -176,9 +178,9 @@ async def test_keys_are_mirrored_both_ways(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_site_takes_over_and_gives_back(tmp_path: Path) -> None:
-    """As docs/guides/forwarding.md says: late writes of the lost site replace nothing, and it gets
-    what was written meanwhile."""
+async def test_failover_and_failback_between_sites(tmp_path: Path) -> None:
+    """Follow docs/guides/forwarding.md: late writes of the lost site overwrite nothing, and that
+    site later receives what was written in the meantime."""
     east = RealCluster(tmp_path / "east", ["e"])
     west = RealCluster(tmp_path / "west", ["w"])
     for node, there in (
@@ -191,12 +193,12 @@ async def test_a_site_takes_over_and_gives_back(tmp_path: Path) -> None:
         await in_east.put("shop/a", "1")
         await in_east.put("shop/b", "1")
         await same(in_east, in_west, 2)
-        (place,) = [
+        (position_key,) = [
             entry.key
             for entry in (await in_west.range(prefix="tremula/forwarded/")).entries
             if entry.key.endswith("/to-west")
         ]
-        await in_west.put(place, "closed")
+        await in_west.put(position_key, "closed")
         await in_east.put("shop/a", "late")
         await in_east.put("shop/c", "late")
         await east.logged("e", "the other cluster takes no more")
@@ -209,7 +211,7 @@ async def test_a_site_takes_over_and_gives_back(tmp_path: Path) -> None:
         trigger = ("hook", "trigger", "hooks.kv.write_committed", "--key", "shop/")
         assert (await west.cli(*trigger)).returncode == 0
         await same(in_east, in_west, 1)
-        await in_west.delete(place)
+        await in_west.delete(position_key)
         assert (await east.cli("hook", "enable", "to-west")).returncode == 0
         await in_east.put("shop/d", "3")
         await same(in_east, in_west, 2)
@@ -219,7 +221,7 @@ async def test_a_site_takes_over_and_gives_back(tmp_path: Path) -> None:
 
 
 async def same(one: Client, other: Client, number: int) -> None:
-    """Wait until both have the same keys below the prefix, so many."""
+    """Wait until both clusters have the same `number` keys under the prefix."""
 
     async def ask() -> bool:
         found = [
@@ -231,7 +233,7 @@ async def same(one: Client, other: Client, number: int) -> None:
 
 
 async def entries(client: Client) -> AsyncIterator[Entry]:
-    """All keys below the prefix."""
+    """Yield all entries under the prefix."""
     after, more = None, True
     while more:
         page = await client.range(prefix="shop/", after=after)
@@ -242,7 +244,7 @@ async def entries(client: Client) -> AsyncIterator[Entry]:
 
 
 async def payloads(client: Client) -> list[str]:
-    """Of all orders, in the order of the log."""
+    """Return the payloads of all orders, in log order."""
     found, after = [], 1
     while True:
         page = await client.read_events(after, pattern="orders.>")

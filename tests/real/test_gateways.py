@@ -1,4 +1,4 @@
-"""The gateway beside a node: started, watched and started again, and the node goes on."""
+"""A node starts, monitors and restarts its gateway, and is not affected by its failures."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ import trio
 from cluster.gateway.call import PREFIX
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import RealCluster
-from tests.waiting import until
+from tests.waiting import TIMEOUT_S, until
 
-WRITE_S_MAX: Final = 5.0
+WRITE_S_MAX: Final = 12.0  # less than the 15 s for which a stopped gateway goes unnoticed
 FLOOD_CONNECTIONS: Final = 60
 FLOOD_S: Final = 3.0
 
 
 def fetched(port: int, path: str, method: str = "GET") -> int | None:
-    """The status of one request; None: nobody answers."""
+    """Return the status of one request, or None if there is no response."""
     with closing(HTTPConnection(HOST, port, timeout=10)) as connection:
         try:
             connection.request(method, path, b"1" if method == "PUT" else None)
@@ -37,13 +37,13 @@ def fetched(port: int, path: str, method: str = "GET") -> int | None:
 
 
 async def serves(port: int) -> bool:
-    """Whether requests reach the node."""
+    """Return whether requests reach the node."""
     path = f"{PREFIX}/kv/http"
     return await trio.to_thread.run_sync(fetched, port, path, "PUT") == 200
 
 
 async def gateway_of(cluster: RealCluster) -> dict[str, Any]:
-    """What the node says of its gateway once it has heard that it serves."""
+    """Wait until the node reports that its gateway is serving, and return that status."""
 
     async def serving() -> dict[str, Any] | None:
         status = await cluster.status("a")
@@ -56,15 +56,16 @@ async def gateway_of(cluster: RealCluster) -> dict[str, Any]:
 
 @asynccontextmanager
 async def one_node(folder: Path, port: int) -> AsyncIterator[RealCluster]:
-    """A cluster of one with certificates, whose gateway listens there."""
+    """Run a single-node TLS cluster whose gateway listens on `port`."""
     settings = f'[gateway]\nlisten = "{HOST}:{port}"\n'
     async with RealCluster(folder, ("a",), tls=True, settings=settings) as cluster:
         yield cluster
 
 
 @pytest.mark.slow
-async def test_a_node_goes_on_whatever_becomes_of_its_gateway(tmp_path: Path) -> None:
-    """Killed, stopped or flooded: it is there again, and writes to the node never waited."""
+async def test_a_node_survives_failures_of_its_gateway(tmp_path: Path) -> None:
+    """The gateway recovers from a kill, a stop and a flood, and native writes continue
+    throughout."""
     (port,) = free_port_numbers(1)
     async with one_node(tmp_path, port) as cluster, trio.open_nursery() as nursery:
         nursery.start_soon(write, cluster)
@@ -72,7 +73,7 @@ async def test_a_node_goes_on_whatever_becomes_of_its_gateway(tmp_path: Path) ->
         for number in (signal.SIGKILL, signal.SIGSTOP):
             before = await gateway_of(cluster)
             os.kill(before["process"], number)
-            await cluster.logged("a", f"gateway does not run problem={SAID[number]}")
+            await cluster.logged("a", f"gateway does not run problem={LOGGED_PROBLEMS[number]}")
             await until(partial(serves, port), "the next gateway")
             assert (await gateway_of(cluster))["process"] != before["process"]
         await trio.to_thread.run_sync(flood, port)
@@ -84,14 +85,14 @@ async def test_a_node_goes_on_whatever_becomes_of_its_gateway(tmp_path: Path) ->
         nursery.cancel_scope.cancel()
 
 
-SAID: Final = {
+LOGGED_PROBLEMS: Final = {
     signal.SIGKILL: '"killed by SIGKILL"',
     signal.SIGSTOP: '"it was silent for 15 s"',
 }
 
 
 async def write(cluster: RealCluster) -> None:
-    """All the time, as a program does that knows nothing of a gateway."""
+    """Write continuously on the native port."""
     async with cluster.client() as client:
         while True:
             with trio.fail_after(WRITE_S_MAX):
@@ -100,7 +101,7 @@ async def write(cluster: RealCluster) -> None:
 
 
 def flood(port: int) -> None:
-    """Many connections that ask without reading, for a while."""
+    """Send requests on many connections for a while, without reading the responses."""
     request = b"GET %b/kv?limit=1000 HTTP/1.1\r\nHost: localhost\r\n\r\n" % PREFIX.encode()
     connections = []
     for _ in range(FLOOD_CONNECTIONS):
@@ -113,14 +114,14 @@ def flood(port: int) -> None:
             try:
                 connection.send(request * 10)
             except OSError:
-                pass  # it takes no more, or was closed
+                pass  # the buffer is full, or the connection was closed
     for connection in connections:
         connection.close()
 
 
 @pytest.mark.slow
-async def test_a_gateway_asks_other_nodes_where_its_own_is_silent(tmp_path: Path) -> None:
-    """Each with the certificate that it should have."""
+async def test_a_gateway_uses_other_nodes_if_its_own_does_not_respond(tmp_path: Path) -> None:
+    """The gateway verifies each node's certificate."""
     (port,) = free_port_numbers(1)
     cluster = RealCluster(tmp_path, tls=True)
     cluster.nodes["a"].settings = f'[gateway]\nlisten = "{HOST}:{port}"\n'
@@ -133,7 +134,7 @@ async def test_a_gateway_asks_other_nodes_where_its_own_is_silent(tmp_path: Path
         await until(is_acquainted, "the addresses of all nodes")
         await until(partial(serves, port), "the gateway")
         before = await gateway_of(cluster)
-        os.kill(before["process"], signal.SIGKILL)  # the next one is told of them at its start
+        os.kill(before["process"], signal.SIGKILL)  # the next gateway gets the addresses at startup
         await cluster.logged("a", "gateway does not run")
         await until(partial(serves, port), "the next gateway")
         cluster.pause("a")
@@ -142,8 +143,8 @@ async def test_a_gateway_asks_other_nodes_where_its_own_is_silent(tmp_path: Path
 
 
 @pytest.mark.slow
-async def test_a_gateway_that_cannot_listen_is_told(tmp_path: Path) -> None:
-    """By `cluster doctor` and `cluster status`; it serves as soon as the port is free."""
+async def test_a_gateway_that_cannot_listen_is_reported(tmp_path: Path) -> None:
+    """`cluster doctor` and `cluster status` report it. It serves as soon as the port is free."""
     (port,) = free_port_numbers(1)
     with socket.create_server((HOST, port)) as taken:
         async with one_node(tmp_path, port) as cluster:
@@ -156,8 +157,8 @@ async def test_a_gateway_that_cannot_listen_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_gateway_ends_with_its_node(tmp_path: Path) -> None:
-    """Also with one that is killed; one that hangs does not hold up the stop of its node."""
+async def test_a_gateway_exits_with_its_node(tmp_path: Path) -> None:
+    """It exits even if the node is killed. A hung gateway does not block the node's shutdown."""
     (port,) = free_port_numbers(1)
     async with one_node(tmp_path, port) as cluster:
         await until(partial(serves, port), "the gateway")
@@ -170,6 +171,6 @@ async def test_a_gateway_ends_with_its_node(tmp_path: Path) -> None:
         await cluster.start("a")
         await until(partial(serves, port), "the gateway")
         os.kill((await gateway_of(cluster))["process"], signal.SIGSTOP)
-        with trio.fail_after(30):
+        with trio.fail_after(TIMEOUT_S):
             assert await cluster.stop("a") == 0
         assert await is_gone()

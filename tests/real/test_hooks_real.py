@@ -1,4 +1,4 @@
-"""Hooks on real nodes: bad handlers hurt nobody else, and work goes on when nodes end."""
+"""Hooks on real nodes: faulty handlers affect nothing else, and work continues when nodes stop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.real.processes import RealCluster
 from tests.real.proof.verify import Change, check_runs, read_runs
 from tests.waiting import until
 
-TEMPERS = ("loops", "blocks", "kills")
+FAULTY_HANDLERS = ("loops", "blocks", "kills")
 SETTINGS = """
 [raft]
 election_timeout_min_ms = 600
@@ -39,10 +39,10 @@ async def test_handlers_that_loop_block_and_kill_do_not_disturb_raft(tmp_path: P
         await members(client, "good", 3)
         before = await cluster.status(await cluster.leader())
         for number in range(20):
-            for topic in ("good", *TEMPERS):
+            for topic in ("good", *FAULTY_HANDLERS):
                 if topic == "good" or number == 10:
                     await client.publish(f"temper.{topic}", b"", key=f"{topic}-{number}")
-        for handler in TEMPERS:
+        for handler in FAULTY_HANDLERS:
             await ended(client, handler, dead_letters=1)
         await ended(client, "good", completed=20)
         after = await cluster.status(await cluster.leader())
@@ -52,7 +52,7 @@ async def test_handlers_that_loop_block_and_kill_do_not_disturb_raft(tmp_path: P
 
 
 async def test_another_node_takes_over_from_one_that_was_killed(tmp_path: Path) -> None:
-    """kill -9 of a node amid its events: the others complete them, in order, each at least once."""
+    """After kill -9 of a busy node, the others complete its events in order, each at least once."""
     async with opened(tmp_path) as cluster, cluster.client() as client:
         await members(client, "worker", 3)
         changes = await publish_work(client)
@@ -64,8 +64,8 @@ async def test_another_node_takes_over_from_one_that_was_killed(tmp_path: Path) 
 
 
 @pytest.mark.slow
-async def test_nothing_runs_twice_when_a_node_stops_in_order(tmp_path: Path) -> None:
-    """SIGTERM of a node amid its events: it finishes and hands over, so each event runs once."""
+async def test_nothing_runs_twice_after_a_graceful_stop(tmp_path: Path) -> None:
+    """After SIGTERM, a busy node finishes its attempts and hands over, so each event runs once."""
     async with opened(tmp_path) as cluster, cluster.client() as client:
         await members(client, "worker", 3)
         changes = await publish_work(client)
@@ -80,7 +80,7 @@ def opened(folder: Path) -> RealCluster:
 
 
 async def publish_work(client: Client) -> list[Change]:
-    """Events of a few keys, in order."""
+    """Publish events for a few keys, and return them in order."""
     topics = [f"work.{number % 3}" for number in range(EVENTS)]
     keys = [f"key-{number % KEYS}" for number in range(EVENTS)]
     batch = [[topic, key, b"", None, None] for topic, key in zip(topics, keys, strict=True)]
@@ -90,7 +90,7 @@ async def publish_work(client: Client) -> list[Change]:
 
 
 async def some_done(client: Client) -> None:
-    """Wait until the work is under way, and not at its end."""
+    """Wait until some events are completed, but not all."""
 
     async def ask() -> int:
         return int((await metrics(client))["worker"]["completed"])
@@ -99,7 +99,7 @@ async def some_done(client: Client) -> None:
 
 
 async def ended(client: Client, handler: str, **counters: int) -> None:
-    """Wait until the cluster's counters of a handler are these, and no other than these."""
+    """Wait until the handler's counters have these values. Fail if one exceeds its value."""
 
     async def ask() -> bool:
         row = (await metrics(client)).get(handler, {})
@@ -110,7 +110,7 @@ async def ended(client: Client, handler: str, **counters: int) -> None:
 
 
 async def members(client: Client, handler: str, count: int) -> None:
-    """Wait until so many nodes share a handler's partitions."""
+    """Wait until `count` nodes share a handler's partitions."""
 
     async def ask() -> bool:
         return bool((await metrics(client)).get(handler, {}).get("members") == count)

@@ -1,4 +1,4 @@
-"""Who belongs to a running cluster, and who is turned away, and with which words."""
+"""Membership changes on a running cluster, and the errors for nodes that may not join."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from tests.real.processes import RealCluster, RealNode, make_authority, make_cer
 
 
 async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> None:
-    """A fourth node learns, votes and leads, a founder is removed and learns again: no write is
-    lost meanwhile."""
+    """A fourth node becomes a learner, a voter and the leader.
+
+    An initial member is removed and added again. No write is lost.
+    """
     async with RealCluster(tmp_path, tls=True) as cluster, cluster.client() as client:
         async with open_load(client) as load:
             joining = cluster.add("d", joins=True)
@@ -29,11 +31,11 @@ async def test_a_node_joins_and_another_leaves_under_load(tmp_path: Path) -> Non
             assert (await roles(client))["d"] == "voter"
             await cli(cluster, "leader", "transfer", "d")
             assert await cluster.leader() == "d"
-            await cli(cluster, "member", "remove", "a")  # the first endpoint, which is passed over
+            await cli(cluster, "member", "remove", "a")  # the client skips its first endpoint
             assert sorted(await roles(client)) == ["b", "c", "d"]
             await outsider(cluster, "a")
             async with cluster.client("a") as removed:
-                with pytest.raises(NoLeader):  # what it knows of handlers is old
+                with pytest.raises(NoLeader):  # its handler state is stale
                     await removed.request("hooks.list", timeout_ms=3_000)
             await add_learner(cluster, client, "a")
             await load.more(100)
@@ -65,9 +67,11 @@ async def test_a_wiped_node_must_be_added_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_two_operators_do_not_take_the_cluster_apart(tmp_path: Path) -> None:
-    """Each removes one of three, through the node that goes: both hear how that ended, and two
-    members are left."""
+async def test_concurrent_removals_keep_a_majority(tmp_path: Path) -> None:
+    """Two operators each remove a node through that same node.
+
+    Both get a definite result, and two members remain.
+    """
     async with RealCluster(tmp_path) as cluster:
         leader = await cluster.leader()
         ended: dict[str, object] = {}
@@ -90,9 +94,11 @@ async def test_two_operators_do_not_take_the_cluster_apart(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_nodes_that_are_turned_away(tmp_path: Path) -> None:
-    """A second node of one name and one with certificates of another authority get no further
-    than the greeting; the member keeps its sessions, and the cluster its leader."""
+async def test_duplicate_names_and_foreign_certificates_are_rejected(tmp_path: Path) -> None:
+    """A node with a duplicate name and one with a certificate from another CA fail the handshake.
+
+    The real member keeps its connections, and the cluster keeps its leader.
+    """
     async with RealCluster(tmp_path, tls=True) as cluster, cluster.client() as client:
         before = await cluster.status(await cluster.leader())
         twin = cluster.add("twin", name="a", joins=True)
@@ -117,8 +123,8 @@ async def test_nodes_that_are_turned_away(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_of_another_cluster_is_turned_away(tmp_path: Path) -> None:
-    """Nodes that find each other under an old address, and belong to two clusters, both say so."""
+async def test_a_node_of_another_cluster_is_rejected(tmp_path: Path) -> None:
+    """If nodes of two clusters meet at a reused address, both log the error."""
     async with RealCluster(tmp_path / "other", ["e", "g"]) as other:
         await other.stop("g")
         async with RealCluster(tmp_path / "ours", ["a"]) as ours, ours.client("a") as client:
@@ -132,7 +138,8 @@ async def test_a_node_of_another_cluster_is_turned_away(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_nodes_that_refuse_to_start(tmp_path: Path) -> None:
-    """Another node's directory, one that is in use, a taken port: one sentence, exit code 2."""
+    """Another node's directory, a locked directory or a port in use gives one message and exit code
+    2."""
     async with RealCluster(tmp_path) as cluster:
         await cluster.kill("c")
         cases = {
@@ -147,19 +154,19 @@ async def test_nodes_that_refuse_to_start(tmp_path: Path) -> None:
         nodes["port"].ports = nodes["port"].ports._replace(peer=taken.peer)
         for node in nodes.values():
             await node.start()
-        for case, words in cases.items():
+        for case, message in cases.items():
             assert await nodes[case].ended() == 2, nodes[case].tail()
-            assert words in nodes[case].log().lower().replace("\n", " "), nodes[case].tail()
+            assert message in nodes[case].log().lower().replace("\n", " "), nodes[case].tail()
 
 
 async def cli(cluster: RealCluster, *arguments: str, via: str = "") -> None:
-    """A command that must succeed."""
+    """Run a command that must succeed."""
     done = await cluster.cli(*arguments, via=via)
     assert done.returncode == 0, done.stderr
 
 
 async def refusal(cluster: RealCluster, *arguments: str) -> str:
-    """The code with which a command is refused."""
+    """Run a command that must be refused, and return the error code."""
     done = await cluster.cli(*arguments, "--json")
     assert done.returncode == 1, done.stdout
     return str(json.loads(done.stderr)["code"])

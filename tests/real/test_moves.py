@@ -1,4 +1,4 @@
-"""Members whose addresses change: the others follow, and nobody has to tell them."""
+"""When members change their addresses, the others find them without an operator."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from tests.waiting import until
 
 
 def move(cluster: RealCluster, *labels: str) -> None:
-    """From its next start on each listens for its peers on another port."""
+    """Give each node a new peer port for its next start."""
     for label in labels:
         node = cluster.nodes[label]
         node.ports = node.ports._replace(peer=free_ports().peer)
 
 
 async def all_follow(cluster: RealCluster) -> None:
-    """Wait until the configuration has every member where it is."""
+    """Wait until the membership has the current address of every node."""
     expected = {name: f"{HOST}:{node.ports.peer}" for name, node in cluster.nodes.items()}
 
     async def ask() -> bool:
@@ -32,7 +32,7 @@ async def all_follow(cluster: RealCluster) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 async def test_members_that_move_are_followed(tmp_path: Path, tls: bool) -> None:
-    """One node, and then two at once, come back elsewhere; no file names their new places."""
+    """One node, and then two at once, restart at new addresses that no other node's file lists."""
     async with RealCluster(tmp_path, tls=tls) as cluster, cluster.client() as client:
         for moving in (["c"], ["a", "b"]):
             await cluster.kill(*moving)
@@ -47,7 +47,7 @@ async def test_members_that_move_are_followed(tmp_path: Path, tls: bool) -> None
 
 @pytest.mark.slow
 async def test_a_cluster_moves_as_a_whole(tmp_path: Path) -> None:
-    """Their files say where the others are now: that is enough."""
+    """It is enough to put the new addresses in the configuration files."""
     async with RealCluster(tmp_path) as cluster, cluster.client() as client:
         await client.put("before", b"1")
         await cluster.kill("a", "b", "c")

@@ -1,4 +1,4 @@
-"""A node that the machine stops for a while: it wakes up in a world that went on without it."""
+"""A paused node resumes after the cluster has continued without it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ READS = 50
 
 
 async def test_paused_leader_serves_no_stale_read_when_it_wakes(tmp_path: Path) -> None:
-    """Linearizable reads that a stopped leader finds waiting see what its successor wrote."""
+    """Linearizable reads that queued up at a paused leader see its successor's write."""
     async with RealCluster(tmp_path) as cluster:
         old = await cluster.leader()
         async with cluster.client(old) as at_old, cluster.client() as client:
@@ -27,20 +27,20 @@ async def test_paused_leader_serves_no_stale_read_when_it_wakes(tmp_path: Path) 
             new = await cluster.leader(other_than=old)
             async with cluster.client(new) as at_new:
                 await at_new.put("x", b"new")
-            answers: list[bytes | None] = []
+            values: list[bytes | None] = []
             async with trio.open_nursery() as nursery:
                 for _ in range(READS):
-                    nursery.start_soon(_collect, at_old, answers)
-                # All have left: they lie in the stopped node's socket when it wakes.
+                    nursery.start_soon(_collect, at_old, values)
+                # Wait until all requests are sent and queued in the paused node's socket.
                 await trio.testing.wait_all_tasks_blocked(0.05)
                 cluster.resume(old)
-            assert answers.count(b"new") == READS, answers
+            assert values.count(b"new") == READS, values
             await cluster.same_state()
 
 
 @pytest.mark.slow
 async def test_paused_leader_comes_back_without_an_election(tmp_path: Path) -> None:
-    """Under load a stopped leader is replaced; when it wakes it follows, and the term stays."""
+    """A paused leader is replaced under load. It resumes as a follower, in the same term."""
     async with RealCluster(tmp_path) as cluster, cluster.client() as client:
         async with open_load(client) as load:
             old = await cluster.leader()
@@ -57,12 +57,12 @@ async def test_paused_leader_comes_back_without_an_election(tmp_path: Path) -> N
         assert (after["leader"], after["term"]) == (new, during["term"])
 
 
-async def _collect(client: Client, answers: list[bytes | None]) -> None:
-    answers.append(await _read(client))
+async def _collect(client: Client, values: list[bytes | None]) -> None:
+    values.append(await _read(client))
 
 
 async def _read(client: Client) -> bytes | None:
-    """The value of x; None when the node would not answer, which is not a wrong answer."""
+    """Return the value of x, or None if the request fails, which is not a stale read."""
     try:
         entry = await client.get("x")
     except TremulaError:

@@ -11,8 +11,10 @@ from tests.real.processes import RealCluster
 
 
 async def test_one_node_of_three_begins_a_new_cluster(tmp_path: Path) -> None:
-    """It has everything and is alone; the directories of the others are refused, and they come back
-    as new members."""
+    """The survivor keeps all data and is the only member.
+
+    The other nodes' old directories are rejected, and they rejoin as new members.
+    """
     cluster = RealCluster(tmp_path)
     a, b = cluster.nodes["a"], cluster.nodes["b"]
     async with cluster:

@@ -1,4 +1,4 @@
-"""Reloading hooks in real processes: by a signal and by a changed file, and nothing runs twice."""
+"""Reload hooks in real processes, by signal and by file change, without running an event twice."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def opened(folder: Path, *, watch: bool) -> RealCluster:
 
 
 def write_module(folder: Path, edition: str, takes: float = 0.002) -> None:
-    """As an editor does it: a new file in the place of the old one."""
+    """Replace the module by renaming a new file, as editors do."""
     fresh = folder / "mine.py.new"
     fresh.write_text(MODULE.format(edition=edition, takes=takes))
     fresh.rename(folder / "mine.py")
 
 
 def runs(folder: Path) -> list[tuple[int, str]]:
-    """The revision of each event that ended, and by which edition of the code."""
+    """Return the revision of each completed event, and the version of the code that handled it."""
     file = folder / "runs"
     if not file.exists():
         return []
@@ -69,7 +69,7 @@ def runs(folder: Path) -> list[tuple[int, str]]:
 
 
 async def publishing(client: Client, published: list[int], stop: trio.Event) -> None:
-    """Events of some keys in a steady stream, until told to stop."""
+    """Publish events for several keys until `stop` is set."""
     while not stop.is_set():
         key = f"k{len(published) % 40}"
         published.append(await client.publish("work.done", b"", key=key))
@@ -77,7 +77,7 @@ async def publishing(client: Client, published: list[int], stop: trio.Event) -> 
 
 
 async def logged(cluster: RealCluster, label: str, what: str, times: int = 1) -> None:
-    """Wait until a node has logged something so many times."""
+    """Wait until a node has logged a text `times` times."""
 
     async def ask() -> bool:
         return cluster.nodes[label].log().count(what) >= times
@@ -86,7 +86,7 @@ async def logged(cluster: RealCluster, label: str, what: str, times: int = 1) ->
 
 
 async def test_a_changed_module_reloads_under_load_and_nothing_runs_twice(tmp_path: Path) -> None:
-    """Three nodes that notice the change by themselves go on with the new code."""
+    """Three nodes detect the change and continue with the new code."""
     write_module(tmp_path, "first")
     async with opened(tmp_path, watch=True) as cluster, cluster.client() as client:
         published: list[int] = []
@@ -119,12 +119,12 @@ async def test_a_changed_module_reloads_under_load_and_nothing_runs_twice(tmp_pa
 
 @pytest.mark.slow
 async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path: Path) -> None:
-    """SIGHUP: nothing for what is the same, a refusal that names the line for what is wrong, and
-    the handlers that the file has now for the rest; other sections wait for a restart."""
+    """SIGHUP does nothing for an unchanged file, rejects an invalid one with the line number, and
+    otherwise loads the file's handlers. Other sections need a restart."""
     write_module(tmp_path, "first")
     async with opened(tmp_path, watch=False) as cluster, cluster.client() as client:
         for label in cluster.nodes:
-            await logged(cluster, label, " serving ")  # ready is sooner than that
+            await logged(cluster, label, " serving ")  # logged after the node is ready
         node = cluster.nodes["a"]
         pid = node.pid
         node.send(signal.SIGHUP)
@@ -172,19 +172,21 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
         second = await client.publish("work.done", b"", key="k")
 
         async def by_both() -> bool:
-            told = added.read_text().split() if added.exists() else []
-            return str(second) in told and second in {revision for revision, _ in runs(tmp_path)}
+            reported = added.read_text().split() if added.exists() else []
+            return str(second) in reported and second in {
+                revision for revision, _ in runs(tmp_path)
+            }
 
         await until(by_both, "old and new handler have the event")
         assert added.read_text().split() == [str(second)], "it starts at the latest event"
         assert node.pid == pid
-        told = await reloads(client, 3)
-        assert [accepted for accepted, _ in told] == [False, False, True]
-        assert told[2][1] == ["handler added added"]
+        reported = await reloads(client, 3)
+        assert [accepted for accepted, _ in reported] == [False, False, True]
+        assert reported[2][1] == ["handler added added"]
 
 
 async def reloads(client: Client, count: int) -> list[tuple[bool, list[str]]]:
-    """Wait until the log tells of so many reloads: whether each was accepted, and what changed."""
+    """Wait for `count` reload events, and return whether each was accepted and what changed."""
 
     async def ask() -> list[dict[str, Any]] | None:
         events, _, _ = await client.read_events(1, pattern="hooks.system.config_reloaded")

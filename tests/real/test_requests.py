@@ -1,4 +1,4 @@
-"""Request and reply between processes, while the node that somebody waits at is killed."""
+"""Request and reply between processes, including a kill of the node where a client waits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PROGRAM = re.compile(r"```python\n(.*?)```", re.DOTALL)
 
 
 async def test_a_waiter_outlives_its_node(tmp_path: Path) -> None:
-    """The leader that it asked is gone; a reply that was accepted under the next one reaches it."""
+    """After the leader is killed, the client still gets a reply that the next leader accepted."""
     async with RealCluster(tmp_path) as cluster:
         leader = await cluster.leader()
         others = [label for label in cluster.nodes if label != leader]
@@ -44,41 +44,41 @@ async def test_a_waiter_outlives_its_node(tmp_path: Path) -> None:
         assert (reply.id, reply.payload) == (request.revision, b"1.20")
 
 
-async def test_commands_ask_and_answer(tmp_path: Path) -> None:
-    """Each at another node, and a request that nobody answers is a failure."""
+async def test_requests_and_replies_work_from_the_cli(tmp_path: Path) -> None:
+    """Each command uses a different node. A request without a reply exits with an error."""
     async with RealCluster(tmp_path) as cluster:
         sent = await cluster.cli(
             "request", "send", "prices.get", "apples", "--within", "1m", "--json", via="a"
         )
-        identity = str(json.loads(sent.stdout)["id"])
+        request_id = str(json.loads(sent.stdout)["id"])
         heard = await cluster.cli(
             "request", "listen", "prices.*", "--from", "earliest", "--count", "1", via="b"
         )
-        assert heard.stdout.split()[0] == identity
+        assert heard.stdout.split()[0] == request_id
         answers = [
-            await cluster.cli("request", "answer", identity, text, via="c") for text in ("1", "2")
+            await cluster.cli("request", "answer", request_id, text, via="c") for text in ("1", "2")
         ]
         assert [answer.returncode for answer in answers] == [0, 1], answers
         assert "was not accepted" in answers[1].stderr
-        waited = [await cluster.cli("request", "wait", identity, via="b") for _ in range(2)]
+        waited = [await cluster.cli("request", "wait", request_id, via="b") for _ in range(2)]
         assert [(each.returncode, each.stdout) for each in waited] == [(0, "1\n"), (1, "")]
         open_still = await cluster.cli(
             "request", "send", "prices.get", "pears", "--within", "1m", "--json"
         )
-        identity = str(json.loads(open_still.stdout)["id"])
+        request_id = str(json.loads(open_still.stdout)["id"])
         assert await shown(cluster, "tremula_requests_waiting") == 1
-        early = await cluster.cli("request", "wait", identity, "--timeout", "300ms", "--json")
+        early = await cluster.cli("request", "wait", request_id, "--timeout", "300ms", "--json")
         assert (early.returncode, json.loads(early.stderr)["code"]) == (1, "no_reply_yet")
-        await cluster.cli("request", "answer", identity, "2")
-        whole = await cluster.cli("request", "wait", identity, "--raw")
+        await cluster.cli("request", "answer", request_id, "2")
+        whole = await cluster.cli("request", "wait", request_id, "--raw")
         assert whole.stdout == "2"
         alone = await cluster.cli("request", "send", "prices.get", "--timeout", "300ms", "--json")
         assert (alone.returncode, json.loads(alone.stderr)["code"]) == (1, "no_reply")
 
 
 @pytest.mark.slow
-async def test_who_is_killed_while_waiting_leaves_nothing(tmp_path: Path) -> None:
-    """Neither the question, when its time is over, nor a reply that came too late for the asker."""
+async def test_a_killed_requester_leaves_no_state(tmp_path: Path) -> None:
+    """The request and its uncollected reply are both removed when the request expires."""
     async with RealCluster(tmp_path, ("a",)) as cluster, cluster.client() as client:
         ask = f"""
 from tremula import open_client
@@ -103,15 +103,15 @@ with open_client("{cluster.endpoint("a")}") as client:
 
 
 async def shown(cluster: RealCluster, name: str) -> float:
-    """A metric of the first node."""
+    """Return a metric of the first node."""
     address = f"http://{HOST}:{cluster.nodes['a'].ports.http}/metrics"
     page = await trio.to_thread.run_sync(lambda: urlopen(address).read().decode())
     (value,) = re.findall(rf"^{name} (\S+)$", page, re.MULTILINE)
     return float(value)
 
 
-async def test_the_program_of_the_page_works(tmp_path: Path) -> None:
-    """As somebody does who reads it."""
+async def test_the_example_in_the_guide_works(tmp_path: Path) -> None:
+    """Run the example from the request-reply guide."""
     program = PROGRAM.findall(PAGE.read_text())[0]
     async with RealCluster(tmp_path / "nodes", ("a",)) as cluster:
         here = program.replace("127.0.0.1:7470", str(cluster.endpoint("a")))

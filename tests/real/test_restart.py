@@ -1,4 +1,4 @@
-"""Nodes that end and come back: nothing that was acknowledged is lost, and nothing is doubled."""
+"""Nodes stop and restart without losing or duplicating an acknowledged write."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from tests.waiting import until
 
 WRITE_EVERY_S: Final = 0.005
 PATIENT_MS: Final = 120_000  # longer than nodes take to start on a busy machine
-BACK_S: Final = 30.0
 MANY: Final = 600
 
 
@@ -32,7 +31,7 @@ async def test_all_nodes_killed_at_once_under_load(tmp_path: Path) -> None:
 
 
 async def test_leader_that_is_told_to_stop_hands_over(tmp_path: Path) -> None:
-    """SIGTERM of the leader under load: it hands over, ends cleanly, and comes back as it left."""
+    """On SIGTERM under load, the leader hands over, exits cleanly, and restarts with its data."""
     async with RealCluster(tmp_path) as cluster, cluster.client() as client:
         async with open_load(client) as load:
             leader = await cluster.leader()
@@ -50,9 +49,11 @@ async def test_leader_that_is_told_to_stop_hands_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_busy_client_is_back_with_its_cluster(tmp_path: Path) -> None:
-    """200 puts a second, whatever happens, while two of three nodes are killed and started: once
-    another client can write again, all is written that this one had to keep."""
+async def test_a_busy_client_recovers_with_its_cluster(tmp_path: Path) -> None:
+    """A client sends 200 puts per second while two of three nodes are killed and restarted.
+
+    Once another client can write again, all of its queued puts complete.
+    """
     async with RealCluster(tmp_path) as cluster:
         kept, *others = cluster.nodes
         results: list[object] = []
@@ -85,6 +86,6 @@ async def test_a_busy_client_is_back_with_its_cluster(tmp_path: Path) -> None:
             await until(are_started, "more puts wait than get a number at once")
             await cluster.start(*others)
             await other.put("other", b"")
-            await until(are_written, "what waited is written", timeout_s=BACK_S)
+            await until(are_written, "what waited is written")
             assert {type(result) for result in results} == {int}
             nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""What a cluster of real processes says about itself, in its own log."""
+"""The system events that a cluster of real processes writes to its own log."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.real.processes import NAMES, RealCluster
 from tests.waiting import until
 
 SMALL_LOG = "[raft]\nlog_entries_max = 1000\n"
-WRITES = 1_200  # entries of their own: one after the other
+WRITES = 1_200  # sequential, so that each is its own entry
 PAGE = 1_000
 
 
 async def log_of(cluster: RealCluster, *via: str) -> list[Event]:
-    """Everything that is in the log."""
+    """Return all events in the log."""
     events: list[Event] = []
     async with cluster.client(*via) as client:
         revision = 1
@@ -32,13 +32,13 @@ async def log_of(cluster: RealCluster, *via: str) -> list[Event]:
                 return events
 
 
-async def told(
+async def system_events(
     cluster: RealCluster,
     name: str,
     wanted: Callable[[list[dict[str, Any]]], bool],
     *via: str,
 ) -> list[dict[str, Any]]:
-    """Wait until the system events of one kind are as wanted; their payloads."""
+    """Wait until the payloads of one system event satisfy `wanted`, and return them."""
 
     async def ask() -> list[dict[str, Any]] | None:
         topic = f"hooks.system.{name}"
@@ -51,45 +51,53 @@ async def told(
 async def written_until_snapshots(
     cluster: RealCluster, via: str, nodes: set[str]
 ) -> list[dict[str, Any]]:
-    """Write until each of the nodes has cut its log; their reports."""
+    """Write until each node has taken a snapshot, and return the payloads of those events."""
     async with cluster.client(via) as client:
         for number in range(WRITES):
             await client.put(f"k{number}", b"v")
-    return await told(
+    return await system_events(
         cluster,
         "snapshot_created",
-        lambda found: {facts["node"] for facts in found} == nodes,
+        lambda found: {details["node"] for details in found} == nodes,
         via,
     )
 
 
 @pytest.mark.slow
-async def test_a_cluster_tells_its_own_story(tmp_path: Path) -> None:
-    """Starts, a death and a return, snapshots made and installed, a stop: each once, and true."""
+async def test_a_cluster_reports_its_lifecycle_events(tmp_path: Path) -> None:
+    """Starts, a crash, a recovery, snapshots and a stop are each reported once and correctly."""
     async with RealCluster(tmp_path, settings=SMALL_LOG) as cluster:
-        started = await told(cluster, "node_started", lambda found: len(found) == len(NAMES))
-        assert sorted(facts["node"] for facts in started) == list(NAMES)
-        assert {facts["version"] for facts in started} == {__version__}
-        assert len({facts["uid"] for facts in started}) == len(NAMES)
+        started = await system_events(
+            cluster, "node_started", lambda found: len(found) == len(NAMES)
+        )
+        assert sorted(details["node"] for details in started) == list(NAMES)
+        assert {details["version"] for details in started} == {__version__}
+        assert len({details["uid"] for details in started}) == len(NAMES)
 
         leader = await cluster.leader()
         victim, other = (name for name in NAMES if name != leader)
         await cluster.kill(victim)
-        (lost,) = await told(cluster, "health_changed", lambda found: len(found) == 1, leader)
+        (lost,) = await system_events(
+            cluster, "health_changed", lambda found: len(found) == 1, leader
+        )
         assert (lost["node"], lost["current"]) == (victim, "unreachable")
         snapshots = await written_until_snapshots(cluster, leader, {leader, other})
-        assert all(facts["index"] > 0 and facts["size_bytes"] > 0 for facts in snapshots)
+        assert all(details["index"] > 0 and details["size_bytes"] > 0 for details in snapshots)
 
         await cluster.start(victim)
-        (installed,) = await told(cluster, "snapshot_installed", bool, leader)
+        (installed,) = await system_events(cluster, "snapshot_installed", bool, leader)
         assert (installed["node"], installed["from"]) == (victim, leader)
         assert installed["index"] >= snapshots[0]["index"]
-        _, back = await told(cluster, "health_changed", lambda found: len(found) == 2, leader)
+        _, back = await system_events(
+            cluster, "health_changed", lambda found: len(found) == 2, leader
+        )
         assert (back["node"], back["current"]) == (victim, "healthy")
-        await told(cluster, "node_started", lambda found: len(found) == len(NAMES) + 1, leader)
+        await system_events(
+            cluster, "node_started", lambda found: len(found) == len(NAMES) + 1, leader
+        )
 
         assert await cluster.stop(other) == 0
-        (stopped,) = await told(cluster, "node_stopped", bool, leader)
+        (stopped,) = await system_events(cluster, "node_stopped", bool, leader)
         assert stopped == {"node": other, "reason": "asked to stop"}
         await cluster.start(other)
 

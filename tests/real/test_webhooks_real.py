@@ -1,4 +1,4 @@
-"""Webhooks of three real nodes, and receivers that are gone, busy, or want no more."""
+"""Webhooks on three real nodes, with receivers that are down, busy, or opt out."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ retry_pauses = ["100ms"]
 
 @pytest.mark.slow
 async def test_a_burst_arrives_whole_and_in_order(tmp_path: Path) -> None:
-    """After a time without the receiver, and while one request in twenty fails."""
+    """The receiver is down at first, and then one request in twenty fails."""
     outcome = await prove(tmp_path, Options(events=3_000, gone_s=2.0), Bars(Console(), None))
     assert outcome.passed, outcome.checks
 
 
-def test_the_checks_find_what_is_wrong() -> None:
-    """An event that is lost, late, or doubled without a reason."""
+def test_the_checks_detect_delivery_errors() -> None:
+    """The checks detect an event that is lost, out of order or needlessly duplicated."""
 
     def failed(*arrived: int, denied: int | None = None) -> list[str]:
         times = {} if denied is None else {denied: 1}
@@ -53,18 +53,18 @@ def test_the_checks_find_what_is_wrong() -> None:
 
 
 def cluster_for(tmp_path: Path, receiver: Receiver, more: str = "") -> RealCluster:
-    """Three nodes that tell a receiver of bills."""
+    """Create three nodes that send `bills.*` events to the receiver."""
     return RealCluster(tmp_path, settings=SETTINGS.format(url=receiver.url) + more)
 
 
 @pytest.mark.slow
 async def test_a_busy_receiver_gets_nothing_from_any_node_for_a_while(tmp_path: Path) -> None:
-    """One request from each node tells it, whatever other keys there are; then all arrives."""
-    asked: list[float] = []
+    """Each node backs off after one 429, for all keys. Afterwards every event arrives."""
+    request_times: list[float] = []
 
     def busy(handler: BaseHTTPRequestHandler) -> None:
-        asked.append(monotonic())
-        answering(429 if is_busy(asked) else 204, Retry_After=f"{BUSY_S:.0f}")(handler)
+        request_times.append(monotonic())
+        answering(429 if is_busy(request_times) else 204, Retry_After=f"{BUSY_S:.0f}")(handler)
 
     with receiving(busy) as receiver:
         cluster = cluster_for(tmp_path, receiver, "concurrency = 1\nbreaker_failures = 0\n")
@@ -76,18 +76,21 @@ async def test_a_busy_receiver_gets_nothing_from_any_node_for_a_while(tmp_path: 
                 return len({request.body for request in receiver.received}) == KEYS
 
             await until(all_came, "all bills arrived")
-    refused = [at for at in asked if is_busy([asked[0], at])]
+    refused = [at for at in request_times if is_busy([request_times[0], at])]
     assert 0 < len(refused) <= NODES
 
 
-def is_busy(asked: list[float]) -> bool:
-    """Whether the newest request came soon after the first."""
-    return asked[-1] - asked[0] < BUSY_S
+def is_busy(request_times: list[float]) -> bool:
+    """Return whether the last request came within `BUSY_S` of the first."""
+    return request_times[-1] - request_times[0] < BUSY_S
 
 
 @pytest.mark.slow
-async def test_a_receiver_that_is_left_alone_loses_nothing(tmp_path: Path) -> None:
-    """There is a warning, then the handler is disabled; enabling it goes on where it stopped."""
+async def test_disabling_a_failing_webhook_loses_nothing(tmp_path: Path) -> None:
+    """A warning comes first, and then the handler is disabled.
+
+    Once enabled, it resumes where it stopped.
+    """
     more = 'on_failure = "block"\nbreaker_failures = 0\ndisable_after = "2s"\n'
     answers: list[Answers] = [answering(500)]
     with receiving(lambda handler: answers[-1](handler)) as receiver:
@@ -120,8 +123,8 @@ ENDS = ("hooks.webhook.disabling", "hooks.hook.disabled")
 
 
 @pytest.mark.slow
-async def test_a_receiver_may_say_that_it_wants_no_more(tmp_path: Path) -> None:
-    """Its answer disables the handler; an event that it did not take is sent when that is over."""
+async def test_a_receiver_can_disable_its_webhook(tmp_path: Path) -> None:
+    """The response disables the handler. The rejected event is sent again once it is enabled."""
     wanted = [answering(500, webhook_delivery="disable"), answering(204)]
     with receiving(*wanted) as receiver:
         async with (cluster := cluster_for(tmp_path, receiver)), cluster.client() as client:
