@@ -1,4 +1,4 @@
-"""Charge the customer of each order. It has a bug that no test without a crash finds."""
+"""Charge the customer for each order. This version has a bug that only a crash reveals."""
 
 from tremula import Effect, HookContext, hook, publish
 
@@ -6,14 +6,14 @@ _charged: set[str] = set()
 
 
 async def charge(order: str) -> None:
-    """Ask the bank. The real one sends a request; a test puts its own in the place of this."""
+    """Call the bank. Production code would send a request, and tests replace this function."""
     raise NotImplementedError
 
 
 @hook("orders.placed", start="earliest")
 async def charge_order(context: HookContext) -> list[Effect]:
     order = context.key or ""
-    if order not in _charged:  # an event may come again
+    if order not in _charged:  # an event can be redelivered
         await charge(order)
         _charged.add(order)
     return [publish("orders.charged", b"", key=order)]

@@ -1,4 +1,4 @@
-"""Each order is charged once, whatever happens to the nodes meanwhile."""
+"""Each order is charged once, even if nodes fail."""
 
 import payments
 import payments_fixed
@@ -9,7 +9,7 @@ ORDERS = [f"order-{number}" for number in range(10)]
 
 
 class Bank:
-    """As most payment services: a request whose idempotency key is known changes nothing."""
+    """A fake bank that, like most payment services, ignores a repeated idempotency key."""
 
     def __init__(self) -> None:
         self.charged: list[str] = []
@@ -24,7 +24,7 @@ class Bank:
 
 
 async def place_orders(cluster: Cluster) -> None:
-    """Ten orders while the seed's faults strike; then all is healed and every hook is done."""
+    """Place ten orders under random faults, then heal the cluster and wait for the hooks."""
     async with cluster.chaos(seconds=5), cluster.client() as client:
         for order in ORDERS:
             await client.publish("orders.placed", b"", key=order)

@@ -21,14 +21,14 @@ async function send({ to, seconds = 0 }) {
 for (;;) {
   try {
     for (const { receipt, data } of (await ask("/fetch", { wait: 30 })).events) {
-      // who works for longer than the lease, 30 s unless the queue says otherwise, has to extend it
+      // a job that outlasts its lease (30 s by default) must extend it
       const extending = setInterval(() => settle(receipt, "extend").catch(console.error), 1000);
       await send(JSON.parse(data.payload))
         .then((done) => settle(receipt, "ack", done), (error) => settle(receipt, "nack", { error: error.message }))
         .finally(() => clearInterval(extending));
     }
   } catch (error) {
-    console.error(error.message); // an election, or a new gateway: what was not settled comes again
+    console.error(error.message); // after an election or a gateway restart, unsettled jobs are redelivered
     await new Promise((done) => setTimeout(done, 1000));
   }
 }

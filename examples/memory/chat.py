@@ -1,7 +1,7 @@
 """The chat bot: /remember TEXT and /recall WORD, in Telegram and in Discord.
 
-The nodes run the functions. Discord calls the cluster (memory.toml); what people write in Telegram,
-`python3 chat.py` fetches.
+The nodes run these functions. Discord calls the cluster (see memory.toml), and `python3 chat.py`
+fetches messages from Telegram.
 """
 
 import json
@@ -17,20 +17,20 @@ TOKEN = os.environ.get("TELEGRAM_TOKEN", "")
 
 
 def obey(context: HookContext, command: str, text: str, name: str) -> tuple[str, list[Effect]]:
-    """What to reply, and what is to happen with it. `name`: of a new note."""
+    """Return the reply to a command and its effects. `name` is used for a new note."""
     if command == "remember" and text:
         return "I will remember that.", [put(f"notes/{name}", text)]
     if command == "recall" and text:
         entries = context.client.every_key("notes/")
         notes = [entry.value.decode(errors="replace") for entry in entries]
         found = [note for note in notes if text.lower() in note.lower()]
-        return "\n".join(found)[:2000] or "I know nothing about that.", []  # Discord takes no more
+        return "\n".join(found)[:2000] or "I know nothing about that.", []  # Discord's limit
     return "Say /remember TEXT or /recall WORD.", []
 
 
-@hook("discord.command", start="earliest")  # also what came before this function was there
+@hook("discord.command", start="earliest")  # including earlier events
 def discord(context: HookContext) -> list[Effect]:
-    """Discord waits for the answer, three seconds at most."""
+    """Reply to a Discord command. Discord waits for at most three seconds."""
     interaction = json.loads(context.event.payload)
     command = interaction["data"]
     text = " ".join(str(option["value"]) for option in command.get("options", []))
@@ -40,13 +40,13 @@ def discord(context: HookContext) -> list[Effect]:
 
 @hook("telegram.update", start="earliest")
 def hear(context: HookContext) -> list[Effect]:
-    """A message from Telegram. The note and the reply are one step: both, or none, and once."""
+    """Handle a Telegram message. The note and the reply are committed atomically, once."""
     message = json.loads(context.event.payload).get("message", {})
     command, text = [*message.get("text", "").split(maxsplit=1), "", ""][:2]
     if not command.startswith("/"):
         return []
     chat = message["chat"]["id"]
-    if context.client.get(f"people/{chat}") is None:  # anybody can write to a bot
+    if context.client.get(f"people/{chat}") is None:  # anyone can message a bot
         return [tell(chat, f"Who are you? cluster kv put people/{chat} NAME")]
     command = command[1:].partition("@")[0]  # in groups it is /recall@name_of_the_bot
     name = f"telegram-{chat}-{message['message_id']}"
@@ -55,19 +55,19 @@ def hear(context: HookContext) -> list[Effect]:
 
 
 def tell(chat: int, text: str) -> Effect:
-    """A message to a chat in Telegram, as a job."""
+    """Build a job that sends a message to a Telegram chat."""
     return submit("telegram", "say", {"chat_id": chat, "text": text})
 
 
 @job("telegram")
 def say(context: HookContext) -> None:
-    """Telegram may be away for a while: the job waits for it."""
+    """Send a message. If Telegram is unavailable, the job is retried."""
     message = context.payload()
-    telegram("sendMessage", chat_id=message["chat_id"], text=message["text"][:4096])  # or refused
+    telegram("sendMessage", chat_id=message["chat_id"], text=message["text"][:4096])  # API limit
 
 
 def telegram(method: str, **arguments: object) -> Any:
-    """A method of https://core.telegram.org/bots/api."""
+    """Call a method of https://core.telegram.org/bots/api."""
     request = urllib.request.Request(
         f"{API}/bot{TOKEN}/{method}",
         json.dumps(arguments).encode(),
@@ -78,8 +78,8 @@ def telegram(method: str, **arguments: object) -> Any:
 
 
 def fetch() -> None:
-    """Publish what people write. Telegram repeats what was not confirmed, and the cluster knows a
-    message by its id: each is one event, wherever this program dies."""
+    """Publish incoming messages. Telegram resends unconfirmed messages and the cluster deduplicates
+    them by id, so each becomes one event even if this program crashes."""
     offset = 0
     with open_client() as client:
         while True:

@@ -1,7 +1,7 @@
-"""What happens to a note: a key below notes/ whose value is a text.
+"""Hooks that process notes. A note is a key under notes/ with a text value.
 
-What a function returns happens once, together with the record that the note is dealt with. A note
-may be written by the chat bot, by `cluster kv put`, over HTTP: nobody has to know of this file.
+Returned effects are applied exactly once, together with the completion of the event. A note
+can come from the chat bot, `cluster kv put` or HTTP. Writers need not know about these hooks.
 """
 
 import re
@@ -17,7 +17,7 @@ REPOSITORY = Path(__file__).with_name(".tremula") / "notes"
 
 @hook(WRITTEN, filter=IS_NOTE)
 def link(context: HookContext) -> list[Effect]:
-    """Notes that share a #tag are related."""
+    """Link notes that share a #tag."""
     name, text = written(context)
     tags = tags_of(text)
     found = [put(f"tags/{tag[1:]}/{name}", text) for tag in sorted(tags)]
@@ -29,8 +29,8 @@ def link(context: HookContext) -> list[Effect]:
 
 @hook("hooks.kv.*", filter=IS_NOTE, order_by="handler", debounce="2s", timeout="30s")
 def commit(context: HookContext) -> None:
-    """Two seconds after the last edit all of them are one commit. With a real team: "5m"."""
-    (REPOSITORY / ".git" / "index.lock").unlink(missing_ok=True)  # of a node that died in here
+    """Commit all edits two seconds after the last one. Use "5m" for a real team."""
+    (REPOSITORY / ".git" / "index.lock").unlink(missing_ok=True)  # left by a crashed node
     git("init", "--quiet")
     for file in REPOSITORY.glob("*.txt"):
         file.unlink()
@@ -43,20 +43,20 @@ def commit(context: HookContext) -> None:
 
 @hook(WRITTEN, filter=f'{IS_NOTE} && data.value.contains("#important")')
 def announce(context: HookContext) -> list[Effect]:
-    """Everybody hears of it."""
+    """Notify all known chats."""
     return tell_all(context, written(context)[1])
 
 
 @hook(WRITTEN, filter=f'{IS_NOTE} && data.value.endsWith("?")')
 def ask(context: HookContext) -> Effect:
-    """A question starts a chain of jobs: each one submits the next."""
+    """Start a chain of jobs for a question. Each job submits the next."""
     name, text = written(context)
     return submit("questions", "find", {"name": name, "question": text})
 
 
 @job("questions")
 def find(context: HookContext) -> Effect:
-    """The notes that have a long word of the question."""
+    """Find the notes that contain a long word from the question."""
     asked = context.payload()
     words = {word for word in split(asked["question"]) if len(word) > 4}
     known = [
@@ -67,7 +67,7 @@ def find(context: HookContext) -> Effect:
 
 @job("questions")
 def answer(context: HookContext) -> list[Effect]:
-    """A language model would be asked here: it may be slow, and fail, and is then asked again."""
+    """Write the answer. A slow or unreliable language model could be called here."""
     asked = context.payload()
     text = "; ".join(asked["known"]) or "nobody has written that down yet"
     return [
@@ -77,13 +77,13 @@ def answer(context: HookContext) -> list[Effect]:
 
 
 def written(context: HookContext) -> tuple[str, str]:
-    """The name and the text of the note that was written."""
+    """Return the name and text of the note that was written."""
     data = context.payload()
     return data["key"].removeprefix("notes/"), data["value"]
 
 
 def notes(context: HookContext) -> list[tuple[str, str]]:
-    """All notes, as they are now."""
+    """Read all current notes."""
     entries = context.client.every_key("notes/")
     return [
         (entry.key.removeprefix("notes/"), entry.value.decode(errors="replace"))
@@ -92,30 +92,30 @@ def notes(context: HookContext) -> list[tuple[str, str]]:
 
 
 def tags_of(text: str) -> set[str]:
-    """The #tags in a text."""
+    """Return the #tags in a note."""
     return set(re.findall(r"#\w+", text))
 
 
 def file_name(name: str) -> str:
-    """A file for a note: a key may be longer than a file's name, and have any character."""
+    """Return a safe file name. Keys can be longer than file names and contain any character."""
     plain = re.sub(r"[/%\x00-\x1f]", lambda found: f"%{ord(found[0]):02X}", name)
     return plain.encode()[:240].decode(errors="ignore") + ".txt"
 
 
 def split(text: str) -> list[str]:
-    """The words of a text."""
+    """Split a string into words."""
     return re.findall(r"\w+", text.lower())
 
 
 def tell_all(context: HookContext, text: str) -> list[Effect]:
-    """A message to each chat below people/: see chat.py."""
+    """Build a message job for each chat under people/. See chat.py."""
     people = context.client.every_key("people/")
     chats = [int(person.key.removeprefix("people/")) for person in people]
     return [submit("telegram", "say", {"chat_id": chat, "text": text}) for chat in chats]
 
 
 def git(*arguments: str) -> str:
-    """Run git in the folder of the notes; what it prints."""
+    """Run git in the notes repository and return its output."""
     REPOSITORY.mkdir(parents=True, exist_ok=True)
     who = ("-c", "user.name=Team memory", "-c", "user.email=memory@example.com")
     done = subprocess.run(

@@ -1,10 +1,10 @@
-"""A mail server for one machine: it prints what it gets."""
+"""A local mail server that prints each message."""
 
 import socketserver
 
 
 class Mailbox(socketserver.StreamRequestHandler):
-    """Speaks as much SMTP as a sender needs."""
+    """Implements just enough SMTP to receive a message."""
 
     def handle(self) -> None:
         self.say("220 mailbox")

@@ -1,4 +1,4 @@
-"""Every night all orders become a file. When that has failed for good, somebody gets a mail."""
+"""Export all orders every night, and send an email if the export fails permanently."""
 
 import csv
 import json
@@ -9,18 +9,18 @@ from pathlib import Path
 
 from tremula import GiveUp, HookContext, hook, job
 
-FOLDER = Path(__file__).with_name("exports")  # of all machines: whichever node is free does it
+FOLDER = Path(__file__).with_name("exports")  # must be shared: any node may run the job
 HOST, PORT = os.environ.get("SMTP", "127.0.0.1:7402").split(":")
 COLUMNS = ("id", "item", "price")
 
 
 @job("night", timeout="1h")
 async def export(context: HookContext) -> dict[str, object]:
-    """What it raises is tried again: a full disk may have room in ten minutes."""
+    """Write the export. Exceptions are retried, because errors such as a full disk can pass."""
     if not FOLDER.is_dir():
-        raise GiveUp(f"there is no folder {FOLDER}")  # no time mends this
+        raise GiveUp(f"there is no folder {FOLDER}")  # a retry would not help
     rows = 0
-    part = FOLDER / "orders.part"  # half an export is none
+    part = FOLDER / "orders.part"  # readers must never see a partial export
     with part.open("w", newline="") as file:
         table = csv.DictWriter(file, COLUMNS, restval="", extrasaction="ignore")
         table.writeheader()
@@ -37,7 +37,7 @@ async def export(context: HookContext) -> dict[str, object]:
 
 @hook("hooks.job.dead", filter='data.queue == "night"')
 def tell(context: HookContext) -> None:
-    """The id is the same if a node dies in here and the mail is sent again."""
+    """Send an email. Its id stays the same if the node crashes and it is sent again."""
     failed = context.payload()
     mail = EmailMessage()
     mail["From"], mail["To"] = "night@example.com", "ops@example.com"

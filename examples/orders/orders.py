@@ -1,7 +1,7 @@
-"""The way of an order: paid, packed, and the warehouse knows.
+"""Process an order: charge it, pack it and notify the warehouse.
 
-Each step is a job, so it is tried again when it fails. What a step returns happens together with
-its end: a node that dies in between forgets no order, and packs none twice.
+Each step is a job, so it is retried if it fails. Its effects are committed with its completion,
+so a node crash neither loses an order nor packs one twice.
 """
 
 import json
@@ -9,27 +9,27 @@ import json
 from tremula import Effect, GiveUp, HookContext, hook, job, publish, put, submit
 
 
-@hook("shop.orders-create", start="earliest")  # also what came before this function
+@hook("shop.orders-create", start="earliest")  # including earlier events
 def take_order(context: HookContext) -> list[Effect]:
-    """The shop's webhook, as an event."""
+    """Handle the event that the shop's webhook produced."""
     order = json.loads(context.event.payload)
     return [put(f"orders/{order['id']}", "new"), submit("payments", "charge", order)]
 
 
 @job("payments")
 async def charge(context: HookContext) -> list[Effect]:
-    """Your payment provider would be asked here, with context.event_id as its idempotency key."""
+    """Charge the order. Call your provider here, with context.event_id as the idempotency key."""
     order = context.payload()
     newer = await context.client.get(f"cards/{order['id']}")
     card = newer.value.decode() if newer else order["card"]
     if card == "expired":
-        raise GiveUp(f"the card of order {order['id']} has expired")  # no use to try again
+        raise GiveUp(f"the card of order {order['id']} has expired")  # do not retry
     return [put(f"orders/{order['id']}", "paid"), submit("packing", "pack", order)]
 
 
 @job("packing")
 def pack(context: HookContext) -> list[Effect]:
-    """The event goes to the warehouse: see orders.toml."""
+    """Publish the event that the webhook in orders.toml sends to the warehouse."""
     order = context.payload()
     packed = json.dumps({"order": order["id"], "items": order["items"]})
     return [

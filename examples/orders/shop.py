@@ -1,4 +1,4 @@
-"""The shop: sends an order as Shopify does. python3 shop.py ID [CARD]"""
+"""Send an order in Shopify's webhook format. Usage: python3 shop.py ID [CARD]"""
 
 import base64
 import hmac

@@ -1,4 +1,4 @@
-"""The warehouse: prints each order that is packed, if the signature is right."""
+"""Simulate the warehouse: verify each webhook's signature and print the packed order."""
 
 import base64
 import hmac
@@ -10,7 +10,7 @@ SECRET = (Path(__file__).with_name(".tremula") / "warehouse.secret").read_text()
 
 
 class Warehouse(BaseHTTPRequestHandler):
-    """Answers 204 to what it has, so that it does not come again."""
+    """Acknowledges each order with 204, so that it is not sent again."""
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
@@ -20,7 +20,7 @@ class Warehouse(BaseHTTPRequestHandler):
         self.end_headers()
 
     def is_signed(self, body: bytes) -> bool:
-        """As Standard Webhooks has it; the package `standardwebhooks` does the same."""
+        """Verify a Standard Webhooks signature, as the `standardwebhooks` package does."""
         head = f"{self.headers['webhook-id']}.{self.headers['webhook-timestamp']}."
         key = base64.b64decode(SECRET.removeprefix("whsec_"))
         right = base64.b64encode(hmac.digest(key, head.encode() + body, "sha256")).decode()
@@ -28,7 +28,7 @@ class Warehouse(BaseHTTPRequestHandler):
         return any(hmac.compare_digest(each, f"v1,{right}") for each in shown)
 
     def log_message(self, format: str, *args: object) -> None:
-        """One line for each order is enough."""
+        """Suppress the access log."""
 
 
 HTTPServer(("127.0.0.1", 7401), Warehouse).serve_forever()
