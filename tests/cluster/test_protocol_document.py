@@ -21,7 +21,7 @@ from cluster.server import Server, ServerLimits
 from cluster.server import dispatch as server_dispatch
 from pubsub.events import SYSTEM_TOPICS, Event
 from tests.cluster.fake_node import FakeNode
-from tests.cluster.waiting import BOUND_S
+from tests.waiting import TIMEOUT_S
 
 FIRST = "protocol.md"
 PAGES = {
@@ -75,7 +75,7 @@ async def test_a_node_answers_as_documented(page: str) -> None:
         nursery.start_soon(node.run)
         session = await network.connect("127.0.0.1", listener.port)
         received = b""
-        with trio.fail_after(BOUND_S):
+        with trio.fail_after(TIMEOUT_S):
             for message in script:
                 if message.sender == "C":
                     session.send_nowait(message.data)

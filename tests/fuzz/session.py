@@ -23,10 +23,10 @@ from cluster.node.node import Node
 from cluster.protocol import ERROR, OK
 from cluster.requests import REQUESTS, Kind
 from tests.cluster.raw_client import RawClient
-from tests.cluster.waiting import until
 from tests.fuzz.examples import FOLLOW_UPS, RULE, prepare
 from tests.fuzz.values import damage, encode
 from tests.real.ports import HOST, free_ports
+from tests.waiting import until
 
 TIMEOUT_MS = 20_000
 NARROW = ["keys.write:app/", "topics.publish:orders.>", "groups.use:shop", "jobs.work:mail"]

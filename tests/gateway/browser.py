@@ -15,8 +15,10 @@ import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, Final
+
+from tests.waiting import until_sync
 
 PROGRAMS: Final = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 FLAGS: Final = (
@@ -139,11 +141,7 @@ class Page:
         self, is_so: Callable[[], Any], what: str = "", patience_s: float = PATIENCE_S
     ) -> None:
         """Wait for anything; what the page shows is said if it never comes."""
-        deadline = monotonic() + patience_s
-        while not is_so():
-            if monotonic() > deadline:
-                raise AssertionError(f"never: {what}\n{self.text()}\n{self.complaints}")
-            sleep(0.05)
+        until_sync(is_so, lambda: f"{what}\n{self.text()}\n{self.complaints}", timeout_s=patience_s)
 
     def unnamed(self) -> list[str]:
         """What a screen reader would say nothing of: controls without a name, by their role."""

@@ -10,14 +10,13 @@ import json
 import re
 import shlex
 import subprocess
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from cluster.gateway.routes import ROUTES, Route
-from tests.real.processes import BOUND_S
+from tests.waiting import TIMEOUT_S, until_sync
 
 METHODS: Final = ("PUT", "GET", "POST", "DELETE")
 """In this order each finds what it needs, and the next walk begins as the first one did."""
@@ -76,7 +75,7 @@ class Walk:
 
     def _curl(self, words: str) -> tuple[int, str]:
         command = ["sh", "-c", f"{self._start} {words.replace(RECEIVER, self._address)}"]
-        ran = subprocess.run(command, capture_output=True, timeout=BOUND_S)
+        ran = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S)
         answer, _, status = ran.stdout.decode().rpartition("\n")
         assert status.isdigit(), (words, ran.stderr.decode())
         return int(status), answer
@@ -88,13 +87,10 @@ class Walk:
 
     def _delivery(self) -> str:
         """The number of an attempt: the node refused to send it, since nobody opened a network."""
-        for _ in range(int(BOUND_S / 0.2)):
-            _, answer = self._curl("$api/webhooks/ep_shop/deliveries")
-            if items := json.loads(answer):
-                assert "no opened network" in items[0]["error"]
-                return str(items[0]["number"])
-            time.sleep(0.2)
-        raise AssertionError("nothing was delivered")
+        url = "$api/webhooks/ep_shop/deliveries"
+        items = until_sync(lambda: json.loads(self._curl(url)[1]), "a delivery attempt")
+        assert "no opened network" in items[0]["error"]
+        return str(items[0]["number"])
 
     def prepare(self) -> None:
         """Events, one of which is a dead letter, a job, another queue, and a token."""

@@ -17,9 +17,9 @@ from cluster.node.node import Node
 from cluster.requests import REQUESTS, Kind
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import PATIENCE_S
-from tests.gateway.test_access_limits import until
 from tests.gateway.test_api import Answer, Api
 from tests.real.ports import free_port_numbers
+from tests.waiting import until_sync
 
 INCOMING: Final = "/hooks/in"
 _SECRET: Final = b"s3cret"
@@ -112,7 +112,7 @@ def live_gateway(folder: Path, configuration: str = "") -> Iterator[Live]:
         running_node(folder, _CONFIGURATION.format(port=port) + configuration, nodes.append) as at,
         open_client(at) as client,
     ):
-        until(lambda: nodes[0].gateway.is_up)
+        until_sync(lambda: nodes[0].gateway.is_up)
         yield Live(Api(port), client, nodes[0])
         assert nodes[0].gateway.restarts == 0
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import ssl
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
@@ -26,6 +25,7 @@ from cluster.security.tls import subject_of
 from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import PATIENCE_S, gateway_process
 from tests.real.ports import free_port_numbers
+from tests.waiting import until_sync
 
 SITE = "https://app.example"
 LIMITS = {
@@ -144,22 +144,14 @@ def test_it_shows_a_renewed_certificate(node: str, tmp_path: Path) -> None:
         stays.request("GET", "/readyz")
         stays.getresponse().read()
         (tmp_path / "next.key").replace(tmp_path / "web.key")
-        until(lambda: "the one before serves on" in log.read_text())
+        until_sync(lambda: "the one before serves on" in log.read_text())
         assert shown() == first
         (tmp_path / "next.crt").replace(tmp_path / "web.crt")
-        until(lambda: shown() != first)
+        until_sync(lambda: shown() != first)
         assert "next" in shown()
         stays.request("GET", "/readyz")
         assert stays.getresponse().status == 200
         stays.close()
-
-
-def until(holds: Callable[[], bool]) -> None:
-    """Wait for it, for a while."""
-    ends_at = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < ends_at
-        time.sleep(0.02)
 
 
 def test_pages_of_a_named_site_may_ask(small: int) -> None:
@@ -185,16 +177,16 @@ def test_a_caller_has_so_much_under_way(small: int, path: str) -> None:
         for each in held:
             stack.callback(each.close)
             each.request("GET", PREFIX + path)
-        eventually(small, PREFIX + path, 429)
+        wait_for_status(small, PREFIX + path, 429)
         refused = ask(small, PREFIX + path)
         assert (refused.status, refused.headers["Retry-After"]) == (429, "1")
         assert ask(small, "/readyz").status == 200
-    eventually(small, f"{PREFIX}/status", 200)
+    wait_for_status(small, f"{PREFIX}/status", 200)
 
 
-def eventually(port: int, path: str, status: int) -> None:
-    """Ask until it is answered so; HEAD, which a stream answers at once."""
-    until(lambda: ask(port, path, "HEAD").status == status)
+def wait_for_status(port: int, path: str, status: int) -> None:
+    """Poll with HEAD, to which a stream responds at once."""
+    until_sync(lambda: ask(port, path, "HEAD").status == status)
 
 
 def test_heads_and_bodies_are_bounded_in_size_and_time(small: int) -> None:
@@ -227,7 +219,7 @@ def test_an_address_has_so_many_connections(small: int) -> None:
             stack.enter_context(socket.create_connection(("127.0.0.1", small), PATIENCE_S))
         with socket.create_connection(("127.0.0.1", small), PATIENCE_S) as raw:
             assert b"429" in raw.recv(4096)
-    eventually(small, f"{PREFIX}/status", 200)
+    wait_for_status(small, f"{PREFIX}/status", 200)
 
 
 @pytest.mark.parametrize(("proxy", "statuses"), [("127.0.0.0/8", {401}), ("10.0.0.1", {401, 429})])

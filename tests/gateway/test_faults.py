@@ -13,7 +13,7 @@ from websockets.sync.client import connect
 from cluster.gateway.call import STREAM_PATH
 from tests.gateway.gateways import PATIENCE_S
 from tests.gateway.live import Live, head, live_gateway
-from tests.gateway.test_access_limits import until
+from tests.waiting import until_sync
 
 PLANTED = """
 import logging
@@ -69,7 +69,7 @@ def test_a_bug_fails_only_its_request(planted: Live, folder: Path) -> None:
             [page.recv(PATIENCE_S) for _ in range(3)]
     assert planted.api("GET", "/health").json["gateway"] == {"faults": 3}
     assert (folder / "log").read_text().count("ZeroDivisionError: planted") == 3
-    until(lambda: planted.node.gateway.faults == 3)
+    until_sync(lambda: planted.node.gateway.faults == 3)
 
 
 def test_a_failed_second_step_does_not_change_the_outcome(planted: Live) -> None:

@@ -16,7 +16,6 @@ from grp import getgrgid
 from http.client import HTTPSConnection
 from pathlib import Path
 from pwd import getpwuid
-from time import monotonic, sleep
 
 import pytest
 from websockets.sync.client import connect
@@ -28,6 +27,7 @@ from tests.cluster.cli_node import run, running_node
 from tests.gateway.gateways import PATIENCE_S, gateway_process
 from tests.real.ports import free_port_numbers
 from tests.real.processes import ROOT
+from tests.waiting import until_sync
 
 NAME = "tremula.example.com"
 PAGE = (ROOT / "docs/guides/http-proxy.md").read_text()
@@ -74,11 +74,8 @@ def running_proxy(name: str, program: str, at: Path, gateway: int) -> Iterator[i
         subprocess.Popen(command, env=environment, stdout=log, stderr=log) as process,
     ):
         try:
-            deadline = monotonic() + PATIENCE_S
-            while not listens(port):
-                assert process.poll() is None, errors.read_text()
-                assert monotonic() < deadline, errors.read_text()
-                sleep(0.05)
+            until_sync(lambda: listens(port) or process.poll() is not None, errors.read_text)
+            assert process.poll() is None, errors.read_text()
             yield port
         finally:
             process.terminate()

@@ -8,7 +8,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from time import monotonic
 from typing import cast
 
 import pytest
@@ -21,9 +20,10 @@ from hooks.effects import publish
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import gateway_process
 from tests.gateway.planted import MISTAKES
-from tests.gateway.readers import KINDS, PATIENCE_S, Reader
+from tests.gateway.readers import KINDS, Reader
 from tests.gateway.test_api import Api
 from tests.real.ports import free_port_numbers
+from tests.waiting import until_sync
 
 BATCHES = 40
 BATCH = 25
@@ -134,9 +134,7 @@ def test_what_retention_took_is_said_aloud(tmp_path: Path) -> None:
     with running_node(tmp_path) as endpoint, open_client(endpoint) as client:
         written = write(client, "live", b"x", 1_000)
         client.request("retention.cap", [100])
-        deadline = monotonic() + PATIENCE_S
-        while client.event(written[0]) is not None:
-            assert monotonic() < deadline
+        until_sync(lambda: client.event(written[0]) is None)
         with gateway_process(endpoint, f"127.0.0.1:{port}"):
             refused = Api(port)("GET", "/events/stream?pattern=live&after=1")
             assert (refused.status, refused.json["kind"]) == (410, "compacted")
@@ -163,7 +161,7 @@ class Hasty:
 
     async def position(self) -> int:
         self._come.set()
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # sleep: a slow response, which the event overtakes
         return EVENT.revision
 
     def close(self) -> None:

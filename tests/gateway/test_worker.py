@@ -6,31 +6,22 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Callable
 from pathlib import Path
-from time import monotonic, sleep
 from typing import Any
 
 import pytest
 
 from tests.cluster.cli_node import running_node
 from tests.gateway.gateways import running_gateway
-from tests.gateway.test_api import PATIENCE_S, Api
+from tests.gateway.test_api import Api
 from tests.real.processes import ROOT
+from tests.waiting import until_sync
 
 NODE = os.environ.get("TREMULA_NODE") or shutil.which("node")
 WORKER = ROOT / "docs" / "examples" / "worker.mjs"
 pytestmark = pytest.mark.skipif(
     NODE is None, reason="there is no Node.js: install Debian's nodejs, or name it in TREMULA_NODE"
 )
-
-
-def eventually(ask: Callable[[], Any], wanted: Any) -> None:
-    """Wait until an answer is what it should be."""
-    deadline = monotonic() + PATIENCE_S
-    while (found := ask()) != wanted:
-        assert monotonic() < deadline, f"{found} and not {wanted}"
-        sleep(0.05)
 
 
 def test_a_worker_in_node_takes_jobs(tmp_path: Path) -> None:
@@ -58,9 +49,9 @@ def test_a_worker_in_node_takes_jobs(tmp_path: Path) -> None:
         environment = {**os.environ, "TREMULA_API": f"http://127.0.0.1:{port}/api/v1"}
         with subprocess.Popen([NODE, WORKER, "mail"], env=environment) as worker:
             try:
-                eventually(lambda: state(quick), ("completed", 1))
-                eventually(lambda: state(long), ("completed", 1))
-                eventually(lambda: state(wrong), ("dead", 2))
+                until_sync(lambda: state(quick) == ("completed", 1))
+                until_sync(lambda: state(long) == ("completed", 1))
+                until_sync(lambda: state(wrong) == ("dead", 2))
             finally:
                 worker.terminate()
         assert json.loads(api("GET", quick).json["result"]) == {"to": "ann"}

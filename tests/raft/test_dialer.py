@@ -6,7 +6,8 @@ import pytest
 from trio.testing import MockClock
 
 from tests.raft.memory_network import MemoryNetwork
-from tests.raft.test_transport import Node, linked, running, until
+from tests.raft.test_transport import Node, linked, running
+from tests.waiting import until
 
 NO_ADDRESSES = [
     "127.0.0..1:1",

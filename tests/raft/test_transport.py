@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
@@ -20,6 +20,7 @@ from cluster.raft.stock import Message
 from cluster.raft.transport import GREETING_S, HELD_MAX, Transport
 from cluster.security.tls import Subject
 from tests.raft.memory_network import MemoryNetwork, MemorySession
+from tests.waiting import until
 
 PING: Message = {"type": "ping"}
 PONG: Message = {"type": "pong"}
@@ -99,13 +100,6 @@ async def running(*nodes: Node) -> AsyncIterator[trio.Nursery]:
             await node.transport.serve((node.name, 1), nursery)
         yield nursery
         nursery.cancel_scope.cancel()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Let virtual time pass until it holds: there is nothing else to wait for."""
-    with trio.fail_after(60):
-        while not condition():  # noqa: ASYNC110 - on virtual time
-            await trio.sleep(0.01)
 
 
 async def linked(a: Node, b: Node) -> None:

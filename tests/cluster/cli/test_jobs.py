@@ -14,6 +14,7 @@ import pytest
 
 from cluster.client.blocking import open_client
 from tests.cluster.cli_node import Ran, run, running_node
+from tests.waiting import until_sync
 
 ROOT = Path(__file__).parents[3]
 
@@ -154,8 +155,9 @@ def test_a_worker_of_commands(endpoint: str) -> None:
         slow = _submit(endpoint, "work", "send", "hang", "--time-limit", "500ms")
         assert "no end after 500ms" in _on(endpoint, "job", "wait", "work", slow).err
         hanging = _submit(endpoint, "work", "send", "hang")
-        while '"running"' not in _on(endpoint, "job", "show", "work", hanging, "--json").out:
-            pass
+        until_sync(
+            lambda: '"running"' in _on(endpoint, "job", "show", "work", hanging, "--json").out
+        )
         _on(endpoint, "job", "cancel", "work", hanging)
         assert "is cancelled" in _on(endpoint, "job", "wait", "work", hanging).err
         process.send_signal(signal.SIGTERM)

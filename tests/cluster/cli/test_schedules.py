@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.cli_node import Ran, run, running_node
+from tests.waiting import until_sync
 
 
 @pytest.fixture(scope="module")
@@ -32,9 +33,8 @@ def test_a_schedule_of_a_file(tmp_path: Path) -> None:
         refused = _on(address, "schedule", "remove", "tick")
         assert (refused.code, "change it there" in refused.err) == (1, True)
     with running_node(tmp_path, entry.format("tock", "2h")) as address:
-        while len(found := _on(address, *listed).json["schedules"]) > 1:
-            pass
-        (tock,) = found
+        until_sync(lambda: len(_on(address, *listed).json["schedules"]) == 1)
+        (tock,) = _on(address, *listed).json["schedules"]
         assert tock["name"] == "tock"
 
 

@@ -8,7 +8,8 @@ import pytest
 from cluster.config.validate import validate_path
 from hooks.configuration.retired import RETIRED
 from tests.hooks.configuration.test_discovery import HANDLER, HOOK, write
-from tests.hooks.waiting import is_alive, until
+from tests.hooks.process_state import is_alive
+from tests.waiting import until
 
 NODE = '[node]\nname = "a"\ndata_dir = "data"\n'
 PYTHON = (

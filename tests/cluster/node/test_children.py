@@ -14,7 +14,7 @@ import trio
 from cluster.logs import NodeLog
 from cluster.net import descriptors
 from cluster.node.children import Children
-from tests.cluster.waiting import BOUND_S, until
+from tests.waiting import TIMEOUT_S, until
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ async def test_a_process_waits_while_files_are_scarce(limit: int) -> None:
     async def start() -> None:
         printed.append(await _output(children, "echo", "done"))
 
-    with trio.fail_after(BOUND_S):
+    with trio.fail_after(TIMEOUT_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(start)
             await until(lambda: "has to wait" in told.getvalue())

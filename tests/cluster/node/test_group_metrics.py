@@ -8,6 +8,8 @@ from cluster.node.metrics import groups as groupmetrics
 from cluster.node.metrics.groups import OTHERS, collect
 from tests.cluster.client_cluster import client_of, cluster_of
 
+pytestmark = pytest.mark.idle_clock
+
 
 async def test_a_group_is_measured_in_both_modes() -> None:
     """Where it is, what it holds, how old the oldest is."""

@@ -25,7 +25,9 @@ from cluster.requests import REQUESTS, Kind
 from cluster.server.admission import Credentials, Rights
 from tests.cluster.client_cluster import QUICK, Cluster, cluster_of
 from tests.cluster.entries import Driver
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 FREE = {
     "ping", "whoami", "credit", "cancel", "session.open", "session.close", "group.keepalive",

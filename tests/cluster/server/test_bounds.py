@@ -12,7 +12,9 @@ import trio
 from cluster.server import ServerLimits
 from cluster.server.server import LIMIT
 from tests.cluster.served_node import BOOKMARK, ERROR, NO_SESSION, OK, served
-from tests.cluster.waiting import BOUND_S, until
+from tests.waiting import TIMEOUT_S, until
+
+pytestmark = pytest.mark.idle_clock
 
 
 async def test_large_answers_wait_for_their_reader() -> None:
@@ -192,7 +194,7 @@ async def test_an_oversized_request_names_the_limit() -> None:
 )
 async def test_strangers_are_closed_and_counted(first: bytes, counter: str) -> None:
     """Whoever does not greet is told why, closed in bounded time, and shows in a counter."""
-    async with served(ServerLimits(greeting_s=0.05 if not first else BOUND_S)) as port:
+    async with served(ServerLimits(greeting_s=0.05 if not first else TIMEOUT_S)) as port:
         client = await port.connect()
         client.session.send_nowait(first)
         magic, version, _ = await client.receive()
@@ -222,7 +224,7 @@ async def test_draining_answers_what_is_under_way() -> None:
         )
         await until(lambda: port.node.waiting == 1)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(port.server.drain, BOUND_S)
+            nursery.start_soon(port.server.drain, TIMEOUT_S)
             await until(lambda: port.server.stopping)
             client.send([3, "put", ["k", b"w", None, None], NO_SESSION])
             assert (await client.receive())[:2] == [1, BOOKMARK]

@@ -21,6 +21,8 @@ from pubsub.index.event_terms import Recent
 from pubsub.log import Columns
 from tests.cluster.client_cluster import Cluster, client_of, cluster_of, outcome_of
 
+pytestmark = pytest.mark.idle_clock
+
 
 @asynccontextmanager
 async def store(limits: ServerLimits | None = None) -> AsyncIterator[tuple[Cluster, Client]]:

@@ -14,6 +14,8 @@ from cluster.server.replies import Replies
 from cluster.server.streams import SubscriptionStream
 from tests.cluster.served_node import ERROR, OK, served
 
+pytestmark = pytest.mark.idle_clock
+
 
 class Bug(Exception):
     """Of a class that no code expects."""

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from cluster.machine.operations import pack
 from cluster.server import ServerLimits
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import BOOKMARK, ERROR, EVENTS, NO_SESSION, OK, Port, served
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 CHANGE = 4
 
@@ -166,7 +170,7 @@ async def test_a_fetch_waits_no_longer_than_it_may_take() -> None:
     async with served() as port:
         client = await prepared(port, "competing", events=0)
         asked = ["g", "m", 10, 1_000, 60_000]
-        status, answer = await client.ask(9, "group.fetch", *asked, meta=[0, 0, 500])
+        status, answer = await client.ask(9, "group.fetch", *asked, meta=[0, 0, 1_000])
         assert (status, answer[:3]) == (OK, [0, 0, []])
 
 

@@ -15,7 +15,9 @@ from cluster.server import dispatch as server_dispatch
 from tests.cluster.certificates import Authority
 from tests.cluster.fake_node import FakeNode
 from tests.cluster.served_node import ERROR, NO_SESSION, OK, served
-from tests.cluster.waiting import until
+from tests.waiting import until
+
+pytestmark = pytest.mark.idle_clock
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 

@@ -17,7 +17,9 @@ from pubsub.log import Tail
 from pubsub.topics import Pattern
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import BOOKMARK, ERROR, EVENTS, NO_SESSION, OK, Port, served
-from tests.cluster.waiting import BOUND_S, until
+from tests.waiting import TIMEOUT_S, until
+
+pytestmark = pytest.mark.idle_clock
 
 
 async def test_a_subscription_delivers_in_order_and_counts() -> None:
@@ -60,7 +62,7 @@ async def test_credits_bound_what_is_sent() -> None:
 
 
 async def test_a_node_without_a_leader_lets_its_subscribers_go(
-    autojump_clock: trio.testing.MockClock,
+    mock_clock: trio.testing.MockClock,
 ) -> None:
     """They go on elsewhere: a node that was removed would never hear of anything again."""
     async with served() as port:
@@ -68,13 +70,15 @@ async def test_a_node_without_a_leader_lets_its_subscribers_go(
         client.send([1, "subscribe", ["t", "earliest", 10], None])
         assert (await client.receive())[1] == BOOKMARK
         port.node.leader = None
-        began = trio.current_time()
+        await trio.testing.wait_all_tasks_blocked()
+        for is_active in (True, False):
+            mock_clock.jump(LEADERLESS_S / 2)
+            await trio.testing.wait_all_tasks_blocked()
+            assert bool(port.server.streams.active) == is_active
         while (answer := await client.receive())[1] == BOOKMARK:
             pass
         assert answer[:2] == [1, ERROR]
         assert answer[2][1] == "no_leader"
-        assert LEADERLESS_S / 2 <= trio.current_time() - began <= LEADERLESS_S
-        assert not port.server.streams.active
 
 
 async def test_a_subscription_starts_at_a_time() -> None:
@@ -113,7 +117,7 @@ async def test_silence_has_a_longest_length() -> None:
         assert await client.receive() == [1, BOOKMARK, 0]
         assert await client.receive() == [1, BOOKMARK, 0]
         client.send([2, "publish", ["loud", None, b"", None, None], NO_SESSION])
-        with trio.fail_after(BOUND_S):
+        with trio.fail_after(TIMEOUT_S):
             while await client.receive() != [1, BOOKMARK, 1]:
                 pass
 
