@@ -160,6 +160,15 @@ def encode(value: object) -> bytes:
     return bytes(msgpack.packb(value))
 
 
+class EncodedList(list[bytes]):
+    """A result whose items are encoded already, so that the event loop only has to join them."""
+
+    def response(self, request_id: int) -> bytes:
+        packer = msgpack.Packer()
+        head = packer.pack_array_header(3), encode(request_id), encode(OK)
+        return b"".join((*head, packer.pack_array_header(len(self)), *self))
+
+
 def client_greeting(info: dict[str, object]) -> bytes:
     """The first bytes of a client: the magic word, the versions it speaks, facts about it."""
     return encode([MAGIC, list(VERSIONS), info])

@@ -10,7 +10,7 @@ the loop, working.py runs functions.
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 
 import trio
@@ -20,6 +20,7 @@ from cluster.client.requesting import Requesting, Waiting, in_ms, telling, wait_
 from cluster.errors import JobFailed, Malformed
 from cluster.protocol import LINEARIZABLE
 from hooks.effects import Effect, items
+from pubsub.consumer_groups.steps import REQUEST_STEPS_MAX, operation_steps
 
 if TYPE_CHECKING:  # most programs, and most commands, have nothing to do with jobs
     from cluster.client.job_consumer import Jobs
@@ -235,8 +236,7 @@ class Queueing(Requesting):
         waiting, handles = [*jobs], list[JobHandle]()
         if any(name != "job.submit" for name, *_ in waiting):
             raise Malformed("submit_many: effects submit(...) are needed, and no others")
-        for first in range(0, len(waiting), SUBMITTED_TOGETHER_MAX):
-            part = items(waiting[first : first + SUBMITTED_TOGETHER_MAX])
+        for part in _transactions(items(waiting)):
             _, results = await self.request("txn", [[], part, []], **wait)
             handles += [
                 JobHandle(self, str(item[1]), identity, is_new)
@@ -281,6 +281,20 @@ class Queueing(Requesting):
         stop, token = trio.Event(), trio.lowlevel.current_trio_token()
         with job_worker.told_to_stop(lambda: token.run_sync_soon(stop.set)):
             await job_worker.work(self, queue, functions, stop, how)
+
+
+def _transactions(jobs: list[list[object]]) -> Iterator[list[list[object]]]:
+    """Split jobs into transactions that a node accepts. Many options or tags make them shorter."""
+    first, steps = 0, 1
+    for position, (name, *arguments) in enumerate(jobs):
+        more = operation_steps(name, arguments)
+        is_full = position - first == SUBMITTED_TOGETHER_MAX or steps + more > REQUEST_STEPS_MAX
+        if is_full and position > first:
+            yield jobs[first:position]
+            first, steps = position, 1
+        steps += more
+    if jobs:
+        yield jobs[first:]
 
 
 def _value(result: object) -> Any:

@@ -36,6 +36,7 @@ from cluster.protocol import (
     OK,
     RESULTS,
     SERIES,
+    EncodedList,
     Meta,
     ProtocolViolation,
     Reader,
@@ -194,7 +195,10 @@ class Connection:
         if not answers:
             self._server.unflushed.append(self)
         try:
-            answers.append(pack((request_id, status, result)))
+            if type(result) is EncodedList:
+                answers.append(result.response(request_id))
+            else:
+                answers.append(pack((request_id, status, result)))
         except Exception as raised:
             fault = self._server.contain(name or "a response", raised)
             answers.append(pack((request_id, ERROR, fault.to_wire())))

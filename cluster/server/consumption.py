@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import apsw
 
 from cluster.errors import Rejected, TremulaError
-from cluster.protocol import BOOKMARK, CHANGE, EVENTS
+from cluster.protocol import BOOKMARK, CHANGE, EVENTS, EncodedList, encode
 from cluster.server.caller import Caller
 from cluster.server.listings import no_group, rows
 from cluster.server.node import ServedNode
@@ -110,11 +110,11 @@ def describe(server: Server, group: str) -> dict[str, Any]:
 def list_groups(
     server: Server, after: str | None, limit: int | None, connection: apsw.Connection
 ) -> object:
-    """`group.list`: a page of the groups, by name. Their floors and members take longer than a
-    heartbeat, if they are a thousand."""
+    """`group.list`: a page of the groups, by name. Reading and encoding a thousand groups takes
+    longer than a heartbeat, so both happen in a thread."""
     names = [name for name in groups.names(connection) if name > (after or "")]
     described = [groups.describe(connection, name) for name in names[: rows(limit)]]
-    return with_lag(connection, server.node.open_index, described)
+    return EncodedList(map(encode, with_lag(connection, server.node.open_index, described)))
 
 
 def _begin(

@@ -9,7 +9,7 @@ import pytest
 from cluster.cli.bulk import write_all
 from cluster.errors import LimitExceeded
 from cluster.server import cost
-from hooks.effects import delete
+from hooks.effects import delete, submit
 from pubsub.consumer_groups.lease import LeasedEvents
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.served_node import ERROR, served
@@ -73,6 +73,14 @@ def test_a_consumer_splits_its_results_and_errors(verdict: str, argument: Any) -
     assert sum(map(len, batches)) == 1_000
     for items in batches:
         cost.check_counts("group.settle", ["g", "m", items, []], 1_000)
+
+
+async def test_submit_many_splits_jobs_with_many_options() -> None:
+    """Five hundred of these jobs exceed the steps of one request."""
+    tags = [*"abcdefghijklmnop"]
+    jobs = [submit("q", "n", tags=tags, unique_key=f"{n}", if_exists="replace") for n in range(500)]
+    async with cluster_of(1) as cluster, client_of(cluster) as client:
+        assert len({job.id for job in await client.submit_many(jobs)}) == len(jobs)
 
 
 async def test_a_batch_may_not_replace_too_many_stored_bytes(
