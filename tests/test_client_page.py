@@ -38,6 +38,7 @@ def test_the_programs_run(tmp_path: Path) -> None:
     assert "orders.created order-1 {'id': 1}" in output
 
 
+@pytest.mark.slow
 def test_the_programs_pass_mypy_strict(tmp_path: Path) -> None:
     """They are checked against the installed distribution, like a user's programs."""
     if sys.prefix == sys.base_prefix:

@@ -10,6 +10,7 @@ from cluster.protocol import ERROR
 from tests.fuzz.session import CALLERS, Report, open_session, run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1], ids=["without veto rules", "with veto rules"])
 async def test_no_request_crashes_a_node_or_changes_it_when_refused(
     tmp_path: Path, seed: int

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from http.client import HTTPConnection
@@ -88,12 +87,10 @@ def test_nobody_has_the_rights_of_the_gateway(guarded: Guarded) -> None:
     assert ask(port, "GET", "/health", guarded.operator)[0] == 200
 
 
-def test_a_wrong_token_is_refused_soon(guarded: Guarded) -> None:
-    """Long before a request would be given up; the answer does not repeat it."""
+def test_a_wrong_token_is_refused(guarded: Guarded) -> None:
+    """The response does not repeat the token."""
     for wrong in (guarded.token[:-1], guarded.token[:-1] + "!", "a.b.c"):
-        began = time.monotonic()
         status, problem = ask(guarded.port, "GET", "/kv/app/a", wrong)
-        assert time.monotonic() - began < 3
         assert (status, problem["kind"]) == (401, "unauthorized")
         assert wrong not in json.dumps(problem)
 

@@ -86,6 +86,7 @@ def test_what_makes_no_sense_is_refused_before_it_listens(
     assert (ran.code, word in " ".join(ran.err.split())) == (Exit.USAGE, True), ran.err
 
 
+@pytest.mark.slow
 def test_others_need_a_token_whatever_the_cluster_allows(node: str) -> None:
     """The pages and the probes are for all; names have to be told, addresses not."""
     (port,) = free_port_numbers(1)
@@ -119,6 +120,7 @@ def test_it_speaks_tls_with_its_own_certificate(node: str, tmp_path: Path) -> No
             assert silent.recv(1) == b""
 
 
+@pytest.mark.slow
 def test_it_shows_a_renewed_certificate(node: str, tmp_path: Path) -> None:
     """To whoever comes next; half of one changes nothing, and who is there already stays."""
     now = datetime.now(UTC)
@@ -169,6 +171,7 @@ def test_pages_of_a_named_site_may_ask(small: int) -> None:
     assert ask(small, f"{PREFIX}/nosuch", "OPTIONS").status == 404
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/events?wait=20&after=999999", "/events/stream"])
 def test_a_caller_has_so_much_under_way(small: int, path: str) -> None:
     """Whoever comes with more is told to come again; what ends makes room."""
@@ -189,6 +192,7 @@ def wait_for_status(port: int, path: str, status: int) -> None:
     until_sync(lambda: ask(port, path, "HEAD").status == status)
 
 
+@pytest.mark.slow
 def test_heads_and_bodies_are_bounded_in_size_and_time(small: int) -> None:
     """Each with the status that says which."""
     path = f"{PREFIX}/kv/big"
@@ -232,6 +236,7 @@ def test_a_proxy_is_believed_only_if_it_is_named(node: str, proxy: str, statuses
         assert {each.status for each in told} == statuses
 
 
+@pytest.mark.slow
 def test_a_stop_says_that_it_is_one(node: str) -> None:
     """Browsers come back after 1012; a stream says when."""
     (port,) = free_port_numbers(1)

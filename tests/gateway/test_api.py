@@ -175,6 +175,7 @@ def test_a_request_is_answered(api: Api) -> None:
     assert again.json == found.json
 
 
+@pytest.mark.slow
 def test_a_request_that_nobody_answers(api: Api) -> None:
     """202 while somebody may, and null afterwards."""
     asked = api("POST", "/requests/prices.get?timeout_ms=1500", b"")

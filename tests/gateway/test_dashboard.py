@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 from trio.to_thread import run_sync as in_thread
 
 from tests.gateway.browser import Page
@@ -174,6 +175,7 @@ SCREENS: tuple[Callable[[Dashboard], None], ...] = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_the_reference_is_read_offline(browser: Page) -> None:
     """Without a cluster, in any width, light and dark, by keyboard and by screen readers."""
     (port,) = free_port_numbers(1)
@@ -191,6 +193,7 @@ def test_the_reference_is_read_offline(browser: Page) -> None:
         assert (browser.complaints, browser.refusals) == ([], [])
 
 
+@pytest.mark.slow
 async def test_every_screen_works_and_survives_the_leader(tmp_path: Path, browser: Page) -> None:
     """No error, no violation of the policy, no control without a name; text stays text."""
     async with RealCluster(tmp_path / "nodes", settings=HANDLERS) as cluster:

@@ -35,6 +35,7 @@ def test_every_route_has_an_example() -> None:
         assert f"$api{head}" in route.example, route
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl: install Debian's")
 async def test_every_route_works_before_and_after_the_leader_dies(tmp_path: Path) -> None:
     """Nobody waits for the election: the first requests after the kill meet a cluster without a

@@ -196,6 +196,7 @@ def fuzz_socket(live: Live, mutator: Mutator, authorization: str) -> None:
                 assert len(message) > 64 * 1024, message[:300]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_hostile_requests_are_refused_without_harm(tmp_path: Path, seed: int) -> None:
     """The routes come from the route table, so a new one is covered without a change here."""

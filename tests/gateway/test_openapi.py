@@ -84,6 +84,7 @@ def test_the_description_is_valid() -> None:
     assert len(operations) == len(set(operations)) == len(ROUTES)
 
 
+@pytest.mark.slow
 def test_the_description_is_true(api: Api, token: str) -> None:
     """Whatever it allows and forbids is asked for: no mistake of the server, no status, type or
     field that it does not know, and nothing accepted that it forbids."""

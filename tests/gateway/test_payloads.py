@@ -66,6 +66,7 @@ def test_raw_bodies_are_unchanged(live: Live, value: bytes) -> None:
             assert next(event for _, event in messages if event) == events[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("member", "value"), MEMBERS, ids=range(len(MEMBERS)))
 def test_payloads_in_json_are_unchanged(live: Live, member: bytes, value: bytes) -> None:
     """In transactions, jobs, results, effects, dead letters and schedules."""

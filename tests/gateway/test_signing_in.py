@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.gateway.dashboard import Guarded
 
 
@@ -32,6 +34,7 @@ def test_a_token_is_asked_for_and_kept_by_the_tab_alone(guarded: Guarded) -> Non
     assert page.evaluate(kept) == " "
 
 
+@pytest.mark.slow
 def test_few_grants_show_what_they_allow(guarded: Guarded) -> None:
     """What is missing is named where it matters, and other grants count at once."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page
@@ -62,6 +65,7 @@ def test_few_grants_show_what_they_allow(guarded: Guarded) -> None:
     assert all("403" in each for each in page.refusals[1:]), page.refusals
 
 
+@pytest.mark.slow
 def test_each_role_is_asked_for_nothing_that_it_lacks(guarded: Guarded) -> None:
     """Every screen shows something, and the nodes refuse nothing."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page
@@ -86,6 +90,7 @@ def test_each_role_is_asked_for_nothing_that_it_lacks(guarded: Guarded) -> None:
         page.wait_for("You are signed out.")
 
 
+@pytest.mark.slow
 def test_a_revoked_token_leads_back_to_the_form(guarded: Guarded) -> None:
     """With a sentence, and from there on to where one was."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page

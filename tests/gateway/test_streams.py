@@ -86,12 +86,14 @@ def check_nothing_is_lost(node: str, client: Client, kind: str, mistake: str | N
     assert reader.seen == written, "not each event once"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_nothing_is_lost(node: str, client: Client, kind: str) -> None:
     """Over many connections and a restart of the gateway."""
     check_nothing_is_lost(node, client, kind, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_lost_event_would_be_noticed(node: str, client: Client, mistake: str) -> None:
     """The check above fails before a gateway that loses one."""
@@ -99,6 +101,7 @@ def test_a_lost_event_would_be_noticed(node: str, client: Client, mistake: str) 
         check_nothing_is_lost(node, client, "sse", mistake)
 
 
+@pytest.mark.slow
 def test_whoever_does_not_read_lags_and_costs_little(node: str, client: Client) -> None:
     """He gets everything later. Meanwhile the gateway holds a few events for him, and others are
     not kept waiting."""

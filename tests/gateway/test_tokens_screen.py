@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.gateway.dashboard import Dashboard, Guarded
 
 
+@pytest.mark.slow
 def test_the_page_goes_on_with_the_first_token(dashboard: Dashboard) -> None:
     """From then on nobody is let in without one, and the secret is shown all the same."""
     page = dashboard.page
@@ -22,6 +25,7 @@ def test_the_page_goes_on_with_the_first_token(dashboard: Dashboard) -> None:
     assert page.refusals == []
 
 
+@pytest.mark.slow
 def test_tokens_are_made_changed_and_revoked(guarded: Guarded) -> None:
     """Each action says what will be, and a secret is shown once."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page
@@ -72,6 +76,7 @@ def test_tokens_are_made_changed_and_revoked(guarded: Guarded) -> None:
     assert page.refusals[1:] == []
 
 
+@pytest.mark.slow
 def test_a_role_is_defined_and_removed(guarded: Guarded) -> None:
     """What is wrong with a grant is said before anything happens."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page
@@ -99,6 +104,7 @@ def test_a_role_is_defined_and_removed(guarded: Guarded) -> None:
     page.wait_for("The role support is removed.")
 
 
+@pytest.mark.slow
 def test_the_audit_says_who_did_what(guarded: Guarded) -> None:
     """The newest first, as it happens, and by who and what."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page

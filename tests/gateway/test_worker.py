@@ -24,6 +24,7 @@ pytestmark = pytest.mark.skipif(
 )
 
 
+@pytest.mark.slow
 def test_a_worker_in_node_takes_jobs(tmp_path: Path) -> None:
     """It acks with a result and an effect, keeps a job for longer than its lease, and hands back
     what fails, which is tried again and then dead."""

@@ -81,6 +81,7 @@ def flipped(data: bytes, position: int, mask: int) -> bytes:
     return data[:position] + bytes([data[position] ^ mask]) + data[position + 1 :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("used_before", [False, True])
 @pytest.mark.parametrize("sizes", [MIXED, SINGLE, WIDE], ids=["mixed", "single", "wide"])
 def test_a_flip_before_the_last_transaction_is_noticed(
@@ -132,6 +133,7 @@ def test_the_straddling_frame_is_met(tmp_path: Path, sizes: list[int]) -> None:
     assert found[-2][-1] == STRADDLING
 
 
+@pytest.mark.slow
 def test_a_torn_last_transaction_is_accepted(tmp_path: Path) -> None:
     """Whatever sectors of it are missing, new file or used one: all before it is there. What was
     torn is gone for good, so that the next transaction can be torn as well."""

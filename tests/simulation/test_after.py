@@ -10,6 +10,7 @@ from tests.simulation import after_hooks
 ORDERS = [f"order-{number}" for number in range(10)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_handler_finds_the_effects_of_the_one_before(seed: int, nodes: int) -> None:

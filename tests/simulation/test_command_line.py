@@ -53,6 +53,7 @@ def test_only_some_of_the_faults_are_played(simulation: Simulation) -> None:
     assert everything.stdout.splitlines()[-1] != nothing.stdout.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_fresh_seeds_for_some_time() -> None:
     """The first one is told, so that the sweep can be repeated; in processes of its own."""
     swept = subprocess.run(

@@ -44,6 +44,7 @@ def hunt(name: str) -> str | None:
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WORLDS)
 def test_a_planted_bug_is_caught(name: str) -> None:
     """Within a bounded number of seeds."""

@@ -56,6 +56,7 @@ def measure(seed: int) -> tuple[float, float]:
     return max(healed), max(replaced, default=0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_writes_are_back_soon_after_any_healing(seed: int) -> None:
     """However long which links were silent, and also when the leader is lost right afterwards."""

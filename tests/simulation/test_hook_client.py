@@ -10,6 +10,7 @@ from tests.simulation import client_hooks
 ORDERS = [f"order-{number}" for number in range(5)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_an_async_handler_reaches_its_simulated_node(seed: int) -> None:
     """Under faults too, and each write names its event as the cause; a sync handler is told why it

@@ -13,6 +13,7 @@ from tests.simulation import job_hooks
 ORDERS = [f"order-{number}" for number in range(8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_each_event_is_exactly_one_job(seed: int) -> None:
     """Whoever leads, dies or is cut off meanwhile; and the handler sees the event itself."""
@@ -59,6 +60,7 @@ def test_a_handler_does_the_jobs_of_a_queue(seed: int) -> None:
     SimulatedCluster(seed).run(scenario, hooks=[job_hooks])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_a_node_that_is_cut_off_stops_its_job_before_another_begins(seed: int) -> None:
     """It cannot know who has the job next, only that it may be somebody else."""
@@ -80,6 +82,7 @@ def test_a_node_that_is_cut_off_stops_its_job_before_another_begins(seed: int) -
     SimulatedCluster(seed).run(scenario, hooks=[job_hooks])
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_hands_its_job_back() -> None:
     """What takes longer than the drain begins anew elsewhere, and the attempt does not count."""
 

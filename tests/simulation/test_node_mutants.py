@@ -40,6 +40,7 @@ def hunt(name: str) -> str | None:
         return next((each for each in complaints if re.search(mutant.by, each)), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BY_NAME)
 def test_a_planted_bug_is_caught(name: str) -> None:
     """Within a bounded number of seeds."""

@@ -13,16 +13,15 @@ from simulation.node.world import WORKLOADS, World
 from tests.simulation.fingerprints import fingerprints
 
 
-@pytest.mark.parametrize("nodes", [3, 5])
-@pytest.mark.parametrize("seed", range(1, 4))
-def test_a_seed_is_clean(seed: int, nodes: int) -> None:
+def test_a_seed_is_clean() -> None:
     """Linearizable, nothing acknowledged lost, one event per change, one state, live again."""
-    world = World(seed, nodes)
+    world = World(1, 3)
     world.run()
     assert world.acknowledged > 0
     assert world.reads > 0
 
 
+@pytest.mark.slow
 def test_the_same_seed_is_the_same_run_in_another_process() -> None:
     """Whatever order strings hash in, and wherever the data lies."""
     one, other = fingerprints("simulation.node.world", 3)

@@ -58,6 +58,7 @@ QUIET: dict[str, object] = {"deliver": nothing, "call": nothing}
 # --- the worked example ---
 
 
+@pytest.mark.slow
 def test_the_example_is_found_and_replays_from_the_printed_line() -> None:
     """The bug shows within the default seeds; the printed line gives the same run in a process
     whose strings hash differently."""
@@ -75,6 +76,7 @@ def test_the_example_is_found_and_replays_from_the_printed_line() -> None:
     assert "1 failed" in again
 
 
+@pytest.mark.slow
 def test_the_fixed_example_passes_under_seeds_that_break_the_other() -> None:
     """The idempotency key is what makes the difference."""
     code, said = run_pytest(EXAMPLES, f"test_payments.py::{FIXED}", "--tremula-seeds", "3:9")
@@ -94,6 +96,7 @@ def _told(said: str) -> list[str]:
 # --- what users get wrong ---
 
 
+@pytest.mark.slow
 def test_bad_options_are_named(tmp_path: Path) -> None:
     """What is no seed is a usage error that says what is expected."""
     code, said = run_pytest(tmp_path, "--tremula-seeds", "many")
@@ -104,6 +107,7 @@ def test_bad_options_are_named(tmp_path: Path) -> None:
     assert "a seed is a whole number from 0 on" in said
 
 
+@pytest.mark.slow
 def test_folders_of_the_user_may_have_the_names_of_our_packages(tmp_path: Path) -> None:
     """The plugin is loaded in every run of pytest, so it may hide no `simulation` of the user's;
     and the hooks that are tested may lie in a package `hooks`."""
@@ -157,6 +161,7 @@ def test_other_parameters_stay_in_the_replay_line(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_seeds_are_spread_over_workers(tmp_path: Path) -> None:
     """With pytest-xdist too each seed is a test, and a failure tells how to replay it."""
     (tmp_path / "test_it.py").write_text(
@@ -292,6 +297,7 @@ def test_modules_that_hooks_import_can_be_loaded_anew_with_them(
     assert sys.modules["shop.cache"] is cache
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["deliver", "call"])
 def test_a_node_dies_between_the_effect_and_its_knowledge_of_it(name: str) -> None:
     """The same for functions and async functions: it happened, and happens again."""

@@ -102,6 +102,7 @@ def test_a_clock_that_was_behind_is_not_jumped_over() -> None:
     Scripted(script, "ttl").run()
 
 
+@pytest.mark.slow
 def test_a_minute_without_a_leader_expires_nothing_early() -> None:
     """Nobody hears anybody, one clock is an hour late and jumps meanwhile, and all are restarted
     at the end of it. The TTL workload holds every expiry against the time that passed."""
@@ -126,6 +127,7 @@ def test_a_minute_without_a_leader_expires_nothing_early() -> None:
     Scripted(script, "ttl", skew_ms=-3_600_000).run()
 
 
+@pytest.mark.slow
 def test_a_leader_whose_clock_runs_twice_as_fast_expires_nothing_early() -> None:
     """The others outvote it, also while it leads; then it is an hour ahead and back again."""
 
@@ -240,6 +242,7 @@ def test_no_request_keeps_the_nodes_from_everything_else() -> None:
     Scripted(ask_for_much).run()
 
 
+@pytest.mark.slow
 def test_the_simulated_clock_counts_what_a_request_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the bound on rows the same run fails, and says which entry took so long."""
     monkeypatch.setattr(transactions, "TXN_ROWS_MAX", INTEGER_MAX)

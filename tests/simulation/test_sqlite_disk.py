@@ -129,6 +129,7 @@ def test_committed_entries_survive_a_power_loss_and_others_do_not(tmp_path: Path
         log.close()
 
 
+@pytest.mark.slow
 def test_a_log_reopens_whole_after_any_crash(tmp_path: Path) -> None:
     """Whatever call the power loss struck at, every committed entry is there."""
     lost_some = 0

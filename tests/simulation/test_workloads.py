@@ -46,6 +46,7 @@ def run(patch: Patch, name: str, seed: int) -> World:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_a_seed_is_clean(name: str, seed: int, monkeypatch: Patch) -> None:
@@ -97,6 +98,7 @@ def batches_are_told_elsewhere(patch: Patch) -> None:
     patch.setitem(OPERATIONS, "publish_batch", operation._replace(function=tell))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "plant"),
     [

@@ -35,6 +35,7 @@ def found(endpoint: str, *options: str) -> list[str]:
     return [json.loads(line).get("subject", "") for line in ran.out.splitlines()]
 
 
+@pytest.mark.slow
 def test_events_are_found_by_what_they_have(endpoint: str) -> None:
     """By key, topic, correlation; the newest first unless asked otherwise."""
     assert found(endpoint, "--key", "order-7") == ["order-7"]

@@ -321,6 +321,7 @@ def test_a_handler_gets_a_range_again(endpoint: str) -> None:
         assert client.hooks.history("note_order", 1)["attempts"][0]["revision"] == fact
 
 
+@pytest.mark.slow
 def test_a_range_that_retention_took_is_not_handed_out_in_silence(endpoint: str) -> None:
     """Wholly gone is an error, partly gone a note; who asks for what there is gets that."""
     revisions = [

@@ -257,6 +257,7 @@ def test_bench_of_jobs_completes_all_of_them(endpoint: str) -> None:
         assert client.queues() == []
 
 
+@pytest.mark.slow
 def test_bench_of_hooks_says_what_its_nodes_lack(endpoint: str) -> None:
     """Without the handler nothing is published, and the way to get one is named."""
     refused = _on(endpoint, "bench", "hooks")
@@ -266,6 +267,7 @@ def test_bench_of_hooks_says_what_its_nodes_lack(endpoint: str) -> None:
     assert _on(endpoint, "bench", "hook").code == 2
 
 
+@pytest.mark.slow
 def test_bench_of_hooks_measures_both_ways(tmp_path: Path) -> None:
     """With the file that the hint names, every event is handled and every mark comes back."""
     configuration = Path(__file__).parents[3] / "configs" / "bench-hooks.toml"

@@ -149,6 +149,7 @@ def test_stored_control_characters_are_shown_escaped(endpoint: str) -> None:
     assert json.loads(shown("kv", "get", EVIL, "--json"))["value"] == EVIL
 
 
+@pytest.mark.slow
 def test_no_command_repeats_control_characters_of_its_arguments(endpoint: str) -> None:
     """That includes the messages of the argument parser."""
     for name, command in every_command().items():

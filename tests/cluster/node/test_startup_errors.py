@@ -62,6 +62,7 @@ def _no_certificate(folder: Path, address: str) -> tuple[str, str]:
     return text, f"node.toml:11: tls.ca: {folder}/ca.crt: cannot be read"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [_taken, _no_folder, _no_certificate])
 def test_a_start_that_cannot_work_says_so_in_one_sentence(
     case: Callable[[Path, str], tuple[str, str]], tmp_path: Path, taken: str

@@ -153,6 +153,7 @@ async def test_who_rests_is_read_nothing_for() -> None:
         assert (request_id, number, [event[1] for event in events]) == (8, 1, ["t.7"])
 
 
+@pytest.mark.slow
 async def test_readers_get_what_they_want_however_they_rest() -> None:
     """Many, with few credits each, while events come one by one and in heaps."""
     random = Random(19)
@@ -192,6 +193,7 @@ async def test_readers_get_what_they_want_however_they_rest() -> None:
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_slow_reader_stops_nobody() -> None:
     """Who does not take its events gets them later, at its own pace; others go on meanwhile."""
     limits = ServerLimits(unsent_bytes_max=100_000)

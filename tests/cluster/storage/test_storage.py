@@ -206,6 +206,7 @@ async def test_a_checkpoint_says_how_far_the_log_may_be_cut(
     found.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [b"v", b"v" * (UNCOMMITTED_BYTES_MAX // 8)])
 async def test_what_is_applied_is_written_a_bounded_amount_later(
     tmp_path: Path, homes: Callable[..., Home], value: bytes
