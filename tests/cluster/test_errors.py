@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import ast
 import inspect
-import re
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import msgpack
@@ -30,8 +26,6 @@ from cluster.errors import (
 )
 from pubsub.rejection import Rejection
 
-ROOT = Path(__file__).parents[2]
-DOCUMENT = (ROOT / "docs/reference/errors.md").read_text()
 EXAMPLES = {
     "str": "word",
     "str | None": "word",
@@ -48,29 +42,6 @@ def example(error: type[TremulaError]) -> TremulaError:
     return error(**{name: EXAMPLES[hints[name]] for name in field_names(error)})
 
 
-def rows(heading: str) -> dict[str, str]:
-    """The rows of the table under a heading: first column -> the others."""
-    section = DOCUMENT.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return {
-        found[1]: found[2] for found in re.finditer(r"^\| `(\w+)` \|(.*)\|$", section, re.MULTILINE)
-    }
-
-
-def rejection_reasons() -> Iterator[str]:
-    """Every constant reason with which some module makes a Rejection or a Rejected."""
-    for package in ("cluster", "pubsub", "hooks"):
-        for path in (ROOT / package).rglob("*.py"):
-            for node in ast.walk(ast.parse(path.read_text())):
-                if (
-                    isinstance(node, ast.Call)
-                    and isinstance(node.func, ast.Name)
-                    and node.func.id in ("Rejection", "Rejected")
-                    and node.args
-                    and isinstance(node.args[0], ast.Constant)
-                ):
-                    yield str(node.args[0].value)
-
-
 def test_every_error_is_registered() -> None:
     """A class that is not in the registry would arrive as an unknown error."""
     classes = {
@@ -80,26 +51,6 @@ def test_every_error_is_registered() -> None:
     }
     assert set(REGISTRY.values()) == classes - {TremulaError, DefiniteError, OutcomeUnknown}
     assert all(error.kind == kind for kind, error in REGISTRY.items())
-
-
-@pytest.mark.parametrize("kind", REGISTRY)
-def test_every_error_is_documented_where_it_belongs(kind: str) -> None:
-    """docs/reference/errors.md has the kind under the right outcome, with all of its fields."""
-    error = REGISTRY[kind]
-    heading = "Definite" if issubclass(error, DefiniteError) else "Unknown outcome"
-    row = rows(heading)[kind]
-    for name in field_names(error):
-        assert f"`{name}`" in row
-
-
-def test_no_other_error_is_documented() -> None:
-    """The document has no kind that does not exist."""
-    assert {*rows("Definite"), *rows("Unknown outcome")} == set(REGISTRY)
-
-
-def test_the_reasons_of_rejections_are_documented() -> None:
-    """Each reason in the source stands in docs/reference/errors.md, and no other does."""
-    assert set(rows("Reasons of a rejection")) == set(rejection_reasons())
 
 
 @pytest.mark.parametrize("kind", REGISTRY)

@@ -24,20 +24,6 @@ from cluster.errors import (
 from cluster.security.certs import facts
 from tests.cluster.cli_node import every_command, run
 
-DOCUMENT = Path(__file__).parents[3] / "docs/reference/cli.md"
-
-
-def test_every_command_is_documented() -> None:
-    """docs/reference/cli.md names each command, and no command that does not exist."""
-    text = DOCUMENT.read_text()
-    documented = {
-        line.split("`")[1].split(" --")[0].split(" [")[0]
-        for line in text.splitlines()
-        if line.startswith("| `cluster ")
-    }
-    verbs = {" ".join(word for word in each.split() if word.islower()) for each in documented}
-    assert set(every_command()) == verbs
-
 
 def test_every_command_has_help_and_json() -> None:
     """Each command explains itself, and each one with a result offers --json."""

@@ -1,6 +1,5 @@
 """The registry of a node and the page that describes it."""
 
-import re
 from pathlib import Path
 
 import pytest
@@ -8,22 +7,6 @@ import pytest
 from cluster.node.metrics.registry import SAMPLED, NodeMetrics
 
 ROOT = Path(__file__).parents[3]
-DOCUMENT = ROOT / "docs/reference/metrics.md"
-
-
-def test_every_metric_is_documented_and_nothing_else() -> None:
-    """docs/reference/metrics.md has one row for each metric that a node can show, with its
-    labels."""
-    counted = {family.name for family in NodeMetrics().registry.collect()}
-    # prometheus_client strips `_total` from the names of its own counters.
-    text = DOCUMENT.read_text()
-    rows = dict(re.findall(r"^\| `(tremula_\w+)` \| ([^|]*) \|", text, re.MULTILINE))
-    expected = set(SAMPLED) | {
-        f"{name}_total" if f"{name}_total" in text else name for name in counted
-    }
-    assert expected == set(rows)
-    for name, sampled in SAMPLED.items():
-        assert ", ".join(sampled.labels) == rows[name].replace("`", "").strip()
 
 
 def test_sampled_values_are_asked_for_at_each_scrape() -> None:

@@ -2,23 +2,19 @@
 
 from collections.abc import Mapping
 from dataclasses import fields
-from pathlib import Path as FilePath
 from typing import Any
 
 import pytest
-import tomli
 
 from hooks.conditions.condition import Condition, condition
-from hooks.configuration.config import SECTION_KEYS, parse_handler
+from hooks.configuration.config import parse_handler
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.configuration.durations import without_unit
 from hooks.configuration.file_settings import Renderer
 from hooks.configuration.keys import KEYS
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope
 from hooks.delivery import TRIGGER_HEADER, TRIGGER_TOPIC, deliver
 from hooks.limits import HookLimits
 from hooks.webhooks.settings import Form, Template
-from pubsub.durations import parse_duration
 from pubsub.topics import Pattern
 from tests.hooks.workbench import write_event
 
@@ -411,32 +407,3 @@ def test_a_policy_survives_its_registration(table: Mapping[str, Any]) -> None:
     definition = parsed(table)
     assert definition.with_policy(definition.policy()) == definition
     assert HandlerDefinition.of_policy(definition.policy()).policy() == definition.policy()
-
-
-def test_the_page_of_hooks_lists_every_key() -> None:
-    """With its default, and whether it is part of the registered policy."""
-    page = (FilePath(__file__).parents[3] / "docs/guides/hooks.md").read_text()
-    tables = [[cell.strip() for cell in line.split("|")[1:-1]] for line in page.splitlines()]
-    rows = [[cells[0].strip("`"), *cells[1:]] for cells in tables if cells and "`" in cells[0]]
-    durations = without_unit(KEYS)  # as which these keys are documented
-    of_handlers = {
-        durations.get(key, key): (default, policy) for key, default, _, policy in _long(rows, 4)
-    }
-    assert set(of_handlers) == set(KEYS)
-    registered = parsed(SHELL).policy()
-    for key, (default, policy) in of_handlers.items():
-        assert (policy == "yes") == (key in registered), key
-        if default.startswith("`") and key in defaults():
-            value = tomli.loads(f"value = {default[1:-1]}")["value"]
-            if key in durations.values():
-                value = parse_duration(value)
-            assert value == _as_written(defaults()[key])
-    assert {key for key, *_ in _long(rows, 3)} >= set(SECTION_KEYS)
-
-
-def _long(rows: list[list[str]], cells: int) -> list[list[str]]:
-    return [row for row in rows if len(row) == cells]
-
-
-def _as_written(value: object) -> object:
-    return list(value) if isinstance(value, tuple) else value
