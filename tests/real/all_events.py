@@ -3,8 +3,8 @@
     async with Story.told(folder) as story:
         await story.everything()
 
-What happened is read out of the log, what handlers made of it out of their deeds (`deeds.py`), and
-of rendered files out of the history of the nodes.
+What happened is read out of the log, what handlers made of it out of their deeds
+(`recording_handler.py`), and of rendered files out of the history of the nodes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.waiting import until
 
 Facts = Mapping[str, Any]
 
-COMMAND_FILE: Final = Path(__file__).with_name("deed_command.py")
+COMMAND_FILE: Final = Path(__file__).with_name("recording_command.py")
 COMMAND: Final = (
     r"""printf '%s %s %s %s\n' "$TREMULA_HOOK_REVISION" "$TREMULA_HOOK_TOPIC" """
     r""""${TREMULA_HOOK_TRIGGERED:--}" "$NODE" >> "$DEEDS/$TREMULA_HOOK_HANDLER" """

@@ -1,4 +1,4 @@
-"""Handlers that do every kind of harm, for the tests of containment on real nodes."""
+"""Harmful handlers for the containment tests on real nodes."""
 
 import ctypes
 import os
@@ -17,27 +17,27 @@ from hooks.registry import HookContext, hook
 
 F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_MS = 3_000
-"""Of a handler that has to meet it."""
+"""For handlers that are meant to time out."""
 PATIENT_MS = 30_000
-"""Of all others, however busy the machine is."""
+"""For all other handlers; long enough for a busy machine."""
 GIANT_BYTES = 100 * 1024 * 1024
 
 
 def once(topic: str, timeout_ms: int = PATIENT_MS) -> Callable[[F], F]:
-    """A handler that has one attempt."""
+    """Declare a handler without retries."""
     return hook(topic, start="earliest", timeout_ms=timeout_ms, retry_count=0)
 
 
 @hook("harm.good", start="earliest")
 async def good(context: HookContext) -> list[Effect]:
-    """Must not suffer from the others."""
+    """Write a key. The harmful handlers must not affect this one."""
     await trio.lowlevel.checkpoint()
     return [effects.put(f"good/{context.key}", b"done")]
 
 
 @hook("harm.client", start="earliest")
 async def writes(context: HookContext) -> None:
-    """Writes and reads through its client."""
+    """Write and read through the client."""
     revision = await context.client.put(f"client/{context.key}", b"async")
     entry = await context.client.get(f"client/{context.key}")
     assert entry.mod_revision == revision
@@ -45,19 +45,19 @@ async def writes(context: HookContext) -> None:
 
 @hook("harm.client", start="earliest")
 def writes_sync(context: HookContext) -> None:
-    """The same in a thread."""
+    """Write through the client from a thread."""
     context.client.put(f"client-sync/{context.key}", b"sync")
 
 
 @hook("harm.feeds", start="earliest", retry_count=0)
 async def feeds_itself(context: HookContext) -> None:
-    """Publishes what it handles, through its client."""
+    """Publish the handler's own topic through the client."""
     await context.client.publish("harm.feeds", b"", key=context.key)
 
 
 @once("harm.prints")
 def prints(context: HookContext) -> None:
-    """Prints 100 MB, in one line and in many."""
+    """Print 100 MB, half as one line and half as many lines."""
     print("x" * (GIANT_BYTES // 2))
     for _ in range(GIANT_BYTES // 2 // 1024):
         sys.stderr.write("y" * 1023 + "\n")
@@ -65,48 +65,45 @@ def prints(context: HookContext) -> None:
 
 @once("harm.aborts")
 def aborts(context: HookContext) -> None:
-    """Ends its interpreter."""
     os.abort()
 
 
 @once("harm.segfaults")
 async def segfaults(context: HookContext) -> None:
-    """Reads where nothing is."""
     ctypes.string_at(0)
 
 
 @once("harm.exits")
 def exits(context: HookContext) -> None:
-    """Leaves without a word."""
     os._exit(0)
 
 
 @once("harm.blocks", TIMEOUT_MS)
 async def blocks(context: HookContext) -> None:
-    """Blocks its loop, and TERM would not help."""
+    """Block the event loop, so that SIGTERM has no effect."""
     time.sleep(600)  # noqa: ASYNC251 - that is the point
 
 
 @once("harm.object")
 def returns_an_object(context: HookContext) -> object:
-    """Not effects."""
+    """Return something other than effects."""
     return object()
 
 
 @once("harm.huge")
 def returns_huge_effects(context: HookContext) -> list[Effect]:
-    """More than may be committed."""
+    """Return effects that exceed the size limit."""
     return [effects.put("huge", bytes(64 * 1024 * 1024))]
 
 
 @once("harm.types")
 def returns_wrong_types(context: HookContext) -> list[object]:
-    """Something that only looks like an effect."""
+    """Return an effect whose arguments cannot be serialized."""
     return [effects.Effect("put", (object(), lambda: 0))]
 
 
 @once("harm.daemon")
 def starts_a_daemon(context: HookContext) -> None:
-    """Lets a process loose that outlives its parents, in a session of its own."""
+    """Start a process in a new session that outlives its parents."""
     folder = Path(os.environ["RUNS_FOLDER"])
     subprocess.run([sys.executable, str(Path(__file__).with_name("daemon.py")), folder / "python"])

@@ -1,4 +1,4 @@
-"""A handler whose events become jobs: each job writes which event it was for."""
+"""A handler that runs as a job for each event, and writes a key that names the event."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A command that writes down each event of its batch, as `deeds.py` does it.
+"""A command that records each event of its batch, in the format of `recording_handler.py`.
 
-It knows of an event what stands in its line of stdin and nothing else.
+It takes all event data from standard input.
 """
 
 import json

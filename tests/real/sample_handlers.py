@@ -1,7 +1,7 @@
-"""Handlers for the tests of hooks on real nodes: some write down that they ran, some misbehave.
+"""Handlers for tests on real nodes. Some record their runs, and some misbehave.
 
-What runs is written as a line `nanoseconds revision key` into a file per process, in the folder
-that RUNS_FOLDER names (see proof.verify.read_runs).
+Each run is a line `nanoseconds revision key` in a file per process, in the directory RUNS_FOLDER
+(see proof.verify.read_runs).
 """
 
 import os
@@ -14,7 +14,7 @@ import trio
 
 from hooks.registry import HookContext, hook
 
-TIMEOUT_MS = 2_000  # longer than the elections of the tests: whoever blocked Raft would be noticed
+TIMEOUT_MS = 2_000  # longer than an election, so a handler that blocked Raft would be noticed
 
 
 @lru_cache
@@ -30,31 +30,31 @@ def _note(context: HookContext) -> None:
 
 @hook("work.>", start="earliest")
 async def worker(context: HookContext) -> None:
-    """Takes a moment for each event, so that work is under way when something happens."""
+    """Take a moment for each event, so that work is in flight when a fault occurs."""
     await trio.sleep(0.04)
     _note(context)
 
 
 @hook("temper.good", start="earliest")
 def good(context: HookContext) -> None:
-    """Must not suffer from the others."""
+    """Record the run. The faulty handlers must not affect this one."""
     _note(context)
 
 
 @hook("temper.loops", start="earliest", timeout_ms=TIMEOUT_MS, retry_count=0)
 def loops(context: HookContext) -> None:
-    """Never gives the processor back."""
+    """Loop forever."""
     while True:
         pass
 
 
 @hook("temper.blocks", start="earliest", timeout_ms=TIMEOUT_MS, retry_count=0)
 async def blocks(context: HookContext) -> None:
-    """Blocks the loop of its process, which then answers nothing at all."""
+    """Block the host's event loop, so that the host stops responding."""
     time.sleep(600)  # noqa: ASYNC251 - that is the point
 
 
 @hook("temper.kills", start="earliest", timeout_ms=TIMEOUT_MS, retry_count=0)
 def kills(context: HookContext) -> None:
-    """Takes its own process down."""
+    """Kill the host process."""
     os.kill(os.getpid(), signal.SIGKILL)

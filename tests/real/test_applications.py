@@ -1,4 +1,4 @@
-"""The applications under examples/, each started by its own ./run and used as its page says."""
+"""Start each application in examples/ with its ./run script, and use it as its README describes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ COMMAND_S = 60
 
 
 class Application:
-    """A copy of an example that runs."""
+    """A running copy of an example."""
 
     def __init__(self, name: str, folder: Path) -> None:
         self.folder = folder / name
@@ -56,8 +56,11 @@ class Application:
 
     @asynccontextmanager
     async def running(self, ended_by: signal.Signals = signal.SIGINT) -> AsyncIterator[None]:
-        """From when it is ready until all of it is stopped: by Ctrl-C, which reaches each of its
-        processes, or as a supervisor or `kill` ends it, which know ./run alone."""
+        """Run the application during the block.
+
+        Stop it with Ctrl-C, which reaches all its processes, or as a supervisor does, by signalling
+        only ./run.
+        """
         with self.output.open("w") as stream:
             process = await trio.lowlevel.open_process(
                 ["./run"],
@@ -81,13 +84,13 @@ class Application:
                 if process.poll() is None:
                     send = os.killpg if ended_by is signal.SIGINT else os.kill
                     send(process.pid, ended_by)
-                with trio.move_on_after(COMMAND_S) as patience:
+                with trio.move_on_after(COMMAND_S) as deadline:
                     await process.wait()
-                if patience.cancelled_caught:
+                if deadline.cancelled_caught:
                     os.killpg(process.pid, signal.SIGKILL)
                     await process.wait()
             print(self.output.read_text())
-        assert not patience.cancelled_caught, "it did not stop"
+        assert not deadline.cancelled_caught, "it did not stop"
 
         async def gone() -> bool:
             try:
@@ -98,13 +101,13 @@ class Application:
 
         await until(gone, "nothing of it is left")
 
-    async def does(self, line: str) -> str:
-        """Run a line of its page; what it prints."""
+    async def run_documented(self, line: str) -> str:
+        """Run a command that must be in the README, and return its output."""
         assert line in self.page.splitlines(), f"its page does not say: {line}"
         return await self.do(line)
 
     async def do(self, line: str) -> str:
-        """Run a line of a shell beside it; what it prints."""
+        """Run a shell command in the application's directory, and return its output."""
         with trio.fail_after(COMMAND_S):
             done = await trio.run_process(
                 ["sh", "-c", line],
@@ -118,15 +121,15 @@ class Application:
         return done.stdout.decode()
 
     async def shows(self, text: str) -> None:
-        """Wait until the terminal of ./run has a text."""
+        """Wait until the output of ./run contains `text`."""
 
         async def ask() -> bool:
             return text in self.output.read_text()
 
         await until(ask, f"the terminal shows {text!r}")
 
-    async def comes_to(self, line: str, text: str) -> None:
-        """Wait until a command prints a text."""
+    async def wait_for_output(self, line: str, text: str) -> None:
+        """Wait until a command prints `text`."""
 
         async def ask() -> bool:
             return text in await self.do(line)
@@ -134,8 +137,8 @@ class Application:
         await until(ask, f"{line} prints {text!r}")
 
 
-def test_the_page_of_examples_has_each() -> None:
-    """And each is tried here."""
+def test_the_readme_lists_every_example() -> None:
+    """Each example also has a test in this file."""
     names = {path.name for path in EXAMPLES.iterdir() if (path / "run").exists()}
     page = (EXAMPLES / "README.md").read_text()
     source = Path(__file__).read_text()
@@ -146,19 +149,19 @@ def test_the_page_of_examples_has_each() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_orders(tmp_path: Path) -> None:
-    """A good order reaches the warehouse; one that cannot be paid waits, and is mended."""
+    """A valid order reaches the warehouse. An unpaid order is dead-lettered, fixed and redriven."""
     orders = Application("orders", tmp_path)
     async with orders.running():
-        await orders.does("python3 shop.py 1")
-        await orders.does("python3 shop.py 2 expired")
+        await orders.run_documented("python3 shop.py 1")
+        await orders.run_documented("python3 shop.py 2 expired")
         await orders.shows("warehouse: {'order': 1, 'items': ['tea']}")
-        await orders.comes_to("cluster dlq list payments", "the card of order 2 has expired")
-        await orders.does("cluster kv put cards/2 valid")
-        await orders.does("cluster dlq redrive payments --all")
+        await orders.wait_for_output("cluster dlq list payments", "the card of order 2 has expired")
+        await orders.run_documented("cluster kv put cards/2 valid")
+        await orders.run_documented("cluster dlq redrive payments --all")
         assert "usage:" in await orders.do("python3 shop.py two 2>&1 || true")
         await orders.shows("warehouse: {'order': 2, 'items': ['tea']}")
-        assert (await orders.does("cluster kv list orders/")).count("packed") == 2
-        events = await orders.does("cluster event query --pattern shop.orders-create")
+        assert (await orders.run_documented("cluster kv list orders/")).count("packed") == 2
+        events = await orders.run_documented("cluster event query --pattern shop.orders-create")
         revision = events.splitlines()[0].split()[0]
         assert "orders.packed" in await orders.do(f"cluster event trace {revision}")
         process = re.search(r"^b\t.*\t(\d+)\t(yes|no)$", orders.output.read_text(), re.MULTILINE)
@@ -172,24 +175,25 @@ async def test_orders(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
-async def test_a_nights_work(tmp_path: Path) -> None:
-    """There is an export; without its folder there is a mail, and with it the same job succeeds."""
+async def test_nightly_export(tmp_path: Path) -> None:
+    """The export runs. Without its folder it fails and sends a mail; the redriven job then
+    succeeds."""
     night = Application("night", tmp_path)
     file = night.folder / "exports" / "orders.csv"
     async with night.running(ended_by=signal.SIGTERM):
-        await night.does("""cluster kv put orders/1 '{"item": "tea", "price": 4}'""")
-        await night.does("cluster schedule next export")
-        await night.does("cluster schedule run export")
-        await night.comes_to("cat exports/orders.csv || true", "1,tea,4")
-        await night.does("mv exports elsewhere")
-        await night.does("cluster schedule run export")
+        await night.run_documented("""cluster kv put orders/1 '{"item": "tea", "price": 4}'""")
+        await night.run_documented("cluster schedule next export")
+        await night.run_documented("cluster schedule run export")
+        await night.wait_for_output("cat exports/orders.csv || true", "1,tea,4")
+        await night.run_documented("mv exports elsewhere")
+        await night.run_documented("cluster schedule run export")
         await night.shows("Subject: export failed")
         await night.shows("there is no folder")
-        await night.does("mv elsewhere exports")
+        await night.run_documented("mv elsewhere exports")
         file.unlink()
-        await night.does("cluster dlq redrive night --all")
-        await night.comes_to("cluster job list night", "completed")
-        await night.comes_to("cat exports/orders.csv || true", "1,tea,4")
+        await night.run_documented("cluster dlq redrive night --all")
+        await night.wait_for_output("cluster job list night", "completed")
+        await night.wait_for_output("cat exports/orders.csv || true", "1,tea,4")
         await night.do("cluster kv put orders/2 tea && cluster schedule run export")
         await night.shows("orders/2 is no order")
 
@@ -197,8 +201,10 @@ async def test_a_nights_work(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_team_memory(tmp_path: Path) -> None:
-    """Notes are linked and committed, questions answered; the bot remembers and recalls, also what
-    was written to it while it was away."""
+    """Notes are linked and committed, and questions are answered.
+
+    The bot stores and recalls notes, and handles messages sent while it was down.
+    """
     memory = Application("memory", tmp_path)
     with telegram() as server:
         server.hear("/remember The key is under the mat #door")
@@ -209,13 +215,17 @@ async def test_team_memory(tmp_path: Path) -> None:
                 "printf '\\377' > picture && cluster kv put notes/picture --file picture"
             )
             await memory.do("cluster kv put notes/$(printf %0300d 7) 'A pot for #plants.'")
-            await memory.does("cluster kv put notes/plants 'Ann waters the #plants on Mondays'")
-            await memory.does("cluster kv put notes/light 'The #plants need light #important'")
-            await memory.does("cluster kv put notes/who 'Who waters the flowers?'")
-            await memory.comes_to("cluster kv list related/", "related/plants/light")
-            await memory.comes_to("cluster kv list related/plants/", "00007")
-            await memory.comes_to("cluster kv get answers/who || true", "Ann waters")
-            await memory.comes_to("git -C .tremula/notes log --stat || true", "light.txt")
+            await memory.run_documented(
+                "cluster kv put notes/plants 'Ann waters the #plants on Mondays'"
+            )
+            await memory.run_documented(
+                "cluster kv put notes/light 'The #plants need light #important'"
+            )
+            await memory.run_documented("cluster kv put notes/who 'Who waters the flowers?'")
+            await memory.wait_for_output("cluster kv list related/", "related/plants/light")
+            await memory.wait_for_output("cluster kv list related/plants/", "00007")
+            await memory.wait_for_output("cluster kv get answers/who || true", "Ann waters")
+            await memory.wait_for_output("git -C .tremula/notes log --stat || true", "light.txt")
             await server.says(f"Who are you? cluster kv put people/{CHAT} NAME")
             await memory.do(f"cluster kv put people/{CHAT} ann")
             server.hear("/remember The key is under the mat #door")
@@ -235,7 +245,7 @@ async def test_team_memory(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_team_memory_in_discord(tmp_path: Path) -> None:
-    """Signed commands are answered in the time that Discord has, and unsigned ones not at all."""
+    """Signed commands get a response within Discord's time limit, and others get 401."""
     memory = Application("memory", tmp_path)
     key = Ed25519PrivateKey.generate()
     (memory.folder / ".tremula").mkdir()

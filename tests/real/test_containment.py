@@ -1,6 +1,8 @@
-"""Handlers that do harm, on a real node: each ends as reported, nothing of it stays, others go on.
+"""Harmful handlers on a real node: each failure is reported, leaves nothing behind, and affects no
+other handler.
 
-One node of its own leads alone all the time: whoever held up its loop for long would end its term.
+A single node is the leader throughout. If a handler blocked its event loop for long, its term would
+end.
 """
 
 from __future__ import annotations
@@ -91,21 +93,21 @@ def opened(folder: Path, *, tls: bool = False) -> RealCluster:
     return RealCluster(folder, ("a",), tls=tls, settings=settings, environment=environment)
 
 
-async def letter_of(client: Client, handler: str) -> str:
-    """The error of the one event that the handler has given up."""
+async def dead_letter_error(client: Client, handler: str) -> str:
+    """Wait for the handler's only dead letter, and return its error."""
 
     async def ask() -> list[dict[str, Any]]:
         try:
             return await client.group(f"hook.{handler}").dead_letters()
-        except Rejected:  # the node has only just started: its handlers have no groups yet
+        except Rejected:  # the node has just started, and the group does not exist yet
             return []
 
     (letter,) = await until(ask, f"{handler} gives up")
     return str(letter["error"])
 
 
-async def others_go_on(client: Client, key: str) -> None:
-    """An event of a good handler is handled, from now on."""
+async def check_good_handler(client: Client, key: str) -> None:
+    """Publish an event and wait until the good handler has handled it."""
     await client.publish("harm.good", b"", key=key)
 
     async def ask() -> object:
@@ -115,7 +117,7 @@ async def others_go_on(client: Client, key: str) -> None:
 
 
 def children(pid: int) -> list[int]:
-    """The processes below a node, at any depth."""
+    """Return the pids of all descendants of a process."""
     parents: dict[int, int] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -130,7 +132,7 @@ def children(pid: int) -> list[int]:
     return found[1:]
 
 
-HARM = {  # topic: handler, what its dead letter says
+HARM = {  # topic: (handler, text in its dead letter)
     "harm.aborts": ("aborts", "SIGABRT"),
     "harm.segfaults": ("segfaults", "SIGSEGV"),
     "harm.exits": ("exits", "the handler host died: exit status 0"),
@@ -149,22 +151,22 @@ HARM = {  # topic: handler, what its dead letter says
 
 
 @pytest.mark.slow
-async def test_every_harm_ends_as_reported_and_hurts_nobody_else(tmp_path: Path) -> None:
-    """Crash, exit, hang, rubbish, too much memory, a deaf command: the event becomes a dead letter
-    that says so, the node leads on, good handlers handle on, and no process is left."""
+async def test_every_failure_is_reported_and_contained(tmp_path: Path) -> None:
+    """A crash, exit, hang, invalid result, memory overrun or ignored SIGTERM becomes a dead letter
+    that names the cause. The node stays leader, good handlers continue, and no process is left."""
     async with opened(tmp_path) as cluster, cluster.client() as client:
         before = await cluster.status("a")
         assert before is not None
         for topic in HARM:
             await client.publish(topic, b"", key="k")
-        await others_go_on(client, "while")
+        await check_good_handler(client, "while")
         for handler, report in HARM.values():
-            assert report in await letter_of(client, handler), handler
-        await others_go_on(client, "after")
+            assert report in await dead_letter_error(client, handler), handler
+        await check_good_handler(client, "after")
         after = await cluster.status("a")
         assert after is not None
         assert (after["role"], after["term"]) == ("leader", before["term"])
-        deaf = number_in(tmp_path / "ignores")
+        deaf = read_pid(tmp_path / "ignores")
         assert deaf is not None
         assert not is_alive(deaf)
         await only_hosts_are_left(cluster)
@@ -176,16 +178,17 @@ async def test_a_flood_of_output_is_drained_and_kept_short(tmp_path: Path) -> No
     async with opened(tmp_path) as cluster, cluster.client() as client:
         for topic in ("harm.prints", "harm.shell-prints"):
             await client.publish(topic, b"", key="k")
-        await others_go_on(client, "while")
+        await check_good_handler(client, "while")
         await completed(client, "shell-prints")
         await ended(client, "prints")
         assert f"stdout_bytes={GIANT_BYTES}" in cluster.nodes["a"].log()
-        await others_go_on(client, "after")
+        await check_good_handler(client, "after")
 
 
 @pytest.mark.slow
 async def test_a_daemon_is_found_and_killed(tmp_path: Path) -> None:
-    """Of a command and of a function: it left its group and its session, and dies all the same."""
+    """A daemon started by a command or a function is killed, even in a new process group and
+    session."""
     async with opened(tmp_path) as cluster, cluster.client() as client:
         for topic in ("harm.shell-daemon", "harm.daemon"):
             await client.publish(topic, b"", key="k")
@@ -195,19 +198,19 @@ async def test_a_daemon_is_found_and_killed(tmp_path: Path) -> None:
             note = tmp_path / name
 
             async def gone(note: Path = note) -> bool:
-                pid = number_in(note)
+                pid = read_pid(note)
                 return pid is not None and not is_alive(pid)
 
             await until(gone, f"the daemon of {name} is gone")
         log = cluster.nodes["a"].log()
         assert log.count("a process that a handler left behind is killed") >= 2
         assert "handler=daemon" in log
-        await others_go_on(client, "after")
+        await check_good_handler(client, "after")
         await only_hosts_are_left(cluster)
 
 
 async def test_files_follow_the_state(tmp_path: Path) -> None:
-    """Rendered at the start, and anew when a key below the prefix changes."""
+    """Files are rendered at startup, and again when a key under the prefix changes."""
     async with opened(tmp_path) as cluster, cluster.client() as client:
         hosts, members = tmp_path / "hosts", tmp_path / "members.json"
         await shows(members, "127.0.0.1:9100")
@@ -222,7 +225,7 @@ async def test_files_follow_the_state(tmp_path: Path) -> None:
 
 
 async def shows(path: Path, text: str) -> None:
-    """Wait until a file is there and has the text in it."""
+    """Wait until a file exists and contains `text`."""
 
     async def ask() -> bool:
         return text in text_of(path)
@@ -231,13 +234,14 @@ async def shows(path: Path, text: str) -> None:
 
 
 def text_of(path: Path) -> str:
-    """What stands in a file, if it is there."""
+    """Return a file's text, or an empty string if it does not exist."""
     return path.read_text() if path.exists() else ""
 
 
 @pytest.mark.parametrize(("tls", "actor"), [(False, "anonymous"), (True, "a")])
 async def test_handlers_reach_their_node(tmp_path: Path, tls: bool, actor: str) -> None:
-    """`context.client` of an async and of a sync handler writes, and says which event caused it."""
+    """Async and sync handlers write through `context.client`, and the writes name the causing
+    event."""
     async with opened(tmp_path, tls=tls) as cluster, cluster.client() as client:
         revision = await client.publish("harm.client", b"", key="k", correlation_id="order-1")
         await completed(client, "writes")
@@ -251,10 +255,10 @@ async def test_handlers_reach_their_node(tmp_path: Path, tls: bool, actor: str) 
 
 
 async def test_a_handler_that_feeds_itself_through_its_client_is_stopped(tmp_path: Path) -> None:
-    """The hops of requests count like those of effects."""
+    """Requests count toward the hop limit, as effects do."""
     async with opened(tmp_path) as cluster, cluster.client() as client:
         first = await client.publish("harm.feeds", b"", key="k")
-        assert "hops_exceeded" in await letter_of(client, "feeds_itself")
+        assert "hops_exceeded" in await dead_letter_error(client, "feeds_itself")
         events, _, _ = await client.read_events(first, pattern="harm.feeds")
         assert [event.hops for event in events] == list(range(EFFECT_HOPS_MAX + 1))
 
@@ -275,7 +279,7 @@ async def ended(client: Client, handler: str) -> dict[str, Any]:
 
 
 async def only_hosts_are_left(cluster: RealCluster) -> None:
-    """Wait until every process below the node is a handler host."""
+    """Wait until every descendant of the node is a handler host."""
 
     async def ask() -> bool:
         below = [command_of(pid) for pid in children(cluster.nodes["a"].pid)]
@@ -284,14 +288,14 @@ async def only_hosts_are_left(cluster: RealCluster) -> None:
     await until(ask, "only handler hosts are left")
 
 
-def number_in(note: Path) -> int | None:
-    """The process id that somebody wrote down, if he has."""
+def read_pid(note: Path) -> int | None:
+    """Return the pid in a file, or None if it has not been written yet."""
     text = note.read_text() if note.exists() else ""
     return int(text) if text.strip() else None
 
 
 def command_of(pid: int) -> str:
-    """What a process was started as, for messages and comparisons."""
+    """Return the command line of a process."""
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:

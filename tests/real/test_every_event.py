@@ -1,5 +1,5 @@
-"""Every kind of handler deals with every type of event, on three real nodes: when all goes well,
-and when the leader dies between applying the events and handing them to handlers."""
+"""Every handler type handles every event type on three real nodes, both without faults and when the
+leader dies between applying events and delivering them."""
 
 from __future__ import annotations
 
@@ -17,16 +17,18 @@ from tests.real.all_events import Story, reload, settings
 from tests.real.processes import NAMES
 from tests.waiting import until
 
-WRITERS = ("python", "command")  # of deeds
+WRITERS = ("python", "command")  # the handlers that record their events
 LEADING = ("python-leading", "command-leading")
 FILES = ("hosts", "members")
-HOLD_MS = 600_000  # longer than a test may take: only a new policy ends it
+HOLD_MS = 600_000  # longer than any test, so only a new policy ends the hold
 
 
 @pytest.mark.slow
 async def test_every_kind_of_handler_deals_with_every_type_of_event(tmp_path: Path) -> None:
-    """Functions, commands and files get each event, as what it is and in order per key; a type that
-    the catalogue has and this story has not fails it."""
+    """Functions, commands and files get each event with its type, in order per key.
+
+    The test fails if the scenario omits a type in the catalogue.
+    """
     async with Story.told(tmp_path) as story:
         handlers = (*WRITERS, *FILES)
         before = await all_done(story, handlers)
@@ -42,14 +44,17 @@ async def test_every_kind_of_handler_deals_with_every_type_of_event(tmp_path: Pa
 
 
 @pytest.mark.slow
-async def test_what_a_leader_had_in_hand_when_it_was_killed_is_dealt_with(tmp_path: Path) -> None:
-    """Events of every type are applied and held back when the leader dies: the others deal with
-    what it had in hand, and itself with what is a matter of each node, once it is back."""
+async def test_events_held_by_a_killed_leader_are_handled(tmp_path: Path) -> None:
+    """Events of every type are applied but held when the leader dies.
+
+    The other nodes take over its in-flight events, and it handles its node-scoped events after a
+    restart.
+    """
     async with Story.told(tmp_path, hold_ms=0) as story:
         handlers = (*WRITERS, *LEADING, *FILES)
         before = await all_done(story, handlers)
         await under_policy(story, 2, HOLD_MS)
-        began = story.newest  # until then a node may have handled what another one held already
+        began = story.newest  # earlier, one node may have handled an event that another held
         leader = await story.everything()
         others = [name for name in NAMES if name != leader]
         held = await held_by(story, leader, handlers, began)
@@ -77,7 +82,7 @@ async def test_what_a_leader_had_in_hand_when_it_was_killed_is_dealt_with(tmp_pa
 
 
 async def all_done(story: Story, handlers: Iterable[str]) -> set[int]:
-    """Wait until handlers are done with everything there is, before retention may take it."""
+    """Wait until the handlers have completed all events, before retention can remove them."""
     handlers = tuple(handlers)
     await story.read()
     done = {*story.events}
@@ -87,7 +92,7 @@ async def all_done(story: Story, handlers: Iterable[str]) -> set[int]:
 
 
 async def under_policy(story: Story, version: int, hold_ms: int) -> None:
-    """Let every handler have another policy on every node; one that is down, when it starts."""
+    """Give every handler a new policy on every node. A stopped node gets it at its next start."""
     after = story.newest
     for name in NAMES:
         node = story.cluster.nodes[name]
@@ -98,8 +103,10 @@ async def under_policy(story: Story, version: int, hold_ms: int) -> None:
 
 
 def check_held(story: Story, held: Mapping[str, set[int]]) -> None:
-    """Every type of event is in the leader's hands, for each kind of handler, and not dealt with:
-    of those whose partitions all nodes share, at least some."""
+    """Check that the leader holds unhandled events of every type for each handler type.
+
+    For handlers with shared partitions, it must hold at least some.
+    """
     for handler in (*LEADING, "hosts"):
         assert types(story, held[handler]) == {*CATALOGUE}, handler
     for handler in (*WRITERS, "members"):
@@ -112,8 +119,7 @@ def check_held(story: Story, held: Mapping[str, set[int]]) -> None:
 async def held_by(
     story: Story, leader: str, handlers: Iterable[str], began: int
 ) -> dict[str, set[int]]:
-    """The events after `began` that a node has applied and has in hand for each handler, not begun
-    by any."""
+    """Return, per handler, the events after `began` that the leader holds and has not started."""
     held: dict[str, set[int]] = {handler: set() for handler in handlers}
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(story.cluster.client(name)) for name in NAMES]
@@ -136,7 +142,7 @@ async def held_by(
 
 
 async def explained(clients: Iterable[Client], revision: int) -> list[Row]:
-    """What all nodes together say of an event; nothing, if retention took it."""
+    """Merge all nodes' explanations of an event. Return nothing if retention has removed it."""
     try:
         answers = [(await client.hooks.explain(revision))["handlers"] for client in clients]
     except Rejected as refusal:
@@ -147,7 +153,8 @@ async def explained(clients: Iterable[Client], revision: int) -> list[Row]:
 
 
 async def all_noted(story: Story, handlers: Iterable[str]) -> None:
-    """Wait until handlers have written down every event; each as what it is, in order per key."""
+    """Wait until the handlers have recorded every event, and check the types and the order per
+    key."""
     for handler in handlers:
 
         async def ask(handler: str = handler) -> bool:
@@ -165,7 +172,7 @@ def types(story: Story, revisions: Iterable[int]) -> set[str]:
 
 
 def in_order(revisions: Iterable[int], keys: Mapping[int, str]) -> bool:
-    """Whether the events of each key came, each for its first time, as they stand in the log."""
+    """Return whether the first deliveries of each key's events are in log order."""
     newest: dict[str, int] = {}
     for revision in dict.fromkeys(revisions):
         key = keys[revision]

@@ -1,4 +1,4 @@
-"""A shortened form of `./dev proof-groups`, and its checks against what they must find."""
+"""A short run of `./dev proof-groups`, and tests of its checks."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ KEYS = {1: "k", 2: "other", 3: "k", 4: "k"}
 
 
 @pytest.mark.slow
-async def test_groups_in_short(tmp_path: Path) -> None:
-    """Through kill -9 of the leader and of a consumer of each mode no event is lost, none is
-    doubled in the log, keys stay in order, and what is handled again is explained."""
+async def test_a_short_run_of_the_groups_proof(tmp_path: Path) -> None:
+    """Despite kill -9 of the leader and of a consumer in each mode, no event is lost or duplicated
+    in the log, keys stay in order, and every redelivery has a cause."""
     options = Options(
         events_max=EVENTS, publishing_s=10.0, short=True, ttl_ms=6_000, lease_ms=6_000
     )
@@ -43,7 +43,7 @@ async def test_groups_in_short(tmp_path: Path) -> None:
 
 
 def test_lines_become_events(tmp_path: Path) -> None:
-    """Every line has its package's key; all lines of a key stand in one file, in their order."""
+    """Each line has its package as the key. All lines of a key are in one file, in order."""
     index = ["Package: a\n", "Tag: x\n", " y\n", "\n", "Package: b\n", "\n", "Package: a\n"]
     assert [key for key, _ in keyed_lines(index)] == ["a", "a", "a", "b", "a"]
     written = write_lines(index, tmp_path, 2, None)
@@ -54,8 +54,8 @@ def test_lines_become_events(tmp_path: Path) -> None:
     ]  # fmt: skip
 
 
-def test_checks_find_what_is_wrong_in_a_log() -> None:
-    """A lost, a doubled, a reordered and a phantom event, and a gap, each fail the check."""
+def test_the_checks_detect_log_errors() -> None:
+    """A lost, duplicated, reordered or phantom event fails the check, and so does a gap."""
     expected = {"k": Chain().then(b"1").then(b"2")}
     assert check_log("a", _log("k1", "k2"), expected).passed
     for events in (["k1"], ["k1", "k1", "k2"], ["k2", "k1"], ["k1", "k2", "x1"]):
@@ -65,8 +65,8 @@ def test_checks_find_what_is_wrong_in_a_log() -> None:
     assert not check_log("a", gap, expected).passed
 
 
-def test_checks_find_what_is_wrong_in_handlings() -> None:
-    """Only what a process that was hurt had in hand may be handled again."""
+def test_the_checks_detect_delivery_errors() -> None:
+    """Only the in-flight events of a killed or stopped process may be handled again."""
     killed = {7: "killed"}
 
     def passed(*handlings: Handling) -> list[bool]:
@@ -89,7 +89,7 @@ def test_checks_find_what_is_wrong_in_handlings() -> None:
 
 
 def test_checks_find_two_members_at_one_key() -> None:
-    """An older token after a newer one is for a stopped process alone, and once."""
+    """Only a stopped process may use an older token after a newer one, and only once."""
 
     def passed(*handlings: Handling) -> bool:
         return check_alone("g", _handled(handlings), [7]).passed
@@ -102,7 +102,7 @@ def test_checks_find_two_members_at_one_key() -> None:
 
 
 def test_checks_find_two_members_at_one_event_of_a_competing_group() -> None:
-    """There a token holds for the events that were leased with it, and says nothing of others."""
+    """In a competing group, a token applies only to the events that were leased with it."""
 
     def passed(*handlings: Handling) -> list[bool]:
         found = _handled(handlings, by_partition=False)

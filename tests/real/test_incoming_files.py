@@ -1,5 +1,5 @@
-"""What stands beside incoming webhooks: files as people write them, rules, replies, and a leader
-that dies between two deliveries."""
+"""Incoming webhooks with hand-written secret files, veto rules, replies, and a leader that dies
+between two deliveries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.real.ports import free_port_numbers
 from tests.real.processes import RealCluster
 from tests.waiting import until
 
-Answer = tuple[int, bytes]
+Response = tuple[int, bytes]
 SPACES = "It's a Secret to Everybody"
 FILES = {
     "plain": b"one\n",
@@ -44,7 +44,7 @@ def answer(context: HookContext) -> Effect:
 
 
 def incoming(folder: Path, name: str, more: str = "") -> str:
-    """A path of its own, and a topic."""
+    """Return the configuration of an incoming webhook with its own path and topic."""
     return f"""
 [[webhooks.incoming]]
 path = "/{name}"
@@ -56,11 +56,11 @@ topic = "{name}"
 
 
 def gateway(port: int) -> str:
-    """The section of one that listens there."""
+    """Return a gateway section that listens on `port`."""
     return f'[gateway]\nlisten = "127.0.0.1:{port}"\n'
 
 
-def post(port: int, name: str, secret: str, body: bytes = b"{}", **headers: str) -> Answer:
+def post(port: int, name: str, secret: str, body: bytes = b"{}", **headers: str) -> Response:
     """Send a body with its signature."""
     signature = hmac.digest(secret.encode(), body, sha256).hex()
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
@@ -72,8 +72,8 @@ def post(port: int, name: str, secret: str, body: bytes = b"{}", **headers: str)
         connection.close()
 
 
-async def sent(port: int, name: str, secret: str, body: bytes = b"{}", **headers: str) -> Answer:
-    """The same while the nodes of the test are looked after."""
+async def sent(port: int, name: str, secret: str, body: bytes = b"{}", **headers: str) -> Response:
+    """Call `post` in a thread."""
     return await trio.to_thread.run_sync(lambda: post(port, name, secret, body, **headers))
 
 
@@ -88,10 +88,12 @@ async def serving(cluster: RealCluster, *labels: str) -> None:
         await until(lambda label=label: serves(label), f"the gateway of {label}")  # type: ignore[misc]
 
 
-async def test_whoever_has_a_line_of_the_file_is_let_in(tmp_path: Path) -> None:
-    """However it was saved; a word of a line is no secret, and without any nobody is let in: all
-    hear the same, whatever is wrong, and nothing is published. What is wrong inside is not the
-    sender's: he may come again, and hears no more; the log has it."""
+async def test_each_line_of_a_secret_file_is_a_valid_secret(tmp_path: Path) -> None:
+    """Each whole line is a secret, whatever the file's encoding.
+
+    Without a usable secret, all requests get the same 401 and nothing is published. An internal
+    problem gives a 503 without details, which go to the log.
+    """
     (port,) = free_port_numbers(1)
     for name, data in FILES.items():
         (tmp_path / f"{name}.secret").write_bytes(data)
@@ -139,16 +141,16 @@ async def test_whoever_has_a_line_of_the_file_is_let_in(tmp_path: Path) -> None:
         assert log.count("none.token: it cannot be read") == 1
         assert "binary.secret: it cannot be read: line 1 is no text" in log
 
-        answers: list[Answer] = []
+        responses: list[Response] = []
 
         async def ask() -> None:
-            answers.append(await sent(port, "asked", "one", b"n"))
+            responses.append(await sent(port, "asked", "one", b"n"))
 
         async with trio.open_nursery() as nursery:
             for _ in range(8):
                 nursery.start_soon(ask)
         await ask()
-        assert len(set(answers)) == 1, "a repetition is answered like the first"
+        assert len(set(responses)) == 1, "a repetition is answered like the first"
 
         page = await client.read_events(1, pattern=">", limit=1_000)
         topics = [event.topic for event in page.events if not event.topic.startswith("hooks.")]
@@ -158,9 +160,9 @@ async def test_whoever_has_a_line_of_the_file_is_let_in(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_repetition_after_the_leader_died_is_none(tmp_path: Path) -> None:
-    """Sent to another gateway, while the cluster elects: it is answered, and the event is there
-    once."""
+async def test_a_repeated_delivery_is_deduplicated_after_a_leader_kill(tmp_path: Path) -> None:
+    """A delivery repeated at another gateway during an election succeeds and creates no second
+    event."""
     (tmp_path / "orders.secret").write_text("one")
     ports = dict(zip("abc", free_port_numbers(3), strict=True))
     cluster = RealCluster(tmp_path, ports, settings=incoming(tmp_path, "orders"))

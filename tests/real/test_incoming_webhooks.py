@@ -1,4 +1,4 @@
-"""Webhooks that arrive at the gateway of a real node: verified, published once, then answered."""
+"""The gateway of a real node verifies an incoming webhook, publishes it once, and then responds."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def answer(context: HookContext) -> Effect | None:
 """
 
 
-async def test_a_webhook_is_an_event_once(tmp_path: Path) -> None:
-    """Sent again it is answered the same; changed by a byte it is refused, like any other."""
+async def test_a_webhook_is_published_once(tmp_path: Path) -> None:
+    """A repeated request gets the same response. A request with one changed byte is rejected."""
     port = free_ports().client
     (tmp_path / "github.secret").write_text(f"{SECRET}\n")
     (tmp_path / "other.secret").write_text(SHARED)
@@ -82,14 +82,14 @@ topic = "github.other"
             return status is not None and status["gateway"]["problem"] is None
 
         await until(serves, "the gateway")
-        answers = [
+        responses = [
             await trio.to_thread.run_sync(post, *each)
             for each in ((BODY, BODY), (BODY, BODY), (BODY + b" ", BODY), (BODY, b""))
         ]
-        assert [status for status, _ in answers] == [204, 204, 401, 401]
-        assert answers[2] == answers[3]  # nobody is told why
+        assert [status for status, _ in responses] == [204, 204, 401, 401]
+        assert responses[2] == responses[3]  # the response does not give the reason
         assert (await trio.to_thread.run_sync(post, BODY, BODY, "/hooks/other"))[0] == 404
-        other = Sender(networks(LOOPBACK))  # another cluster asks first whether it is wanted
+        other = Sender(networks(LOOPBACK))  # another cluster verifies the URL before it sends
         url = f"http://127.0.0.1:{port}/hooks/cluster"
         assert await verification_problem(other, url, [SHARED]) is None
         await other.aclose()
@@ -100,9 +100,11 @@ topic = "github.other"
         assert event.headers == {"webhook-sender": "github", "webhook-event": "push"}
 
 
-async def test_a_hook_answers_a_chat(tmp_path: Path) -> None:
-    """In the form and the time that Discord wants, also where nobody replies; and a repetition is
-    no new event."""
+async def test_a_hook_replies_to_a_chat_command(tmp_path: Path) -> None:
+    """The response has Discord's format, even if no handler replies.
+
+    A repeated request creates no event.
+    """
     port, key = free_ports().client, Ed25519PrivateKey.generate()
     (tmp_path / "discord.key").write_text(key.public_key().public_bytes_raw().hex())
     (tmp_path / "bot.py").write_text(BOT)
@@ -146,10 +148,10 @@ reply_within = "2500ms"
             return status is not None and status["gateway"]["problem"] is None
 
         await until(serves, "the gateway")
-        asked = [
+        responses = [
             await trio.to_thread.run_sync(command, name) for name in ("recall", "recall", "silence")
         ]
-        first, _, silence = asked
+        first, _, silence = responses
         message = {"content": "recall, @everyone", "allowed_mentions": {"parse": []}}
         assert first == {"type": 4, "data": message}
         assert (silence["type"], silence["data"]["content"]) == (4, "Nobody answered in time.")

@@ -12,14 +12,14 @@ from tests.real.processes import RealCluster
 from tests.real.test_hooks_real import SETTINGS as HANDLERS
 from tests.waiting import until
 
-SETTINGS = HANDLERS.replace("tempers", "job_handlers")
+SETTINGS = HANDLERS.replace("sample_handlers", "job_handlers")
 ROUNDS = 2
 EVENTS = 150
 
 
 @pytest.mark.slow
 async def test_each_event_is_exactly_one_job_though_leaders_die(tmp_path: Path) -> None:
-    """kill -9 of the leader amid the events of each round: none is lost, none becomes two jobs."""
+    """The leader is killed during each round. No event is lost, and none becomes two jobs."""
     async with RealCluster(tmp_path, settings=SETTINGS) as cluster, cluster.client() as client:
         await client.queue("hooks").define(lease="2s", backoff=["100ms"])
         for number in range(ROUNDS):
@@ -49,6 +49,6 @@ async def test_each_event_is_exactly_one_job_though_leaders_die(tmp_path: Path) 
 
 
 async def events(client: Client, topic: str) -> list[Event]:
-    """All events of a topic."""
+    """Return all events of a topic."""
     pages = [page.events async for page in client.every_event(pattern=topic)]
     return [event for page in pages for event in page]

@@ -1,4 +1,4 @@
-"""A shortened form of `./dev proof-jobs`, and its checks against what they must find."""
+"""A short run of `./dev proof-jobs`, and tests of its checks."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ DEAD, ALIVE = 1, 2
 
 
 @pytest.mark.slow
-async def test_every_job_is_done_whoever_dies(tmp_path: Path) -> None:
-    """Each is committed once, and runs again only if its worker was killed or lost it. Workers
-    claim again by themselves after a leader died, a connection was cut, or a lease ended."""
+async def test_every_job_completes_despite_kills(tmp_path: Path) -> None:
+    """Each job commits once, and runs again only if its worker was killed or lost the lease.
+
+    Workers resume on their own after a leader kill, a broken connection or an expired lease.
+    """
     outcome = await prove(tmp_path, Options(jobs=4_000, share=2_000), Bars(Console(), None))
     assert outcome.passed, outcome.checks
 
 
-def test_the_checks_find_what_is_wrong() -> None:
-    """A job that is not done, wrong, without or with two effects, run twice unasked, or committed
-    by an answer that was refused."""
+def test_the_checks_detect_job_errors() -> None:
+    """They detect a missing or wrong result, a missing or duplicate effect, a needless second run,
+    and a commit from a rejected completion."""
     expected = {7: "hash", 8: "hash"}
     committed = [Committed(7, "hash", ALIVE), Committed(8, "hash", ALIVE)]
     notes = [Note(7, DEAD, BEGUN), Note(7, ALIVE, BEGUN), Note(8, ALIVE, BEGUN)]

@@ -1,4 +1,4 @@
-"""A shortened form of `./dev proof`, and the proof's own checks against what they must find."""
+"""A short run of `./dev proof`, and tests of its checks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.real.proof.verify import (
 )
 
 RECORDS = 1_500
-# A dead member's partitions are taken over sooner than by default: the test waits for that.
+# Reassign a dead member's partitions sooner than by default, because the test waits for it.
 QUICK = """
 [limits.hooks]
 member_ttl_ms = 3000
@@ -36,8 +36,8 @@ lease_margin_ms = 500
 
 
 @pytest.mark.slow
-async def test_the_proof_in_short(tmp_path: Path) -> None:
-    """An import through kill -9 of the leader and of another node loses and doubles nothing."""
+async def test_a_short_run_of_the_proof(tmp_path: Path) -> None:
+    """An import loses and duplicates nothing, despite kill -9 of the leader and of another node."""
     console = Console()
     options = Options(records_max=RECORDS, churn_rounds=4, settings=QUICK)
     outcome = await prove(tmp_path, some_index(), options, Bars(console, None))
@@ -47,7 +47,7 @@ async def test_the_proof_in_short(tmp_path: Path) -> None:
 
 
 def some_index() -> Iterator[str]:
-    """The real index where there is one."""
+    """Yield the machine's package index if it has one, or else a sample."""
     if shutil.which("apt-cache"):
         try:
             yield from index_lines(None)
@@ -58,7 +58,7 @@ def some_index() -> Iterator[str]:
 
 
 def test_stanzas_become_records(tmp_path: Path) -> None:
-    """A record has the key that its stanza says; continued lines and doubled packages are kept."""
+    """A record's key comes from its stanza. Continuation lines and duplicate packages are kept."""
     fields = list(stanzas(sample_index(3)))
     assert fields[0]["Tag"] == "role::program, interface::commandline,\nworks-with::text"
     written = write_records(sample_index(3), tmp_path / "packages.ndjson", None)
@@ -66,8 +66,8 @@ def test_stanzas_become_records(tmp_path: Path) -> None:
     assert [len(values) for values in written.values.values()] == [1, 2]
 
 
-def test_checks_find_what_is_wrong_in_a_log() -> None:
-    """A lost, a doubled, a reordered and a phantom event, and a gap, each fail the log's check."""
+def test_the_checks_detect_log_errors() -> None:
+    """A lost, duplicated, reordered or phantom event fails the check, and so does a gap."""
     expected = {"k": [digest(b"1"), digest(b"2"), None]}
     good = [_put(1, "k", b"1"), _put(2, "k", b"2"), _delete(3, "k")]
     assert check_log("a", _scanned(good), expected).passed
@@ -79,7 +79,7 @@ def test_checks_find_what_is_wrong_in_a_log() -> None:
         assert not check_log("a", _scanned(events), expected).passed
 
 
-def test_checks_find_what_is_wrong_in_a_state() -> None:
+def test_the_checks_detect_state_errors() -> None:
     """A missing, an old and a resurrected value fail the check of the values."""
     expected: History = {"k": [digest(b"1"), digest(b"2")], "gone": [digest(b"1"), None]}
     assert check_values("a", {"k": digest(b"2")}, expected).passed
@@ -87,7 +87,7 @@ def test_checks_find_what_is_wrong_in_a_state() -> None:
         assert not check_values("a", found, expected).passed
 
 
-def test_checks_find_what_is_wrong_in_a_handlers_runs() -> None:
+def test_the_checks_detect_handler_errors() -> None:
     """Repeats are allowed up to the bound; an event that never ran or ran too early is not."""
     changes = [Change(1, WRITE, "k"), Change(2, WRITE, "other"), Change(3, DELETE, "k")]
 
@@ -96,7 +96,7 @@ def test_checks_find_what_is_wrong_in_a_handlers_runs() -> None:
         runs = [Run(n, revision, keys.get(revision, "?")) for n, revision in enumerate(revisions)]
         return [check.passed for check in check_runs("handler", changes, runs, 1)]
 
-    assert passed(2, 1, 3) == [True, True]  # keys have no order among each other
+    assert passed(2, 1, 3) == [True, True]  # there is no order across keys
     assert passed(1, 2, 1, 3) == [True, True]
     assert passed(1, 2) == [False, True]
     assert passed(3, 1, 2) == [True, False]

@@ -1,4 +1,4 @@
-"""A shortened form of `./dev proof-schedules`, and what its check must find."""
+"""A short run of `./dev proof-schedules`, and a test of its check."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.real.proof_schedules import Options, check, prove
 
 @pytest.mark.slow
 async def test_killed_leaders_lose_and_repeat_no_slot(tmp_path: Path) -> None:
-    """Whoever leads then makes up for what was missed, once."""
+    """The next leader fires each missed slot once."""
     options = Options(slots=400, schedules=40, lead_s=0.5)
     outcome = await prove(tmp_path, options, Bars(Console(), None))
     assert outcome.passed, outcome.checks
 
 
-def test_the_check_finds_what_is_wrong() -> None:
-    """A slot that is missing, that came twice, early, or that nobody asked for."""
+def test_the_check_detects_slot_errors() -> None:
+    """It detects a missing, duplicate, early or unexpected slot."""
     expected = {("s", 1_000), ("s", 2_000)}
     good = [_event(1_000, 1_000), _event(2_000, 2_500)]
     assert check(good, expected)[0].passed

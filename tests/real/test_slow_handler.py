@@ -1,4 +1,4 @@
-"""A slow handler on three real nodes; `proof_slow_handler.py` says how."""
+"""A slow handler on three real nodes. `proof_slow_handler.py` describes the scenario."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from tests.real.proof_slow_handler import prove
 from tests.real.test_every_event import in_order
 
 SECONDS = 8.0
-SLOWER_MAX = 3  # times: other programs on the machine count for more than the handler
+SLOWER_MAX = 3  # a generous factor: other load affects the rate more than the handler does
 
 
 @pytest.mark.slow
-async def test_a_slow_handler_lags_and_nobody_else_suffers(tmp_path: Path) -> None:
-    """Writes are acknowledged as fast as before, the lag is shown as it grows and is worked off,
-    and every event is handled, once, in order per key."""
+async def test_a_slow_handler_lags_without_slowing_writes(tmp_path: Path) -> None:
+    """The write rate stays the same, the reported lag grows and is worked off, and every event is
+    handled once, in order per key."""
     found = await prove(tmp_path, SECONDS)
     assert found.during_per_s * SLOWER_MAX > found.before_per_s
     lags = found.lags

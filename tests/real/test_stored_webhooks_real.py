@@ -1,4 +1,4 @@
-"""Webhooks that the cluster knows: three nodes, and receivers of the test's own on loopback."""
+"""Webhooks stored in a real cluster, with test receivers on loopback."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ open_networks = ["127.0.0.0/8"]
 
 @asynccontextmanager
 async def one_node(folder: Path) -> AsyncIterator[Client]:
-    """A client of a cluster of one."""
+    """Run a single-node cluster and yield a client."""
     cluster = RealCluster(folder, names=("a",), settings=OPENED)
     async with cluster, cluster.client() as client:
         yield client
 
 
 async def arrived(receiver: Receiver, number: int) -> list[Received]:
-    """So many different events, repetitions left out."""
+    """Wait for `number` distinct events, and return them without duplicates."""
 
     async def ask() -> list[Received] | None:
         found = {each.headers["webhook-id"]: each for each in list(receiver.received)}
@@ -44,7 +44,7 @@ async def arrived(receiver: Receiver, number: int) -> list[Received]:
 
 
 async def deliveries(client: Client, webhook: str, number: int) -> list[dict[str, Any]]:
-    """Its history, once it has so many."""
+    """Wait until the webhook's history has `number` deliveries, and return it."""
 
     async def ask() -> list[dict[str, Any]] | None:
         found = await client.webhooks.deliveries(webhook)
@@ -54,8 +54,11 @@ async def deliveries(client: Client, webhook: str, number: int) -> list[dict[str
 
 
 async def test_a_killed_leader_loses_no_event(tmp_path: Path) -> None:
-    """Killed right after it had taken the webhook: the others have it with its secret, and go on.
-    Later it has another secret, and the old one signs as well."""
+    """The leader is killed right after the webhook is created.
+
+    The other nodes have its secret and continue. After a rotation, both the old and the new secret
+    sign.
+    """
     with receiving() as receiver:
         async with RealCluster(tmp_path, settings=OPENED) as cluster:
             async with cluster.client() as client:
@@ -100,8 +103,11 @@ async def test_a_killed_leader_loses_no_event(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_what_was_given_up_comes_again(tmp_path: Path) -> None:
-    """All of it by one command; what came while the webhook was disabled was never lost."""
+async def test_dead_lettered_events_can_be_recovered(tmp_path: Path) -> None:
+    """One command resends all failed events.
+
+    Events published while the webhook is disabled are kept.
+    """
     with receiving(answering(410, b"gone away"), answering(204)) as receiver:
         async with one_node(tmp_path) as client:
             await client.webhooks.create(receiver.url, "orders.>", name="shop")
@@ -125,7 +131,7 @@ async def test_what_was_given_up_comes_again(tmp_path: Path) -> None:
                 await client.webhooks.rotate("ep_shop")
             with pytest.raises(Rejected, match="at most 4 secrets sign at a time"):
                 await client.webhooks.rotate("ep_shop")
-            await client.webhooks.rotate("ep_shop", overlap="0s")  # one is known to a stranger
+            await client.webhooks.rotate("ep_shop", overlap="0s")  # as after a leaked secret
             assert (await client.webhooks.info("ep_shop"))["secrets"] == {"secret_file": [None]}
             with pytest.raises(Rejected, match="create another one"):
                 await client.webhooks.update("ep_shop", {"order_by": "handler"})
@@ -142,7 +148,8 @@ async def test_what_was_given_up_comes_again(tmp_path: Path) -> None:
 
 
 def proving(secrets: list[str]) -> Answers:
-    """Answers a challenge as the specification says, with the secret that it is told later."""
+    """Return a responder that answers challenges per the specification, once `secrets` has a
+    secret."""
 
     def answer(handler: BaseHTTPRequestHandler) -> None:
         challenge = handler.headers.get(CHALLENGE)
@@ -154,12 +161,15 @@ def proving(secrets: list[str]) -> Answers:
     return answer
 
 
-async def test_an_unproven_receiver_waits(tmp_path: Path) -> None:
-    """Until it answers, and again after it has moved; a test shows request and answer. It is asked
-    with all that its requests have: behind a proxy with a password nobody would answer else."""
+async def test_an_unverified_receiver_gets_no_events(tmp_path: Path) -> None:
+    """Nothing is delivered until the receiver is verified, also after its URL changes.
+
+    The challenge carries the webhook's credentials, which a proxy may require. A test delivery
+    shows the request and response.
+    """
     secrets: list[str] = []
     settings = {"token": "t0ken", "basic_auth": "a:b"}
-    with receiving(proving(secrets)) as receiver, receiving() as stranger:
+    with receiving(proving(secrets)) as receiver, receiving() as unverified:
         async with one_node(tmp_path) as client:
             url = f"{receiver.url}?key={{token}}"
             made = await client.webhooks.create(url, "orders.>", settings, verify=True)
@@ -179,19 +189,19 @@ async def test_an_unproven_receiver_waits(tmp_path: Path) -> None:
                 return CHALLENGE not in receiver.received[-1].headers
 
             await until(has_event, "the event that waited arrived")
-            moved = await client.webhooks.update(webhook, url=f"{stranger.url}?{{token}}")
+            moved = await client.webhooks.update(webhook, url=f"{unverified.url}?{{token}}")
             assert (moved["enabled"], moved["is_verified"]) == (False, False)
             tried = await client.webhooks.test(webhook, {"payload": {"id": 7}})
             assert (tried["status"], tried["topic"]) == (204, "orders.test")
             assert json.loads(tried["request"]["body"])["data"] == {"id": 7}
-            assert stranger.received[-1].body.decode() == tried["request"]["body"]
+            assert unverified.received[-1].body.decode() == tried["request"]["body"]
             with pytest.raises(Malformed, match="there is no 'data'; it has topic, key, payload"):
                 await client.webhooks.test(webhook, {"data": {"id": 7}})
 
 
 @pytest.mark.slow
-async def test_enable_verifies_and_goes_on_at_the_start(tmp_path: Path) -> None:
-    """The events before the start are not sent, although the proof enables the webhook."""
+async def test_enable_verifies_and_resumes_at_the_start_position(tmp_path: Path) -> None:
+    """Events before the start position are not sent, although verification enables the webhook."""
     secrets: list[str] = []
     with receiving(proving(secrets)) as receiver:
         async with one_node(tmp_path) as client:
@@ -206,7 +216,7 @@ async def test_enable_verifies_and_goes_on_at_the_start(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_a_key_pair_signs_for_the_id(tmp_path: Path) -> None:
-    """By scheme v2a, as the public package verifies it with what `create` prints."""
+    """The standardwebhooks package verifies the v2a signature with the key that `create` prints."""
     with receiving() as receiver:
         async with RealCluster(tmp_path, names=("a",), settings=OPENED) as cluster:
             created = await cluster.cli(

@@ -1,4 +1,4 @@
-"""The function of a veto rule, for tests that harm its process."""
+"""Functions for veto rules on real nodes."""
 
 import time
 
@@ -9,25 +9,25 @@ from tremula import Effect, HookContext, Veto, hook, put
 
 @hook()
 def no_bad_words(context: HookContext) -> None:
-    """Refuse texts that have one."""
+    """Veto values that contain "bad"."""
     if "bad" in context.payload()["value"]:
         raise Veto("no bad words")
 
 
 @hook()
 def takes_a_millisecond(context: HookContext) -> None:
-    """Refuse nothing, after a moment."""
+    """Allow the write after a short delay."""
     time.sleep(0.001)
 
 
 @hook()
 async def waits_a_millisecond(context: HookContext) -> None:
-    """The same, beside others in one thread."""
+    """Allow the write after a short delay, without blocking other calls."""
     await trio.sleep(0.001)
 
 
 @hook()
 def in_lower_case(context: HookContext) -> Effect:
-    """Write texts in small letters."""
+    """Convert the value to lower case."""
     payload = context.payload()
     return put(payload["key"], payload["value"].lower())
