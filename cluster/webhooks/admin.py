@@ -26,6 +26,7 @@ from hooks.delivery import Delivery
 from hooks.execution.attempt import Failed, Outcome
 from hooks.limits import ENDPOINT_SECRETS_MAX
 from hooks.replicated import handler_groups
+from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.webhooks import signing, templating
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import Endpoint
@@ -58,7 +59,7 @@ async def create(
     if not isinstance(signature, str) or signature not in PREFIXES:
         raise Malformed(f"signature: one of {', '.join(PREFIXES)}")
     name = f"{node.random.getrandbits(_ID_BITS):015x}" if name is None else str(name)
-    endpoint_id = webhook_state.PREFIX + name.removeprefix(webhook_state.PREFIX)
+    endpoint_id = WEBHOOK_PREFIX + name.removeprefix(WEBHOOK_PREFIX)
     given, contents = _read({**definition})
     contents.setdefault(SECRET, [[_draw(node, PREFIXES[signature]), None]])
     is_verified = False if options.get("verify") else None

@@ -45,6 +45,7 @@ class Failed:
     holds_ms: int | None = None  # so long nothing of the handler starts; 0: as its breaker says
     exchange: Exchange | None = None  # of a webhook
     did_not_run: bool = False  # the function returned its work instead of doing it
+    never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
 
 
 @dataclass(frozen=True, slots=True)

@@ -184,7 +184,7 @@ def _outside_pattern(attempt: Attempt) -> Failed | None:
     if all(handler.matches(each.topic) for each in attempt.deliveries if each.replayed):
         return None
     error = f'not sent: the event does not match the current pattern "{handler.pattern.text}"'
-    return Failed(FailureKind.FILTER, error, final=True)
+    return Failed(FailureKind.FILTER, error, final=True, never_blocks=True)
 
 
 def _note_delivery(

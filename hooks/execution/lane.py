@@ -90,9 +90,9 @@ class Lane:
 
     def owned(self, assignments: Iterable[Assignment]) -> list[Assignment]:
         """What of its assignments the lane may work on."""
-        if self.membership is Membership.MEMBER:
+        if self.membership is Membership.MEMBER and self.is_wanted:
             return list(assignments)
-        if self.membership in (Membership.DRAINING, Membership.LEAVING):
+        if self.membership in (Membership.MEMBER, Membership.DRAINING, Membership.LEAVING):
             return [assignment._replace(paused=True) for assignment in assignments]
         return []
 

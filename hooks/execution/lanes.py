@@ -1,6 +1,7 @@
 """The handlers of one service: which of them take part in their groups, and how they get there."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
 
 import trio
 
@@ -17,6 +18,10 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
 from pubsub.rejection import Rejection
+
+_OUTDATED: Final = ("definition_conflict", "unknown_group", "unknown_webhook")
+"""Refusals of a join whose handler was changed or deleted meanwhile. If the handler still exists,
+the lane joins again with the current definition."""
 
 
 class Lanes:
@@ -166,6 +171,9 @@ class Lanes:
             lane.rivals_since_ms = None
             if lane.definition.pattern != definition.pattern:  # in force only since then
                 self._renew.append(lane.definition)
+        elif refusal.code in _OUTDATED:
+            await trio.sleep(self._limits.rejected_pause_ms / 1000)
+            lane.membership = Membership.OUT
         else:
             lane.membership = Membership.OUT
             lane.refusal = _why(refusal)

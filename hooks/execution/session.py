@@ -65,7 +65,7 @@ class MemberSession:
                     await self._keep_alive()
 
     async def join(self, definition: HandlerDefinition) -> Rejection | None:
-        """Define a handler's group and join it; repeats until that is so, or is refused."""
+        """Define a handler's group and join it. Retry until the cluster accepts or refuses."""
         group = definition.group_of(self._port.node)
         while True:
             try:
@@ -74,16 +74,15 @@ class MemberSession:
                     self._has_asked = True
                     sent_ms = self._port.monotonic_ms()
                     result = await self._port.submit("group.join", self._joining(group))
-                if not isinstance(result, Rejection):
-                    self._groups[group] = None
-                    self._memberships += 1
-                    self._renew(sent_ms)
-                    return None
-                if result.code != "definition_conflict":  # another node was faster: look again
-                    return result
             except Unavailable:
-                pass
-            await trio.sleep(self._limits.rejected_pause_ms / 1000)
+                await trio.sleep(self._limits.rejected_pause_ms / 1000)
+                continue
+            if isinstance(result, Rejection):
+                return result
+            self._groups[group] = None
+            self._memberships += 1
+            self._renew(sent_ms)
+            return None
 
     async def define(self, definition: HandlerDefinition) -> object:
         """Confirm the group's definition, or renew it when the pattern has changed since."""

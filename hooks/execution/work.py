@@ -262,7 +262,8 @@ class HandlerWork:
             return
         on_failure = self.definition.on_failure
         is_over = outcome.final or is_last(newest.attempt, self.definition.retry_count)
-        if len(items) > 1 or on_failure is OnFailure.BLOCK or not is_over:
+        blocks = on_failure is OnFailure.BLOCK and not outcome.never_blocks
+        if len(items) > 1 or blocks or not is_over:
             settings = self.definition.settings
             planned_ms = None if settings is None else settings.pause_ms(newest.attempt)
             if planned_ms is None:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import apsw
+import msgpack
 
 from hooks.configuration.definition import GROUP_PREFIX, NODE_MARK, group_name, handler_of
 from hooks.configuration.terms import Scope
@@ -18,6 +19,8 @@ from pubsub.apply import Apply
 from pubsub.rejection import Rejection
 
 _NODE: Final = Scope.NODE.value
+WEBHOOK_PREFIX: Final = "ep_"
+_WEBHOOK_GROUPS_CHECKED_SINCE: Final = 10  # entry version
 
 
 def by_handler(connection: apsw.Connection) -> dict[str, list[str]]:
@@ -100,6 +103,8 @@ def remove_of_node(apply: Apply, node: str) -> None:
 def define(apply: Apply, group: Any, *arguments: Any) -> int | Rejection:
     """`group.define`: as for any group; that of a disabled handler is held from the beginning, and
     that of a removed one does not hold retention."""
+    if refusal := _check_webhook_group(apply, group, *arguments[:2]):
+        return refusal
     floor = groups.define(apply, group, *arguments)
     if isinstance(floor, Rejection):
         return floor
@@ -121,6 +126,25 @@ def resume(apply: Apply, group: Any) -> bool | Rejection:
             detail = f'handler "{handler}" is disabled; enable it instead'
             return Rejection("handler_disabled", detail)
     return groups.resume(apply, group)
+
+
+def _check_webhook_group(
+    apply: Apply, group: Any, pattern: Any, partitions: Any
+) -> Rejection | None:
+    """Refuse a definition from a node that has not applied a webhook's deletion or change yet. It
+    would recreate the group of a deleted webhook, or change that of its successor."""
+    name = handler_of(group) if isinstance(group, str) else None
+    is_checked = apply.version >= _WEBHOOK_GROUPS_CHECKED_SINCE
+    if not (is_checked and name and name.startswith(WEBHOOK_PREFIX)):
+        return None
+    packed = apply.connection.execute("SELECT policy FROM hooks WHERE name = ?", (name,)).get
+    if packed is None:
+        return Rejection("unknown_webhook", f'there is no webhook "{name}"')
+    policy = msgpack.unpackb(packed)
+    if (pattern, partitions) == (policy["pattern"], policy["partitions"]):
+        return None
+    detail = f'"{name}" has another pattern or number of partitions: update the webhook instead'
+    return Rejection("definition_conflict", detail)
 
 
 def _is_disabled(connection: apsw.Connection, handler: str) -> bool:

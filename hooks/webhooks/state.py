@@ -32,6 +32,7 @@ from hooks.limits import (
     POLICY_DEPTH_MAX,
 )
 from hooks.replicated import authors, handler_groups, registrations, switches
+from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.replicated.registration_report import is_plain, parse
 from hooks.webhooks import attempt_log
 from pubsub import groups
@@ -42,7 +43,6 @@ from pubsub.events import expand
 from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean, validate_name
 
-PREFIX: Final = "ep_"
 UNVERIFIED: Final = "the receiver has not shown yet that it knows the secret"
 """Why an endpoint is disabled that has to show it first."""
 
@@ -187,8 +187,8 @@ def id_problem(endpoint: Any) -> str | None:
     """What is wrong with an id, or None."""
     if problem := validate_name(endpoint, "webhook"):
         return problem
-    if not endpoint.startswith(PREFIX) or "." in endpoint or "@" in endpoint:
-        return f"webhook: an id begins with {PREFIX} and has no dot"
+    if not endpoint.startswith(WEBHOOK_PREFIX) or "." in endpoint or "@" in endpoint:
+        return f"webhook: an id begins with {WEBHOOK_PREFIX} and has no dot"
     return None
 
 

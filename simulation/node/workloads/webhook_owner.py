@@ -249,9 +249,7 @@ class Owner(LoopingClient["Webhooks"]):
         if (current := self._current()) is None:
             return
         headers = {**current.settings.get("headers", {}), "X-Version": str(self._revision)}
-        changes: dict[str, Any] = {"headers": headers}
-        if self.webhook.on_failure != "block":  # a resent event of the old pattern would block
-            changes["pattern"] = self.random.choice(PATTERNS)
+        changes: dict[str, Any] = {"headers": headers, "pattern": self.random.choice(PATTERNS)}
         changes["filter"] = None if current.settings.get("filter") else FILTER
         if "token" in current.settings:
             changes["token"] = self._draw_secret("token_")
@@ -464,7 +462,7 @@ class Owner(LoopingClient["Webhooks"]):
                 raise Violation(f"the history of {self._name} has a wrong answer: {body!r}")
         news = Counter(event.topic for event in webhook.news if event.revision <= before)
         letters = news["hooks.hook.failed"] - news[AGAIN[1]]
-        if shown["dead_letters"] != (letters if webhook.on_failure == "dead_letter" else 0):
+        if shown["dead_letters"] != (0 if webhook.on_failure == "skip" else letters):
             return f"it shows {shown['dead_letters']} dead letters, the log has {letters}"
         return None
 

@@ -1,0 +1,107 @@
+"""A webhook is changed or deleted while a node still acts on its earlier definition."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+import trio
+
+from hooks.configuration.definition import HandlerType
+from hooks.execution.attempt import Attempt, Outcome, Succeeded
+from hooks.execution.runner import Runner
+from hooks.execution.service import HookService
+from hooks.replicated import authors
+from hooks.webhooks import state as webhook_state
+from pubsub import groups
+from tests.cluster.entries import Driver
+from tests.hooks.fake_cluster import FakeCluster, FakePort
+from tests.hooks.webhooks.test_state import add, arguments
+from tests.waiting import until
+
+GROUP = "hook.ep_shop"
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+class Receiver(Runner):
+    """Accepts every request, and records the revisions."""
+
+    def __init__(self) -> None:
+        self.revisions: list[int] = []
+
+    async def execute(self, attempt: Attempt) -> Outcome:
+        self.revisions.append(attempt.delivery.revision)
+        return Succeeded()
+
+
+@asynccontextmanager
+async def serving(port: FakePort, **settings: Any) -> AsyncIterator[Receiver]:
+    """Create a webhook, and run a hook service for it."""
+    port.cluster._operations |= {"define": webhook_state.define, "delete": webhook_state.delete}
+    port.cluster.connection.execute(authors.SCHEMA)
+    port.cluster.do("define", *arguments(**settings))
+    receiver = Receiver()
+    service = HookService(
+        port, [], {HandlerType.WEBHOOK: receiver}, boot_id="1", has_endpoints=True
+    )
+    async with trio.open_nursery() as nursery:
+        await nursery.start(service.run)
+        yield receiver
+        nursery.cancel_scope.cancel()
+
+
+def test_a_late_node_does_not_recreate_the_group_of_a_deleted_webhook() -> None:
+    """That group would hold back retention, and block the name for other partition counts."""
+    driver = Driver()
+    add(driver, partitions=1)
+    driver.do("webhook.delete", "ep_shop")
+    late = ("group.define", GROUP, "orders.>", 1, "latest", 1)
+    assert driver.do(*late).code == "unknown_webhook"
+    assert groups.names(driver.connection) == []
+    assert add(driver, partitions=1, pattern="refunds.>") == 1
+    assert driver.do(*late).code == "definition_conflict"
+
+
+async def test_nothing_is_sent_by_a_node_that_joins_as_it_learns_of_the_deletion() -> None:
+    """Before entry version 10 the join succeeds, and the node gets a partition."""
+    port = FakePort(cluster := FakeCluster(), "a")
+    port.answer_seconds = 0.1
+    async with serving(port) as receiver:
+        await until(lambda: ("a", "group.join") in cluster.submitted)
+        cluster.do("delete", "ep_shop")
+        cluster.do("group.define", GROUP, "orders.>", 16, "latest", 0)
+        cluster.do("group.join", GROUP, "a/1", 10_000)
+        cluster.do("publish", "orders.new", None, b"")
+        await until(lambda: ("a", "group.leave") in cluster.submitted)
+    assert receiver.revisions == []
+
+
+async def test_a_node_that_was_joining_a_deleted_webhook_serves_its_successor() -> None:
+    """The successor has another number of partitions, so the first join can never succeed."""
+    port = FakePort(cluster := FakeCluster(), "a")
+    port.answer_seconds = 0.1
+    async with serving(port, partitions=1) as receiver:
+        await until(lambda: ("a", "group.define") in cluster.submitted)
+        cluster.do("delete", "ep_shop")
+        port.unavailable = 1
+        cluster.do("define", *arguments(partitions=2))
+        revision = cluster.do("publish", "orders.new", None, b"")
+        await until(lambda: receiver.revisions == [revision])
+
+
+async def test_a_resent_event_of_an_earlier_pattern_does_not_block_its_key() -> None:
+    """It can never be sent, so it is dead-lettered even with `on_failure = "block"`."""
+    port = FakePort(cluster := FakeCluster(), "a")
+    settings: Any = {"on_failure": "block", "order_by": "handler"}
+    async with serving(port, **settings) as receiver:
+        old = cluster.do("publish", "orders.new", None, b"")
+        await until(lambda: receiver.revisions == [old])
+        cluster.do("hook.disable", "ep_shop")
+        await trio.sleep(1)  # sleep: virtual time, in which the service notices the pause
+        cluster.do("replay.step", cluster.do("replay.start", GROUP, old, old), 10)
+        cluster.do("define", *arguments(version=2, pattern="refunds.>", **settings))
+        cluster.do("hook.enable", "ep_shop")
+        new = cluster.do("publish", "refunds.new", None, b"")
+        await until(lambda: receiver.revisions == [old, new] and cluster.letters("ep_shop"))
