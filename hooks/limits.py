@@ -5,8 +5,8 @@ node is a field of a value that the node is given: a configuration may change ea
 Relations between them are checked when the value is made.
 """
 
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
 
 from pubsub.limits import (
     COMPLETIONS_MAX,
@@ -17,6 +17,7 @@ from pubsub.limits import (
     SESSION_TTL_MS_MIN,
 )
 
+Number = TypeVar("Number", int, float)
 KIB = 1024
 MIB = 1024 * 1024
 
@@ -90,96 +91,102 @@ assert SCHEMA_BYTES_MAX < VETO_BYTES_MAX, "no rule with a schema could be regist
 assert CONDITION_BYTES_MAX < POLICY_BYTES_MAX, "no policy with a condition could be registered"
 
 
+def limit(default: Number, description: str) -> Number:
+    """Declare a dataclass field as a key of the `[limits]` section."""
+    return field(default=default, metadata={"description": description})
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HookLimits:
-    """The bounds of the hook service of one node, with their defaults."""
+    """The configurable limits of one node's hook service."""
 
-    # Definitions. Aspen: 64 handlers, names of 128 bytes, commands of 4 KiB, 30 s, 5 retries. More
-    # retries are allowed here, because between the last two of ten lie only ten seconds.
-    handlers_max: int = 64
-    handler_name_bytes_max: int = 128
-    command_bytes_max: int = 4 * KIB
-    command_arguments_max: int = 100
-    environment_names_max: int = 100
-    handler_timeout_ms_max: int = 30_000
-    retry_count_max: int = 10
-    concurrency_max: int = 256
-    output_bytes_max: int = 1 * MIB  # kept of a shell handler's output; what follows is read away
-    shaping_ms_max: int = 86_400_000  # to wait for more or for calm: a day; a schedule waits longer
-    rate_per_second_max: int = 100_000  # in rates: a cluster starts fewer, so more limits nothing
-    breaker_failures_max: int = 1_000
-    after_max: int = 16  # handlers that one waits for
-    labels_max: int = 32  # of a node, of a selector, of a target
-    directory_files_max: int = 256  # in hooks.d: each is read at the start and watched
+    # Definitions. Aspen allows 64 handlers, names of 128 bytes, commands of 4 KiB, 30 s and 5
+    # retries. More retries are allowed here, because the last two of ten are only ten seconds
+    # apart.
+    handlers_max: int = limit(64, "Handlers on this node.")
+    handler_name_bytes_max: int = limit(128, "Length of a handler name.")
+    command_bytes_max: int = limit(4 * KIB, "Size of a command with its arguments.")
+    command_arguments_max: int = limit(100, "Arguments of a command.")
+    environment_names_max: int = limit(100, "Names in `env` or `allow_env`.")
+    handler_timeout_ms_max: int = limit(30_000, "Largest `timeout` outside of jobs.")
+    retry_count_max: int = limit(10, "Largest `retry_count`.")
+    concurrency_max: int = limit(256, "Largest `concurrency`.")
+    output_bytes_max: int = limit(1 * MIB, "Most output kept; the rest is discarded.")
+    shaping_ms_max: int = limit(86_400_000, "Longest debounce, throttle, batch or breaker wait.")
+    rate_per_second_max: int = limit(100_000, "Largest rate limit, per second.")
+    breaker_failures_max: int = limit(1_000, "Largest `breaker_failures`.")
+    after_max: int = limit(16, "Names in `after`.")
+    labels_max: int = limit(32, "Labels of a node, a selector or a target.")
+    directory_files_max: int = limit(256, "Files in the hooks directory.")
 
-    # Execution, per node. Aspen allows 32 at once and drops the 33rd; here it waits in the log.
-    attempts_in_flight_max: int = 128
-    backoff_first_ms: int = 100
-    backoff_ms_max: int = 10_000
-    shell_grace_ms: int = 5_000  # between TERM and KILL; longer would delay a hand-over
-    error_bytes_max: int = 2 * KIB  # kept of an attempt's error, for the dead letter and the log
+    # Execution. Aspen allows 32 concurrent attempts and drops the 33rd; here it waits in the log.
+    attempts_in_flight_max: int = limit(128, "Concurrent attempts on this node.")
+    backoff_first_ms: int = limit(100, "Delay before the first retry.")
+    backoff_ms_max: int = limit(10_000, "Longest delay between retries.")
+    shell_grace_ms: int = limit(5_000, "Time between TERM and KILL. It delays a handover.")
+    error_bytes_max: int = limit(2 * KIB, "Error text kept for dead letters and the log.")
 
-    # Effects of one event: they travel in one command with its completion record.
-    effects_per_event_max: int = 100
-    effects_bytes_max: int = 1 * MIB
+    # The effects of one event are committed in one command with its completion record.
+    effects_per_event_max: int = limit(100, "Effects of one event.")
+    effects_bytes_max: int = limit(1 * MIB, "Total size of one event's effects.")
 
-    # Reading. A slice is what the node's loop does between two chances for Raft to run.
-    read_events_max: int = 128
-    read_bytes_max: int = 1 * MIB
-    handler_events_max: int = 512  # read and unfinished, per handler; past it reading stops
-    partition_events_max: int = 128  # the same per partition: one stuck key stops only its own
-    shaping_keys_max: int = 8_192  # keys whose last starts are remembered: the others count anew
-    after_checks_max: int = 64  # events asked about at a time that wait for another handler
-    after_turn_ms: int = 10  # until the others are asked about
-    completed_ahead_max: int = 1_024  # completed above the floor of one partition
-    buffered_bytes_max: int = 64 * MIB  # of the events above, shared evenly by the handlers
-    topics_cached_max: int = 4_096  # topics whose handlers are remembered; then all are forgotten
+    # Reading. A slice is the work that the event loop does before Raft can run again.
+    read_events_max: int = limit(128, "Events read in one slice.")
+    read_bytes_max: int = limit(1 * MIB, "Bytes read in one slice.")
+    handler_events_max: int = limit(512, "Unfinished events per handler before reading stops.")
+    partition_events_max: int = limit(128, "The same per partition, to isolate a stuck key.")
+    shaping_keys_max: int = limit(8_192, "Keys whose last starts are remembered.")
+    after_checks_max: int = limit(64, "Events checked at once for `after`.")
+    after_turn_ms: int = limit(10, "Delay before the next events are checked for `after`.")
+    completed_ahead_max: int = limit(1_024, "Completed events above a partition's floor.")
+    buffered_bytes_max: int = limit(64 * MIB, "Buffered events, shared evenly by handlers.")
+    topics_cached_max: int = limit(4_096, "Cached topic routes; a full cache is cleared.")
 
-    # Checkpoints. What completed since the last one may run again after a crash: per handler and
-    # node at most `unsettled_events_max` events, and in normal operation those of the last
-    # `checkpoint_ms` plus one commit.
-    checkpoint_ms: int = 200
-    checkpoint_events: int = 256  # so many completions do not wait for `checkpoint_ms`
-    unsettled_events_max: int = 512  # completed and unconfirmed; past it nothing new starts
-    checkpoint_bytes_max: int = 1 * MIB  # of effects in one command, well below a request's 4 MiB
-    floor_checkpoint_ms: int = 5_000  # how often a floor that only saw other topics is written
+    # Checkpoints. Events completed since the last one may run again after a crash: per handler and
+    # node at most `unsettled_events_max`, and normally those of the last `checkpoint_ms` plus one
+    # commit.
+    checkpoint_ms: int = limit(200, "Interval between checkpoints.")
+    checkpoint_events: int = limit(256, "Completions that trigger an early checkpoint.")
+    unsettled_events_max: int = limit(512, "Uncommitted completions before attempts stop.")
+    checkpoint_bytes_max: int = limit(1 * MIB, "Size of the effects in one checkpoint.")
+    floor_checkpoint_ms: int = limit(5_000, "Checkpoint interval without matching events.")
 
-    # Session of this node as a member. Kafka's defaults are 45 s and 3 s, and a takeover that slow.
-    member_ttl_ms: int = 10_000
-    keepalive_ms: int = 2_500
-    lease_margin_ms: int = 1_000  # by which a member stops before the cluster may give up on it
-    assignments_poll_ms: int = 250
-    rejected_pause_ms: int = 1_000  # before a refused or unanswered command is sent again
-    drain_ms_max: int = 40_000  # at a stop, for running attempts: the longest timeout and more
-    settle_ms_max: int = 5_000  # at a stop, for the last checkpoints and the leave
-    register_pause_ms: int = 10_000  # until a cluster of an older release is asked again
-    leader_drain_ms: int = 2_000  # attempts of scope leader go on so long without the leadership
-    watch_poll_ms: int = 1_000  # between two looks at the files that handlers are made from
-    history_attempts_max: int = 100  # kept per handler and node for `cluster hook history`
-    history_coalesced_max: int = 1_024  # events that newer ones stood for, kept in the same way
+    # The node's session as a group member. Kafka's defaults, 45 s and 3 s, make a takeover slow.
+    member_ttl_ms: int = limit(10_000, "Time after which a silent node's session expires.")
+    keepalive_ms: int = limit(2_500, "Interval between session keepalives.")
+    lease_margin_ms: int = limit(1_000, "How long before session expiry a node stops work.")
+    assignments_poll_ms: int = limit(250, "Interval between checks of assignments.")
+    rejected_pause_ms: int = limit(1_000, "Delay before a failed command is resent.")
+    drain_ms_max: int = limit(40_000, "Wait for running attempts at shutdown.")
+    settle_ms_max: int = limit(5_000, "Wait for the last checkpoints at shutdown.")
+    register_pause_ms: int = limit(10_000, "Retry interval to register with an older cluster.")
+    leader_drain_ms: int = limit(2_000, "How long `leader` attempts outlive the leadership.")
+    watch_poll_ms: int = limit(1_000, "Interval between checks for changed handler files.")
+    history_attempts_max: int = limit(100, "Attempts per handler in `cluster hook history`.")
+    history_coalesced_max: int = limit(1_024, "Coalesced events per handler in the history.")
 
-    # Questions about handlers. A client asks again while it waits; whoever is gone holds no place.
-    waits_max: int = 1_024  # `hooks.wait` under way
-    wait_ms_max: int = 10_000  # of one `hooks.wait`
-    backtests_max: int = 2  # `hooks.test` under way: each takes its share of the loop
-    backtest_events_max: int = 10_000  # that one `hooks.test` looks at; the next one goes on
-    backtest_ms_max: int = 1_000  # of one `hooks.test`, but for the one attempt that it is at
-    backtest_slice_ms: int = 2  # until the loop may do something else, as a heartbeat
-    answers_shown_max: int = 100  # matches, errors, attempts that one answer names
+    # Queries about handlers. A waiting client repeats its request, so one that left holds no slot.
+    waits_max: int = limit(1_024, "Concurrent `hooks.wait` requests.")
+    wait_ms_max: int = limit(10_000, "Duration of one `hooks.wait` request.")
+    backtests_max: int = limit(2, "Concurrent `hooks.test` requests.")
+    backtest_events_max: int = limit(10_000, "Events that one `hooks.test` request reads.")
+    backtest_ms_max: int = limit(1_000, "Duration of `hooks.test`, plus its last attempt.")
+    backtest_slice_ms: int = limit(2, "How long `hooks.test` may hold the event loop.")
+    answers_shown_max: int = limit(100, "Matches, errors or attempts in one response.")
 
-    # Commands and rendered files. Prometheus reads a file_sd of some thousand targets with ease.
-    output_shown_bytes_max: int = 4 * KIB  # of a command's output, in the history
-    rendered_keys_max: int = 10_000  # that one file is made from
-    rendered_bytes_max: int = 4 * MIB  # of their values, and of the file
+    # Commands and rendered files. Prometheus easily reads a file_sd with thousands of targets.
+    output_shown_bytes_max: int = limit(4 * KIB, "Command output shown in the history.")
+    rendered_keys_max: int = limit(10_000, "Keys that one file is rendered from.")
+    rendered_bytes_max: int = limit(4 * MIB, "Size of those values, and of the file.")
 
-    # The handler host.
-    host_frame_bytes_max: int = 8 * MIB  # one largest event or one largest set of effects, twice
-    host_grace_ms: int = 500  # for an attempt to end once it must, before its host is killed
-    host_start_ms_max: int = 30_000  # to start an interpreter and to import the users' modules
-    host_restart_ms_first: int = 100
-    host_restart_ms_max: int = 5_000
-    host_log_line_bytes_max: int = 4 * KIB
-    host_log_bytes_per_second_max: int = 128 * KIB  # of all lines; a thousand short ones fit
+    # The handler host. A frame holds twice the largest event or set of effects.
+    host_frame_bytes_max: int = limit(8 * MIB, "Size of a message to or from the handler host.")
+    host_grace_ms: int = limit(500, "Time for an overdue attempt before its host is killed.")
+    host_start_ms_max: int = limit(30_000, "Time to start the host and import user modules.")
+    host_restart_ms_first: int = limit(100, "First delay before the host is restarted.")
+    host_restart_ms_max: int = limit(5_000, "Longest delay before the host is restarted.")
+    host_log_line_bytes_max: int = limit(4 * KIB, "Length of one log line from the host.")
+    host_log_bytes_per_second_max: int = limit(128 * KIB, "Log output of the host per second.")
 
     def __post_init__(self) -> None:
         assert self.partition_events_max <= self.handler_events_max

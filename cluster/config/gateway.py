@@ -1,67 +1,73 @@
-"""Where a gateway listens, under which names it is reached, and by whom."""
+"""The keys of the `[gateway]` section, and the settings that a gateway process starts with."""
 
-from __future__ import annotations
+# ruff: noqa: RUF009 - `setting` returns a dataclass field
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cluster.config.address import Address, ip_address
+from cluster.config.tls import TlsSection
+from cluster.config.values import address, file_path
 from cluster.gateway.limits import GatewayLimits
-
-if TYPE_CHECKING:  # a gateway does not read the file
-    from cluster.config.models import GatewaySection, TlsSection
+from cluster.webhooks.incoming_config import Incoming as Incoming
+from hooks.configuration.parsers import any_string, array, boolean
+from hooks.configuration.tables import keys_of, setting
 
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 LISTEN: Final = Address("127.0.0.1", 7473)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Incoming:
-    """Where webhooks of one sender arrive, and what becomes of them."""
+class GatewaySection:
+    """The `[gateway]` section."""
 
-    path: str
-    sender: str  # of hooks.webhooks.incoming_signatures
-    secret_file: Path  # a secret on each line
-    topic: str  # one that ends in ">" is followed by what the sender calls the event
-    token_file: Path | None = None  # as whom they are published
-    reply_within: int | None = None  # ms; the sender is told what somebody replies
+    listen: Address = setting(address, LISTEN, "The address to listen on.")
+    hosts: tuple[str, ...] = setting(
+        array(any_string), (), "Other host names of the gateway. IP addresses need not be listed."
+    )
+    cors_origins: tuple[str, ...] = setting(
+        array(any_string), (), 'Origins that may use the API, such as `"https://app.example.com"`.'
+    )
+    trusted_proxies: tuple[str, ...] = setting(
+        array(any_string), (), "Addresses or networks whose `X-Forwarded-For` header is trusted."
+    )
+    certificate: Path | None = setting(
+        file_path, None, "The TLS certificate; off loopback, by default the node's.", is_path=True
+    )
+    key: Path | None = setting(file_path, None, "The private key of `certificate`.", is_path=True)
+    insecure: bool = setting(
+        boolean, False, "Allow plaintext off loopback, for a proxy that terminates TLS."
+    )
+    log_requests: bool = setting(boolean, False, "Log one line for each request.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
-    """What a gateway is told at its start."""
+class Settings(GatewaySection):
+    """Everything that a gateway process needs to start."""
 
-    listen: Address = LISTEN
-    hosts: tuple[str, ...] = ()  # other names under which it is reached
-    cors_origins: tuple[str, ...] = ()  # pages of other sites that may ask, like https://a.example
-    trusted_proxies: tuple[str, ...] = ()  # addresses and networks whose X-Forwarded-For counts
-    certificate: Path | None = None  # what it shows to those who ask
-    key: Path | None = None
-    insecure: bool = False  # in plaintext although others can be on the way
-    log_requests: bool = False
     incoming: tuple[Incoming, ...] = ()
     limits: GatewayLimits = field(default_factory=GatewayLimits)
 
     @property
     def demands_token(self) -> bool:
-        """Whether others than the users of this machine can ask: then nobody may without a
-        token, whatever the nodes would allow."""
+        """Whether other machines can reach the gateway. Every request then needs a token, even if
+        the nodes allow anonymous access."""
         is_own = self.listen.is_loopback and all(name.lower() in LOOPBACK for name in self.hosts)
         return not is_own or bool(self.trusted_proxies)
 
     @property
     def url(self) -> str:
-        """Where to find it from this machine, for people."""
+        """The URL of the gateway from this machine, for display."""
         listen = self.listen
         at = Address(LOOPBACK[1], listen.port) if listen.is_unspecified else listen
         return f"{'https' if self.certificate else 'http'}://{at}"
 
     def is_host(self, name: str) -> bool:
-        """Whether it is reached under this name. An address is no name that another site could
-        have made to lead here."""
+        """Return whether this is a host name of the gateway. Off loopback any IP address is,
+        because DNS rebinding needs a name."""
         if name in LOOPBACK or name == self.listen.host.lower():
             return True
         if name in (host.lower() for host in self.hosts):
@@ -75,27 +81,17 @@ def settings_of(
     limits: GatewayLimits,
     incoming: tuple[Incoming, ...] = (),
 ) -> Settings:
-    """Those of the gateway beside a node: off loopback it shows the certificate of the node, unless
+    """Return the settings of a node's gateway. Off loopback it uses the node's certificate, unless
     it has its own."""
-    certificate, key, insecure = section.certificate, section.key, section.insecure
-    if not (certificate or key or insecure or section.listen.is_loopback):
-        certificate, key, insecure = tls.certificate, tls.key, tls.insecure
-    return Settings(
-        listen=section.listen,
-        hosts=section.hosts,
-        cors_origins=section.cors_origins,
-        trusted_proxies=section.trusted_proxies,
-        certificate=certificate,
-        key=key,
-        insecure=insecure,
-        log_requests=section.log_requests,
-        incoming=incoming,
-        limits=limits,
-    )
+    values = {name: getattr(section, name) for name in keys_of(GatewaySection)}
+    settings = Settings(**values, incoming=incoming, limits=limits)
+    if section.certificate or section.key or section.insecure or section.listen.is_loopback:
+        return settings
+    return replace(settings, certificate=tls.certificate, key=tls.key, insecure=tls.insecure)
 
 
 def problems(settings: Settings) -> Iterator[tuple[str, str]]:
-    """What is wrong with them, each with the name of the setting."""
+    """Yield the key and a message for each invalid setting."""
     if (settings.certificate is None) != (settings.key is None):
         yield "key", "a certificate and its key belong together"
     if settings.insecure and settings.certificate:

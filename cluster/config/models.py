@@ -1,168 +1,218 @@
-"""The keys of a node's TOML file: their types, bounds and defaults, one model per section.
+"""The sections of a node's configuration file, with the type, default and description of each key.
 
-Only the shape of one section stands here; what relates sections to each other is in `relations`.
-The default of every key is also in configs/production.toml, which a test compares with this file.
+Checks that involve several keys are in `relations`.
 """
+
+# ruff: noqa: RUF009 - `setting` returns a dataclass field
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path as FolderPath
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from pathlib import Path
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Final, get_args
 
-from pydantic import BeforeValidator, Field
-
+from cluster.config import values
 from cluster.config.address import Address
-from cluster.config.bounds import LimitsSection, NodeLimits
-from cluster.config.values import (
-    Addresses,
-    AddressText,
-    FilePath,
-    Labels,
-    Name,
-    Roles,
-    Section,
-    Texts,
-    to_tuple,
-)
+from cluster.config.bounds import NodeLimits
+from cluster.config.gateway import GatewaySection
+from cluster.config.tls import TlsSection
 from cluster.node.process import Scheduling
 from cluster.webhooks.incoming_config import WebhooksSection
 from hooks.configuration.config import HooksConfig
+from hooks.configuration.parsers import (
+    any_string,
+    array,
+    choice,
+    integer,
+    node_labels,
+    string_table,
+)
+from hooks.configuration.tables import keys_of, required, setting, table
 
 if TYPE_CHECKING:
     from cluster.access.jwt_tokens import Provider
 
-
-class NodeSection(Section):
-    name: Name
-    data_dir: FilePath
-    disk_reserve_bytes: int = Field(default=128 << 20, ge=0)
-    scheduling: Scheduling = "batch"
-    labels: Labels = Field(default_factory=dict)
+_JWT_ALGORITHMS: Final = (
+    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
+)  # fmt: skip
 
 
-class PeerEntry(Section):
-    name: Name
-    address: AddressText
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSection:
+    name: str = required(
+        values.name, "Unique in the cluster, and permanent. It is also in the node's certificate."
+    )
+    data_dir: Path = required(
+        values.file_path,
+        "The directory for the Raft log and the state, on a local disk that honours fsync.",
+        is_path=True,
+    )
+    disk_reserve_bytes: int = setting(
+        integer(0, None),
+        128 << 20,
+        "Disk space to keep free, or an eighth of the disk if that is less. When a majority of the"
+        " nodes is down to it, the cluster refuses writes that add data. 0 disables the reserve.",
+    )
+    scheduling: Scheduling = setting(
+        choice(get_args(Scheduling)),
+        "batch",
+        "The Linux scheduling policy. With `batch`, wake-ups do not preempt running work, which"
+        " suits nodes that share CPUs with each other or with clients. Use `normal` on a machine"
+        " that other work keeps busy.",
+    )
+    labels: Mapping[str, str] = setting(
+        node_labels.then(MappingProxyType),
+        {},
+        'Labels such as `{ zone = "a" }`, for handlers with `scope = "selector"`.',
+    )
 
 
-PeerList = Annotated[tuple[PeerEntry, ...], BeforeValidator(to_tuple)]
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeerEntry:
+    name: str = required(values.name, "The name of the node.")
+    address: Address = required(values.address, "Its peer address.")
 
 
-class ClusterSection(Section):
-    name: Name = "tremula"
-    peers: PeerList = ()
-    join: Addresses = ()
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterSection:
+    name: str = setting(
+        values.name, "tremula", "Appears in new certificates and in events that leave the cluster."
+    )
+    peers: tuple[PeerEntry, ...] = setting(
+        array(table(PeerEntry)),
+        (),
+        "The initial voters of a new cluster, including this node; use the same list on each. Read"
+        " only at the first start. Later, use `cluster member add`, `promote` and `remove`.",
+    )
+    join: tuple[Address, ...] = setting(
+        array(values.address)._replace(type="array of addresses"),
+        (),
+        "Instead of `peers`: the peer addresses of some members of a running cluster to join.",
+    )
 
 
-class ListenSection(Section):
-    peer: AddressText = Address("127.0.0.1", 7471)
-    client: AddressText = Address("127.0.0.1", 7470)
-    http: AddressText = Address("127.0.0.1", 7472)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListenSection:
+    peer: Address = setting(values.address, Address("127.0.0.1", 7471), "For the other nodes.")
+    client: Address = setting(
+        values.address, Address("127.0.0.1", 7470), "For the CLI and the Python client."
+    )
+    http: Address = setting(
+        values.address,
+        Address("127.0.0.1", 7472),
+        "For `/metrics`, `/livez` and `/readyz`. Off loopback it uses TLS, and only `/metrics`"
+        " requires a client certificate.",
+    )
 
 
-class TlsSection(Section):
-    ca: FilePath | None = None
-    certificate: FilePath | None = None
-    key: FilePath | None = None
-    insecure: bool = False
-
-    @property
-    def enabled(self) -> bool:
-        return self.certificate is not None
-
-
-class JwtSection(Section):
-    issuer: str = ""
-    audience: str = "tremula"
-    keys: str = ""
-    algorithm: Literal[
-        "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"
-    ] = "RS256"
-    roles_claim: str = "roles"
-    roles: Roles = Field(default_factory=dict)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JwtSection:
+    issuer: str = setting(
+        any_string, "", "The issuer as it appears in tokens. Without it, no JWT is accepted."
+    )
+    audience: str = setting(any_string, "tremula", "The audience that tokens must name.")
+    keys: str = setting(
+        any_string,
+        "",
+        "A PEM or JWKS file with the issuer's public keys. It is read again for each new client.",
+        is_path=True,
+    )
+    algorithm: str = setting(choice(_JWT_ALGORITHMS), "RS256", "The signature algorithm.")
+    roles_claim: str = setting(any_string, "roles", "The claim that holds the roles.")
+    roles: Mapping[str, str] = setting(
+        string_table.then(MappingProxyType), {}, "Maps the issuer's roles to roles of the cluster."
+    )
 
     @property
     def provider(self) -> "Provider | None":
-        """Whose tokens are taken, if anybody's."""
+        """The identity provider whose tokens are accepted, if there is one."""
         if not self.issuer:
             return None
         from cluster.access.jwt_tokens import Provider
 
+        keys = Path(self.keys)
         return Provider(
-            self.issuer,
-            self.audience,
-            FolderPath(self.keys),
-            self.algorithm,
-            self.roles_claim,
-            self.roles,
+            self.issuer, self.audience, keys, self.algorithm, self.roles_claim, self.roles
         )
 
 
-class GatewaySection(Section):
-    """Without it in the file no gateway runs beside the node."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RaftSection:
+    heartbeat_ms: int = setting(integer(5, 10_000), 50, "The leader's heartbeat interval.")
+    election_timeout_min_ms: int = setting(
+        integer(20, 60_000),
+        300,
+        "A node starts an election after it has not heard from a leader for a random time between"
+        " this and the maximum. At least 3 heartbeats.",
+    )
+    election_timeout_max_ms: int = setting(
+        integer(40, 120_000),
+        600,
+        "Raise both timeouts if disks or the network pause for longer. Failover slows accordingly.",
+    )
+    entry_operations_max: int = setting(
+        integer(1, 100_000), 1000, "Operations in one log entry. Small entries keep ticks short."
+    )
+    entry_bytes_max: int = setting(
+        integer(4 << 10, 64 << 20),
+        64 << 10,
+        "Bytes in one log entry; a larger request gets its own. Waiting entries share one fsync.",
+    )
+    log_entries_max: int = setting(
+        integer(1_000, None),
+        50_000,
+        "Compact the log above this many entries. A node that lags further receives a snapshot.",
+    )
+    log_bytes_max: int = setting(integer(4 << 20, None), 32 << 20, "Compact the log above this.")
+    snapshot_chunk_bytes: int = setting(
+        integer(16 << 10, 4 << 20), 256 << 10, "The chunk size for sending a snapshot."
+    )
 
-    listen: AddressText = Address("127.0.0.1", 7473)
-    hosts: Texts = ()
-    cors_origins: Texts = ()
-    trusted_proxies: Texts = ()
-    certificate: FilePath | None = None
-    key: FilePath | None = None
-    insecure: bool = False
-    log_requests: bool = False
 
-
-class RaftSection(Section):
-    heartbeat_ms: int = Field(default=50, ge=5, le=10_000)
-    election_timeout_min_ms: int = Field(default=300, ge=20, le=60_000)
-    election_timeout_max_ms: int = Field(default=600, ge=40, le=120_000)
-    entry_operations_max: int = Field(default=1000, ge=1, le=100_000)
-    entry_bytes_max: int = Field(default=64 << 10, ge=4 << 10, le=64 << 20)
-    log_entries_max: int = Field(default=50_000, ge=1_000)
-    log_bytes_max: int = Field(default=32 << 20, ge=4 << 20)
-    snapshot_chunk_bytes: int = Field(default=256 << 10, ge=16 << 10, le=4 << 20)
-
-
-class LogSection(Section):
-    level: Literal["debug", "info", "warning", "error"] = "info"
-    format: Literal["text", "json"] = "text"
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LogSection:
+    level: str = setting(
+        choice(("debug", "info", "warning", "error")), "info", "The lowest level that is logged."
+    )
+    format: str = setting(choice(("text", "json")), "text", "`json` writes one object per line.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """Everything that a node is told by its file and environment: complete, checked and frozen."""
+    """The validated configuration of a node, from its file and the environment."""
 
-    node: NodeSection
-    cluster: ClusterSection = field(default_factory=ClusterSection)
-    listen: ListenSection = field(default_factory=ListenSection)
-    tls: TlsSection = field(default_factory=TlsSection)
-    gateway: GatewaySection | None = None
-    webhooks: WebhooksSection = field(default_factory=WebhooksSection)
-    jwt: JwtSection = field(default_factory=JwtSection)
-    raft: RaftSection = field(default_factory=RaftSection)
-    limits: NodeLimits = field(default_factory=NodeLimits)
-    log: LogSection = field(default_factory=LogSection)
-    hooks: HooksConfig = field(default_factory=HooksConfig)
-    folder: FolderPath = FolderPath()  # of the file with [hooks]: its modules lie there
-    file: FolderPath | None = None  # the node's file, if there is one to read again
-    included: FolderPath | None = None  # the file that it includes
-    warnings: tuple[str, ...] = ()  # what it has that does nothing
+    node: NodeSection = required(table(NodeSection), "The identity and storage of this node.")
+    cluster: ClusterSection = setting(
+        table(ClusterSection), ClusterSection(), "How the node starts or joins a cluster."
+    )
+    listen: ListenSection = setting(
+        table(ListenSection), ListenSection(), "Addresses, as `HOST:PORT` or `[IPV6]:PORT`."
+    )
+    tls: TlsSection = setting(
+        table(TlsSection),
+        TlsSection(),
+        "Mutual TLS for all connections; set `ca`, `certificate` and `key` together. The name in a"
+        " client's certificate becomes the actor of its events.",
+    )
+    gateway: GatewaySection | None = setting(
+        table(GatewaySection),
+        None,
+        "The HTTP API and the dashboard, in a process that the node supervises. It runs only if"
+        " this section is present. If other machines can reach it, every request needs a token.",
+    )
+    webhooks: WebhooksSection = setting(table(WebhooksSection), WebhooksSection(), "")
+    jwt: JwtSection = setting(
+        table(JwtSection), JwtSection(), "Accept the tokens of an identity provider."
+    )
+    raft: RaftSection = setting(table(RaftSection), RaftSection(), "Tuning; rarely needed.")
+    limits: NodeLimits = setting(table(NodeLimits), NodeLimits(), "")
+    log: LogSection = setting(table(LogSection), LogSection(), "The node's log output.")
+    hooks: HooksConfig = field(default_factory=HooksConfig)  # see `parse_hooks`
+    folder: Path = Path()  # of the file that has [hooks]; its modules are imported from there
+    file: Path | None = None  # the configuration file, if there is one to reload
+    included: Path | None = None  # the file that it includes
+    warnings: tuple[str, ...] = ()  # settings that are valid but have no effect
 
 
-MODELS: Final[Mapping[str, type[Section]]] = {
-    "node": NodeSection,
-    "cluster": ClusterSection,
-    "listen": ListenSection,
-    "tls": TlsSection,
-    "gateway": GatewaySection,
-    "webhooks": WebhooksSection,
-    "jwt": JwtSection,
-    "raft": RaftSection,
-    "limits": LimitsSection,
-    "log": LogSection,
-}
-OPTIONAL: Final = ("gateway",)
-"""Sections that say something by being there."""
-SECTIONS: Final = (
-    *MODELS,
-    "hooks",
-)  # [hooks] is parsed by hooks.configuration
+NODE_SECTIONS: Final = keys_of(NodeConfig)
+SECTIONS: Final = (*NODE_SECTIONS, "hooks")

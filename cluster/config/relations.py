@@ -1,39 +1,37 @@
-"""What must hold between keys and sections, though each value alone is valid."""
+"""Checks that involve several keys or sections whose values are each valid."""
 
 from collections.abc import Iterator, Mapping
 from itertools import combinations
-from typing import cast
+from typing import Any
 
 from cluster.config.address import Address, ip_address
-from cluster.config.gateway import problems, settings_of
+from cluster.config.gateway import GatewaySection, problems, settings_of
 from cluster.config.models import (
     ClusterSection,
-    GatewaySection,
     JwtSection,
     ListenSection,
     NodeSection,
     RaftSection,
-    TlsSection,
 )
 from cluster.config.problems import dotted
-from cluster.config.values import Section
+from cluster.config.tls import TlsSection
 from cluster.gateway.limits import GatewayLimits
-from cluster.webhooks.incoming_config import WebhooksSection
+from cluster.webhooks.incoming_config import CHAT_MS_MAX, CHATS, WebhooksSection
 from hooks.configuration.terms import Path, Problem
 
-HEARTBEATS_IN_TIMEOUT_MIN = 3  # one lost heartbeat, or two, must not cost the cluster its leader
+HEARTBEATS_IN_TIMEOUT_MIN = 3  # two lost heartbeats must not cause an election
 
 
-def relation_problems(sections: Mapping[str, Section]) -> Iterator[Problem]:
-    """All problems between the sections that have a valid shape; the others are left out."""
-    node = cast("NodeSection | None", sections.get("node"))
-    cluster = cast("ClusterSection | None", sections.get("cluster"))
-    listen = cast("ListenSection | None", sections.get("listen"))
-    tls = cast("TlsSection | None", sections.get("tls"))
-    gateway = cast("GatewaySection | None", sections.get("gateway"))
-    raft = cast("RaftSection | None", sections.get("raft"))
-    jwt = cast("JwtSection | None", sections.get("jwt"))
-    webhooks = cast("WebhooksSection | None", sections.get("webhooks"))
+def relation_problems(sections: Mapping[str, Any]) -> Iterator[Problem]:
+    """Yield the contradictions among the sections that were parsed without problems."""
+    node: NodeSection | None = sections.get("node")
+    cluster: ClusterSection | None = sections.get("cluster")
+    listen: ListenSection | None = sections.get("listen")
+    tls: TlsSection | None = sections.get("tls")
+    gateway: GatewaySection | None = sections.get("gateway")
+    raft: RaftSection | None = sections.get("raft")
+    jwt: JwtSection | None = sections.get("jwt")
+    webhooks: WebhooksSection | None = sections.get("webhooks")
     if tls:
         yield from _tls(tls)
         yield from _plaintext(tls, listen, cluster)
@@ -51,23 +49,23 @@ def relation_problems(sections: Mapping[str, Section]) -> Iterator[Problem]:
     if jwt:
         for key, other in (("issuer", "keys"), ("keys", "issuer")):
             if getattr(jwt, other) and not getattr(jwt, key):
-                yield Problem(("jwt", key), f"is missing; it belongs to {other}")
+                yield Problem(("jwt", key), f"is required with {other}")
 
 
-def relation_warnings(sections: Mapping[str, Section]) -> Iterator[Problem]:
-    """What is valid, and surely not what somebody wanted."""
-    gateway = cast("GatewaySection | None", sections.get("gateway"))
+def relation_warnings(sections: Mapping[str, Any]) -> Iterator[Problem]:
+    """Yield settings that are valid but almost certainly a mistake."""
+    gateway: GatewaySection | None = sections.get("gateway")
     for host in gateway.hosts if gateway else ():
         if not host or (set(host) & set("/:*? ") and ip_address(host) is None):
             yield Problem(
                 ("gateway", "hosts"),
-                f"{host!r} is not the name of a host, like tremula.example.com: nobody comes by it",
+                f"{host!r} is not a host name such as tremula.example.com, so it never matches",
             )
-    webhooks = cast("WebhooksSection | None", sections.get("webhooks"))
+    webhooks: WebhooksSection | None = sections.get("webhooks")
     if webhooks and webhooks.incoming and not gateway:
         yield Problem(
             ("webhooks", "incoming"),
-            "they arrive at the gateway, and none runs beside this node: give it a [gateway]",
+            "has no effect, because this node runs no gateway: add a [gateway] section",
         )
 
 
@@ -76,10 +74,10 @@ def _tls(tls: TlsSection) -> Iterator[Problem]:
     missing = [key for key, path in given.items() if path is None]
     if 0 < len(missing) < len(given):
         for key in missing:
-            yield Problem(("tls", key), "is missing; ca, certificate and key belong together")
+            yield Problem(("tls", key), "is required: set ca, certificate and key together")
     if tls.insecure and len(missing) < len(given):
         yield Problem(
-            ("tls", "insecure"), "contradicts the certificates beside it: take one of them out"
+            ("tls", "insecure"), "cannot be combined with certificates: remove one or the other"
         )
 
 
@@ -116,11 +114,11 @@ def _listen(listen: ListenSection, gateway: GatewaySection | None) -> Iterator[P
         if address == taken:
             yield Problem(path, f"{address} is already the address of {dotted(first)}")
         elif _overlap(address, taken):
-            yield Problem(path, f"{address} cannot be had beside {taken}, which is {dotted(first)}")
+            yield Problem(path, f"{address} overlaps with {taken}, the address of {dotted(first)}")
 
 
 def _overlap(one: Address, other: Address) -> bool:
-    """Whether one of them is every address of its family, and so the other as well."""
+    """Return whether one address is a wildcard that covers the other."""
     ips = ip_address(one.host), ip_address(other.host)
     if one.port != other.port or None in ips or (":" in one.host) != (":" in other.host):
         return False
@@ -134,18 +132,18 @@ def _cluster(
         yield Problem(
             ("cluster", "join"),
             "a node either starts a new cluster with its peers or joins one that runs: "
-            "take peers or join out",
+            "remove peers or join",
         )
     names: dict[str, int] = {}
     addresses: dict[Address, int] = {}
     for index, peer in enumerate(cluster.peers):
         path = ("cluster", "peers", index)
         if names.setdefault(peer.name, index) != index:
-            yield Problem((*path, "name"), f'"{peer.name}" stands here twice')
+            yield Problem((*path, "name"), f'"{peer.name}" is listed twice')
         if addresses.setdefault(peer.address, index) != index:
-            yield Problem((*path, "address"), f"{peer.address} stands here twice")
+            yield Problem((*path, "address"), f"{peer.address} is listed twice")
         if peer.address.is_unspecified:
-            yield Problem((*path, "address"), f"{peer.address} is no address that others can dial")
+            yield Problem((*path, "address"), f"{peer.address} cannot be dialled by peers")
     if node and cluster.peers and node.name not in names:
         yield Problem(
             ("cluster", "peers"),
@@ -161,10 +159,15 @@ def _cluster(
 def _webhooks(webhooks: WebhooksSection) -> Iterator[Problem]:
     paths: dict[str, int] = {}
     for index, each in enumerate(webhooks.incoming):
+        if each.sender in CHATS and (each.reply_within or 0) > CHAT_MS_MAX:
+            yield Problem(
+                ("webhooks", "incoming", index, "reply_within"),
+                f"{each.sender} waits for 3 s: reply_within is at most {CHAT_MS_MAX}ms",
+            )
         if paths.setdefault(each.path, index) != index:
             yield Problem(
                 ("webhooks", "incoming", index, "path"),
-                f'"{each.path}" stands here twice: each sender needs a path of its own',
+                f'"{each.path}" is listed twice: each sender needs a path of its own',
             )
 
 

@@ -76,7 +76,7 @@ def validate_hooks(path: Path, config: NodeConfig, environment: Mapping[str, str
     inside = [as_problem(problem) for problem in found.problems if problem.path]
     outside = [_located(problem) for problem in found.problems if not problem.path]
     problems = [*located(path, inside).problems, *outside]
-    warnings = [*config.warnings, *found.warnings]
+    warnings = list(config.warnings)
     rules = [veto.rule.name for veto in hooks.vetoes]
     return Validated(problems, _names(found), _schedules(found), warnings, rules)
 
@@ -95,7 +95,7 @@ def _alone(config: HooksConfig, listing: Directory, environment: Mapping[str, st
     found = _assembly(config, listing, environment, (), DEFAULT_LIMITS)
     wrong = [each for each in found.problems if each.suggestion or not each.elsewhere]
     problems = [_located(problem) for problem in wrong]
-    return Validated(problems, _names(found), _schedules(found), list(found.warnings))
+    return Validated(problems, _names(found), _schedules(found), [])
 
 
 def _names(found: Assembly) -> list[str]:

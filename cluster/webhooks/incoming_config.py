@@ -1,77 +1,71 @@
-"""[[webhooks.incoming]]: webhooks of others that the gateway publishes as events."""
+"""The keys of `[[webhooks.incoming]]`: webhooks that the gateway publishes as events."""
 
-from __future__ import annotations
+# ruff: noqa: RUF009 - `setting` returns a dataclass field
 
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Final
 
-from pydantic import AfterValidator, BeforeValidator, model_validator
-
-from cluster.config.gateway import Incoming
-from cluster.config.values import FilePath, Section, to_tuple
+from cluster.config.values import file_path
+from hooks.configuration.parsers import any_string, array, choice, expected, target_topic
+from hooks.configuration.tables import TableReader, parser, required, setting, table
 from pubsub.durations import parse_duration
-from pubsub.topics import is_reserved, validate_pattern, validate_topic
 
-_OURS = ("/api/", "/ui/", "/livez", "/readyz")
-REPLY_MS_MIN = 100
-REPLY_MS_MAX = 60_000
-CHATS = ("discord", "slack")
-CHAT_MS_MAX = 2_500  # the way there and back takes time, too
+_RESERVED_PATHS: Final = ("/api/", "/ui/", "/livez", "/readyz")
+_SENDERS: Final = ("github", "gitlab", "stripe", "slack", "shopify", "discord", "standard", "hmac")
+REPLY_MS_MIN: Final = 100
+REPLY_MS_MAX: Final = 60_000
+CHATS: Final = ("discord", "slack")
+CHAT_MS_MAX: Final = 2_500  # they wait for 3 s, including the network round trip
 
 
-def _path(text: str) -> str:
+def _path_problem(text: str) -> str | None:
     is_plain = text.isascii() and text.replace("/", "").replace("-", "").replace("_", "").isalnum()
-    if not text.startswith("/") or not is_plain or f"{text}/".startswith(_OURS):
-        raise ValueError(f'a path like "/hooks/github" is expected, got {text!r}')
-    return text
+    if not text.startswith("/") or not is_plain or f"{text}/".startswith(_RESERVED_PATHS):
+        return expected('a path such as "/hooks/github"', text)
+    return None
 
 
-def _topic(text: str) -> str:
-    check = validate_pattern if text.endswith(".>") and "*" not in text else validate_topic
-    if wrong := check(text):
-        raise ValueError(wrong)
-    if is_reserved(text):
-        raise ValueError('topics below "hooks." belong to the cluster')
-    return text
-
-
-def _patience(value: object) -> object:
+@parser("duration")
+def _reply_timeout(value: object, reader: TableReader) -> int:
     if not isinstance(value, str):
-        raise ValueError(f'a duration like "2500ms" is expected, got {value!r}')
+        raise ValueError(expected('a duration such as "2500ms"', value))
     milliseconds = parse_duration(value)
     if not REPLY_MS_MIN <= milliseconds <= REPLY_MS_MAX:
-        raise ValueError(f"from {REPLY_MS_MIN} to {REPLY_MS_MAX} ms are possible, got {value!r}")
+        raise ValueError(expected(f"a duration from {REPLY_MS_MIN} to {REPLY_MS_MAX} ms", value))
     return milliseconds
 
 
-class IncomingSection(Section):
-    path: Annotated[str, AfterValidator(_path)]
-    sender: Literal["github", "gitlab", "stripe", "slack", "shopify", "discord", "standard", "hmac"]
-    secret_file: FilePath
-    topic: Annotated[str, AfterValidator(_topic)]
-    token_file: FilePath | None = None
-    reply_within: Annotated[int | None, BeforeValidator(_patience)] = None
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Incoming:
+    """The URL path at which one sender's webhooks arrive, and how they are published."""
 
-    @model_validator(mode="after")
-    def _in_time(self) -> Self:
-        if self.sender in CHATS and (self.reply_within or 0) > CHAT_MS_MAX:
-            raise ValueError(f"{self.sender} waits for 3 s: reply_within is at most 2500ms")
-        return self
+    path: str = required(any_string.checked(_path_problem), "The URL path at the gateway.")
+    sender: str = required(choice(_SENDERS), "The signature scheme.")
+    secret_file: Path = required(file_path, "A file with one secret per line.", is_path=True)
+    topic: str = required(
+        target_topic, "The topic. With `PREFIX.>`, the sender's name for the event is appended."
+    )
+    token_file: Path | None = setting(
+        file_path, None, "A file with the token that publishes the events.", is_path=True
+    )
+    reply_within: int | None = setting(  # milliseconds
+        _reply_timeout,
+        None,
+        "Wait this long for a reply to the event, and return it to the sender: 100 ms to 60 s, and"
+        " at most 2500 ms for Slack and Discord.",
+    )
 
 
-class WebhooksSection(Section):
-    incoming: Annotated[tuple[IncomingSection, ...], BeforeValidator(to_tuple)] = ()
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WebhooksSection:
+    """The `[webhooks]` section."""
 
-    def at(self, folder: Path) -> WebhooksSection:
-        """With paths that count from a folder."""
-        found = []
-        for each in self.incoming:
-            files = {"secret_file": each.secret_file, "token_file": each.token_file}
-            paths = {name: folder / path for name, path in files.items() if path is not None}
-            found.append(each.model_copy(update=paths))
-        return WebhooksSection(incoming=tuple(found))
+    incoming: tuple[Incoming, ...] = setting(
+        array(table(Incoming)), (), "Webhooks of one sender, which the gateway publishes as events."
+    )
 
 
 def incoming_of(section: WebhooksSection) -> tuple[Incoming, ...]:
-    """What a gateway is told of them."""
-    return tuple(Incoming(**each.model_dump()) for each in section.incoming)
+    """Return the incoming webhooks for a gateway."""
+    return section.incoming

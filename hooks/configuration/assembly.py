@@ -8,10 +8,14 @@ from pathlib import PurePath
 from typing import Final, NamedTuple
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.configuration.handlers import parse_handler, unroutable
+from hooks.configuration.handlers import parse_handler
 from hooks.configuration.python_settings import PythonSettings
-from hooks.configuration.relations import DECORATOR_KEYS, cycles_of_after, unknown_after
-from hooks.configuration.retired import is_retired, warnings_of
+from hooks.configuration.relations import (
+    DECORATOR_KEYS,
+    cycles_of_after,
+    describe_cycle,
+    unknown_after,
+)
 from hooks.configuration.sections import (
     ENTRY_POINT,
     HooksConfig,
@@ -19,9 +23,10 @@ from hooks.configuration.sections import (
     RegisteredFunction,
 )
 from hooks.configuration.shell_settings import ShellSettings
+from hooks.configuration.tables import resolve_paths
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import DEFAULT_LIMITS, HookLimits
-from hooks.schedules.config import DeclaredSchedule, parse_schedules
+from hooks.schedules.config import SCHEDULES, DeclaredSchedule
 from pubsub.topics import closest
 
 _FILE_KEYS: Final = ("handlers", "hooks", "schedules")
@@ -52,7 +57,6 @@ class HandlersFile(NamedTuple):
     handlers: tuple[Candidate, ...] = ()
     problems: tuple[LoadProblem, ...] = ()
     schedules: tuple[PlacedSchedule, ...] = ()
-    warnings: tuple[str, ...] = ()
 
 
 class Assembly(NamedTuple):
@@ -61,7 +65,6 @@ class Assembly(NamedTuple):
     handlers: tuple[HandlerDefinition, ...]
     problems: tuple[LoadProblem, ...]
     schedules: tuple[DeclaredSchedule, ...] = ()
-    warnings: tuple[str, ...] = ()  # what the files and the code have that does nothing
 
     @property
     def fatal(self) -> tuple[LoadProblem, ...]:
@@ -81,7 +84,7 @@ def as_problem(problem: LoadProblem) -> Problem:
 def at_folder(handler: HandlerDefinition, folder: str) -> HandlerDefinition:
     """The handler with its relative paths counted from `folder`, that of the file it stands in."""
     settings = handler.settings
-    return handler if settings is None else replace(handler, settings=settings.at_folder(folder))
+    return replace(handler, settings=settings and resolve_paths(settings, folder))
 
 
 def handlers_file(
@@ -91,51 +94,48 @@ def handlers_file(
     `[[hooks.schedules]]`. The only handler of a file may go without a name: it is called like the
     file."""
     problems = [
-        _file_problem(path, locate, Problem((key,), "no such key", closest(key, _FILE_KEYS)))
+        _file_problem(path, locate, Problem((key,), "unknown key", closest(key, _FILE_KEYS)))
         for key in table
         if key not in _FILE_KEYS
     ]
     section = table.get("hooks", {})
     if not isinstance(section, Mapping):
-        problems.append(_file_problem(path, locate, Problem(("hooks",), "a table is expected")))
+        problems.append(_file_problem(path, locate, Problem(("hooks",), "expected a table")))
         section = {}
     for key in section:
         if key not in ("handlers", "schedules"):
-            wrong = Problem(("hooks", key), "only a node's own file says this", None)
+            wrong = Problem(("hooks", key), "is only valid in the node's configuration file", None)
             problems.append(_file_problem(path, locate, wrong))
     handlers: list[Candidate] = []
-    warnings: list[str] = []
     stem = PurePath(path).stem
     for at, tables in ((("handlers",), table), (("hooks", "handlers"), section)):
         rows = tables.get("handlers", [])
         if not isinstance(rows, list | tuple):
-            wrong = Problem(at, "an array of tables is expected: [[handlers]]")
+            wrong = Problem(at, "expected an array of tables: [[handlers]]")
             problems.append(_file_problem(path, locate, wrong))
             continue
         for number, row in enumerate(rows):
             where = (*at, number)
-            if isinstance(row, Mapping):
-                if "name" not in row and len(rows) == 1:
-                    row = {"name": stem, **row}
-                warnings += warnings_of(row, locate, where)
+            if isinstance(row, Mapping) and "name" not in row and len(rows) == 1:
+                row = {"name": stem, **row}
             candidate, found = _handler_of_file(path, row, where, locate, limits)
             handlers += candidate
             problems += found
     schedules: list[PlacedSchedule] = []
     for at, tables in ((("schedules",), table), (("hooks", "schedules"), section)):
-        declared, wrong_ones = parse_schedules(tables.get("schedules", ()), at, limits)
+        declared, wrong_ones = SCHEDULES.parse(tables.get("schedules", ()), at, limits)
         schedules += [PlacedSchedule(each, locate((*at, each.number))) for each in declared]
         problems += [_file_problem(path, locate, each) for each in wrong_ones]
     if not handlers and not schedules and not problems:
         problems.append(LoadProblem(name=path, text="has no [[handlers]] and no [[schedules]]"))
-    return HandlersFile(path, tuple(handlers), tuple(problems), tuple(schedules), tuple(warnings))
+    return HandlersFile(path, tuple(handlers), tuple(problems), tuple(schedules))
 
 
 def _handler_of_file(
     path: str, row: object, at: Path, locate: Locate, limits: HookLimits
 ) -> tuple[list[Candidate], list[LoadProblem]]:
     if not isinstance(row, Mapping):
-        return [], [_file_problem(path, locate, Problem(at, "a table is expected"))]
+        return [], [_file_problem(path, locate, Problem(at, "expected a table"))]
     handler, problems = parse_handler(row, at, limits)
     if handler is None:
         name, required = str(row.get("name", path)), row.get("required") is True
@@ -204,10 +204,7 @@ def assemble(
         unread = [replace(problem, required=True) for problem in found[: len(problems)]]
         found = [*unread, *found[len(problems) :]]
     handlers = tuple(candidate.handler for candidate in candidates)
-    warnings = [warning for file in files for warning in file.warnings]
-    for function in functions:
-        warnings += _retired_options(function)
-    return Assembly(handlers, tuple(found), schedules, tuple(warnings))
+    return Assembly(handlers, tuple(found), schedules)
 
 
 def _schedules(
@@ -217,8 +214,8 @@ def _schedules(
     kept = {schedule.name: PlacedSchedule(schedule, "") for schedule in config.schedules}
     for schedule, place in (each for file in files for each in file.schedules):
         if schedule.name in kept:
-            first = kept[schedule.name].place or "the node's own file"
-            text = f'a second schedule has the name "{schedule.name}"; the first is in {first}'
+            first = kept[schedule.name].place or "the node's configuration file"
+            text = f'duplicate schedule name "{schedule.name}"; the first is in {first}'
             found.append(LoadProblem(name=place, text=text))
         else:
             kept[schedule.name] = PlacedSchedule(schedule, place)
@@ -268,7 +265,7 @@ def _with_function(
     for candidate in candidates:
         wanted = _function_of(candidate.handler)
         if wanted is not None and wanted not in identifiers:
-            text = f'nothing that is loaded registers a function "{wanted}"'
+            text = f'no loaded module registers a function "{wanted}"'
             meant = closest(wanted, identifiers)
             missing = _left_out(candidate, text, meant, "handler_id")
             found.append(replace(missing, elsewhere=True))
@@ -282,12 +279,8 @@ def _unknown_options(function: RegisteredFunction) -> list[LoadProblem]:
     return [
         _of_decorator(function, f"{key}: @hook has no such option", closest(key, DECORATOR_KEYS))
         for key in function.options
-        if key not in DECORATOR_KEYS and not is_retired(key)
+        if key not in DECORATOR_KEYS
     ]
-
-
-def _retired_options(function: RegisteredFunction) -> list[str]:
-    return warnings_of(function.options, lambda path: function.where)
 
 
 def _decorated(
@@ -336,8 +329,8 @@ def _routable(
 ) -> list[Candidate]:
     kept: list[Candidate] = []
     for candidate in candidates:
-        if silent := unroutable(config, [candidate.handler], ("hooks",)):
-            found.append(_left_out(candidate, silent[0].message))
+        if message := config.routing_problem(candidate.handler):
+            found.append(_left_out(candidate, message))
         else:
             kept.append(candidate)
     return kept
@@ -368,11 +361,11 @@ def _single(
         if name in kept:
             first = kept[name].place
             where = f"; the first is in {first}" if first else ""
-            text = f'a second handler has the name "{name}"{where}'
+            text = f'duplicate handler name "{name}"{where}'
             # without `handler`: the name is that of the other one
             found.append(replace(_left_out(candidate, text, key="name"), handler=None))
         elif len(kept) == limits.handlers_max:
-            text = f"one too many: at most {limits.handlers_max} handlers"
+            text = f"too many handlers; the limit is {limits.handlers_max}"
             found.append(_left_out(candidate, text))
         else:
             kept[name] = candidate
@@ -387,11 +380,10 @@ def _ordered(candidates: Sequence[Candidate], found: list[LoadProblem]) -> list[
     rings = cycles_of_after(handlers)
     if not found:
         names = [handler.name for handler in handlers]
-        for name, (missing, meant) in unknown_after(handlers, names).items():
-            wrong[name] = (f'there is no handler "{missing}" to wait for', meant)
+        wrong |= unknown_after(handlers, names)
     for ring in rings:
         for name in ring:
-            wrong[name] = (f"would never start: {' after '.join((*ring, ring[0]))}", None)
+            wrong[name] = (describe_cycle(ring), None)
     for candidate in candidates:
         if told := wrong.get(candidate.handler.name):
             text, meant = told

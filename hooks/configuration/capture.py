@@ -1,55 +1,50 @@
-"""The `[[hooks.capture]]` tables: rules that the cluster begins with. Deciding code."""
+"""Parse `[[hooks.capture]]`, the initial capture rules of a cluster. Pure code, no I/O."""
 
 from collections.abc import Mapping
+from dataclasses import MISSING
 from typing import Final
 
+from hooks.configuration.parsers import any_string, choice, integer, size_problem
+from hooks.configuration.tables import Key, TableArray, TableReader
 from hooks.configuration.terms import Path, Problem
-from hooks.replicated.capture import MODES, Rule, complete, rule_problem
-from pubsub.limits import CAPTURE_RULES_MAX
-from pubsub.topics import closest
+from hooks.limits import HookLimits
+from hooks.replicated.capture import MODES, TRUNCATED, Rule, complete
+from pubsub.limits import (
+    CAPTURE_BYTES_DEFAULT,
+    CAPTURE_BYTES_MAX,
+    CAPTURE_PREFIX_BYTES_MAX,
+    CAPTURE_RULES_MAX,
+)
 
-KEYS: Final = ("prefix", "mode", "bytes")
-
-
-def parse_capture(
-    tables: object, path: Path = ("hooks", "capture")
-) -> tuple[tuple[Rule, ...], list[Problem]]:
-    """The rules, and everything that is wrong with them."""
-    if not isinstance(tables, list | tuple):
-        return (), [Problem(path, "an array of tables is expected: [[hooks.capture]]")]
-    problems: list[Problem] = []
-    if len(tables) > CAPTURE_RULES_MAX:
-        problems.append(Problem(path, f"{len(tables)} rules; at most {CAPTURE_RULES_MAX}"))
-    rules: dict[str, Rule] = {}
-    for number, table in enumerate(tables):
-        at = (*path, number)
-        if not isinstance(table, Mapping):
-            problems.append(Problem(at, "a table is expected: [[hooks.capture]]"))
-            continue
-        found = _problems(table, at)
-        problems += found
-        if found:
-            continue
-        rule = complete(table["prefix"], table["mode"], table.get("bytes"))
-        if rule.prefix in rules:
-            problems.append(Problem((*at, "prefix"), f'a second rule for "{rule.prefix}"'))
-        rules[rule.prefix] = rule
-    return tuple(rules.values()), problems
+_KEYS: Final = {
+    "prefix": Key(
+        any_string.checked(lambda prefix: size_problem(prefix, CAPTURE_PREFIX_BYTES_MAX)),
+        "The key prefix. The rule with the longest matching prefix applies.",
+        MISSING,
+    ),
+    "mode": Key(
+        choice(MODES),
+        "What the log keeps: the whole value, its first bytes, its SHA-256 and size, or its size.",
+        MISSING,
+    ),
+    "bytes": Key(
+        integer(1, CAPTURE_BYTES_MAX), "For `truncated`: the bytes to keep.", CAPTURE_BYTES_DEFAULT
+    ),
+}
 
 
-def _problems(table: Mapping[str, object], at: Path) -> list[Problem]:
-    found = [
-        Problem((*at, key), "no such key", closest(key, KEYS)) for key in table if key not in KEYS
-    ]
-    found += [Problem((*at, key), "is missing") for key in KEYS[:2] if key not in table]
-    if found:
-        return found
-    mode = table["mode"]
-    if mode not in MODES:
-        known = ", ".join(f'"{name}"' for name in MODES)
-        meant = closest(mode, MODES) if isinstance(mode, str) else None
-        return [Problem((*at, "mode"), f"one of {known} is expected", meant)]
-    if wrong := rule_problem(table["prefix"], mode, table.get("bytes")):
-        key, _, message = wrong.partition(": ")
-        return [Problem((*at, key), message)]
-    return []
+def _parse_rule(
+    table: Mapping[str, object], path: Path, limits: HookLimits
+) -> tuple[Rule | None, list[Problem]]:
+    reader = TableReader(table, _KEYS, path, limits)
+    values = reader.values
+    if "bytes" in values and values.get("mode", TRUNCATED) != TRUNCATED:
+        reader.problem("bytes", f'requires mode = "{TRUNCATED}"')
+    if reader.problems:
+        return None, reader.problems
+    return complete(values["prefix"], values["mode"], values.get("bytes")), []
+
+
+CAPTURE_RULES: Final = TableArray(
+    "[[hooks.capture]]", _KEYS, _parse_rule, lambda limits: CAPTURE_RULES_MAX, unique_key="prefix"
+)

@@ -1,42 +1,49 @@
-"""The definition of a handler, complete and valid (`config` makes it from a table)."""
+"""The definition of a handler, and the configuration keys that all handler types share."""
+
+# ruff: noqa: RUF009 - `setting` returns a dataclass field
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from typing import Any, Final, Self
 
+from hooks.configuration import handler_parsers, parsers, tables
 from hooks.configuration.file_settings import FileSettings
 from hooks.configuration.forward_settings import ForwardSettings
+from hooks.configuration.parsers import boolean, choice, integer
 from hooks.configuration.python_settings import PythonSettings
 from hooks.configuration.shell_settings import ShellSettings
+from hooks.configuration.tables import keys_of, setting
 from hooks.configuration.terms import ExecutionMode, OnFailure, OrderBy, Rate, Scope, parse_rate
 from hooks.configuration.type_settings import TypeSettings
-from hooks.jobs.config import ABOUT_JOBS
+from hooks.jobs import config as job_config
 from hooks.webhooks.settings import WebhookSettings
 from hooks.webhooks.stored_settings import EndpointSettings
 from pubsub.consumer_groups.assignment import partition_of
+from pubsub.jobs.states import PRIORITIES
 from pubsub.limits import PARTITIONS_DEFAULT
 from pubsub.topics import Pattern
 
 GROUP_PREFIX: Final = "hook."
-NODE_MARK: Final = "@"  # in no handler's name
+NODE_MARK: Final = "@"  # not allowed in handler names
+PRIORITY_MAX: Final = 1_000
 OWN_KEYS: Final = "tremula/"
-"""Below it stand notes of clusters: what came by webhooks, how far forwarding is."""
+"""The prefix of internal keys: records of incoming webhooks and the progress of forwarding."""
 
 
 class HandlerType(StrEnum):
-    """Where the code of a handler runs, and the settings that only such handlers have."""
+    """The kinds of handlers, each with the class of its settings."""
 
     settings: type[TypeSettings]
 
-    IN_PROCESS = "in_process", PythonSettings  # a function in the handler host of its node
+    IN_PROCESS = "in_process", PythonSettings  # a function in the node's handler host
     SHELL = "shell", ShellSettings  # a command
-    FILE = "file", FileSettings  # a file of this node, rendered from the cluster's state
-    WEBHOOK = "webhook", WebhookSettings  # a request to a receiver outside
-    FORWARD = "forward", ForwardSettings  # an event of another cluster
+    FILE = "file", FileSettings  # a local file, rendered from the cluster's state
+    WEBHOOK = "webhook", WebhookSettings  # an HTTP request to an external receiver
+    FORWARD = "forward", ForwardSettings  # a copy of the event in another cluster
 
     def __new__(cls, name: str, settings: type[TypeSettings] = TypeSettings) -> Self:
-        # The default is for mypy alone, which takes `HandlerType("shell")` for a call of this.
+        # The default is only for mypy, which treats `HandlerType("shell")` as a call of `__new__`.
         member = str.__new__(cls, name)
         member._value_ = name
         member.settings = settings
@@ -44,58 +51,167 @@ class HandlerType(StrEnum):
 
 
 BUILT_IN: Final = (HandlerType.WEBHOOK, HandlerType.FORWARD)
-"""Types whose function every handler host has."""
+"""The types whose function is built into every handler host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandlerDefinition:
-    """One handler, complete and valid.
+    """One validated handler, with all defaults applied.
 
-    Every field down to `job_priority` is part of the handler's policy, which is registered in
-    the replicated state: every node routes and handles by that, whatever its own file says. The
-    code itself, and whether it must load, is a matter of each node.
+    The fields up to `job_priority` are the handler's policy. The policy is registered in the
+    replicated state, and every node follows it regardless of its own configuration. The code, and
+    whether it must load, are local to each node.
     """
 
-    name: str
-    pattern: Pattern
-    type: HandlerType
-    version: int = 1  # a registered policy gives way to the same or a higher version only
-    filter: str | None = None  # a condition in CEL; what it is false for is passed over
-    scope: Scope = Scope.CLUSTER
-    selector: tuple[tuple[str, str], ...] = ()  # scope selector: labels that a node must have
-    partitions: int = PARTITIONS_DEFAULT
-    order_by: OrderBy = OrderBy.KEY
-    start: str | int = "latest"  # where a handler begins that the cluster has never seen
-    priority: int = 100  # on one node, starts for one event come in this order, lowest first
-    after: tuple[str, ...] = ()  # handlers that must be done with an event before this one starts
-    concurrency: int = 8  # attempts at a time on one node; of one key it is always one
-    rate_limit: Rate | None = None  # starts of this handler, over all nodes
-    rate_limit_per_key: Rate | None = None
-    debounce_ms: int = 0  # wait until so long nothing came; then only the newest is handled
-    debounce_ms_max: int = 0  # but never longer than this after the first; 0: ten times debounce_ms
-    throttle_ms: int = 0  # at most one start in so long; of what came meanwhile only the newest
-    batch_max: int = 1  # events of one partition in one attempt
-    batch_wait_ms: int = 0  # how long a batch that is not full waits for more
-    timeout_ms: int = 5_000
-    retry_count: int = 3  # attempts after the first
-    on_failure: OnFailure = OnFailure.DEAD_LETTER
-    breaker_failures: int = 0  # attempts in a row that failed on one node open its breaker; 0: none
-    breaker_open_ms: int = 30_000  # then nothing starts there for so long, and after it one probe
-    report_executions: bool = False  # an event `hooks.hook.executed` for each that it handled
-    execution_mode: ExecutionMode = ExecutionMode.DIRECT
-    queue: str | None = None  # whose jobs it gets; in mode job those that its events become
-    job: Pattern | None = None  # the names of these jobs
-    job_priority: str = "normal"  # of those that its events become
+    name: str = tables.required(
+        parsers.handler_name,
+        "Identifies the handler and its position in the log: 1 to 128 of the characters"
+        " `A-Z a-z 0-9 . _ -`, starting with a letter or digit.",
+    )
+    pattern: Pattern = tables.required(
+        handler_parsers.pattern,
+        "The topics to handle. `*` matches one segment, and a final `>` one or more. Not required"
+        " for `file` handlers, or with `queue` or `keys`.",
+    )
+    type: HandlerType = tables.required(
+        choice(HandlerType, {"job": 'there is no type "job"; set execution_mode = "job" instead'}),
+        "The kind of handler. `in_process` is a Python function.",
+    )
+    version: int = setting(
+        integer(1), 1, "Only the same or a higher version replaces the registered policy."
+    )
+    filter: str | None = setting(
+        handler_parsers.condition,
+        None,
+        "A CEL condition. Events for which it is false are skipped.",
+    )
+    scope: Scope = setting(
+        choice(Scope),
+        Scope.CLUSTER,
+        "Where an event is handled: on one node, on every node, on the leader, or on one node that"
+        " matches `selector`.",
+    )
+    selector: tuple[tuple[str, str], ...] = setting(
+        handler_parsers.selector, (), 'For `scope = "selector"`: the labels that a node must have.'
+    )
+    partitions: int = setting(
+        handler_parsers.partitions,
+        PARTITIONS_DEFAULT,
+        "The number of partitions that the nodes share: a power of two that cannot be changed"
+        ' later. It is 1 with `order_by = "handler"`, and defaults to 1 with `scope = "leader"`.',
+    )
+    order_by: OrderBy = setting(
+        choice(OrderBy),
+        OrderBy.KEY,
+        "`key` keeps events in order per key, or per topic if they have no key. `handler` keeps all"
+        " events in order.",
+    )
+    start: str | int = setting(
+        handler_parsers.start, "latest", "Where a new handler starts in the log."
+    )
+    priority: int = setting(
+        integer(0, PRIORITY_MAX),
+        100,
+        "On each node, the handler with the lowest number starts first for the same event.",
+    )
+    after: tuple[str, ...] = setting(
+        handler_parsers.after, (), "Handlers that must finish an event before this one starts it."
+    )
+    concurrency: int = setting(
+        integer(1, lambda limits: limits.concurrency_max),
+        8,
+        "Concurrent attempts on each node. Attempts for the same key never overlap.",
+    )
+    rate_limit: Rate | None = setting(
+        handler_parsers.rate,
+        None,
+        'Starts in the whole cluster, such as `"10/s"`, `"100/m"` or `"5/h"`.',
+    )
+    rate_limit_per_key: Rate | None = setting(handler_parsers.rate, None, "Starts for each key.")
+    debounce_ms: int = setting(
+        handler_parsers.shaping_ms,
+        0,
+        "Wait until a key has had no event for this long, then handle only its newest event. Cannot"
+        " be combined with `throttle` or batches.",
+    )
+    debounce_ms_max: int = setting(
+        handler_parsers.shaping_ms,
+        0,
+        "The longest wait after the first event. 0 means ten times `debounce`.",
+    )
+    throttle_ms: int = setting(
+        handler_parsers.shaping_ms,
+        0,
+        "Start at most once per key in this interval, with the newest event. Cannot be combined"
+        " with batches.",
+    )
+    batch_max: int = setting(
+        integer(1, lambda limits: limits.partition_events_max),
+        1,
+        "Events of one partition in one attempt.",
+    )
+    batch_wait_ms: int = setting(
+        handler_parsers.shaping_ms, 0, "How long a partial batch waits for more."
+    )
+    timeout_ms: int = setting(
+        job_config.timeout,
+        5_000,
+        "The time limit for one attempt. A handler that runs in jobs may have up to 12 hours, and"
+        " one that serves a `queue` defaults to 1 hour.",
+    )
+    retry_count: int = setting(
+        integer(0, lambda limits: limits.retry_count_max), 3, "Retries after the first attempt."
+    )
+    on_failure: OnFailure = setting(
+        choice(OnFailure),
+        OnFailure.DEAD_LETTER,
+        "After the last attempt, `dead_letter` stores the event with its error, `skip` counts it"
+        " and moves on, and `block` keeps retrying while later events of the key wait.",
+    )
+    breaker_failures: int = setting(
+        integer(0, lambda limits: limits.breaker_failures_max),
+        0,
+        "Consecutive failures that open the circuit breaker on a node. 0 disables the breaker.",
+    )
+    breaker_open_ms: int = setting(
+        integer(1, lambda limits: limits.shaping_ms_max),
+        30_000,
+        "How long an open breaker blocks attempts before it allows one probe.",
+    )
+    report_executions: bool = setting(
+        boolean, False, "Emit `hooks.hook.executed` for each handled event."
+    )
+    execution_mode: ExecutionMode = setting(
+        choice(ExecutionMode),
+        ExecutionMode.DIRECT,
+        "`direct` runs the handler when the event arrives. `job` submits a job that runs it.",
+    )
+    queue: str | None = setting(
+        parsers.resource_name,
+        None,
+        'Handle the jobs of this queue instead of events. With `execution_mode = "job"`: the queue'
+        " for the handler's jobs, by default `hooks`.",
+    )
+    job: Pattern | None = setting(
+        parsers.user_pattern,
+        None,
+        "With `queue`: a pattern of the job names to handle; by default the handler's name.",
+    )
+    job_priority: str = setting(
+        choice(PRIORITIES), "normal", 'With `execution_mode = "job"`: the priority of the jobs.'
+    )
 
-    enabled: bool = True  # what the cluster begins with; `cluster hook enable` and `disable` decide
-    required: bool = False  # the node does not start when this handler cannot be loaded
-    settings: TypeSettings | None = None  # of its type; None: this node need not have its code
+    enabled: bool = setting(
+        boolean, True, "The initial state. `cluster hook enable` and `disable` change it later."
+    )
+    required: bool = setting(boolean, False, "Do not start the node if the handler cannot load.")
+    settings: TypeSettings | None = None  # None if this node may lack the handler's code
 
     @property
     def registered_type(self) -> HandlerType:
-        """As what the cluster knows it. Nodes of the first release know fewer types; what has its
-        function from us is to them one whose function they lack. What the cluster itself defines
-        they never see."""
+        """The type in the registered policy. Nodes of the first release know fewer types, so a
+        built-in type is registered as a Python function that they lack. They never see webhooks
+        that are stored in the cluster."""
         if isinstance(self.settings, EndpointSettings):
             return self.type
         return HandlerType.IN_PROCESS if self.type in BUILT_IN else self.type
@@ -107,38 +223,38 @@ class HandlerDefinition:
 
     @property
     def gets_events(self) -> bool:
-        """Whether it reads the log; others get jobs that somebody submits."""
+        """Whether the handler reads the log, as opposed to serving a queue."""
         return self.queue is None or self.submits_jobs
 
     def matches(self, topic: str) -> bool:
-        """Whether events of a topic are for it, as far as that decides. Events about jobs become no
-        jobs: each would bring the next."""
+        """Return whether the handler receives a topic, before its filter is applied. Job events
+        never become jobs, because each would cause another."""
         return self.pattern.matches(topic) and not (
-            self.submits_jobs and topic.startswith(ABOUT_JOBS)
+            self.submits_jobs and topic.startswith(job_config.ABOUT_JOBS)
         )
 
     @property
     def wants(self) -> str:
-        """What it gets, for people: topics, or the jobs of a queue."""
+        """The handler's input for display: its pattern, or its queue and job names."""
         return (
             self.pattern.text if self.gets_events else f"{self.queue}: {self.job and self.job.text}"
         )
 
     def group_of(self, node: str) -> str:
-        """The consumer group that holds this handler's place on `node`."""
+        """Return the consumer group that holds this handler's cursor on `node`."""
         return group_name(self.name, node if self.scope is Scope.NODE else None)
 
     def partition_of(self, order_key: str) -> int:
-        """The partition of the handler's group that events of this key or topic belong to."""
+        """Return the partition for events with this key or topic."""
         return 0 if self.order_by is OrderBy.HANDLER else partition_of(order_key, self.partitions)
 
     def policy(self) -> dict[str, object]:
-        """The registered part, as msgpack and JSON carry it."""
+        """Return the registered fields as plain values for msgpack and JSON."""
         values = self.as_dict() | {"type": self.registered_type.value}
         return {key: value for key, value in values.items() if key in _POLICY_KEYS}
 
     def with_policy(self, policy: Mapping[str, Any]) -> "HandlerDefinition":
-        """This node's code under the registered policy; keys of newer releases are passed over."""
+        """Combine this node's code with a registered policy. Ignore keys of newer releases."""
         known: dict[str, Any] = {
             key: _BUILDERS[key](value) if key in _BUILDERS and value is not None else value
             for key, value in policy.items()
@@ -152,37 +268,34 @@ class HandlerDefinition:
     def of_policy(
         cls, policy: Mapping[str, Any], local: "HandlerDefinition | None" = None
     ) -> "HandlerDefinition":
-        """A registered handler, with the code of `local` if that is of the same type."""
+        """Build a handler from its policy, with the code of `local` if the types match."""
         if local is None or policy.get("type", local.type) != local.registered_type:
             local = cls(name=policy["name"], pattern=Pattern(">"), type=HandlerType(policy["type"]))
         return local.with_policy(policy)
 
     def as_dict(self) -> dict[str, object]:
-        """For people and programs: the configuration keys with the values in force, those of other
-        types with their defaults."""
+        """Return all configuration keys with their values. Keys of other types have defaults."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         own = values.pop("settings")
         for kind in HandlerType:
             settings = own if own is not None and kind is self.type else kind.settings()
-            values |= {name: getattr(settings, name) for name in settings.parsers()}
+            values |= {name: getattr(settings, name) for name in settings.declared_keys()}
         return {key: _plain(value) for key, value in values.items()}
 
 
 def group_name(handler: str, node: str | None = None) -> str:
-    """The name of a handler's consumer group; of one with scope node, that of `node`."""
+    """Return the name of a handler's consumer group. Pass `node` if its scope is `node`."""
     return f"{GROUP_PREFIX}{handler}" + ("" if node is None else f"{NODE_MARK}{node}")
 
 
 def handler_of(group: str) -> str | None:
-    """The handler that a consumer group belongs to, or None when it is no handler's group."""
+    """Return the name of the handler that owns a consumer group, or None."""
     if not group.startswith(GROUP_PREFIX):
         return None
     return group.removeprefix(GROUP_PREFIX).partition(NODE_MARK)[0]
 
 
-_POLICY_KEYS: Final = frozenset(field.name for field in fields(HandlerDefinition)) - {
-    "enabled", "required", "settings"
-}  # fmt: skip
+_POLICY_KEYS: Final = frozenset(keys_of(HandlerDefinition)) - {"enabled", "required"}
 _BUILDERS: Final[Mapping[str, Callable[[Any], object]]] = {
     "pattern": Pattern,
     "type": HandlerType,

@@ -1,6 +1,7 @@
-"""`timeout = "5s"` for `timeout_ms = 5000`: one rule for every key that counts milliseconds.
+"""Accept `timeout = "5s"` for `timeout_ms = 5000`.
 
-A key without its `_ms` takes a duration in quotes. Deciding code.
+Every key with `_ms` in its name has a second spelling without it, which takes a duration string.
+Pure code, no I/O.
 """
 
 from collections.abc import Iterable
@@ -10,34 +11,33 @@ from pubsub.durations import parse_duration
 
 
 class Translated(NamedTuple):
-    """What became of a table: the key that was written for each that it has now, and what is wrong
-    with those that were written."""
+    """The result of `translate`."""
 
-    written: dict[str, str]
-    problems: dict[str, str]
+    spellings: dict[str, str]  # the spelling that the table used, by `_ms` key
+    problems: dict[str, str]  # messages, by the spelling that the table used
 
 
 def without_unit(keys: Iterable[str]) -> dict[str, str]:
-    """The keys that count milliseconds, by how they are written for a duration."""
+    """Map the duration spelling of each `_ms` key to that key."""
     return {key.replace("_ms", "", 1): key for key in keys if "_ms" in key}
 
 
 def translate(table: dict[str, object], keys: Iterable[str]) -> Translated:
-    """Put milliseconds in the place of the durations in a table that has such keys."""
-    found = Translated({}, {})
+    """Replace the durations in `table` with their `_ms` keys, in place."""
+    result = Translated({}, {})
     for name, key in without_unit(keys).items():
         if name not in table:
             continue
         value = table.pop(name)
         try:
             if not isinstance(value, str):
-                raise ValueError(f'"5s" or the like is needed; {key} takes milliseconds')
+                raise ValueError(f'expected a duration such as "5s"; {key} takes milliseconds')
             milliseconds = parse_duration(value)
         except ValueError as error:
-            found.problems[name] = str(error)
+            result.problems[name] = str(error)
             continue
         if key in table:
-            found.problems[name] = f"says the same as {key}: one of the two"
+            result.problems[name] = f"cannot be combined with {key}, which is the same setting"
         table[key] = milliseconds
-        found.written[key] = name
-    return found
+        result.spellings[key] = name
+    return result

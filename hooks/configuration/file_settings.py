@@ -1,4 +1,6 @@
-"""Handlers of type file: a file of every node, rendered from the cluster's members or from keys."""
+"""Settings of `file` handlers, which render a file on every node from the members or from keys."""
+
+# ruff: noqa: RUF009 - `setting` returns a dataclass field
 
 import re
 from collections.abc import Mapping
@@ -6,20 +8,31 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, ClassVar, Final
 
-from hooks.configuration.parsers import TableReader, choice, flag, number, text
+from hooks.configuration.parsers import (
+    boolean,
+    check_count,
+    choice,
+    integer,
+    is_integer,
+    short_string,
+    size_problem,
+    sorted_items,
+    string,
+    string_table,
+)
+from hooks.configuration.tables import TableReader, invalid, parser, setting
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import (
     KEYS_PATTERN,
+    PREFIX_BYTES_MAX,
     TypeSettings,
     key_filter,
-    prefix_problem,
-    setting,
 )
 from pubsub.topics import closest
 
-MEMBERS: Final = "members"  # the source that is no prefix of keys
+MEMBERS: Final = "members"  # the only `source` that is not a key prefix
 _MEMBERS_PATTERN: Final = "hooks.cluster.>"
-_DEBOUNCE_MS: Final = 200  # many changes at once are one file
+_DEBOUNCE_MS: Final = 200  # a burst of changes causes one rendering
 _DOMAIN: Final = re.compile(r"([A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?\.)*[A-Za-z0-9-]{1,63}")
 _DOMAIN_BYTES_MAX: Final = 253
 _LABEL: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -29,70 +42,13 @@ _MODE_BITS: Final = 0o644
 
 
 class Renderer(StrEnum):
-    """The form of a rendered file."""
+    """The format of a rendered file."""
 
-    HOSTS = "hosts"  # lines of an address and a name, as in /etc/hosts
+    HOSTS = "hosts"  # an address and a name on each line, as in /etc/hosts
     FILE_SD = "file_sd"  # targets for Prometheus's file-based service discovery
 
 
-def _path(reader: TableReader, key: str, value: object) -> object:
-    found = text(reader, key, value)
-    if found is not None and (found.endswith("/") or found.rpartition("/")[2] in (".", "..")):
-        reader.problem(key, "the path of a file is expected, not of a folder")
-        return None
-    return found
-
-
-def _source(reader: TableReader, key: str, value: object) -> object:
-    found = text(reader, key, value)
-    if found is None or found == MEMBERS:
-        return found
-    if wrong := prefix_problem(found):
-        reader.problem(key, wrong)
-        return None
-    if closest(found, (MEMBERS,)):
-        reader.problem(key, "as the prefix of keys it would end in a separator", MEMBERS)
-        return None
-    return found
-
-
-def _domain(reader: TableReader, key: str, value: object) -> object:
-    if not isinstance(value, str) or not _DOMAIN.fullmatch(value) or len(value) > _DOMAIN_BYTES_MAX:
-        reader.problem(key, 'a domain name is expected, like "cluster.internal"')
-        return None
-    return value
-
-
-def _labels(reader: TableReader, key: str, value: object) -> tuple[tuple[str, str], ...] | None:
-    """Labels of a target: the names are those that Prometheus takes."""
-    if not isinstance(value, Mapping) or not all(isinstance(v, str) for v in value.values()):
-        reader.problem(key, 'a table of texts is expected, like { team = "a" }')
-        return None
-    for name, content in value.items():
-        if not isinstance(name, str) or not _LABEL.fullmatch(name):
-            reader.problem(key, f"{name!r} is no label name: A-Z a-z 0-9 _, no digit first")
-            return None
-        if len(content.encode(errors="replace")) > _LABEL_VALUE_BYTES_MAX:
-            reader.problem(key, f"{name}: longer than {_LABEL_VALUE_BYTES_MAX} bytes")
-            return None
-    if len(value) > reader.limits.labels_max:
-        reader.problem(key, f"{len(value)} labels; at most {reader.limits.labels_max}")
-        return None
-    return tuple(sorted(value.items()))
-
-
-def _mode(reader: TableReader, key: str, value: object) -> object:
-    """A decimal that was meant as octal has bits that no rendered file needs: 644 is 0o1204."""
-    bits = value if isinstance(value, int) and not isinstance(value, bool) else -1
-    if bits < 0 or bits & ~_MODE_BITS or not bits & _READABLE:
-        message = "permissions like 0o644 or 0o600 are expected: the node writes, others read"
-        reader.problem(key, message)
-        return None
-    return bits
-
-
-_RENDERER: Final = choice(tuple(Renderer), Renderer)
-_OF_RENDERER: Final[Mapping[str, Renderer]] = {
+_RENDERER_OF_KEY: Final[Mapping[str, Renderer]] = {
     "domain": Renderer.HOSTS,
     "block": Renderer.HOSTS,
     "port": Renderer.FILE_SD,
@@ -100,24 +56,86 @@ _OF_RENDERER: Final[Mapping[str, Renderer]] = {
 }
 
 
+def _path_problem(path: str) -> str | None:
+    is_directory = path.rpartition("/")[2] in ("", ".", "..")
+    return "expected the path of a file, not of a directory" if is_directory else None
+
+
+def _reject_misspelled_source(source: str) -> str:
+    if source != MEMBERS and closest(source, (MEMBERS,)):
+        raise invalid("if this is a key prefix, end it with a separator", MEMBERS)
+    return source
+
+
+def _domain_problem(domain: str) -> str | None:
+    is_valid = _DOMAIN.fullmatch(domain) and len(domain) <= _DOMAIN_BYTES_MAX
+    return None if is_valid else 'expected a domain name such as "cluster.internal"'
+
+
+@parser("table of strings")
+def _labels(value: object, reader: TableReader) -> tuple[tuple[str, str], ...]:
+    """Accept target labels with names that are valid in Prometheus."""
+    labels = string_table.parse(value, reader)
+    for name, content in labels.items():
+        if not _LABEL.fullmatch(name):
+            raise ValueError(f"invalid label name {name!r}: use A-Z a-z 0-9 _, and no digit first")
+        if problem := size_problem(content, _LABEL_VALUE_BYTES_MAX):
+            raise ValueError(f"{name}: {problem}")
+    check_count(labels, "labels", reader.limits.labels_max)
+    return sorted_items(labels)
+
+
+@parser("octal integer")
+def _mode(value: Any, reader: TableReader) -> object:
+    """Accept safe permissions. This also catches a decimal meant as octal: 644 is 0o1204."""
+    if not is_integer(value, 0, _MODE_BITS) or value & ~_MODE_BITS or not value & _READABLE:
+        raise ValueError("expected permissions such as 0o644 or 0o600: only the node may write")
+    return value
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileSettings(TypeSettings):
-    """Where the file is, and what is in it."""
+    """The handler renders a file on every node. It defaults to `scope = "node"`,
+    `order_by = "handler"` and `debounce = "200ms"`. Without a `pattern`, it runs whenever its
+    `source` changes."""
 
-    needed: ClassVar = "path"
+    required_key: ClassVar = "path"
 
-    path: str | None = setting(_path, None, is_path=True)
-    renderer: Renderer = setting(_RENDERER, Renderer.HOSTS)  # noqa: RUF009 - a field like others
-    source: str = setting(_source, MEMBERS)  # or the prefix of the keys that it is made from
-    domain: str | None = setting(_domain, None)  # is appended to each name
-    port: int | None = setting(number(1, 65_535), None)  # of the targets that name none
-    labels: tuple[tuple[str, str], ...] = setting(_labels, ())  # of every target
-    mode: int | None = setting(_mode, None)  # permissions; None: as they are, 0o644 of a new file
-    block: bool = setting(flag, False)  # a block of lines in a file that others use too
-    overwrite: bool = setting(flag, False)  # also a file that no handler made
+    path: str | None = setting(
+        string.checked(_path_problem), None, "The file to render.", is_path=True
+    )
+    renderer: Renderer = setting(
+        choice(Renderer),
+        Renderer.HOSTS,
+        "`hosts` writes an address and a name on each line. `file_sd` writes Prometheus targets.",
+    )
+    source: str = setting(
+        short_string(PREFIX_BYTES_MAX).then(_reject_misspelled_source),
+        MEMBERS,
+        "`members` for the cluster's members, or the prefix of the keys to render.",
+    )
+    domain: str | None = setting(
+        string.checked(_domain_problem), None, "For `hosts`: a domain to append to each name."
+    )
+    port: int | None = setting(
+        integer(1, 65_535), None, "For `file_sd`: the port of targets that have none."
+    )
+    labels: tuple[tuple[str, str], ...] = setting(
+        _labels, (), "For `file_sd`: labels to add to every target."
+    )
+    mode: int | None = setting(
+        _mode,
+        None,
+        "File permissions; only the node may write. By default an existing file keeps its"
+        " permissions and a new one gets `0o644`.",
+    )
+    block: bool = setting(
+        boolean, False, "For `hosts`: manage only a block of lines in a shared file."
+    )
+    overwrite: bool = setting(boolean, False, "Replace the file even if no handler created it.")
 
     @classmethod
-    def complete(cls, values: dict[str, Any]) -> None:
+    def add_defaults(cls, values: dict[str, Any]) -> None:
         values.setdefault("scope", Scope.NODE)
         values.setdefault("order_by", OrderBy.HANDLER)
         if not values.get("throttle_ms"):
@@ -126,24 +144,21 @@ class FileSettings(TypeSettings):
         if "pattern" not in values:
             values["pattern"] = _MEMBERS_PATTERN if source == MEMBERS else KEYS_PATTERN
             if source != MEMBERS:
-                # Or every write of other keys would put off the next rendering.
+                # Otherwise every write of an unrelated key would delay the next rendering.
                 values.setdefault("filter", key_filter(source))
 
     @classmethod
-    def relate(cls, reader: TableReader, values: Mapping[str, Any]) -> None:
-        table = reader.table
-        renderer = values.get("renderer", Renderer.HOSTS)
-        for key, only in _OF_RENDERER.items():
-            if key in table and renderer is not only:
-                reader.problem(key, f'only the renderer "{only}" has one')
+    def check(cls, reader: TableReader) -> None:
+        table, values = reader.table, reader.values
+        for key, renderer in _RENDERER_OF_KEY.items():
+            if key in table and values.get("renderer", Renderer.HOSTS) is not renderer:
+                reader.problem(key, f'requires renderer = "{renderer}"')
         if values.get("block") and values.get("overwrite"):
-            reader.problem("overwrite", "of a file with a block only its own lines are written")
-        if values.get("scope") not in (None, Scope.NODE):
-            reader.problem("scope", 'a file is rendered on every node: "node" is expected')
-        if values.get("order_by") not in (None, OrderBy.HANDLER):
-            reader.problem("order_by", 'a file is one thing: "handler" is expected')
+            reader.problem("overwrite", "cannot be combined with block, which keeps other lines")
+        if values["scope"] is not Scope.NODE:
+            reader.problem("scope", 'must be "node": every node renders the file')
+        if values["order_by"] is not OrderBy.HANDLER:
+            reader.problem("order_by", 'must be "handler": all events update the same file')
         for key in ("batch_max", "batch_wait_ms"):
             if key in table:
-                reader.problem(
-                    key, "a file is rendered from the state: debounce_ms gathers its events"
-                )
+                reader.problem(key, "has no effect on a file handler; use debounce instead")

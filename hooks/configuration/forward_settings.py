@@ -1,90 +1,90 @@
-"""Handlers of type forward: another cluster gets events, or keys, as well."""
+"""Settings of `forward` handlers, which copy events or keys to another cluster."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
-from hooks.configuration.parsers import TableReader, text
+from hooks.configuration import parsers
+from hooks.configuration.parsers import size_problem, string
+from hooks.configuration.tables import TableReader, setting
 from hooks.configuration.terms import OnFailure, OrderBy
 from hooks.configuration.type_settings import (
     KEYS_PATTERN,
+    PREFIX_BYTES_MAX,
     TypeSettings,
     key_filter,
-    prefix_problem,
-    setting,
 )
-from pubsub.topics import is_reserved, patterns_overlap, validate_pattern, validate_topic
+from pubsub.topics import patterns_overlap
 
 _TIMEOUT_MS: Final = 30_000
 _BATCH_MAX: Final = 128
-_OWN: Final = "hooks.>"
-_SAID_BY_KEYS: Final = ("pattern", "filter", "target_topic", "debounce_ms", "throttle_ms")
-
-
-def _topic(reader: TableReader, key: str, value: object) -> object:
-    """A topic, or `PREFIX.>`, below which the event's own follows."""
-    found = text(reader, key, value)
-    if found is None:
-        return None
-    check = validate_pattern if found.endswith(".>") and "*" not in found else validate_topic
-    if wrong := check(found):
-        reader.problem(key, wrong)
-        return None
-    if is_reserved(found):
-        reader.problem(key, 'topics below "hooks." belong to the other cluster itself')
-        return None
-    return found
-
-
-def _keys(reader: TableReader, key: str, value: object) -> object:
-    """The prefix of keys. A wrong one stays, or its pattern would be missed as well."""
-    found = text(reader, key, value)
-    if found is not None and (wrong := prefix_problem(found)):
-        reader.problem(key, wrong)
-    return found
+_SYSTEM: Final = "hooks.>"
+_EXCLUDED_BY_KEYS: Final = ("pattern", "filter", "target_topic", "debounce_ms", "throttle_ms")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ForwardSettings(TypeSettings):
-    """Which cluster, and what the events are called there."""
+    """The handler copies events or keys to another cluster. It defaults to `order_by = "handler"`,
+    `on_failure = "block"`, `batch_max = 128` and `timeout = "30s"`."""
 
-    needed: ClassVar = "target_cluster"
+    required_key: ClassVar = "target_cluster"
 
-    target_cluster: str | None = setting(text, None)  # HOST:PORT,... of its nodes
-    target_topic: str | None = setting(_topic, None)  # None: the same as here
-    keys: str | None = setting(_keys, None)  # in place of events: the keys below this prefix
-    target_token_file: str | None = setting(text, None, is_path=True, is_secret=True)
-    target_ca: str | None = setting(text, None, is_path=True)  # turns TLS on
-    target_certificate: str | None = setting(text, None, is_path=True)
-    target_key: str | None = setting(text, None, is_path=True, is_secret=True)
+    target_cluster: str | None = setting(
+        string, None, "The client addresses of the target cluster, as `HOST:PORT,...`."
+    )
+    target_topic: str | None = setting(
+        parsers.target_topic,
+        None,
+        "The topic in the target cluster; by default the event's own. With `PREFIX.>`, the event's"
+        " topic is appended to the prefix.",
+    )
+    keys: str | None = setting(
+        string,
+        None,
+        "Copy the keys with this prefix instead of events. The handler then has no `pattern`, and"
+        ' `start` defaults to `"earliest"`.',
+    )
+    target_token_file: str | None = setting(
+        string, None, "A file with a token of the target cluster.", is_path=True, is_secret=True
+    )
+    target_ca: str | None = setting(
+        string, None, "The CA certificate of the target cluster. Enables TLS.", is_path=True
+    )
+    target_certificate: str | None = setting(
+        string, None, "A client certificate for the target cluster.", is_path=True
+    )
+    target_key: str | None = setting(
+        string, None, "The private key of `target_certificate`.", is_path=True, is_secret=True
+    )
 
     @classmethod
-    def complete(cls, values: dict[str, Any]) -> None:
+    def add_defaults(cls, values: dict[str, Any]) -> None:
         values.setdefault("timeout_ms", _TIMEOUT_MS)
         values.setdefault("order_by", OrderBy.HANDLER)
-        values.setdefault("on_failure", OnFailure.BLOCK)  # the other cluster will be back
+        values.setdefault("on_failure", OnFailure.BLOCK)  # wait until the target cluster is back
         if prefix := values.get("keys"):
             values.setdefault("pattern", KEYS_PATTERN)
             values.setdefault("filter", key_filter(prefix))
-            values.setdefault("start", "earliest")  # any event of the past has all keys copied
+            values.setdefault("start", "earliest")  # any past event triggers the initial copy
         if not (values.get("debounce_ms") or values.get("throttle_ms")):
             values.setdefault("batch_max", _BATCH_MAX)
 
     @classmethod
-    def relate(cls, reader: TableReader, values: Mapping[str, Any]) -> None:
-        if values.get("order_by") not in (None, OrderBy.HANDLER):
-            reader.problem("order_by", 'what was forwarded is one place in the log: "handler"')
+    def check(cls, reader: TableReader) -> None:
+        values = reader.values
+        if values["order_by"] is not OrderBy.HANDLER:
+            reader.problem("order_by", 'must be "handler": forwarding tracks one log position')
         if "keys" in reader.table:
-            for key in _SAID_BY_KEYS:
+            # Not in the parser: without a value for `keys`, `pattern` would be reported as missing.
+            if problem := size_problem(values.get("keys", ""), PREFIX_BYTES_MAX):
+                reader.problem("keys", problem)
+            for key in _EXCLUDED_BY_KEYS:
                 if key in reader.table:
-                    reader.problem(key, "keys already says what the other cluster gets")
-        pattern = values.get("pattern")
-        is_whole = isinstance(pattern, str) and validate_pattern(pattern) is None
-        is_whole = is_whole and "keys" not in reader.table
-        if is_whole and patterns_overlap(str(pattern), _OWN) and "target_topic" not in values:
-            message = f'is missing: the pattern has topics of "{_OWN}", where nobody else publishes'
+                    reader.problem(key, "cannot be combined with keys")
+        has_topic = "keys" in reader.table or "target_topic" in values
+        if not has_topic and "pattern" in values and patterns_overlap(values["pattern"], _SYSTEM):
+            message = f'is required: the pattern matches reserved topics ("{_SYSTEM}")'
             reader.problem("target_topic", message)
         if bool(values.get("target_certificate")) != bool(values.get("target_key")):
-            reader.problem("target_certificate", "target_certificate and target_key go together")
+            reader.problem("target_certificate", "set both target_certificate and target_key")
         if values.get("target_certificate") and not values.get("target_ca"):
-            reader.problem("target_ca", "is missing: a certificate needs it beside it")
+            reader.problem("target_ca", "is required with target_certificate")

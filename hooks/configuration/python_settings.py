@@ -1,24 +1,28 @@
-"""Handlers of type in_process: a Python function in the handler host of its node."""
+"""Settings of `in_process` handlers: Python functions that run in the node's handler host."""
 
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
-from hooks.configuration.parsers import text
-from hooks.configuration.type_settings import TypeSettings, has_one_partition, setting
+from hooks.configuration.parsers import string
+from hooks.configuration.tables import setting
+from hooks.configuration.type_settings import TypeSettings, has_one_partition
 
-# An attempt is a message to the handler host and one back: few under way would wait for each other.
+# Each attempt is a round trip to the handler host, so a low concurrency would limit throughput.
 _CONCURRENCY: Final = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PythonSettings(TypeSettings):
-    """Which function it is."""
+    """The handler calls a Python function. `concurrency` defaults to 64, unless `order_by` is
+    `"handler"` or `scope` is `"leader"`."""
 
-    needed: ClassVar = "handler_id"
+    required_key: ClassVar = "handler_id"
 
-    handler_id: str | None = setting(text, None)  # the name under which the function is registered
+    handler_id: str | None = setting(
+        string, None, "The name under which `@hook` registered the function."
+    )
 
     @classmethod
-    def complete(cls, values: dict[str, Any]) -> None:
+    def add_defaults(cls, values: dict[str, Any]) -> None:
         if not has_one_partition(values):
             values.setdefault("concurrency", _CONCURRENCY)

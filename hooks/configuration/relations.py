@@ -1,119 +1,115 @@
-"""The demands of a handler's keys on each other, and of handlers on other handlers. Deciding code.
+"""Defaults and checks that involve several keys of a handler, or several handlers.
 
-Nothing is accepted and then ignored: a key that has no effect beside another one is a problem. Some
-defaults depend on other keys: they stand here too.
+A key that would have no effect is an error; nothing is accepted and then ignored. Pure code, no
+I/O.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.durations import without_unit
-from hooks.configuration.keys import OF_ALL_TYPES
-from hooks.configuration.parsers import TableReader
+from hooks.configuration.tables import TableReader, keys_of
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import has_one_partition
 from hooks.events.catalogue import ABOUT_HOOKS
 from hooks.jobs import config as job_config
 from pubsub.topics import closest
 
+_COMMON_KEYS: Final = keys_of(HandlerDefinition)
 DECORATOR_KEYS: Final = tuple(
-    key for key in (*OF_ALL_TYPES, *without_unit(OF_ALL_TYPES)) if key != "type"
+    key for key in (*_COMMON_KEYS, *without_unit(_COMMON_KEYS)) if key != "type"
 )
-"""The keys of a handler that `@hook` takes as well."""
+"""The handler keys that `@hook` accepts as options."""
 
 
-def complete(values: dict[str, Any]) -> None:
+def add_defaults(values: dict[str, Any]) -> None:
     """Add the defaults that depend on other keys."""
-    kind = values.get("type")
-    if isinstance(kind, HandlerType):
-        kind.settings.complete(values)
+    if kind := values.get("type"):
+        kind.settings.add_defaults(values)
     if has_one_partition(values):
         values.setdefault("partitions", 1)
-    job_config.complete(values)
+    job_config.add_defaults(values)
 
 
-def relate(reader: TableReader, values: Mapping[str, Any]) -> None:
-    """Report what contradicts itself in one table; `values` are complete."""
-    kind = values.get("type")
-    if isinstance(kind, HandlerType):
-        _relate_type(reader, kind)
-        kind.settings.relate(reader, values)
-        job_config.relate(reader, values, kind.settings.parsers())
-    _relate_order(reader, values)
-    _relate_shaping(reader, values)
+def check_combinations(reader: TableReader) -> None:
+    """Report keys that contradict each other. Call `add_defaults` first."""
+    values = reader.values
+    if kind := values.get("type"):
+        _check_type_keys(reader, kind)
+        kind.settings.check(reader)
+        job_config.check(reader, kind.settings.declared_keys())
+    _check_placement(reader)
+    _check_shaping(reader)
     if values.get("report_executions") and str(values.get("pattern")).startswith(ABOUT_HOOKS):
-        reader.problem("report_executions", f"of events below {ABOUT_HOOKS} nothing is reported")
+        reader.problem("report_executions", f"has no effect for events below {ABOUT_HOOKS}")
     if values.get("name") in values.get("after", ()):
         reader.problem("after", "a handler cannot wait for itself")
 
 
-def _relate_type(reader: TableReader, kind: HandlerType) -> None:
-    needed = kind.settings.needed
-    if needed not in reader.table:
-        reader.problem(needed, f'is missing: a handler of type "{kind}" needs one')
+def _check_type_keys(reader: TableReader, kind: HandlerType) -> None:
+    if kind.settings.required_key not in reader.table:
+        reader.problem(kind.settings.required_key, f'is required for type = "{kind}"')
     for other in HandlerType:
-        for key in other.settings.parsers():
+        for key in other.settings.declared_keys():
             if other is not kind and key in reader.table:
-                reader.problem(key, f'only a handler of type "{other}" has one')
+                reader.problem(key, f'requires type = "{other}"')
 
 
-def _relate_order(reader: TableReader, values: Mapping[str, Any]) -> None:
+def _check_placement(reader: TableReader) -> None:
+    table, values = reader.table, reader.values
     by_selector = values.get("scope") is Scope.SELECTOR
-    if by_selector and "selector" not in reader.table:
-        reader.problem("selector", 'is missing: the scope "selector" needs one')
-    known = "scope" in values or "scope" not in reader.table
-    if "selector" in reader.table and known and not by_selector:
-        reader.problem("selector", 'only the scope "selector" has one')
+    if by_selector and "selector" not in table:
+        reader.problem("selector", 'is required for scope = "selector"')
+    is_scope_valid = "scope" in values or "scope" not in table
+    if "selector" in table and is_scope_valid and not by_selector:
+        reader.problem("selector", 'requires scope = "selector"')
     if values.get("order_by") is OrderBy.HANDLER:
-        why = 'order_by = "handler" puts all events in one order'
-        if values.get("partitions", 1) != 1:
-            reader.problem("partitions", f"{why}, which only 1 partition has")
-        if values.get("concurrency", 1) != 1:
-            reader.problem("concurrency", f"{why}: one attempt at a time")
+        for key in ("partitions", "concurrency"):
+            if values.get(key, 1) != 1:
+                reader.problem(key, 'must be 1: order_by = "handler" runs events one at a time')
 
 
-def _relate_shaping(reader: TableReader, values: Mapping[str, Any]) -> None:
-    table = reader.table
+def _check_shaping(reader: TableReader) -> None:
+    table, values = reader.table, reader.values
     debounce, throttle = values.get("debounce_ms", 0), values.get("throttle_ms", 0)
     if debounce and throttle:
-        reader.problem("throttle_ms", "debounce_ms already thins out the events: one of the two")
+        reader.problem("throttle_ms", "cannot be combined with debounce")
     if values.get("batch_max", 1) > 1:
         for key in ("debounce_ms", "throttle_ms"):
             if table.get(key) and values.get(key):
-                reader.problem(
-                    key, "keeps only the newest event, and a batch is of all: one of two"
-                )
+                reader.problem(key, "cannot be combined with batch_max: it keeps only one event")
     elif table.get("batch_wait_ms") and "batch_wait_ms" in values:
-        reader.problem("batch_wait_ms", "without batch_max above 1 there is nothing to wait for")
+        reader.problem("batch_wait_ms", "has no effect unless batch_max is above 1")
     longest = values.get("debounce_ms_max", 0)
     if longest and not debounce:
-        reader.problem("debounce_ms_max", "without debounce_ms it has no effect")
+        reader.problem("debounce_ms_max", "has no effect without debounce")
     elif longest and longest < debounce:
         reader.problem("debounce_ms_max", f"must not be below debounce_ms ({debounce})")
     if "breaker_open_ms" in table and not values.get("breaker_failures"):
-        reader.problem("breaker_open_ms", "without breaker_failures it has no effect")
+        reader.problem("breaker_open_ms", "has no effect without breaker_failures")
 
 
 def unknown_after(
     handlers: Iterable[HandlerDefinition], names: Sequence[str]
 ) -> dict[str, tuple[str, str | None]]:
-    """By handler: a name in its `after` that no handler has, and the nearest that one has."""
-    found: dict[str, tuple[str, str | None]] = {}
+    """Return a message and a suggestion for each handler whose `after` names an unknown handler."""
+    problems: dict[str, tuple[str, str | None]] = {}
     for handler in handlers:
         for name in handler.after:
             if name not in names:
                 others = [other for other in names if other != handler.name]
-                found.setdefault(handler.name, (name, closest(name, others)))
-    return found
+                message = f'there is no handler "{name}" to wait for'
+                problems.setdefault(handler.name, (message, closest(name, others)))
+    return problems
 
 
 def cycles_of_after(handlers: Iterable[HandlerDefinition]) -> list[tuple[str, ...]]:
-    """Handlers that wait for each other in a ring, so that none of them would ever start. Each ring
-    begins with the handler that was defined first."""
+    """Find handlers that wait for each other, so that none would ever start. Each cycle starts with
+    the handler that was defined first."""
     waits = {handler.name: handler.after for handler in handlers}
     done: set[str] = set()
-    rings: list[tuple[str, ...]] = []
+    cycles: list[tuple[str, ...]] = []
     for first in waits:
         trail: list[str] = []
         branches = [iter((first,))]
@@ -124,8 +120,13 @@ def cycles_of_after(handlers: Iterable[HandlerDefinition]) -> list[tuple[str, ..
                 if trail:
                     done.add(trail.pop())
             elif name in trail:
-                rings.append(tuple(trail[trail.index(name) :]))
+                cycles.append(tuple(trail[trail.index(name) :]))
             elif name in waits and name not in done:
                 trail.append(name)
                 branches.append(iter(waits[name]))
-    return rings
+    return cycles
+
+
+def describe_cycle(cycle: Sequence[str]) -> str:
+    """Return the message for a result of `cycles_of_after`."""
+    return f"would never start: {' after '.join((*cycle, cycle[0]))}"

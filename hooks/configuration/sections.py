@@ -1,38 +1,79 @@
-"""The values of the `[hooks]` section, complete and valid. `config` makes them from a table,
-`discovery` and `assembly` find what belongs to them.
-"""
+"""The keys of the `[hooks]` section, and the types that describe the code that it loads."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+# ruff: noqa: RUF009 - `setting` returns a dataclass field
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from hooks.configuration import handler_parsers, tables
+from hooks.configuration.capture import CAPTURE_RULES
 from hooks.configuration.definition import HandlerDefinition
+from hooks.configuration.handlers import HANDLERS
+from hooks.configuration.parsers import array, boolean, string, strings, variable_names
 from hooks.configuration.shell_settings import ShellSettings
+from hooks.configuration.tables import TableReader, parser, setting
 from hooks.configuration.terms import Path
+from hooks.events.catalogue import publish_problem
 from hooks.replicated.capture import Rule
-from hooks.schedules.config import DeclaredSchedule
-from hooks.vetoes.config import DeclaredVeto
+from hooks.schedules.config import SCHEDULES, DeclaredSchedule
+from hooks.vetoes.config import VETOES, DeclaredVeto
+from hooks.webhooks.address_guard import networks
+from pubsub.events import SYSTEM_TOPICS
 from pubsub.topics import Pattern, is_reserved
 
 ENTRY_POINTS_GROUP: Final = "tremula.hooks"
-ENTRY_POINT: Final = "entry point "  # before its name, where a problem names it
-SHELL_PROGRAM: Final = "sh"  # what runs a command with shell = true
+ENTRY_POINT: Final = "entry point "  # precedes the name of an entry point in a `LoadProblem`
+SHELL_PROGRAM: Final = "sh"  # runs commands that have shell = true
+
+
+def _program_problem(program: str) -> str | None:
+    is_relative = "/" in program and not program.startswith("/")
+    return "expected an absolute path, or a name to look up in PATH" if is_relative else None
+
+
+def _networks_problem(texts: Iterable[str]) -> str | None:
+    try:
+        networks(texts)
+    except ValueError as error:
+        return f"{error}; expected a network such as 10.0.0.0/8"
+    return None
+
+
+def _module_problem(name: str) -> str | None:
+    is_valid = all(part.isidentifier() for part in name.split("."))
+    return None if is_valid else "expected the name of a Python module"
+
+
+def _publish_problem(pattern: str) -> str | None:
+    return (publish_problem(pattern) or "").removeprefix("pattern: ")
+
+
+@parser("boolean or array of strings")
+def _entry_points(value: object, reader: TableReader) -> object:
+    if isinstance(value, bool):
+        return value
+    if not isinstance(value, list | tuple):
+        raise ValueError("expected true, false or an array of names")
+    return strings.parse(value, reader) or False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShellRules:
-    """`[hooks.shell]`: what the shell handlers of this node may be. Empty means no restriction.
+    """The `[hooks.shell]` table."""
 
-    `allow_commands` is compared with the first argument of a command as it stands there: an
-    absolute path, or a name that is looked up in PATH. With shell = true the program is "sh".
-    `allow_env` bounds what handlers may name in `env`.
-    """
-
-    allow_commands: tuple[str, ...] = ()
-    allow_env: tuple[str, ...] = ()
+    allow_commands: tuple[str, ...] = setting(
+        array(string.checked(_program_problem), strings),
+        (),
+        "The programs that handlers may run, spelled exactly as in `command`: absolute paths, or"
+        " names to look up in `PATH`. List `sh` to allow `shell = true`. Empty allows all.",
+    )
+    allow_env: tuple[str, ...] = setting(
+        variable_names, (), "The variables that handlers may list in `env`. Empty allows all."
+    )
 
     def refusal(self, settings: ShellSettings) -> str | None:
-        """Why these rules refuse a command, or None: the one place where that is decided."""
+        """Return why these rules forbid a command, or None."""
         program = SHELL_PROGRAM if settings.shell else settings.command[0]
         if self.allow_commands and program not in self.allow_commands:
             return f'command "{program}" is not in allow_commands of [hooks.shell]'
@@ -45,87 +86,146 @@ class ShellRules:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WebhookRules:
-    """`[hooks.webhooks]`: networks beside the internet to which webhooks may go."""
+    """The `[hooks.webhooks]` table."""
 
-    open_networks: tuple[str, ...] = ()
+    open_networks: tuple[str, ...] = setting(
+        strings.checked(_networks_problem),
+        (),
+        'Networks that webhooks may reach besides the public internet, such as `"10.0.0.0/8"`.',
+    )
 
 
 class CodeSources(NamedTuple):
-    """Where Python handlers come from: what a handler host is told, and imports."""
+    """The sources of Python handlers that a handler host imports."""
 
-    modules: tuple[str, ...] = ()  # by name
-    files: tuple[str, ...] = ()  # of the directory; absolute paths
-    entry_points: bool | tuple[str, ...] = False  # all that are installed, or those of these names
+    modules: tuple[str, ...] = ()  # module names
+    files: tuple[str, ...] = ()  # absolute paths of the *.py files in the hooks directory
+    entry_points: bool | tuple[str, ...] = False  # all installed ones, or those with these names
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HooksConfig:
-    """The `[hooks]` section, complete and valid. Paths in it are absolute once a file was loaded.
+    """The validated `[hooks]` section. Its paths are absolute if it was loaded from a file."""
 
-    `directory` is a folder whose *.py files are modules with @hook functions and whose *.toml files
-    have [[handlers]]; None means none, and one that is not there is a `LoadProblem`.
-    `entry_points` (of the group "tremula.hooks"): True for all that are installed, or their names.
-    `required`: the node does not start with any `LoadProblem`; without it only those of handlers
-    that are required themselves stop it.
-    `watch_files`: a change of the node's file, of the directory or of a module reloads [hooks].
-    """
-
-    enabled: bool = True
-    publish_topics: tuple[Pattern, ...] = ()  # which hook events are routed; none means all
-    modules: tuple[str, ...] = ()  # imported by the handler host; their @hook functions are found
-    directory: str | None = None
-    entry_points: bool | tuple[str, ...] = False
-    required: bool = False
-    watch_files: bool = True
-    shell: ShellRules = field(default_factory=ShellRules)
-    webhooks: WebhookRules = field(default_factory=WebhookRules)
-    handlers: tuple[HandlerDefinition, ...] = ()
-    capture: tuple[Rule, ...] = ()  # what the log keeps of values, to begin with
-    schedules: tuple[DeclaredSchedule, ...] = ()
-    vetoes: tuple[DeclaredVeto, ...] = ()
-    schemas: tuple[str, ...] = ()  # the files from which some of these have theirs
+    enabled: bool = setting(boolean, True, "Whether handlers run on this node.")
+    publish_topics: tuple[Pattern, ...] = setting(
+        array(handler_parsers.pattern.checked(_publish_problem).then(Pattern), strings),
+        (),
+        "The system topics that reach handlers and subscribers. Empty means all. The log, key"
+        " watches and consumer groups always have every event. The first file that sets this key"
+        " configures the cluster; later, use `cluster hook settings`.",
+    )
+    modules: tuple[str, ...] = setting(
+        array(string.checked(_module_problem), strings),
+        (),
+        "Python modules with `@hook` functions, installed or next to the configuration file.",
+    )
+    directory: str | None = setting(
+        string,
+        None,
+        "A directory of `*.py` modules with `@hook` functions and of `*.toml` files with"
+        " `[[handlers]]` and `[[schedules]]`. Files that start with `_` or `.` are ignored.",
+        is_path=True,
+    )
+    entry_points: bool | tuple[str, ...] = setting(
+        _entry_points,
+        False,
+        "Entry points of the group `tremula.hooks` to load: `true` for all, or their names.",
+    )
+    required: bool = setting(
+        boolean,
+        False,
+        "Do not start the node if a module, function or file cannot load. Otherwise the node logs"
+        " the problem, shows it in `cluster hook list` and runs without that part.",
+    )
+    watch_files: bool = setting(
+        boolean,
+        True,
+        "Reload `[hooks]`, as on SIGHUP, when the file, the directory or a module changes.",
+    )
+    shell: ShellRules = setting(
+        tables.table(ShellRules), ShellRules(), "Restrictions for `shell` handlers on this node."
+    )
+    webhooks: WebhookRules = setting(
+        tables.table(WebhookRules), WebhookRules(), "Restrictions for outgoing webhooks."
+    )
+    handlers: tuple[HandlerDefinition, ...] = setting(
+        HANDLERS.as_parser(),
+        (),
+        "One handler. The keys of this first table, except `enabled` and `required`, are its"
+        " policy: they are registered in the cluster and apply on every node, regardless of that"
+        " node's file. `@hook` takes them as options, except `type`.",
+    )
+    capture: tuple[Rule, ...] = setting(
+        CAPTURE_RULES.as_parser(),
+        (),
+        "What the log keeps of the values of some keys. The first file that has rules configures"
+        " the cluster; later, use `cluster hook capture`.",
+    )
+    schedules: tuple[DeclaredSchedule, ...] = setting(SCHEDULES.as_parser(), (), "One schedule.")
+    vetoes: tuple[DeclaredVeto, ...] = setting(  # the key is `veto`
+        VETOES.as_parser(),
+        (),
+        "One veto rule. A rule in any node's file applies on all nodes. Set exactly one of"
+        " `require`, `schema`, `ask`, `handler_id`, `command` and `url`.",
+    )
+    schemas: tuple[str, ...] = ()  # the schema files that veto rules refer to
 
     @property
     def names_code(self) -> bool:
-        """Whether handlers may come from elsewhere than [[hooks.handlers]]."""
+        """Whether handlers may also be defined outside of `[[hooks.handlers]]`."""
         return bool(self.modules or self.directory or self.entry_points)
 
     def routes(self, topic: str) -> bool:
-        """Whether events of this topic reach handlers: the filter is for the cluster's own ones."""
+        """Return whether a topic reaches handlers. `publish_topics` limits only system topics."""
         if not self.publish_topics or not is_reserved(topic):
             return True
         return any(pattern.matches(topic) for pattern in self.publish_topics)
 
+    def routing_problem(self, handler: HandlerDefinition) -> str | None:
+        """Return a message if `publish_topics` excludes every topic of a handler."""
+        pattern = handler.pattern
+        if not handler.gets_events or not is_reserved(pattern.text):
+            return None
+        if any(pattern.matches(topic) and self.routes(topic) for topic in SYSTEM_TOPICS.values()):
+            return None
+        return (
+            f'publish_topics excludes all topics of handler "{handler.name}" ({pattern.text}),'
+            " so it would never run"
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegisteredFunction:
-    """A function that the handler host found: what the decorator said about it."""
+    """A decorated function that the handler host found."""
 
     handler_id: str
     where: str  # module and function, for messages
     pattern: str | None
-    options: Mapping[str, object]  # as they were given: `assemble` checks them
+    options: Mapping[str, object]  # not validated yet; `assemble` does that
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadProblem:
-    """Something that the configuration names and this node cannot load: it starts without it, and
-    says so in its log, in `hook list` and in `doctor`; or not at all, when it is `required`.
+    """A configured handler, module or file that this node cannot load.
 
-    `name` is the handler's, or that of the module, file or entry point when no handler is known.
-    `handler` is there when only its code is missing: its policy can still be registered, together
-    with `str(problem)`, so that the nodes that have the code can run it.
+    The node starts without it and reports it in its log, in `hook list` and in `doctor`. If it is
+    `required`, the node does not start.
+
+    `name` is the handler's name, or else that of the module, file or entry point. `handler` is set
+    if only the code is missing: the policy can still be registered, together with `str(problem)`,
+    so that the nodes that have the code can run it.
     """
 
     name: str
     text: str
-    place: str = ""  # FILE:LINE or MODULE:FUNCTION, where that says more than the name
+    place: str = ""  # FILE:LINE or MODULE:FUNCTION, if that adds to the name
     required: bool = False
     handler: HandlerDefinition | None = None
-    path: Path = ()  # in the node's own file, where the problem shows there
-    suggestion: str | None = None  # the spelling that was probably meant
-    elsewhere: bool = False  # it lacks something that may be defined in what was not looked at
+    path: Path = ()  # the related key in the node's configuration file, if there is one
+    suggestion: str | None = None  # the likely correct spelling
+    elsewhere: bool = False  # the missing part may be defined in a source that was not loaded
 
     def __str__(self) -> str:
-        meant = f' (did you mean "{self.suggestion}"?)' if self.suggestion else ""
-        return f"{self.place or self.name}: {self.text}{meant}"
+        hint = f' (did you mean "{self.suggestion}"?)' if self.suggestion else ""
+        return f"{self.place or self.name}: {self.text}{hint}"

@@ -1,85 +1,99 @@
-"""Handlers of type shell: a command, and what it may use."""
+"""Settings of `shell` handlers: the command, its environment and its resource limits."""
 
 import re
 import shlex
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
-from hooks.configuration.parsers import TableReader, flag, is_number, number, text, variables
-from hooks.configuration.type_settings import TypeSettings, setting
-from pubsub.limits import INTEGER_MAX
+from hooks.configuration.parsers import (
+    boolean,
+    check_count,
+    integer,
+    is_integer,
+    string,
+    variable_names,
+)
+from hooks.configuration.tables import TableReader, parser, setting
+from hooks.configuration.type_settings import TypeSettings
 
-# From a second of processor time up; more than a day is no attempt.
-_CPU_SECONDS_MAX: Final = 86_400
-_MEMORY_BYTES_MIN: Final = 1 << 20  # below it no program starts
-_OPEN_FILES_MIN: Final = 8  # the three of every program, its own file, libraries
+_CPU_SECONDS_MAX: Final = 86_400  # no attempt runs for more than a day
+_MEMORY_BYTES_MIN: Final = 1 << 20  # no program starts with less
+_OPEN_FILES_MIN: Final = 8  # the standard streams, the executable and its libraries
 _OPEN_FILES_MAX: Final = 1 << 20
-# What a shell would act upon, as a word or at the beginning of one; not what is quoted or escaped.
-_OF_A_SHELL: Final = re.compile(r"(?:^|\s)([0-9&]?[<>]{1,2}|(?:\|\|?|&&?|;)(?=\s|$))")
+# Shell operators, as a word or at the start of one. Quoted and escaped text is removed first.
+_SHELL_OPERATOR: Final = re.compile(r"(?:^|\s)([0-9&]?[<>]{1,2}|(?:\|\|?|&&?|;)(?=\s|$))")
 _QUOTED: Final = re.compile(r"\\.|'[^']*'|\"(?:\\.|[^\"\\])*\"", re.DOTALL)
 
 
-def _command(reader: TableReader, key: str, value: object) -> object:
-    """A list is the argument vector; a text is split like a shell would, but not given to one."""
-    arguments: object = value
-    if isinstance(value, str) and reader.table.get("shell") is True:
-        arguments = [value]
-    elif isinstance(value, str):
-        try:
-            arguments = shlex.split(value)
-        except ValueError as error:
-            reader.problem(key, f"cannot be split into arguments: {str(error).lower()}")
-            return None
-        if (found := _OF_A_SHELL.search(_QUOTED.sub("x", value))) is not None:
-            reader.problem(key, f"only a shell knows {found[1]}: add shell = true, or quote it")
-            return None
+@parser("string or array of strings")
+def _command(value: object, reader: TableReader) -> tuple[str, ...]:
+    arguments = value
+    if isinstance(value, str):
+        arguments = [value] if reader.table.get("shell") is True else _split(value)
     if not isinstance(arguments, list | tuple) or not arguments or not arguments[0]:
-        reader.problem(key, "a text or a non-empty list of texts is expected")
-        return None
+        raise ValueError("expected a string or a non-empty array of strings")
     if not all(isinstance(argument, str) and "\0" not in argument for argument in arguments):
-        reader.problem(key, "every argument must be a text without NUL")
-        return None
-    limits = reader.limits
-    if len(arguments) > limits.command_arguments_max:
-        reader.problem(key, f"{len(arguments)} arguments; at most {limits.command_arguments_max}")
-        return None
+        raise ValueError("every argument must be a string without NUL characters")
+    check_count(arguments, "arguments", reader.limits.command_arguments_max)
     size = sum(len(argument.encode(errors="replace")) + 1 for argument in arguments)
-    if size > limits.command_bytes_max:
-        reader.problem(key, f"{size} bytes; at most {limits.command_bytes_max}")
-        return None
+    if size > reader.limits.command_bytes_max:
+        raise ValueError(f"has {size} bytes; the limit is {reader.limits.command_bytes_max}")
     return tuple(arguments)
 
 
-def _exit_codes(reader: TableReader, key: str, value: object) -> object:
-    if not isinstance(value, list | tuple) or not all(is_number(code, 1, 255) for code in value):
-        reader.problem(key, "a list of exit codes from 1 to 255 is expected")
-        return None
+def _split(command: str) -> list[str]:
+    """Split a command by shell quoting rules. Reject operators, because no shell runs it."""
+    try:
+        arguments = shlex.split(command)
+    except ValueError as error:
+        raise ValueError(f"cannot be split into arguments: {str(error).lower()}") from None
+    if operator := _SHELL_OPERATOR.search(_QUOTED.sub("x", command)):
+        raise ValueError(f"{operator[1]} is a shell operator: add shell = true, or quote it")
+    return arguments
+
+
+@parser("array of integers")
+def _exit_codes(value: object, reader: TableReader) -> tuple[int, ...]:
+    if not isinstance(value, list | tuple) or not all(is_integer(code, 1, 255) for code in value):
+        raise ValueError("expected an array of exit codes from 1 to 255")
     return tuple(sorted(set(value)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShellSettings(TypeSettings):
-    """The command, its surroundings and its limits."""
+    """The handler runs a command. The operating system enforces the resource limits for each
+    attempt."""
 
-    needed: ClassVar = "command"
+    required_key: ClassVar = "command"
 
-    command: tuple[str, ...] = setting(_command, ())  # the argument vector, or one text for `sh -c`
-    shell: bool = setting(flag, False)  # give the command to `sh -c`
-    working_dir: str | None = setting(text, None, is_path=True)
-    env: tuple[str, ...] = setting(variables, ())  # of the node's environment, that are passed on
-    output_bytes_max: int = setting(  # kept of what it prints
-        number(0, lambda limits: limits.output_bytes_max), 64 * 1024
+    command: tuple[str, ...] = setting(
+        _command,
+        (),
+        "The argument vector. A string is split by shell quoting rules, but no shell runs it.",
     )
-    final_exit_codes: tuple[int, ...] = setting(_exit_codes, ())  # that trying again cannot mend
-    # limits of the operating system, per attempt
-    cpu_seconds_max: int | None = setting(number(1, _CPU_SECONDS_MAX), None)
-    memory_bytes_max: int | None = setting(number(_MEMORY_BYTES_MIN, INTEGER_MAX), None)
-    open_files_max: int | None = setting(number(_OPEN_FILES_MIN, _OPEN_FILES_MAX), None)
-    file_bytes_max: int | None = setting(number(0, INTEGER_MAX), None)  # of one file that it writes
+    shell: bool = setting(boolean, False, "Pass `command`, which must be a string, to `sh -c`.")
+    working_dir: str | None = setting(
+        string, None, "The working directory; by default that of the node.", is_path=True
+    )
+    env: tuple[str, ...] = setting(
+        variable_names, (), "The only environment variables of the node that the command inherits."
+    )
+    output_bytes_max: int = setting(
+        integer(0, lambda limits: limits.output_bytes_max), 64 * 1024, "How much output is kept."
+    )
+    final_exit_codes: tuple[int, ...] = setting(
+        _exit_codes, (), "Exit codes that mean a permanent failure, which is not retried."
+    )
+    cpu_seconds_max: int | None = setting(integer(1, _CPU_SECONDS_MAX), None, "CPU time limit.")
+    memory_bytes_max: int | None = setting(integer(_MEMORY_BYTES_MIN), None, "Memory limit.")
+    open_files_max: int | None = setting(
+        integer(_OPEN_FILES_MIN, _OPEN_FILES_MAX), None, "Limit on open files."
+    )
+    file_bytes_max: int | None = setting(
+        integer(0), None, "Size limit for each file that the command writes."
+    )
 
     @classmethod
-    def relate(cls, reader: TableReader, values: Mapping[str, Any]) -> None:
-        is_list = isinstance(reader.table.get("command"), list | tuple)
-        if values.get("shell") is True and is_list:
-            reader.problem("command", "sh -c takes one text, not a list")
+    def check(cls, reader: TableReader) -> None:
+        if reader.values.get("shell") and isinstance(reader.table.get("command"), list | tuple):
+            reader.problem("command", "must be a string if shell = true")

@@ -1,4 +1,4 @@
-"""The words that the definition of a handler is made of, and the report of one that is wrong."""
+"""The enums and small value types of handler definitions, and the type of a reported problem."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -10,52 +10,52 @@ Path = tuple[str | int, ...]
 
 
 class ExecutionMode(StrEnum):
-    """What happens when an event for a handler comes."""
+    """How an event reaches a handler."""
 
-    DIRECT = "direct"  # the handler runs
-    JOB = "job"  # a job is submitted in which it will run
+    DIRECT = "direct"  # the handler runs at once
+    JOB = "job"  # the event becomes a job, and the handler runs in that job
 
 
 class Scope(StrEnum):
-    """Which nodes handle an event."""
+    """The nodes that handle an event."""
 
     CLUSTER = "cluster"  # one node of the cluster
-    NODE = "node"  # every node, each with a place of its own in the log
-    LEADER = "leader"  # the node that leads
-    SELECTOR = "selector"  # one of the nodes whose labels fit
+    NODE = "node"  # every node, each with its own cursor
+    LEADER = "leader"  # the leader
+    SELECTOR = "selector"  # one of the nodes whose labels match
 
 
 class OrderBy(StrEnum):
-    """Which events of a handler are handled one after the other; debounce and throttle count by
-    the same."""
+    """The events that a handler processes sequentially. Debounce and throttle group events in the
+    same way."""
 
-    KEY = "key"  # those of one key; of one topic where there is no key
-    HANDLER = "handler"  # all of them; needs a single partition
+    KEY = "key"  # events with the same key, or with the same topic if they have no key
+    HANDLER = "handler"  # all events; requires a single partition
 
 
 class OnFailure(StrEnum):
-    """The fate of an event whose last attempt failed."""
+    """The action for an event whose last attempt failed."""
 
-    DEAD_LETTER = "dead_letter"  # kept in the group's dead letters, with the error
-    SKIP = "skip"  # counted and passed over
-    BLOCK = "block"  # tried again until it succeeds; later events of its key wait
+    DEAD_LETTER = "dead_letter"  # store it in the group's dead letters, with the error
+    SKIP = "skip"  # count it and move on
+    BLOCK = "block"  # retry until it succeeds; later events with its key wait
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One thing that is wrong with a configuration."""
+    """One error in a configuration."""
 
     path: Path  # of the key, from the top of the file
     message: str
-    suggestion: str | None = None  # the spelling that was probably meant
+    suggestion: str | None = None  # the likely correct spelling
 
     def __str__(self) -> str:
-        meant = f' (did you mean "{self.suggestion}"?)' if self.suggestion else ""
-        return f"{'.'.join(str(part) for part in self.path)}: {self.message}{meant}"
+        hint = f' (did you mean "{self.suggestion}"?)' if self.suggestion else ""
+        return f"{'.'.join(str(part) for part in self.path)}: {self.message}{hint}"
 
 
 class Rate(NamedTuple):
-    """So many starts in so much time."""
+    """A number of starts per period."""
 
     starts: int
     period_ms: int
@@ -66,8 +66,8 @@ class Rate(NamedTuple):
 
 
 def parse_rate(text: str) -> Rate:
-    """A rate like `10/s` or `5/m`; raises ValueError on anything else."""
+    """Parse a rate such as `10/s` or `5/m`, or raise `ValueError`."""
     count, _, unit = text.partition("/")
     if not (count.isascii() and count.isdigit() and int(count) and unit in RATE_UNITS):
-        raise ValueError(f'"{text}" is no rate; like "10/s", "100/m" or "5/h" is expected')
+        raise ValueError(f'expected a rate such as "10/s", "100/m" or "5/h", got "{text}"')
     return Rate(int(count), RATE_UNITS[unit])

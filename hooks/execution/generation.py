@@ -168,8 +168,6 @@ class Generation:
                 raise HooksRefused([as_problem(problem) for problem in fatal])
             handlers, self.problems = assembly.handlers, assembly.problems
             self.schedules = assembly.schedules
-            for warning in assembly.warnings:
-                self._on.port.log.warning("configuration", problem=warning)
         self._tell(handlers)
         return handlers
 

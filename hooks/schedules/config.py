@@ -1,162 +1,122 @@
-"""The `[[hooks.schedules]]` tables: from a table to what the cluster is told. Deciding code."""
+"""Parse `[[hooks.schedules]]` into the definitions that a node declares. Pure code, no I/O."""
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import MISSING, dataclass, field
 from typing import Any, Final
 
 from hooks import effects
-from hooks.configuration.arrays import parse_array
-from hooks.configuration.durations import translate, without_unit
-from hooks.configuration.parsers import Parser, TableReader, choice, number, text, texts
+from hooks.configuration.parsers import choice, integer, resource_name, string, strings, user_topic
+from hooks.configuration.tables import Key, TableArray, TableReader, parser
 from hooks.configuration.terms import Path, Problem
 from hooks.jobs.options import target
 from hooks.limits import SCHEDULES_MAX, HookLimits
-from hooks.schedules.firing import MISSED
+from hooks.schedules.firing import LATEST, MISSED
 from hooks.schedules.timing import parse, zone_meant
-from pubsub.limits import INTEGER_MAX
-from pubsub.topics import closest, is_reserved, validate_name, validate_topic
 
 JSON: Final = "application/json"
-_OF_TIMING: Final = {"when": "when", "zone": "zone", "except": "excluded", "jitter_ms": "jitter_ms"}
+_TIMING_FIELDS: Final = {
+    "when": "when", "zone": "zone", "except": "excluded", "jitter_ms": "jitter_ms",
+}  # fmt: skip
 _OPTIONS: Final = ("missed", "times", "pause_after")
 
 
 @dataclass(frozen=True, slots=True)
 class DeclaredSchedule:
-    """One entry: its name, and its definition as `schedule.declare` takes it."""
+    """A schedule from a file, with its definition in the form that `schedule.declare` takes."""
 
     name: str
     definition: Mapping[str, Any]
-    number: int = field(default=0, compare=False)  # among those of its file
+    number: int = field(default=0, compare=False)  # its index in the file
 
 
-def _name(reader: TableReader, key: str, value: object) -> object:
-    if wrong := validate_name(value, "name"):
-        reader.problem(key, wrong.removeprefix("name: "))
-        return None
-    return value
-
-
-def _topic(reader: TableReader, key: str, value: object) -> object:
-    if wrong := validate_topic(value):
-        reader.problem(key, wrong.removeprefix("topic: "))
-        return None
-    if is_reserved(str(value)):
-        reader.problem(key, 'topics below "hooks." are those of the cluster itself')
-        return None
-    return value
-
-
-def _payload(reader: TableReader, key: str, value: object) -> object:
-    """Text as it stands; anything else becomes JSON."""
+@parser("any")
+def _payload(value: object, reader: TableReader) -> str:
     if isinstance(value, str):
         return value
     try:
         return json.dumps(value, ensure_ascii=False, allow_nan=False)
-    except (TypeError, ValueError):  # a date, or no number
-        reader.problem(key, "text, or what JSON has, is expected: put a time in quotes")
-        return None
+    except (TypeError, ValueError):  # a date or time, NaN or infinity
+        raise ValueError("expected a string or a JSON value; put dates in quotes") from None
 
 
-def _job(reader: TableReader, key: str, value: object) -> tuple[str, str] | None:
-    try:
-        return target(str(value))
-    except ValueError as problem:
-        reader.problem(key, str(problem))
-        return None
+@parser("string")
+def _job(value: object, reader: TableReader) -> tuple[str, str]:
+    return target(str(value))
 
 
-KEYS: Final[Mapping[str, Parser]] = {
-    "name": _name,
-    "when": text,
-    "zone": text,
-    "except": texts,
-    "jitter_ms": number(0, INTEGER_MAX),
-    "missed": choice(MISSED, str),
-    "times": number(1, INTEGER_MAX),
-    "pause_after": number(1, INTEGER_MAX),
-    "publish": _topic,
-    "key": text,
-    "put": text,
-    "job": _job,
-    "payload": _payload,
-    "content_type": text,
+_KEYS: Final = {
+    "name": Key(resource_name, "The unique name of the schedule.", MISSING),
+    "when": Key(
+        string,
+        "A cron expression, an interval or a single time. An interval counts from 1970, so `10m`"
+        " fires at every full ten minutes.",
+        MISSING,
+    ),
+    "zone": Key(string, "The time zone of `when` and `except`.", "UTC"),
+    "except": Key(strings, 'Days on which the schedule does not fire, such as `"2026-12-24"`.'),
+    "jitter_ms": Key(integer(0), "Delay each run by a varying amount up to this.", 0),
+    "missed": Key(choice(MISSED), "Which missed runs are caught up.", LATEST),
+    "times": Key(integer(1), "End the schedule after this many runs."),
+    "pause_after": Key(integer(1), "Pause the schedule after this many consecutive failures."),
+    "publish": Key(user_topic, "Publish an event. Set exactly one of `publish`, `put` and `job`."),
+    "put": Key(string, "Write this key."),
+    "job": Key(_job, "Submit a job, given as `QUEUE/NAME`."),
+    "key": Key(string, "The key of the event or job."),
+    "payload": Key(_payload, "The payload or value. Anything but a string is encoded as JSON."),
+    "content_type": Key(
+        string, "The content type of the event or job; by default JSON or plain text, by content."
+    ),
 }
-
-
-def parse_schedules(
-    tables: object, path: Path, limits: HookLimits
-) -> tuple[list[DeclaredSchedule], list[Problem]]:
-    """The schedules of a file, and everything that is wrong with them."""
-    parse = partial(parse_schedule, limits=limits)
-    return parse_array(tables, path, "[[schedules]]", SCHEDULES_MAX, parse)
 
 
 def parse_schedule(
     table: Mapping[str, object], path: Path, limits: HookLimits
 ) -> tuple[DeclaredSchedule | None, list[Problem]]:
-    """One of them, or None and everything that is wrong."""
-    table = dict(table)
-    written, wrong = translate(table, KEYS)
-    reader = TableReader(table, path, limits, written)
-    for key, message in wrong.items():
-        reader.problem(key, message)
-    values: dict[str, Any] = {}
-    for key, value in table.items():
-        if key not in KEYS:
-            reader.problem(key, "no such key", closest(key, (*KEYS, *without_unit(KEYS))))
-        elif (parsed := KEYS[key](reader, key, value)) is not None:
-            values[key] = parsed
-    for key in ("name", "when"):
-        if key not in table:
-            reader.problem(key, "is missing")
-    _relate(reader)
-    timing = _timing(reader, values) if "when" in values else {}
+    """Return the schedule that a table defines, or None and all of its problems."""
+    reader = TableReader(table, _KEYS, path, limits)
+    values = reader.values
+    _check_action(reader)
+    timing = _parse_timing(reader) if "when" in values else {}
     if reader.problems:
         return None, reader.problems
-    definition: dict[str, Any] = {"timing": timing, "effects": [_effect(values).to_wire()]}
-    for key in _OPTIONS:
-        if key in values:
-            definition[key] = values[key]
+    definition = {"timing": timing, "effects": [_build_effect(values).to_wire()]}
+    definition |= {key: values[key] for key in _OPTIONS if key in values}
     return DeclaredSchedule(values["name"], definition, int(path[-1])), []
 
 
-def _relate(reader: TableReader) -> None:
-    """What keys demand of each other."""
-    table = reader.table
-    targets = [key for key in ("publish", "put", "job") if key in table]
-    if len(targets) > 1:
-        reader.problem(
-            targets[1], "a schedule publishes an event, writes a key or submits a job: one of them"
-        )
-    elif not targets:
-        reader.problem(
-            "publish", "is missing: the topic of an event; or put, a key to write; or job"
-        )
-    elif "put" in table:
+SCHEDULES: Final = TableArray("[[schedules]]", _KEYS, parse_schedule, lambda limits: SCHEDULES_MAX)
+
+
+def _check_action(reader: TableReader) -> None:
+    actions = [key for key in ("publish", "put", "job") if key in reader.table]
+    if len(actions) > 1:
+        reader.problem(actions[1], "set only one of publish, put and job")
+    elif not actions:
+        reader.problem("publish", "set one of publish (a topic), put (a key) and job")
+    elif "put" in actions:
         for key in ("key", "content_type"):
-            if key in table:
-                reader.problem(key, "only an event or a job has one")
+            if key in reader.table:
+                reader.problem(key, "requires publish or job")
 
 
-def _timing(reader: TableReader, values: Mapping[str, Any]) -> dict[str, Any]:
-    """An interval counts from 1970, so that it is the same on every node."""
-    given = {name: values[key] for key, name in _OF_TIMING.items() if key in values}
+def _parse_timing(reader: TableReader) -> dict[str, Any]:
+    """Return the timing. An interval counts from 1970, so that it is the same on every node."""
+    values = reader.values
+    given = {name: values[key] for key, name in _TIMING_FIELDS.items() if key in values}
     try:
         return parse(given).to_wire()
     except ValueError as problem:
-        first, _, message = str(problem).partition(": ")
-        keys = {name: key for key, name in _OF_TIMING.items()}
-        if first not in keys:  # what `when` stands for
-            first, message = "when", str(problem)
-        meant = zone_meant(str(values["zone"])) if first == "zone" else None
-        reader.problem(keys[first], message, meant)
+        name, _, message = str(problem).partition(": ")
+        keys = {name: key for key, name in _TIMING_FIELDS.items()}
+        if name not in keys:  # one of the fields that `when` expands to
+            name, message = "when", str(problem)
+        suggestion = zone_meant(str(values["zone"])) if name == "zone" else None
+        reader.problem(keys[name], message, suggestion)
         return {}
 
 
-def _effect(values: Mapping[str, Any]) -> effects.Effect:
+def _build_effect(values: Mapping[str, Any]) -> effects.Effect:
     payload = values.get("payload", "")
     if "put" in values:
         return effects.put(values["put"], payload)

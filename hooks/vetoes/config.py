@@ -1,22 +1,31 @@
-"""The `[[hooks.veto]]` tables: from a table to a rule, and the code that this node asks for it.
+"""Parse `[[hooks.veto]]` into a rule and the code that this node runs to evaluate it.
 
-The code is that of a handler (a function, a command, an address), with the same keys. An attempt
-that is final is a refusal; one that failed otherwise has no answer. Deciding code.
+The code is a function, a command or a URL, configured with the same keys as a handler. A permanent
+failure of the code is a refusal; any other failure leaves the rule undecided. Pure code, no I/O.
 """
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import MISSING, dataclass, fields
 from typing import Any, Final
 
-from hooks.conditions import condition as conditions
 from hooks.conditions.schema import schema_problem
 from hooks.conditions.variables import Costly
-from hooks.configuration.arrays import parse_array
 from hooks.configuration.definition import OWN_KEYS, HandlerDefinition, HandlerType
-from hooks.configuration.durations import translate, without_unit
-from hooks.configuration.keys import name_problem
-from hooks.configuration.parsers import Parser, TableReader, choice, flag, number, text, texts
+from hooks.configuration.handler_parsers import condition
+from hooks.configuration.parsers import (
+    array,
+    boolean,
+    choice,
+    handler_name,
+    integer,
+    resource_name,
+    short_string,
+    strings,
+    user_pattern,
+    user_topic,
+)
+from hooks.configuration.tables import Key, Parser, TableArray, TableReader, parser
 from hooks.configuration.terms import Path, Problem
 from hooks.limits import (
     DEFAULT_LIMITS,
@@ -29,77 +38,54 @@ from hooks.limits import (
 from hooks.vetoes.rule import (
     ASKS,
     CONDITION,
-    JSON_SCHEMA,
     PREFIX_BYTES_MAX,
     PRIORITY_MAX,
-    SUBSCRIBER,
     Mode,
     OnFailure,
     Operation,
     Rule,
     rule_of,
 )
-from pubsub.limits import INTEGER_MAX
-from pubsub.topics import (
-    Pattern,
-    closest,
-    is_reserved,
-    validate_name,
-    validate_pattern,
-    validate_topic,
-)
+from pubsub.topics import Pattern
 
-CODE: Final = (HandlerType.IN_PROCESS, HandlerType.SHELL, HandlerType.WEBHOOK)
-REFUSING_EXITS: Final = tuple(range(1, 126))  # from 126 on a shell or a signal speaks
+CODE_TYPES: Final = (HandlerType.IN_PROCESS, HandlerType.SHELL, HandlerType.WEBHOOK)
+REFUSING_EXITS: Final = tuple(range(1, 126))  # higher codes come from the shell or a signal
 REFUSING_STATUSES: Final = tuple(each for each in range(400, 500) if each not in (408, 425, 429))
 _SCOPES: Final[Mapping[str, tuple[Operation, ...]]] = {
     "keys": (Operation.PUT, Operation.DELETE),
     "topics": (Operation.PUBLISH, Operation.RESPOND),
     "queues": (Operation.JOB,),
 }
-"""The operations that each kind of scope is for; without any named, it is for the first."""
+"""The operations that each scope key applies to. The first one is the default."""
 _WITHOUT_VALUE: Final = frozenset((Operation.DELETE, Operation.MEMBER))
 
 
 @dataclass(frozen=True, slots=True)
 class DeclaredVeto:
-    """One table: the rule, and the code behind it on this node."""
+    """A rule from a file, and its code on this node."""
 
     rule: Rule
-    code: HandlerDefinition | None = None  # None: what every node can ask
+    code: HandlerDefinition | None = None  # None if every node can evaluate the rule without code
 
     @property
     def name(self) -> str:
-        """The rule's."""
+        """The name of the rule."""
         return self.rule.name
 
 
-def _condition(reader: TableReader, key: str, value: object) -> object:
-    found = text(reader, key, value)
-    if found is not None and (wrong := conditions.problem(found)):
-        reader.problem(key, wrong)
-        return None
-    return found
-
-
-def _schema(reader: TableReader, key: str, value: object) -> object:
-    """As it is replicated. A file was read before (cluster/config/file.py)."""
+@parser("path or table")
+def _schema(value: object, reader: TableReader) -> str:
+    """Return the schema as compact JSON. `cluster.config.file` has already read a schema file."""
     if not isinstance(value, Mapping):
-        reader.problem(key, "the JSON Schema itself is expected, a table")
-        return None
+        raise ValueError("expected the JSON Schema itself, as a table")
     try:
-        found = json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
-        size = len(found.encode())
+        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
+        size = len(text.encode())
     except (TypeError, ValueError, RecursionError) as error:
-        reader.problem(key, f"is no JSON: {error}")
-        return None
+        raise ValueError(f"is not valid JSON: {error}") from None
     if size > SCHEMA_BYTES_MAX:
-        reader.problem(key, f"has {size:,} bytes as JSON; at most {SCHEMA_BYTES_MAX:,}")
-    elif wrong := _quick_schema_problem(found):
-        reader.problem(key, wrong)
-    else:
-        return found
-    return None
+        raise ValueError(f"has {size:,} bytes as JSON; the limit is {SCHEMA_BYTES_MAX:,}")
+    return text
 
 
 def _quick_schema_problem(text: str) -> str | None:
@@ -110,108 +96,58 @@ def _quick_schema_problem(text: str) -> str | None:
         return None
 
 
-def _name(reader: TableReader, key: str, value: object) -> object:
-    if wrong := name_problem(value, reader.limits.handler_name_bytes_max):
-        reader.problem(key, wrong)
-        return None
-    return value
+def _prefix_problem(prefix: str) -> str | None:
+    is_internal = prefix.startswith(OWN_KEYS)
+    return f"keys below {OWN_KEYS} are internal and cannot be vetoed" if is_internal else None
 
 
-def _topics(reader: TableReader, key: str, value: object) -> object:
-    if wrong := validate_pattern(value):
-        reader.problem(key, wrong.removeprefix("pattern: "))
-        return None
-    if is_reserved(str(value)):
-        reader.problem(key, "of the cluster's own events none can be refused")
-        return None
-    return value
+def _operations_problem(operations: tuple[str, ...]) -> str | None:
+    return None if operations else "expected at least one operation"
 
 
-def _topic(reader: TableReader, key: str, value: object) -> object:
-    if wrong := validate_topic(value):
-        reader.problem(key, wrong.removeprefix("topic: "))
-        return None
-    return _topics(reader, key, value)
-
-
-def _short(bytes_max: int) -> Parser:
-    def parse(reader: TableReader, key: str, value: object) -> str | None:
-        found = text(reader, key, value)
-        if found is not None and (size := len(found.encode(errors="replace"))) > bytes_max:
-            reader.problem(key, f"has {size:,} bytes; at most {bytes_max:,}")
-            return None
-        return found
-
-    return parse
-
-
-def _keys(reader: TableReader, key: str, value: object) -> object:
-    found = _short(PREFIX_BYTES_MAX)(reader, key, value)
-    if isinstance(found, str) and found.startswith(OWN_KEYS):
-        reader.problem(key, f"what clusters note for themselves below {OWN_KEYS} is never refused")
-        return None
-    return found
-
-
-def _queue(reader: TableReader, key: str, value: object) -> object:
-    found = text(reader, key, value)
-    if found is not None and (wrong := validate_name(found, "queue")):
-        reader.problem(key, wrong.removeprefix("queue: "))
-        return None
-    return found
-
-
-def _operations(reader: TableReader, key: str, value: object) -> object:
-    names = texts(reader, key, value)
-    for name in names or ():
-        if name not in tuple(Operation):
-            known = ", ".join(f'"{each}"' for each in Operation)
-            reader.problem(key, f'"{name}" is none of {known}', closest(name, tuple(Operation)))
-            return None
-    if names == ():
-        reader.problem(key, "at least one is expected")
-    return names
-
-
-_OF_ALL: Final[Mapping[str, Parser]] = {
-    "name": _name,
-    "operations": _operations,
-    "keys": _keys,
-    "topics": _topics,
-    "queues": _queue,
-    "require": _condition,
-    "schema": _schema,
-    "ask": _topic,
-    "reason": _short(VETO_REASON_BYTES_MAX),
-    "mode": choice(tuple(Mode), str),
-    "on_failure": choice(tuple(OnFailure), str),
-    "priority": number(0, PRIORITY_MAX),
-    "timeout_ms": number(1, VETO_BUDGET_MS),
-    "transform": flag,
-    "version": number(1, INTEGER_MAX),
+_operations: Final = array(choice(map(str, Operation)), strings).checked(_operations_problem)
+_RULE_KEYS: Final[Mapping[str, tuple[Parser, str]]] = {
+    "name": (handler_name, "The unique name of the rule. Callers see it."),
+    "operations": (
+        _operations.then(list)._replace(type="array of strings"),
+        "The operations to check: `put`, `delete`, `publish`, `respond`, `job`, `member`. The"
+        " default is `put` with `keys`, `publish` with `topics` and `job` with `queues`.",
+    ),
+    "keys": (
+        short_string(PREFIX_BYTES_MAX).checked(_prefix_problem),
+        "For `put` and `delete`: check only keys with this prefix.",
+    ),
+    "topics": (user_pattern, "For `publish` and `respond`: check only topics with this pattern."),
+    "queues": (resource_name, "For `job`: check only this queue."),
+    "require": (condition, "A CEL condition that must be true."),
+    "schema": (_schema.checked(_quick_schema_problem), "A JSON Schema that values must match."),
+    "ask": (user_topic, "Send a request to this topic. A non-empty reply is a refusal."),
+    "reason": (
+        short_string(VETO_REASON_BYTES_MAX),
+        "The message for the caller; by default the condition.",
+    ),
+    "mode": (
+        choice(map(str, Mode)),
+        "`warn` allows the operation and emits an event. `audit` allows it and counts it.",
+    ),
+    "on_failure": (choice(map(str, OnFailure)), "The outcome if the rule cannot be evaluated."),
+    "priority": (integer(0, PRIORITY_MAX), "The rule with the lowest number is evaluated first."),
+    "timeout_ms": (integer(1, VETO_BUDGET_MS), "The time limit for one call of the rule's code."),
+    "transform": (boolean, "Allow the rule's Python function to rewrite what is written."),
+    "version": (integer(1), "A file with a lower version does not replace the rule."),
 }
-_OF_CODE: Final[Mapping[str, HandlerType]] = {
+_DEFAULTS: Final = {each.name: each.default for each in fields(Rule)} | {"operations": None}
+_TYPE_OF_KEY: Final[Mapping[str, HandlerType]] = {
     key: kind
-    for kind in CODE
-    for key in kind.settings.parsers()
+    for kind in CODE_TYPES
+    for key in kind.settings.declared_keys()
     if key not in ("final_exit_codes", "final_statuses", "retry_pauses")
 }
-KEYS: Final = (*_OF_ALL, *_OF_CODE)
-
-
-def parse_vetoes(
-    tables: object, path: Path = ("hooks", "veto"), limits: HookLimits = DEFAULT_LIMITS
-) -> tuple[tuple[DeclaredVeto, ...], list[Problem]]:
-    """The rules of a file, and everything that is wrong with them."""
-
-    def parse(table: Mapping[str, object], at: Path) -> tuple[DeclaredVeto | None, list[Problem]]:
-        declared, problems = parse_veto(table, at, limits)
-        if declared and declared.rule.schema and (wrong := schema_problem(declared.rule.schema)):
-            return None, [Problem((*at, "schema"), wrong)]
-        return declared, problems
-
-    found, problems = parse_array(tables, path, "[[hooks.veto]]", VETOES_MAX, parse)
-    return tuple(found), problems
+KEYS: Final[Mapping[str, Key]] = {
+    **{name: Key(*declared, _DEFAULTS[name]) for name, declared in _RULE_KEYS.items()},
+    **{name: kind.settings.declared_keys()[name] for name, kind in _TYPE_OF_KEY.items()},
+}
+assert KEYS["name"].default is MISSING, "a rule must have a name"
 
 
 def parse_veto(
@@ -219,85 +155,69 @@ def parse_veto(
 ) -> tuple[DeclaredVeto | None, list[Problem]]:
     """Return one rule, or None and everything that is wrong with it. A schema that is slow to
     compile is not checked here: the caller passes it to `schema_problem` or to the evaluator."""
-    table = dict(table)
-    written, wrong = translate(table, KEYS)
-    reader = TableReader(table, path, limits, written)
-    for key, message in wrong.items():
-        reader.problem(key, message)
-    kind = _kind(reader)
-    values: dict[str, Any] = {}
-    settings: dict[str, Any] = {}
-    for key, value in table.items():
-        if key in _OF_ALL:
-            if (parsed := _OF_ALL[key](reader, key, value)) is not None:
-                values[key] = list(parsed) if isinstance(parsed, tuple) else parsed
-        elif key not in _OF_CODE:
-            reader.problem(key, "no such key", closest(key, (*KEYS, *without_unit(KEYS))))
-        elif kind is None or key not in kind.settings.parsers():
-            reader.problem(key, f"only a rule with {_OF_CODE[key].settings.needed} has it")
-        elif (parsed := kind.settings.parsers()[key](reader, key, value)) is not None:
-            settings[key] = parsed
-    _relate(reader, values, kind)
-    if kind is not None:
-        kind.settings.relate(reader, settings)
-        values["type"] = str(kind)
-    else:
-        asked = (each for each, key in ASKS.items() if key in values)
-        values["type"] = next(asked, CONDITION)
+    reader = TableReader(table, KEYS, path, limits)
+    kind = _find_code_type(reader)
+    _check_combinations(reader, kind)
     if reader.problems:
         return None, reader.problems
-    rule = rule_of(values)
+    values = {key: value for key, value in reader.values.items() if key in _RULE_KEYS}
+    settings = {key: value for key, value in reader.values.items() if key in _TYPE_OF_KEY}
+    rule_type = kind or next((each for each, key in ASKS.items() if key in values), CONDITION)
+    rule = rule_of(values | {"type": str(rule_type)})
     if isinstance(rule, str):
         key = next((key for key in values if rule.startswith(f"{key} ")), "name")
         return None, [Problem((*path, key), rule)]
-    return DeclaredVeto(rule, None if kind is None else _code(rule, kind, settings)), []
+    return DeclaredVeto(rule, None if kind is None else _build_handler(rule, kind, settings)), []
 
 
-def at_folder(declared: DeclaredVeto, folder: str) -> DeclaredVeto:
-    """The rule with the relative paths of its code counted from `folder`."""
-    code = declared.code
-    if code is None or code.settings is None:
-        return declared
-    return replace(declared, code=replace(code, settings=code.settings.at_folder(folder)))
+def _parse_and_compile(
+    table: Mapping[str, object], path: Path, limits: HookLimits
+) -> tuple[DeclaredVeto | None, list[Problem]]:
+    declared, problems = parse_veto(table, path, limits)
+    if declared and declared.rule.schema and (problem := schema_problem(declared.rule.schema)):
+        return None, [Problem((*path, "schema"), problem)]
+    return declared, problems
 
 
-def _kind(reader: TableReader) -> HandlerType | None:
-    """Whose code is asked; None for a condition."""
-    asked = [kind for kind in CODE if kind.settings.needed in reader.table]
-    ways = [kind.settings.needed for kind in asked]
-    ways += [key for key in ASKS.values() if key in reader.table]
-    if len(ways) > 1:
-        reader.problem(ways[0], f"a rule asks one thing, and not {ways[1]} as well")
-    if not ways:
-        known = ", ".join(
-            [ASKS[JSON_SCHEMA], ASKS[SUBSCRIBER], *(kind.settings.needed for kind in CODE)]
-        )
-        reader.problem("require", f"is missing: the condition that must be true; or {known}")
-    return asked[0] if asked else None
+VETOES: Final = TableArray("[[hooks.veto]]", KEYS, _parse_and_compile, lambda limits: VETOES_MAX)
 
 
-def _relate(reader: TableReader, values: dict[str, Any], kind: HandlerType | None) -> None:
-    """What keys demand of each other."""
-    if "name" not in reader.table:
-        reader.problem("name", "is missing")
-    scopes = [key for key in _SCOPES if key in reader.table]
-    if "operations" not in reader.table:
+def _find_code_type(reader: TableReader) -> HandlerType | None:
+    """Return the handler type of the rule's code, or None if the rule has no code."""
+    code_keys = [kind.settings.required_key for kind in CODE_TYPES]
+    given = [key for key in (*code_keys, *ASKS.values()) if key in reader.table]
+    if len(given) > 1:
+        reader.problem(given[0], f"cannot be combined with {given[1]}: a rule has only one check")
+    if not given:
+        reader.problem("require", f"set one of {', '.join((*ASKS.values(), *code_keys))}")
+    return next((kind for kind in CODE_TYPES if kind.settings.required_key in given), None)
+
+
+def _check_combinations(reader: TableReader, kind: HandlerType | None) -> None:
+    """Report keys that contradict each other, and add the default operations."""
+    table, values = reader.table, reader.values
+    for key, owner in _TYPE_OF_KEY.items():
+        if key in table and owner is not kind:
+            reader.problem(key, f"is only valid in a rule with {owner.settings.required_key}")
+    scopes = [key for key in _SCOPES if key in table]
+    if "operations" not in table:
         values["operations"] = [str(_SCOPES[key][0]) for key in scopes]
         if not scopes:
-            reader.problem("operations", 'is missing, as ["put"]; or keys, topics, queues')
+            reader.problem("operations", "set operations, keys, topics or queues")
     for key in scopes if "operations" in values else ():
         if not set(_SCOPES[key]) & set(values["operations"]):
-            named = " and ".join(_SCOPES[key])
-            reader.problem(key, f"is for {named}, which operations does not have")
-    if "schema" in reader.table:
+            reader.problem(key, f"has no effect unless operations has {' or '.join(_SCOPES[key])}")
+    if "schema" in table:
         for name in sorted(_WITHOUT_VALUE & set(values.get("operations", ()))):
-            reader.problem("operations", f'"{name}" writes nothing that could fit a schema')
-    if values.get("transform") and (kind is not HandlerType.IN_PROCESS or "mode" in reader.table):
-        reader.problem("transform", "only a function rewrites something, and it has no mode")
+            reader.problem("operations", f'"{name}" writes no value that a schema could check')
+    if values.get("transform") and (kind is not HandlerType.IN_PROCESS or "mode" in table):
+        reader.problem("transform", "requires handler_id, and cannot be combined with mode")
+    if kind is not None:
+        kind.settings.check(reader)
 
 
-def _code(rule: Rule, kind: HandlerType, settings: dict[str, Any]) -> HandlerDefinition:
-    """What the runner of this type is given: a handler that is asked once."""
+def _build_handler(rule: Rule, kind: HandlerType, settings: dict[str, Any]) -> HandlerDefinition:
+    """Wrap the rule's code as a handler without retries, for the runner of its type."""
     if kind is HandlerType.SHELL:
         settings["final_exit_codes"] = REFUSING_EXITS
     elif kind is HandlerType.WEBHOOK:
@@ -312,4 +232,4 @@ def _code(rule: Rule, kind: HandlerType, settings: dict[str, Any]) -> HandlerDef
     )
 
 
-assert not ASKS.keys() & set(HandlerType), "a type names who is asked"
+assert not ASKS.keys() & set(HandlerType), "rule types and handler types share one namespace"

@@ -1,4 +1,6 @@
-"""Handlers of type webhook: each event is a signed HTTP request to a receiver outside."""
+"""Settings of `webhook` handlers, which send each event as a signed HTTP request."""
+
+# ruff: noqa: RUF009 - `setting` returns a dataclass field
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -6,8 +8,16 @@ from enum import StrEnum
 from typing import Any, ClassVar, Final
 from urllib.parse import urlsplit
 
-from hooks.configuration.parsers import TableReader, choice, is_number, number, text
-from hooks.configuration.type_settings import TypeSettings, setting
+from hooks.configuration.parsers import (
+    choice,
+    integer,
+    is_integer,
+    sorted_items,
+    string,
+    string_table,
+)
+from hooks.configuration.tables import TableReader, parser, setting
+from hooks.configuration.type_settings import TypeSettings
 from hooks.limits import RETRY_PAUSE_MS_MAX, RETRY_PAUSES_MAX
 from pubsub.durations import parse_duration
 
@@ -18,33 +28,33 @@ SCHEDULE_MS: Final = (
     5 * _SECOND, 5 * _MINUTE, 30 * _MINUTE, 2 * _HOUR, 5 * _HOUR, 10 * _HOUR, 14 * _HOUR,
     20 * _HOUR, 24 * _HOUR,
 )  # fmt: skip
-"""The pauses that Standard Webhooks advises: a receiver may be gone for three days."""
+"""The backoff that Standard Webhooks recommends. It covers an outage of three days."""
 GONE: Final = 410
-CLASSES: Final = ("3xx", "4xx", "5xx")
-PASSING: Final = (408, 425, 429)
-"""Of a class, those that say themselves that another attempt may do."""
+STATUS_CLASSES: Final = ("3xx", "4xx", "5xx")
+TRANSIENT_STATUSES: Final = (408, 425, 429)
+"""These statuses invite a retry, so a status class does not include them."""
 DISABLE_AFTER_MS: Final = 120 * _HOUR
-"""Five days of nothing but failures, as with Svix: longer than the attempts at one event."""
+"""Five days of continuous failure, as in Svix. This is longer than the retries of one event."""
 DISABLE_AFTER_MS_MAX: Final = 365 * 24 * _HOUR
-_OURS: Final = ("host", "content-length", "transfer-encoding", "connection", "content-type")
-
-
+_RESERVED_HEADERS: Final = (
+    "host", "content-length", "transfer-encoding", "connection", "content-type",
+)  # fmt: skip
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Of a request, unless its handler says less: the largest value fits, whatever is escaped in it."""
+"""The default size limit of a request body. The largest value fits, even fully escaped."""
 TOKEN: Final = "{token}"
-"""In an address, a header or a template: what `token_file` has."""
+"""The placeholder for the content of `token_file` in a URL, a header or a template."""
 
 
 class Form(StrEnum):
-    """What the body looks like."""
+    """The format of a request body."""
 
-    STANDARD = "standard"  # {"type", "timestamp", "data"}, of Standard Webhooks
+    STANDARD = "standard"  # {"type", "timestamp", "data"}, as in Standard Webhooks
     CLOUDEVENTS = "cloudevents"  # a CloudEvent in JSON
-    BINARY = "cloudevents-binary"  # its attributes as headers, its data as the body
+    BINARY = "cloudevents-binary"  # a CloudEvent with attributes as headers and data as the body
 
 
 class Template(StrEnum):
-    """Receivers with a form of their own, whose templates lie in hooks/webhooks/templates."""
+    """The built-in body templates in hooks/webhooks/templates."""
 
     SLACK = "slack"
     TEAMS = "teams"
@@ -52,18 +62,18 @@ class Template(StrEnum):
 
 
 def url_problem(url: str) -> str | None:
-    """What is wrong with the address of a receiver, or None."""
+    """Return what is wrong with a receiver's URL, or None."""
     try:
-        found = urlsplit(url)
-        port = found.port
+        parts = urlsplit(url)
+        port = parts.port
     except ValueError as error:
         return str(error)
-    if found.scheme not in ("https", "http") or not found.hostname or port == 0:
-        return "an address like https://example.com/hook is expected"
-    if found.username is not None:
-        return "no name and password belong into an address: it is shown and logged"
-    if "{" in found.netloc:
-        return f"{TOKEN} stands in the path: its host is no secret"
+    if parts.scheme not in ("https", "http") or not parts.hostname or port == 0:
+        return "expected a URL such as https://example.com/hook"
+    if parts.username is not None:
+        return "the URL must not contain a user name or password, because it is shown and logged"
+    if "{" in parts.netloc:
+        return f"{TOKEN} is not allowed in the host, which is not secret; put it in the path"
     if not url.isascii() or any(each.isspace() for each in url):
         return (
             "only ASCII characters and no spaces are allowed: percent-encode the others,"
@@ -73,81 +83,97 @@ def url_problem(url: str) -> str | None:
 
 
 def is_final(status: int, finals: Sequence[int | str]) -> bool:
-    """Whether another attempt cannot mend such an answer, by the `final_statuses` of a handler."""
-    return status in finals or (f"{status // 100}xx" in finals and status not in PASSING)
+    """Return whether a status is a permanent failure according to `final_statuses`."""
+    return status in finals or (f"{status // 100}xx" in finals and status not in TRANSIENT_STATUSES)
 
 
-def _url(reader: TableReader, key: str, value: object) -> object:
-    found = text(reader, key, value)
-    if found is not None and (wrong := url_problem(found)):
-        reader.problem(key, wrong)
-        return None
-    return found
+def _headers_problem(headers: Mapping[str, str]) -> str | None:
+    for name, content in headers.items():
+        if not name.isascii() or not name.replace("-", "").replace("_", "").isalnum():
+            return f"{name!r} is not a valid header name"
+        if name.lower() in _RESERVED_HEADERS or name.lower().startswith("webhook-"):
+            return f"{name} is set by the node"
+        if not content.isascii() or not content.isprintable():
+            return f"{name}: expected printable ASCII"
+    return None
 
 
-def _headers(reader: TableReader, key: str, value: object) -> tuple[tuple[str, str], ...] | None:
-    if not isinstance(value, Mapping) or not all(isinstance(each, str) for each in value.values()):
-        reader.problem(key, 'a table of texts is expected, like { X-Team = "a" }')
-        return None
-    for name, content in value.items():
-        if not name or not name.isascii() or not name.replace("-", "").replace("_", "").isalnum():
-            reader.problem(key, f"{name!r} is no name of a header")
-        elif name.lower() in _OURS or name.lower().startswith("webhook-"):
-            reader.problem(key, f"{name} is set by the node")
-        elif not content.isascii() or not content.isprintable():
-            reader.problem(key, f"{name}: printable ASCII is expected")
-        else:
-            continue
-        return None
-    return tuple(sorted(value.items()))
-
-
-def _statuses(reader: TableReader, key: str, value: object) -> object:
+@parser("array of statuses")
+def _statuses(value: object, reader: TableReader) -> tuple[int | str, ...]:
     if not isinstance(value, list | tuple) or not all(
-        is_number(each, 300, 599) or each in CLASSES for each in value
+        is_integer(each, 300, 599) or each in STATUS_CLASSES for each in value
     ):
-        reader.problem(key, 'a list of statuses from 300 to 599, or "4xx", is expected')
-        return None
+        raise ValueError('expected an array of statuses from 300 to 599, or classes such as "4xx"')
     return tuple(sorted(set(value), key=str))
 
 
-def _pauses(reader: TableReader, key: str, value: object) -> object:
+@parser("array of durations")
+def _pauses(value: Any, reader: TableReader) -> tuple[int, ...]:
     try:
-        found = tuple(parse_duration(each) for each in value)  # type: ignore[attr-defined]
+        pauses = tuple(parse_duration(each) for each in value)
     except (TypeError, ValueError, AttributeError):
-        reader.problem(key, 'a list of durations is expected, like ["5s", "5m"]')
-        return None
-    if len(found) > RETRY_PAUSES_MAX or max(found, default=0) > RETRY_PAUSE_MS_MAX:
+        raise ValueError('expected an array of durations, such as ["5s", "5m"]') from None
+    if len(pauses) > RETRY_PAUSES_MAX or max(pauses, default=0) > RETRY_PAUSE_MS_MAX:
         days = RETRY_PAUSE_MS_MAX // (24 * _HOUR)
-        reader.problem(key, f"at most {RETRY_PAUSES_MAX} pauses, each of at most {days}d")
-        return None
-    return found
+        raise ValueError(f"expected at most {RETRY_PAUSES_MAX} pauses, each of at most {days}d")
+    return pauses
+
+
+_url: Final = string.checked(url_problem)
+
+
+def _secret_file(description: str) -> str | None:
+    return setting(string, None, description, is_path=True, is_secret=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WebhookSettings(TypeSettings):
-    """Who receives, and in which form."""
+    """The handler sends an HTTP request. It defaults to `timeout = "15s"`,
+    `breaker_failures = 10` and one retry for each of the `retry_pauses`."""
 
-    needed: ClassVar = "url"
+    required_key: ClassVar = "url"
 
-    url: str | None = setting(_url, None)
-    secret_file: str | None = setting(text, None, is_path=True, is_secret=True)  # one per line
-    token_file: str | None = setting(text, None, is_path=True, is_secret=True)  # a bearer token
-    basic_auth_file: str | None = setting(text, None, is_path=True, is_secret=True)  # NAME:PASSWORD
-    headers: tuple[tuple[str, str], ...] = setting(_headers, ())
-    form: Form = setting(choice(tuple(Form), Form), Form.STANDARD)  # noqa: RUF009 - as others
-    template: Template | None = setting(choice(tuple(Template), Template), None)  # noqa: RUF009
-    body_file: str | None = setting(text, None, is_path=True)
-    gateway_url: str | None = setting(_url, None)  # where receivers read what they are told of
-    body_bytes_max: int = setting(number(1, BODY_BYTES_MAX), BODY_BYTES_MAX)
+    url: str | None = setting(_url, None, "The URL of the receiver.")
+    secret_file: str | None = _secret_file("A file with signing secrets, one per line.")
+    token_file: str | None = _secret_file(
+        "A file with a token. It replaces `{token}` in the URL, a header or the template, or else"
+        " it is sent as `Authorization: Bearer`."
+    )
+    basic_auth_file: str | None = _secret_file(
+        "A file with a line `NAME:PASSWORD` for `Authorization: Basic`."
+    )
+    headers: tuple[tuple[str, str], ...] = setting(
+        string_table.checked(_headers_problem).then(sorted_items),
+        (),
+        "Extra headers for every request.",
+    )
+    form: Form = setting(choice(Form), Form.STANDARD, "The format of the body.")
+    template: Template | None = setting(
+        choice(Template), None, "A built-in body template for a service with its own format."
+    )
+    body_file: str | None = setting(string, None, "A custom body template.", is_path=True)
+    gateway_url: str | None = setting(
+        _url, None, "Send the event's URL at this gateway instead of the event's data."
+    )
+    body_bytes_max: int = setting(
+        integer(1, BODY_BYTES_MAX), BODY_BYTES_MAX, "An event with a larger body fails permanently."
+    )
     final_statuses: tuple[int | str, ...] = setting(
-        _statuses, (GONE,)
-    )  # that trying again cannot mend
-    retry_pauses: tuple[int, ...] = setting(_pauses, SCHEDULE_MS)
-    disable_after_ms: int = setting(number(0, DISABLE_AFTER_MS_MAX), DISABLE_AFTER_MS)  # 0: never
+        _statuses,
+        (GONE,),
+        'Statuses that are not retried. `"4xx"` means that class except 408, 425 and 429.',
+    )
+    retry_pauses: tuple[int, ...] = setting(
+        _pauses, SCHEDULE_MS, "The delays between attempts, at most 100. The last one repeats."
+    )
+    disable_after_ms: int = setting(
+        integer(0, DISABLE_AFTER_MS_MAX),
+        DISABLE_AFTER_MS,
+        "Disable the handler, after a warning, if the receiver fails for this long. 0 means never.",
+    )
 
     @classmethod
-    def complete(cls, values: dict[str, Any]) -> None:
+    def add_defaults(cls, values: dict[str, Any]) -> None:
         values.setdefault("timeout_ms", _TIMEOUT_MS)
         values.setdefault("retry_count", len(values.get("retry_pauses", SCHEDULE_MS)))
         values.setdefault("breaker_failures", _BREAKER_FAILURES)
@@ -157,19 +183,20 @@ class WebhookSettings(TypeSettings):
         return pauses[min(attempt, len(pauses)) - 1] if pauses else None
 
     @classmethod
-    def relate(cls, reader: TableReader, values: Mapping[str, Any]) -> None:
+    def check(cls, reader: TableReader) -> None:
+        values = reader.values
         bodies = [key for key in ("template", "body_file", "form") if values.get(key)]
         if len(bodies) > 1:
-            reader.problem(bodies[1], f"{bodies[0]} already says what the body looks like")
+            reader.problem(bodies[1], f"cannot be combined with {bodies[0]}: both define the body")
         has_template = bodies[:1] in (["template"], ["body_file"])
         if values.get("batch_max", 1) > 1 and (has_template or values.get("form") is Form.BINARY):
-            reader.problem("batch_max", "a body of this form has one event")
+            reader.problem("batch_max", "must be 1: a body in this format holds only one event")
         headers = dict(values.get("headers") or ())
-        is_placed = has_template or any(
+        has_placeholder = has_template or any(
             TOKEN in str(text) for text in (values.get("url"), *headers.values())
         )
-        if values.get("token_file") and values.get("basic_auth_file") and not is_placed:
-            reader.problem("basic_auth_file", "token_file is the authorization already")
-        for key in ("basic_auth_file", *(() if is_placed else ("token_file",))):
+        if values.get("token_file") and values.get("basic_auth_file") and not has_placeholder:
+            reader.problem("basic_auth_file", "token_file already sets the Authorization header")
+        for key in ("basic_auth_file", *(() if has_placeholder else ("token_file",))):
             if values.get(key) and "authorization" in map(str.lower, headers):
-                reader.problem(key, "headers already have an authorization")
+                reader.problem(key, "headers already sets the Authorization header")

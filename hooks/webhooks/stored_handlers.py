@@ -89,7 +89,7 @@ def defined(
     given = handler.settings
     assert given is not None, "it is a webhook"
     settings = EndpointSettings(
-        **{name: getattr(given, name) for name in given.parsers()},
+        **{name: getattr(given, name) for name in given.declared_keys()},
         endpoint_id=endpoint_id,
         contents=contents,
     )

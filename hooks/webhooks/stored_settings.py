@@ -1,13 +1,13 @@
-"""The settings of a webhook that the cluster itself knows: those of a file, without files.
+"""Settings of a webhook that is stored in the cluster instead of a configuration file.
 
-Where a file names another one (`secret_file`), such a webhook has what would be in that one, and
-the key is called like the thing (`secret`). It is a secret, and no listing has it. Deciding code.
+Where a configuration file names a file (`secret_file`), a stored webhook holds the content itself,
+under a key without the suffix (`secret`). Listings never show this content. Pure code, no I/O.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from hooks.webhooks.settings import WebhookSettings
@@ -16,19 +16,16 @@ FILE: Final = "_file"
 
 
 def kept_keys() -> dict[str, str]:
-    """The keys that have a secret, and those of a file that they stand for."""
-    return {
-        each.name.removesuffix(FILE): each.name
-        for each in fields(WebhookSettings)
-        if each.metadata["is_path"]
-    }
+    """Map each key that holds content to the `_file` key that it replaces."""
+    keys = WebhookSettings.declared_keys()
+    return {name.removesuffix(FILE): name for name, key in keys.items() if key.is_path}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndpointSettings(WebhookSettings):
-    """Who receives, and what stands in the place of files."""
+    """Webhook settings together with the content that replaces their files."""
 
     endpoint_id: str = field(default="")
-    is_asking: bool = field(default=False)  # for a proof of the receiver, and sends it nothing
+    is_asking: bool = field(default=False)  # send a verification challenge instead of an event
     contents: Mapping[str, Any] = field(default_factory=dict, repr=False)
-    """By the key of the file: its lines, each with the time until which it counts, or None."""
+    """The lines of each `_file` key, each with its expiry time or None."""

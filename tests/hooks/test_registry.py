@@ -65,7 +65,7 @@ def test_a_context_shows_the_event_and_the_attempt() -> None:
 def test_the_decorator_takes_every_key_of_a_function() -> None:
     """What a table can say of a Python handler, @hook can say too, and no more."""
     keys = {key for key in KEYS if parse_handler({**PYTHON, key: 0})[1]}
-    refused = {key for key in keys if "only a handler of type" in _problems(key)}
+    refused = {key for key in keys if "requires type =" in _problems(key)}
     refused |= {name for name, key in without_unit(KEYS).items() if key in refused}
     ours = _parameters()
     every = {*KEYS, *without_unit(KEYS)}

@@ -3,7 +3,6 @@
 import re
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
 
 import pytest
 import tomli
@@ -11,16 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.config import Address, ConfigError, NodeConfig, load
-from cluster.config.bounds import bound_keys
 from cluster.config.gateway import Settings, settings_of
-from cluster.config.models import MODELS, SECTIONS
-from hooks.configuration.capture import KEYS as CAPTURE_KEYS
-from hooks.configuration.config import SECTION_KEYS, SHELL_KEYS, HooksConfig
-from hooks.configuration.definition import HandlerDefinition
-from hooks.configuration.durations import translate
+from cluster.config.models import SECTIONS
+from cluster.config.reference import key_paths, render_reference
+from hooks.configuration.durations import without_unit
 from hooks.configuration.file_settings import FileSettings
-from hooks.configuration.keys import KEYS
-from hooks.configuration.retired import RETIRED
 from hooks.configuration.toml_lines import key_lines, line_of
 
 CONFIGS = Path(__file__).parents[3] / "configs"
@@ -56,55 +50,14 @@ def test_shipped_configurations_are_valid(name: str) -> None:
     assert config.node.data_dir.is_absolute()
 
 
-def test_production_file_has_every_key_with_its_default() -> None:
-    """configs/production.toml shows each key; those commented out show the default in force."""
-    text = (CONFIGS / "production.toml").read_text()
-    shown: dict[str, dict[str, Any]] = {}
-    section = ""
-    for line in text.splitlines():
-        if header := re.fullmatch(r"\[\[?([a-z.]+)\]\]?", line):
-            section = header[1]
-        elif pair := re.fullmatch(r"# (\w+ = .+)", line):
-            shown.setdefault(section, {}).update(tomli.loads(pair[1]))
-    written = tomli.loads(text)
-    for name, model in MODELS.items():
-        translate(shown.get(name, {}), model.model_fields)
-    for table, kind in MODELS["limits"].model_fields.items():
-        translate(shown[f"limits.{table}"], kind.annotation.model_fields)
-    translate(shown["hooks.handlers"], KEYS)
-    for table, key, default in bound_keys():
-        assert shown[f"limits.{table}"].pop(key) == default, key
-    assert not any(keys for section, keys in shown.items() if section.startswith("limits"))
-    for name, model in MODELS.items():
-        if name == "limits":
-            continue
-        assert set(model.model_fields) == set(written.get(name, {})) | set(shown.get(name, {}))
-        for key, value in shown.get(name, {}).items():
-            default = model.model_fields[key].get_default(call_default_factory=True)
-            wanted = str(default) if isinstance(default, Address) else default
-            assert (list(wanted) if isinstance(wanted, tuple) else wanted) == value, key
-    _hooks_keys_are_shown(written["hooks"], shown)
-
-
-def _hooks_keys_are_shown(written: dict[str, Any], shown: dict[str, dict[str, Any]]) -> None:
-    assert set(SECTION_KEYS) == written.keys() | shown["hooks"].keys() | {"shell", "webhooks"}
-    assert set(SHELL_KEYS) == set(shown["hooks.shell"])
-    assert set(CAPTURE_KEYS) == written["capture"][0].keys() | shown["hooks.capture"].keys()
-    usual = HooksConfig()
-    for key, value in shown["hooks"].items():
-        assert _plain(getattr(usual, key)) == value, key
-    for key, value in shown["hooks.shell"].items():
-        assert _plain(getattr(usual.shell, key)) == value, key
-    command, file = written["handlers"]
-    assert set(KEYS) == command.keys() | file.keys() | shown["hooks.handlers"].keys()
-    definition = {field.name: field.default for field in fields(HandlerDefinition)}
-    for key, value in shown["hooks.handlers"].items():
-        if definition.get(key) not in (None, ()):  # of these, what is shown is an example
-            assert definition[key] == value, key
-
-
-def _plain(value: object) -> object:
-    return list(value) if isinstance(value, tuple) else value
+def test_the_reference_lists_every_key() -> None:
+    """Each key has a row with its type, default and description, or a section of its own."""
+    reference = render_reference()
+    for path in key_paths():
+        name = path.rpartition(".")[2]
+        assert f"`{name}`" in reference or f"[{path}" in reference, path
+    assert '| `heartbeat`, `heartbeat_ms` | duration from 5ms to 10s | `"50ms"` | ' in reference
+    assert "| `data_dir` | path | required | " in reference
 
 
 def test_defaults_complete_a_minimal_file(tmp_path: Path) -> None:
@@ -140,19 +93,19 @@ pattern = "hooks.kv.write_commited"
     problems = _problems(tmp_path, text)
     expected = [
         r'node\.toml:8: hoks: there is no section \[hoks\]; did you mean "hooks"\?',
-        r"node\.toml:2: node\.name: a name has 1 to 63 letters.*got 'a b'",
-        r"node\.toml:1: node\.data_dir: is missing",
-        r'node\.toml:3: node\.dat_dir: there is no such key in node; did you mean "data_dir"\?',
-        r"node\.toml:12: cluster\.peers\[1\]\.address: is missing",
+        r"node\.toml:2: node\.name: expected 1 to 63 letters.*got 'a b'",
+        r"node\.toml:1: node\.data_dir: is required",
+        r'node\.toml:3: node\.dat_dir: unknown key; did you mean "data_dir"\?',
+        r"node\.toml:12: cluster\.peers\[1\]\.address: is required",
         r'node\.toml:12: cluster\.peers\[1\]\.adress: .*; did you mean "address"\?',
-        r"node\.toml:5: raft\.heartbeat_ms: must be an integer, got '50'",
+        r"node\.toml:5: raft\.heartbeat_ms: expected an integer .*, got '50'",
         r"node\.toml:7: log\.level: expected .*, got 'warnin'; did you mean \"warning\"\?",
         r"node\.toml:18: hooks\.handlers\[0\]\.pattern: .*"
         r'did you mean "hooks\.kv\.write_committed"\?',
     ]
     assert len(expected) == len(problems)
-    for wanted, found in zip(expected, problems, strict=True):
-        assert re.fullmatch(wanted, found), found
+    for wanted in expected:
+        assert any(re.fullmatch(wanted, found) for found in problems), wanted
 
 
 PUBLIC = '[listen]\nclient = "10.0.0.1:7470"\n'
@@ -184,12 +137,12 @@ def test_certificates_come_together_and_exclude_insecure(tmp_path: Path) -> None
         (
             '[cluster]\npeers = [{name="a",address="127.0.0.1:2"},'
             '{name="b",address="127.0.0.1:2"}]',
-            "stands here twice",
+            "127.0.0.1:2 is listed twice",
         ),
         ('[listen]\npeer = "127.0.0.1:9"\nhttp = "127.0.0.1:9"', "already the address"),
         (
             '[listen]\npeer = "127.0.0.1:9"\nhttp = "0.0.0.0:9"\n[tls]\ninsecure = true',
-            "cannot be had beside 127.0.0.1:9",
+            "0.0.0.0:9 overlaps with 127.0.0.1:9, the address of",
         ),
         ('[listen]\npeer = "0.0.0.0:9"\n[tls]\ninsecure = true', "others cannot dial 0.0.0.0:9"),
         ('[gateway]\nlisten = "127.0.0.1:7470"', "already the address of listen.client"),
@@ -197,10 +150,10 @@ def test_certificates_come_together_and_exclude_insecure(tmp_path: Path) -> None
         ('[gateway]\ncertificate = "a.crt"', "gateway.key: a certificate and its key belong"),
         ('[gateway]\ncors_origins = ["*"]', "gateway.cors_origins: '*' is not the origin"),
         ("[limits.gateway]\ncallers_max = 0", "callers_max) > 0"),
-        (INCOMING * 2, 'webhooks.incoming[1].path: "/a" stands here twice'),
+        (INCOMING * 2, 'node.toml:12: webhooks.incoming[1].path: "/a" is listed twice:'),
         ("[raft]\nheartbeat_ms = 150", "at least 3 heartbeats, 450 ms"),
         ("[raft]\nelection_timeout_max_ms = 300", "above election_timeout_min_ms"),
-        ("[raft]\nheartbeat_ms = 1", "greater than or equal to 5, got 1"),
+        ("[raft]\nheartbeat_ms = 1", "expected an integer from 5 to 10000"),
         ("[limits.client]\npage_rows_max = 90000", "page_rows_max <= RANGE_ROWS_MAX"),
         (
             "[limits.hooks]\nkeepalive_ms = 9000",
@@ -217,7 +170,7 @@ def test_contradictions_are_refused(tmp_path: Path, lines: str, reason: str) -> 
 def test_webhooks_without_a_gateway_are_noticed(tmp_path: Path) -> None:
     """Nothing would ever arrive."""
     (warning,) = _load(tmp_path, MINIMAL + INCOMING).warnings
-    assert "webhooks.incoming: they arrive at the gateway, and none runs" in warning
+    assert "webhooks.incoming: has no effect, because this node runs no gateway" in warning
     assert _load(tmp_path, f"{MINIMAL}[gateway]\n{INCOMING}").warnings == ()
 
 
@@ -255,10 +208,13 @@ def test_labels_tell_nodes_apart(tmp_path: Path) -> None:
     config = _load(tmp_path, MINIMAL + 'labels = { zone = "a", "rack/row" = "7" }\n')
     assert config.node.labels == {"zone": "a", "rack/row": "7"}
     for wrong, expected in (
-        ('"zone=a"', "a table of texts is expected"),
-        ('{ zone = "a b" }', "'a b': 1 to 63 of the characters"),
-        ("{ zone = 1 }", "1: 1 to 63 of the characters"),
-        ("{ " + ", ".join(f'l{n} = "x"' for n in range(33)) + " }", "33 labels; at most 32"),
+        ('"zone=a"', "expected a table of strings"),
+        ('{ zone = "a b" }', "'a b': expected 1 to 63 of the characters"),
+        ("{ zone = 1 }", "expected a table of strings"),
+        (
+            "{ " + ", ".join(f'l{n} = "x"' for n in range(33)) + " }",
+            "has 33 labels; the limit is 32",
+        ),
     ):
         (problem,) = _problems(tmp_path, f"{MINIMAL}labels = {wrong}\n")
         assert problem.startswith("node.toml:4: node.labels: ")
@@ -318,7 +274,7 @@ def test_a_path_that_is_meant_otherwise_makes_no_folder(tmp_path: Path, path: st
 def test_a_home_directory_that_nobody_knows_is_a_problem(tmp_path: Path) -> None:
     """A user without an entry, as containers have them, hears which path it is about."""
     (problem,) = _problems(tmp_path, MINIMAL, TREMULA__NODE__DATA_DIR="~no-such-user/data")
-    assert "nobody knows the home directory in '~no-such-user/data'" in problem
+    assert "unknown home directory in '~no-such-user/data'" in problem
 
 
 def test_unreadable_files_are_explained(tmp_path: Path) -> None:
@@ -459,9 +415,10 @@ def test_no_key_is_accepted_and_then_ignored() -> None:
         for path in (root / folder).rglob("*.py")
         if str(path.relative_to(root)) not in definitions
     )
-    keys = [key for model in MODELS.values() for key in model.model_fields]
-    keys += [key for _, key, _ in bound_keys()]
-    assert [key for key in keys if not re.search(rf"\.{key}\b", code)] == []
+    paths = [path for path in key_paths() if not path.startswith("hooks")]
+    keys = {path.rpartition(".")[2] for path in paths}
+    keys -= without_unit(keys).keys()
+    assert [key for key in keys if not re.search(rf"""\.{key}\b|\["{key}"\]""", code)] == []
 
 
 def test_a_duration_stands_for_milliseconds(tmp_path: Path) -> None:
@@ -488,25 +445,11 @@ def test_a_wrong_duration_is_told_at_its_key(tmp_path: Path) -> None:
         'timeout = "7h"\nthrottle = "1s"\nthrottle_ms = 1000\n'
     )
     assert [problem.partition(": ")[2] for problem in sorted(_problems(tmp_path, text))] == [
-        "hooks.handlers[0].timeout: a duration from 1ms to 30s is expected",
-        "hooks.handlers[0].throttle: says the same as throttle_ms: one of the two",
-        'raft.heartbeat: "5s" or the like is needed; heartbeat_ms takes milliseconds',
-        "raft.election_timeout_min: must be less than or equal to 60000, got 86400000",
-    ]
-
-
-def test_a_retired_key_stops_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is passed over, wherever it stands, and the configuration says so."""
-    monkeypatch.setitem(RETIRED, ("raft", "quorum"), "the members decide")
-    monkeypatch.setitem(RETIRED, ("hooks", "handlers", "colour"), "there are none")
-    text = (
-        f'{MINIMAL}[raft]\nquorum = 2\n[[hooks.handlers]]\ncolour = "red"\nname = "h"\n'
-        'pattern = "a.>"\ntype = "shell"\ncommand = "true"\n'
-    )
-    config = _load(tmp_path, text)
-    assert [warning.removeprefix(f"{tmp_path}/") for warning in config.warnings] == [
-        "node.toml:5: raft.quorum: has no effect any more: the members decide",
-        "node.toml:7: hooks.handlers[0].colour: has no effect any more: there are none",
+        "hooks.handlers[0].timeout: expected a duration from 1ms to 30s",
+        "hooks.handlers[0].throttle: cannot be combined with throttle_ms, which is the same"
+        " setting",
+        'raft.heartbeat: expected a duration such as "5s"; heartbeat_ms takes milliseconds',
+        "raft.election_timeout_min: expected a duration from 20ms to 1m",
     ]
 
 
@@ -522,10 +465,10 @@ def test_a_file_includes_the_sections_of_another(tmp_path: Path) -> None:
     assert config.node.data_dir == tmp_path / "data"
     (folder / "hooks.toml").write_text('[hooks]\ndirectry = "hooks.d"\n')
     (problem,) = _problems(tmp_path, include)
-    assert problem.startswith("shared/hooks.toml:2: hooks.directry: no such key")
+    assert problem.startswith("shared/hooks.toml:2: hooks.directry: unknown key")
     (folder / "hooks.toml").write_text('[node]\nname = "b"\n')
     (problem,) = _problems(tmp_path, include)
-    assert "node: shared/hooks.toml has it too" in problem
+    assert "node: is also defined in shared/hooks.toml" in problem
     (folder / "hooks.toml").unlink()
     (problem,) = _problems(tmp_path, include)
     assert problem == "node.toml:1: include: there is no file shared/hooks.toml"

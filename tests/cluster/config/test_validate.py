@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from cluster.config.validate import validate_path
-from hooks.configuration.retired import RETIRED
 from tests.hooks.configuration.test_discovery import HANDLER, HOOK, write
 from tests.hooks.process_state import is_alive
 from tests.waiting import until
@@ -52,7 +51,7 @@ def test_the_problems_of_a_node_come_with_their_lines(tmp_path: Path) -> None:
     expected = [
         "node.toml:5: hooks.modules.nobody_has_it: ModuleNotFoundError",
         "node.toml:6: hooks.directory.c.py: ZeroDivisionError",
-        "node.toml:13: hooks.handlers[0].handler_id: nothing that is loaded registers",
+        "node.toml:13: hooks.handlers[0].handler_id: no loaded module registers",
         "hooks.d/a.toml:5: a: priority: a whole number",
         'hooks.d/b.toml:1: b: command "true" is not in allow_commands',
     ]
@@ -67,12 +66,12 @@ def test_the_problems_of_a_node_come_with_their_lines(tmp_path: Path) -> None:
         ("none.toml", None, "none.toml: cannot be read: No such file"),
         ("a.toml", "a = = 1", "a.toml:1: is not TOML"),
         ("a.toml", "[hoks]\n", 'a.toml:1: hoks: there is no section [hoks]; did you mean "hooks"?'),
-        ("a.toml", "[hooks]\nmodule = []\n", 'no such key; did you mean "modules"?'),
+        ("a.toml", "[hooks]\nmodule = []\n", 'unknown key; did you mean "modules"?'),
         ("a.toml", HANDLER.replace("shell", "shel"), 'did you mean "shell"?'),
         ("a.py", "def f(:", "a.py: SyntaxError"),
         ("a.py", "import os\nos._exit(0)", "a.py: the process in which it was imported"),
         ("a.py", "1 / 0", "a.py: ZeroDivisionError: division by zero [line 1 <module>]"),
-        ("a.toml", HANDLER + "[x]\n", "a.toml:5: x: no such key"),
+        ("a.toml", HANDLER + "[x]\n", "a.toml:5: x: unknown key"),
         ("a.py", HOOK.format(name="f").replace("'orders.*'", "'hooks.kv.*', priorty=1"), "priorty"),
         ("a.py", HOOK.format(name="f").replace("orders.*", "hooks.kv.wrote"), "no event type"),
     ],
@@ -151,22 +150,4 @@ def test_a_problem_of_a_function_names_it_once(tmp_path: Path) -> None:
     assert told(tmp_path / "mine.py") == [
         "mine.py: TypeError: @hook needs its parentheses: @hook() or @hook(PATTERN)"
         " [line 2 <module>]"
-    ]
-
-
-def test_a_retired_key_of_a_handler_is_told(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Of a file of the directory and of @hook; the handlers are found all the same."""
-    monkeypatch.setitem(RETIRED, ("hooks", "handlers", "colour"), "there are none")
-    folder = tmp_path / "hooks.d"
-    folder.mkdir()
-    write(folder, a__toml=HANDLER + 'colour = "red"\n')
-    write(folder, b__py="from tremula import hook\n@hook('x', colour=1)\ndef b(context): ...\n")
-    write(tmp_path, node__toml=NODE + '[hooks]\ndirectory = "hooks.d"\n')
-    validated = validate_path(tmp_path / "node.toml", os.environ)
-    assert ([*map(str, validated.problems)], validated.handlers) == ([], ["a", "b"])
-    assert [warning.removeprefix(f"{folder}/") for warning in validated.warnings] == [
-        "a.toml:5: colour: has no effect any more: there are none",
-        "b.py:b: colour: has no effect any more: there are none",
     ]

@@ -149,15 +149,15 @@ def test_older_drafts_are_taken(draft: str) -> None:
 @pytest.mark.parametrize(
     ("table", "problem"),
     [
-        ({"schema": "prices.json"}, "the JSON Schema itself is expected, a table"),
-        ({"schema": {"const": "x" * SCHEMA_BYTES_MAX}}, "bytes as JSON; at most"),
+        ({"schema": "prices.json"}, "expected the JSON Schema itself"),
+        ({"schema": {"const": "x" * SCHEMA_BYTES_MAX}}, "bytes as JSON; the limit is"),
         ({"schema": {"type": 5}}, "/type: 5 is not valid"),
-        ({"schema": {}, "require": "true"}, "a rule asks one thing"),
-        ({"schema": {}, "operations": ["publish", "member"]}, '"member" writes nothing'),
-        ({"keys": "k" * 1_025}, "has 1,025 bytes; at most 1,024"),
+        ({"schema": {}, "require": "true"}, "a rule has only one check"),
+        ({"schema": {}, "operations": ["publish", "member"]}, '"member" writes no value'),
+        ({"keys": "k" * 1_025}, "has 1,025 bytes; the limit is 1,024"),
         ({"keys": "tremula/received/"}, "what clusters note for themselves"),
         ({"queues": "my mails"}, "no whitespace or control characters are allowed"),
-        ({"reason": "no" * 300}, "has 600 bytes; at most 512"),
+        ({"reason": "no" * 300}, "has 600 bytes; the limit is 512"),
     ],
 )
 def test_rules_that_are_wrong(table: dict[str, Any], problem: str) -> None:

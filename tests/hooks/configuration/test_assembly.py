@@ -75,8 +75,8 @@ def test_what_the_decorator_does_not_know_is_a_problem_of_its_function_alone() -
     assert [str(problem) for problem in found.problems] == [
         'm:misspelt: priorty: @hook has no such option (did you mean "priority"?)',
         "m:misspelt: comand: @hook has no such option",
-        "m:bad: priority: a whole number from 0 to 1000 is expected",
-        "m:odd: pattern: a text is expected",
+        "m:bad: priority: expected an integer from 0 to 1000, got None",
+        "m:odd: pattern: expected a non-empty string",
         'm:named: tiemout_ms: @hook has no such option (did you mean "timeout_ms"?)',
     ]
     assert [problem.name for problem in found.fatal] == ["misspelt", "misspelt"]
@@ -104,7 +104,7 @@ def test_the_only_handler_of_a_file_is_called_like_it() -> None:
     )
     two = file("/d/audit.toml", {"handlers": [SHELL, {**SHELL, "name": "b"}]})
     assert [candidate.handler.name for candidate in two.handlers] == ["b"]
-    assert [str(problem) for problem in two.problems] == ["/d/audit.toml:1: name: is missing"]
+    assert [str(problem) for problem in two.problems] == ["/d/audit.toml:1: name: is required"]
 
 
 def test_paths_of_a_handler_count_from_its_file() -> None:
@@ -121,12 +121,12 @@ def test_paths_of_a_handler_count_from_its_file() -> None:
     ("table", "expected"),
     [
         ({}, "/d/a.toml: has no [[handlers]]"),
-        ({"handlers": {}}, "/d/a.toml:1: handlers: an array of tables is expected"),
-        ({"handlers": [1]}, "/d/a.toml:1: handlers.0: a table is expected"),
-        ({"handler": [SHELL]}, 'handler: no such key (did you mean "handlers"?)'),
-        ({"hooks": 1}, "hooks: a table is expected"),
-        ({"hooks": {"modules": ["m"]}}, "hooks.modules: only a node's own file says this"),
-        ({"handlers": [{**SHELL, "timeout": 1}]}, '/d/a.toml:1: timeout: "5s" or the like'),
+        ({"handlers": {}}, "/d/a.toml:1: handlers: expected an array of tables"),
+        ({"handlers": [1]}, "/d/a.toml:1: handlers.0: expected a table"),
+        ({"handler": [SHELL]}, 'handler: unknown key (did you mean "handlers"?)'),
+        ({"hooks": 1}, "hooks: expected a table"),
+        ({"hooks": {"modules": ["m"]}}, "hooks.modules: is only valid in the node"),
+        ({"handlers": [{**SHELL, "timeout": 1}]}, "/d/a.toml:1: timeout: expected a duration"),
     ],
 )
 def test_a_broken_file_says_where(table: Mapping[str, Any], expected: str) -> None:
@@ -147,13 +147,13 @@ def test_the_good_handlers_of_a_broken_file_run() -> None:
 @pytest.mark.parametrize(
     ("functions", "name", "expected"),
     [
-        ([], "h", 'nothing that is loaded registers a function "f"'),
+        ([], "h", 'no loaded module registers a function "f"'),
         ([function("audit")], "h", '(did you mean "audit"?)'),
         ([function("f"), function("g")], "g", "has no pattern"),
         ([function("f"), function("g", "hooks.kv.wrote")], "g", "pattern: no event type matches"),
-        ([function("f"), function("g", ">", priority=-1)], "g", "priority: a whole number"),
+        ([function("f"), function("g", ">", priority=-1)], "g", "priority: expected an integer"),
         ([function("f"), function("g", ">", no=1)], "g", "no: @hook has no such option"),
-        ([function("f"), function("h", ">")], "h", 'a second handler has the name "h"'),
+        ([function("f"), function("h", ">")], "h", 'duplicate handler name "h"'),
         (
             [function("f"), function("g", ">", after="audti"), function("audit", ">")],
             "g",
@@ -179,7 +179,7 @@ def test_why_a_required_function_is_missing_is_told_with_it() -> None:
     unread = [LoadProblem(name="m", text="ValueError: no")]
     found = assemble(config({**row, "required": True}, modules=["m"]), [], problems=unread)
     assert [str(problem) for problem in found.fatal] == [
-        "m: ValueError: no", 'h: nothing that is loaded registers a function "f"',
+        "m: ValueError: no", 'h: no loaded module registers a function "f"',
     ]  # fmt: skip
     assert assemble(config(row, modules=["m"]), [], problems=unread).fatal == ()
 
@@ -200,9 +200,7 @@ def test_of_two_handlers_of_one_name_the_first_runs() -> None:
     found = assemble(HooksConfig(), [], [first, second])
     assert [handler.priority for handler in found.handlers] == [1]
     (problem,) = found.problems
-    assert str(problem) == (
-        '/d/b.toml:1: a second handler has the name "x"; the first is in /d/a.toml:1'
-    )
+    assert str(problem) == ('/d/b.toml:1: duplicate handler name "x"; the first is in /d/a.toml:1')
     assert problem.handler is None, "or the cluster would take it for the first one's policy"
 
 
@@ -247,7 +245,7 @@ def test_too_many_handlers_are_left_out() -> None:
     functions = [function(f"f{number}", ">") for number in range(4)]
     found = assemble(HooksConfig(), functions, limits=HookLimits(handlers_max=3))
     assert names(found) == ["f0", "f1", "f2"]
-    assert "at most 3 handlers" in str(found.problems[0])
+    assert "too many handlers; the limit is 3" in str(found.problems[0])
 
 
 def test_rings_of_after_are_left_out_as_a_whole() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from hooks.configuration.capture import parse_capture
+from hooks.configuration.capture import CAPTURE_RULES
 from hooks.configuration.config import parse_hooks
 from hooks.replicated.capture import Rule
 from pubsub.limits import CAPTURE_BYTES_DEFAULT, CAPTURE_RULES_MAX
@@ -32,39 +32,43 @@ def test_rules_are_read() -> None:
 @pytest.mark.parametrize(
     ("tables", "complaint"),
     [
-        (3, "hooks.capture: an array of tables is expected"),
-        ({"prefix": "a"}, "hooks.capture: an array of tables is expected"),
-        (["a"], "hooks.capture.0: a table is expected"),
-        ([{"mode": "hash"}], "hooks.capture.0.prefix: is missing"),
-        ([{"prefix": "a"}], "hooks.capture.0.mode: is missing"),
+        (3, "hooks.capture: expected an array of tables: [[hooks.capture]]"),
+        ({"prefix": "a"}, "hooks.capture: expected an array of tables: [[hooks.capture]]"),
+        (["a"], "hooks.capture.0: expected a table: [[hooks.capture]]"),
+        ([{"mode": "hash"}], "hooks.capture.0.prefix: is required"),
+        ([{"prefix": "a"}], "hooks.capture.0.mode: is required"),
         (
             [{"prefix": "a", "mode": "hash", "byte": 3}],
-            'hooks.capture.0.byte: no such key (did you mean "bytes"?)',
+            'hooks.capture.0.byte: unknown key (did you mean "bytes"?)',
         ),
         (
             [{"prefix": "a", "mode": "hahs"}],
-            'hooks.capture.0.mode: one of "full", "truncated", "hash", "none" is expected'
+            'hooks.capture.0.mode: expected one of "full", "truncated", "hash", "none",'
+            " got 'hahs'"
             ' (did you mean "hash"?)',
         ),
-        ([{"prefix": 3, "mode": "hash"}], "hooks.capture.0.prefix: a text of at most"),
-        ([{"prefix": "a", "mode": ["hash"]}], "hooks.capture.0.mode: one of"),
+        ([{"prefix": 3, "mode": "hash"}], "hooks.capture.0.prefix: expected a string"),
+        (
+            [{"prefix": "a", "mode": ["hash"]}],
+            'hooks.capture.0.mode: expected one of "full", "truncated",',
+        ),
         (
             [{"prefix": "a", "mode": "hash", "bytes": 3}],
-            'hooks.capture.0.bytes: only mode "truncated" has it',
+            'hooks.capture.0.bytes: requires mode = "truncated"',
         ),
         (
             [{"prefix": "a", "mode": "truncated", "bytes": 0}],
-            "hooks.capture.0.bytes: a whole number from 1",
+            "hooks.capture.0.bytes: expected an integer from 1 to 1048576",
         ),
         (
             [{"prefix": "a", "mode": "hash"}, {"prefix": "a", "mode": "none"}],
-            'hooks.capture.1.prefix: a second rule for "a"',
+            'hooks.capture.1.prefix: duplicate prefix "a"',
         ),
     ],
 )
 def test_what_is_wrong_is_named(tables: Any, complaint: str) -> None:
     """With its place, and the spelling that was probably meant."""
-    _, problems = parse_capture(tables)
+    _, problems = CAPTURE_RULES.parse(tables, ("hooks", "capture"))
     (problem,) = problems
     assert str(problem).startswith(complaint)
     config, found = parse_hooks({"capture": tables})
@@ -74,5 +78,7 @@ def test_what_is_wrong_is_named(tables: Any, complaint: str) -> None:
 def test_there_is_a_most_of_rules() -> None:
     """A file with more than the cluster takes is refused as a whole."""
     tables = [{"prefix": str(number), "mode": "none"} for number in range(CAPTURE_RULES_MAX + 1)]
-    _, problems = parse_capture(tables)
-    assert [str(problem) for problem in problems] == ["hooks.capture: 65 rules; at most 64"]
+    _, problems = CAPTURE_RULES.parse(tables, ("hooks", "capture"))
+    assert [str(problem) for problem in problems] == [
+        "hooks.capture: has 65 entries; the limit is 64"
+    ]

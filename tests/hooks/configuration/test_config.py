@@ -77,35 +77,41 @@ def test_the_keys_of_the_source_document_are_taken_as_they_are() -> None:
 @pytest.mark.parametrize(
     ("table", "expected"),
     [
-        ({**SHELL, "patern": "x"}, 'patern: no such key (did you mean "pattern"?)'),
+        ({**SHELL, "patern": "x"}, 'patern: unknown key (did you mean "pattern"?)'),
         ({**SHELL, "type": "shel"}, '(did you mean "shell"?)'),
         (
             {"name": "h", "type": "forward", "pattern": ">", "target_cluster": "a:1"},
-            'target_topic: is missing: the pattern has topics of "hooks.>"',
+            "target_topic: is required: the pattern matches reserved topics",
         ),
         ({**SHELL, "pattern": "hooks.kv.write_commited"}, 'mean "hooks.kv.write_committed"?'),
         ({**SHELL, "pattern": "hook.kv.*"}, '(did you mean "hooks.kv.*"?)'),
         ({**SHELL, "pattern": "hooks..kv"}, "segment 2 is empty"),
-        ({**SHELL, "pattern": 5}, "pattern: a text is expected"),
-        ({**SHELL, "name": "a b"}, "name: 1 to 128 of the characters"),
-        ({**SHELL, "timeout_ms": 30_001}, "timeout_ms: a whole number from 1 to 30000"),
-        ({**SHELL, "timeout_ms": True}, "timeout_ms: a whole number"),
-        ({**SHELL, "retry_count": -1}, "retry_count: a whole number from 0 to 10"),
-        ({**SHELL, "partitions": 12}, "partitions: a power of two"),
+        ({**SHELL, "pattern": 5}, "pattern: expected a non-empty string"),
+        ({**SHELL, "name": "a b"}, "name: expected 1 to 128 of the characters A-Z a-z 0-9 . _ -"),
+        ({**SHELL, "timeout_ms": 30_001}, "timeout_ms: expected an integer from 1 to 30000"),
+        ({**SHELL, "timeout_ms": True}, "timeout_ms: expected an integer from 1 to 30000"),
+        ({**SHELL, "retry_count": -1}, "retry_count: expected an integer from 0 to 10"),
+        ({**SHELL, "partitions": 12}, "partitions: expected a power of two; it cannot be changed"),
         ({**SHELL, "start": "lates"}, '(did you mean "latest"?)'),
-        ({**SHELL, "start": 0}, 'start: "latest", "earliest" or a revision'),
-        ({**SHELL, "on_failure": "drop"}, "on_failure: one of"),
-        ({**SHELL, "enabled": "yes"}, "enabled: true or false"),
-        ({**SHELL, "command": []}, "command: a text or a non-empty list"),
+        ({**SHELL, "start": 0}, 'start: expected "latest", "earliest" or a revision of at least'),
+        (
+            {**SHELL, "on_failure": "drop"},
+            'on_failure: expected one of "dead_letter", "skip", "block"',
+        ),
+        ({**SHELL, "enabled": "yes"}, "enabled: expected true or false"),
+        ({**SHELL, "command": []}, "command: expected a string or a non-empty array of strings"),
         ({**SHELL, "command": "a 'b"}, "command: cannot be split into arguments"),
-        ({**SHELL, "command": "x" * 5000}, "bytes; at most 4096"),
-        ({**SHELL, "command": ["x"] * 101}, "101 arguments; at most 100"),
-        ({**SHELL, "command": ["a"], "shell": True}, "sh -c takes one text"),
-        ({**SHELL, "env": ["A=1"]}, "env: a list of names"),
-        ({**SHELL, "handler_id": "f"}, 'handler_id: only a handler of type "in_process"'),
-        ({**PYTHON, "working_dir": "/"}, 'working_dir: only a handler of type "shell"'),
-        ({"name": "h", "pattern": ">", "type": "shell"}, "command: is missing"),
-        ({"name": "h", "pattern": ">", "type": "in_process"}, "handler_id: is missing"),
+        ({**SHELL, "command": "x" * 5000}, "has 5001 bytes; the limit is 4096"),
+        ({**SHELL, "command": ["x"] * 101}, "has 101 arguments; the limit is 100"),
+        ({**SHELL, "command": ["a"], "shell": True}, "must be a string if shell = true"),
+        ({**SHELL, "env": ["A=1"]}, "env: expected an array of environment variable names"),
+        ({**SHELL, "handler_id": "f"}, 'handler_id: requires type = "in_process"'),
+        ({**PYTHON, "working_dir": "/"}, 'working_dir: requires type = "shell"'),
+        ({"name": "h", "pattern": ">", "type": "shell"}, 'command: is required for type = "shell"'),
+        (
+            {"name": "h", "pattern": ">", "type": "in_process"},
+            'handler_id: is required for type = "in_process"',
+        ),
     ],
 )
 def test_a_mistake_is_named_with_its_key(table: dict[str, Any], expected: str) -> None:
@@ -186,12 +192,15 @@ def test_decorated_functions_become_handlers_unless_a_table_names_them() -> None
 @pytest.mark.parametrize(
     ("functions", "expected"),
     [
-        ([], 'nothing that is loaded registers a function "f"'),
+        ([], 'no loaded module registers a function "f"'),
         ([function("function")], '(did you mean "function"?)'),
         ([function("f"), function("g")], "hooks.modules.m:g: has no pattern"),
         ([function("f"), function("g", "hooks.kv.wrote")], "no event type matches"),
-        ([function("f"), function("g", ">", priority=-1)], "priority: a whole number"),
-        ([function("f"), function("h", ">")], 'a second handler has the name "h"'),
+        (
+            [function("f"), function("g", ">", priority=-1)],
+            "hooks.modules.m:g: priority: expected an integer from 0 to",
+        ),
+        ([function("f"), function("h", ">")], 'duplicate handler name "h"'),
     ],
 )
 def test_a_mismatch_with_the_modules_is_refused(
@@ -239,20 +248,32 @@ def test_every_key_of_the_section_is_taken() -> None:
 @pytest.mark.parametrize(
     ("table", "expected"),
     [
-        ({"directroy": "x"}, 'hooks.directroy: no such key (did you mean "directory"?)'),
-        ({"directory": ""}, "hooks.directory: a non-empty text"),
-        ({"entry_points": "audit"}, "hooks.entry_points: true, false or a list of names"),
-        ({"entry_points": ["a", "a"]}, 'hooks.entry_points: "a" stands here twice'),
-        ({"modules": "m"}, "hooks.modules: a list of non-empty texts"),
-        ({"required": "yes"}, "hooks.required: true or false"),
-        ({"watch_files": 1}, "hooks.watch_files: true or false"),
-        ({"enabled": 0}, "hooks.enabled: true or false"),
-        ({"shell": True}, "hooks.shell: a table is expected"),
-        ({"shell": {"allow_command": []}}, 'no such key (did you mean "allow_commands"?)'),
-        ({"shell": {"allow_commands": "sh"}}, "hooks.shell.allow_commands: a list"),
-        ({"shell": {"allow_commands": ["bin/x"]}}, "allow_commands.0: an absolute path"),
-        ({"shell": {"allow_env": ["A-B"]}}, "hooks.shell.allow_env: a list of names"),
-        ({"handlers": {}}, "hooks.handlers: an array of tables"),
+        ({"directroy": "x"}, 'hooks.directroy: unknown key (did you mean "directory"?)'),
+        ({"directory": ""}, "hooks.directory: expected a non-empty string"),
+        (
+            {"entry_points": "audit"},
+            "hooks.entry_points: expected true, false or an array of names",
+        ),
+        ({"entry_points": ["a", "a"]}, 'hooks.entry_points: "a" is listed twice'),
+        ({"modules": "m"}, "hooks.modules: expected an array of non-empty strings"),
+        ({"required": "yes"}, "hooks.required: expected true or false"),
+        ({"watch_files": 1}, "hooks.watch_files: expected true or false"),
+        ({"enabled": 0}, "hooks.enabled: expected true or false"),
+        ({"shell": True}, "hooks.shell: expected a table"),
+        ({"shell": {"allow_command": []}}, 'unknown key (did you mean "allow_commands"?)'),
+        (
+            {"shell": {"allow_commands": "sh"}},
+            "hooks.shell.allow_commands: expected an array of non-empty",
+        ),
+        (
+            {"shell": {"allow_commands": ["bin/x"]}},
+            "hooks.shell.allow_commands.0: expected an absolute path, or a",
+        ),
+        (
+            {"shell": {"allow_env": ["A-B"]}},
+            "hooks.shell.allow_env: expected an array of environment",
+        ),
+        ({"handlers": {}}, "hooks.handlers: expected an array of tables:"),
     ],
 )
 def test_a_mistake_in_the_section_is_named(table: dict[str, Any], expected: str) -> None:
@@ -327,6 +348,6 @@ def test_what_only_a_shell_knows_is_refused_without_one(command: object, sign: s
     problems = problems_of({**SHELL, "command": command})
     assert problems == (
         [] if sign is None
-        else [f"command: only a shell knows {sign}: add shell = true, or quote it"]
+        else [f"command: {sign} is a shell operator: add shell = true, or quote it"]
     )  # fmt: skip
     assert problems_of({**SHELL, "command": "echo x > out.txt", "shell": True}) == []

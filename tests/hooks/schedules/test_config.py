@@ -10,13 +10,13 @@ import pytest
 from hooks.configuration.config import assemble, parse_hooks
 from hooks.configuration.discovery import read_directory
 from hooks.limits import DEFAULT_LIMITS
-from hooks.schedules.config import parse_schedules
+from hooks.schedules.config import SCHEDULES
 
 GOOD: dict[str, Any] = {"name": "nightly", "when": "30 2 * * *", "publish": "reports.due"}
 
 
 def told(table: dict[str, Any]) -> list[str]:
-    return [str(problem) for problem in parse_schedules([table], ("schedules",), DEFAULT_LIMITS)[1]]
+    return [str(problem) for problem in SCHEDULES.parse([table], ("schedules",), DEFAULT_LIMITS)[1]]
 
 
 def test_a_table_becomes_a_definition() -> None:
@@ -25,7 +25,7 @@ def test_a_table_becomes_a_definition() -> None:
         **GOOD, "zone": "Europe/Riga", "except": ["2026-12-24"], "jitter": "30s", "missed": "all",
         "times": 3, "pause_after": 2, "key": "k", "payload": {"kind": "full"},
     }  # fmt: skip
-    (schedule,), problems = parse_schedules([table], (), DEFAULT_LIMITS)
+    (schedule,), problems = SCHEDULES.parse([table], (), DEFAULT_LIMITS)
     assert problems == []
     assert schedule.definition == {
         "timing": {
@@ -42,7 +42,7 @@ def test_a_table_becomes_a_definition() -> None:
 def test_a_job_is_named_with_its_queue() -> None:
     """As on the command line."""
     table = {"name": "digest", "when": "@daily", "job": "mail/digest", "payload": [1]}
-    (schedule,), _ = parse_schedules([table], (), DEFAULT_LIMITS)
+    (schedule,), _ = SCHEDULES.parse([table], (), DEFAULT_LIMITS)
     submitted = ["mail", "digest", b"[1]", "application/json", None, None]
     assert schedule.definition["effects"] == [["job.submit", submitted]]
     (problem,) = told({**table, "job": "mail"})
@@ -51,26 +51,26 @@ def test_a_job_is_named_with_its_queue() -> None:
 
 def test_an_interval_is_the_same_on_every_node() -> None:
     """It counts from 1970."""
-    (schedule,), _ = parse_schedules([{**GOOD, "when": "10m"}], (), DEFAULT_LIMITS)
+    (schedule,), _ = SCHEDULES.parse([{**GOOD, "when": "10m"}], (), DEFAULT_LIMITS)
     assert schedule.definition["timing"] == {"every_ms": 600_000}
 
 
 @pytest.mark.parametrize(
     ("changed", "expected"),
     [
-        ({"whne": "@daily"}, 'schedules.0.whne: no such key (did you mean "when"?)'),
+        ({"whne": "@daily"}, 'schedules.0.whne: unknown key (did you mean "when"?)'),
         ({"when": "61 * * * *"}, "schedules.0.when: cron"),
         ({"when": "@reboot"}, "not rebooted"),
         ({"zone": "Europe/Rigga"}, '(did you mean "Europe/Riga"?)'),
         ({"jitter": "often"}, "schedules.0.jitter: a duration"),
         ({"missed": "al"}, '(did you mean "all"?)'),
         ({"except": ["24.12."]}, "schedules.0.except: a day is written like 2026-12-24"),
-        ({"publish": "hooks.mine"}, 'topics below "hooks."'),
+        ({"publish": "hooks.mine"}, 'the prefix "hooks." is reserved for the cluster'),
         ({"publish": "a b"}, "schedules.0.publish:"),
-        ({"put": "k"}, "one of them"),
+        ({"put": "k"}, "set only one of publish, put and job"),
         ({"name": "a b"}, "schedules.0.name: no whitespace"),
-        ({"name": None}, "schedules.0.name: a non-empty text"),
-        ({"payload": float("nan")}, "schedules.0.payload: text, or what JSON has"),
+        ({"name": None}, "schedules.0.name: expected a non-empty string"),
+        ({"payload": float("nan")}, "schedules.0.payload: expected a string or a JSON value; put"),
     ],
 )
 def test_a_problem_has_its_key_and_the_right_thing(changed: dict[str, Any], expected: str) -> None:
@@ -99,4 +99,4 @@ def test_files_of_the_directory_have_schedules(tmp_path: Path) -> None:
     assert [schedule.name for schedule in found.schedules] == ["nightly", "one", "two"]
     wrong, second = map(str, found.problems)
     assert f"{tmp_path}/c.toml:3: schedules.0.when: cron: five fields are needed" in wrong
-    assert f'{tmp_path}/b.toml:1: a second schedule has the name "one"' in second
+    assert f'{tmp_path}/b.toml:1: duplicate schedule name "one"' in second
