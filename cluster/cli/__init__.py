@@ -1,4 +1,4 @@
-"""The command line: `cluster`, and `tremula` as its alias that no other package owns."""
+"""The command line: `cluster`, and its alias `tremula`, a name that no other package uses."""
 
 import gc
 import os
@@ -9,23 +9,24 @@ from cluster.version import VERSION
 
 
 def main() -> None:
-    """The entry point of both commands."""
-    heed_termination()
-    if not sys.stdout.isatty():  # a file and a program get UTF-8 in any locale
+    """Run the command line. This is the entry point of both scripts."""
+    handle_sigterm_as_init()
+    if not sys.stdout.isatty():  # files and pipes get UTF-8 in any locale
         sys.stdout.reconfigure(encoding="utf-8")  # type: ignore[union-attr]
-    if sys.argv[1:] == ["--version"]:  # the rest takes ten times as long to import
+    if sys.argv[1:] == ["--version"]:  # importing the rest takes ten times as long
         print(f"tremula {VERSION}")
         return
-    # What is imported stays: looking for garbage in it would take a tenth of a short command.
+    # Imported objects live until exit, and collecting them would cost 10% of a short command.
     gc.disable()
-    # Imported here so that `python -m cluster.cli` and the scripts share one way in.
     from cluster.cli.app import app
 
     app()
 
 
-def heed_termination() -> None:
-    """Let SIGTERM end the first process of a container, as it ends any other: the system drops
-    signals that this one has no handler for. A node that runs has its own."""
+def handle_sigterm_as_init() -> None:
+    """Make SIGTERM stop this process when it is PID 1 of a container.
+
+    The kernel drops signals for which PID 1 has no handler. A running node installs its own.
+    """
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))

@@ -1,4 +1,4 @@
-"""`python -m cluster.cli`: how a command starts another one with the same interpreter."""
+"""`python -m cluster.cli`, which lets a command start another with the same interpreter."""
 
 from cluster.cli import main
 

@@ -1,5 +1,7 @@
-"""The tree of commands: one noun, one verb. Each module of this package registers its own, and is
-imported when it is asked for."""
+"""The command tree: a noun, then a verb.
+
+Each module registers its own commands and is imported on first use.
+"""
 
 import sys
 from collections.abc import Sequence
@@ -17,73 +19,73 @@ from cluster.version import VERSION
 
 
 class _Commands(Group):
-    """The commands; what is wrong with their arguments is said in JSON where that is asked for."""
+    """The top-level commands. With `--json`, usage errors are printed as JSON too."""
 
     late: ClassVar = {
-        "dev": ("dev", "Run three nodes on this machine until Ctrl-C."),
-        "status": ("members", "What each node says of itself."),
-        "kv": ("kv", "Keys and values."),
-        "pub": ("publish", "Append an event to the log, now or later."),
-        "sub": ("topics", "Follow the events that match, each exactly once, until Ctrl-C."),
-        "topic": ("topics", "The topics that were published to."),
-        "request": ("replies", "Events that somebody answers."),
-        "delayed": ("delayed", "Events that wait for their time."),
-        "job": ("jobs", "Jobs: work that waits in queues for workers."),
-        "queue": ("queues", "Queues of jobs."),
-        "schedule": ("schedules", "What happens at a time, once for the whole cluster."),
-        "hook": ("hooks", "Handlers of events."),
-        "webhook": ("webhooks", "Receivers outside that are told of events."),
-        "veto": ("vetoes", "Rules that may refuse what is written."),
-        "group": ("groups", "Consumer groups: clients that share events."),
-        "dlq": ("dead_letters", "Dead letters: events and jobs that were given up."),
-        "event": ("event_store", "The log of everything that happened."),
-        "retention": ("retention", "What the log keeps, and what it gives up."),
-        "node": ("node", "Run a node."),
-        "gateway": ("gateway", "Serve the HTTP API before the cluster, until Ctrl-C."),
-        "config": ("configuration", "The configuration of a node."),
-        "member": ("members", "Members of the cluster."),
-        "leader": ("members", "Leadership."),
-        "token": ("tokens", "Tokens, and what certificates may do."),
-        "role": ("tokens", "Roles: grants under one name."),
-        "certs": ("certs", "Certificates for nodes and clients."),
-        "doctor": ("doctor", "Check this installation, the nodes, and that they agree."),
+        "dev": ("dev", "Run a local three-node cluster for development."),
+        "status": ("members", "Show the status of each node."),
+        "kv": ("kv", "Read, write and watch keys."),
+        "pub": ("publish", "Publish an event, now or after a delay."),
+        "sub": ("topics", "Print matching events as they arrive, until Ctrl-C."),
+        "topic": ("topics", "List topics."),
+        "request": ("replies", "Send requests and reply to them."),
+        "delayed": ("delayed", "List and cancel delayed events."),
+        "job": ("jobs", "Submit, inspect and run jobs."),
+        "queue": ("queues", "Manage job queues."),
+        "schedule": ("schedules", "Manage schedules, which fire once per cluster."),
+        "hook": ("hooks", "Inspect and control event handlers."),
+        "webhook": ("webhooks", "Manage outgoing webhooks."),
+        "veto": ("vetoes", "Manage veto rules, which can reject writes."),
+        "group": ("groups", "Manage consumer groups."),
+        "dlq": ("dead_letters", "Inspect, redrive and purge dead letters."),
+        "event": ("event_store", "Query, export, import and replay the event log."),
+        "retention": ("retention", "Manage retention of the event log."),
+        "node": ("node", "Start, verify or recover a node."),
+        "gateway": ("gateway", "Serve the HTTP API and the dashboard."),
+        "config": ("configuration", "Validate configuration files."),
+        "member": ("members", "Manage cluster membership."),
+        "leader": ("members", "Transfer leadership."),
+        "token": ("tokens", "Manage access tokens and certificate permissions."),
+        "role": ("tokens", "Manage roles, which are named sets of grants."),
+        "certs": ("certs", "Create TLS certificates for nodes and clients."),
+        "doctor": ("doctor", "Diagnose problems with the installation and the cluster."),
         "bench": ("bench", "Measure throughput and latency."),
     }
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
-        """Run one and leave."""
+        """Run one command and exit."""
         protect_streams()
-        given = [*with_units(sys.argv[1:] if args is None else args)]
-        own = given[: given.index("--")] if "--" in given else given
-        if "--json" not in own:
-            return super().main(given, *rest, **extra)
+        words = [*with_units(sys.argv[1:] if args is None else args)]
+        options = words[: words.index("--")] if "--" in words else words
+        if "--json" not in options:
+            return super().main(words, *rest, **extra)
         try:
-            left = super().main(given, *rest, **{**extra, "standalone_mode": False})
+            exit_code = super().main(words, *rest, **{**extra, "standalone_mode": False})
         except Exception as error:
-            told = getattr(error, "format_message", None)  # of what the parser refuses
-            if told is None:
+            format_message = getattr(error, "format_message", None)  # only parser errors have it
+            if format_message is None:
                 raise
-            report(Failure(told(), code=Exit.USAGE), Output(as_json=True))
-            left = int(Exit.USAGE)
-        sys.exit(left)
+            report(Failure(format_message(), code=Exit.USAGE), Output(as_json=True))
+            exit_code = int(Exit.USAGE)
+        sys.exit(exit_code)
 
 
 coercion.install()
 app = typer.Typer(
     name="cluster",
     cls=_Commands,
-    help="Tremula: a replicated key-value store and event log whose changes move hooks.",
+    help="Tremula: a replicated key-value store and event log with hooks, jobs and schedules.",
     no_args_is_help=True,
-    rich_markup_mode=None,  # [hooks] in a text is no markup
+    rich_markup_mode=None,  # "[hooks]" in a help text is not markup
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="Exit codes: 0 done, 1 did not happen, 2 wrong usage, 3 may have happened, "
-    "4 the cluster cannot serve now.",
+    epilog="Exit codes: 0 success, 1 failed (nothing changed), 2 usage error, 3 outcome unknown, "
+    "4 cluster unavailable.",
 )
 
 
-def _version(asked: bool) -> None:
-    if asked:
+def _version(is_requested: bool) -> None:
+    if is_requested:
         typer.echo(f"tremula {VERSION}")
         raise typer.Exit
 
@@ -92,7 +94,9 @@ def _version(asked: bool) -> None:
 def _root(
     version: Annotated[
         bool,
-        typer.Option("--version", callback=_version, is_eager=True, help="Show the version."),
+        typer.Option(
+            "--version", callback=_version, is_eager=True, help="Show the version and exit."
+        ),
     ] = False,
 ) -> None:
     pass

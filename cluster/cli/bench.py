@@ -1,4 +1,4 @@
-"""`cluster bench`: how fast is this cluster, through the ordinary client."""
+"""`cluster bench`: measure a cluster through the ordinary client."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -43,7 +43,6 @@ COLUMNS = ("workload", "per second", "p50 ms", "p90 ms", "p99 ms", "max ms", "er
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     online(app, "bench")(_bench)
 
 
@@ -53,41 +52,64 @@ async def _bench(
         str | None,
         typer.Argument(
             metavar="[hooks|webhooks|jobs]",
-            help="Measure jobs, or the way to handlers, on nodes with"
+            help="Run this suite instead of the default one. The hooks suite needs nodes with"
             ' modules = ["cluster.bench.hook"].',
         ),
     ] = None,
     workload: Annotated[
         str | None,
-        typer.Option("--workload", "-w", help=f"{', '.join(WORKLOADS)}; default: a tour."),
+        typer.Option("--workload", "-w", help=f"Run only this workload: {', '.join(WORKLOADS)}."),
     ] = None,
-    connections: Annotated[int, typer.Option("--connections", min=1, max=256)] = 1,
+    connections: Annotated[
+        int, typer.Option("--connections", min=1, max=256, help="Number of client connections.")
+    ] = 1,
     depth: Annotated[
-        int, typer.Option("--depth", min=1, max=256, help="In flight on each connection.")
+        int, typer.Option("--depth", min=1, max=256, help="Requests in flight per connection.")
     ] = 1,
     batch: Annotated[
-        int, typer.Option("--batch", min=1, max=1000, help="Operations in one request.")
+        int, typer.Option("--batch", min=1, max=1000, help="Operations per request.")
     ] = 1,
     rate: Annotated[
         float | None,
-        typer.Option("--rate", min=0.1, help="Open loop: requests a second, however slow."),
+        typer.Option(
+            "--rate",
+            min=0.1,
+            help="Send this many requests per second, regardless of latency (open loop).",
+        ),
     ] = None,
-    value_bytes: Annotated[int, typer.Option("--value-bytes", min=8, max=1 << 20)] = 100,
-    keys: Annotated[int, typer.Option("--keys", min=1, max=1_000_000)] = 10_000,
+    value_bytes: Annotated[
+        int, typer.Option("--value-bytes", min=8, max=1 << 20, help="Size of each value in bytes.")
+    ] = 100,
+    keys: Annotated[
+        int, typer.Option("--keys", min=1, max=1_000_000, help="Number of distinct keys.")
+    ] = 10_000,
     events: Annotated[
-        int, typer.Option("--events", min=1, max=1_000_000, help="There to be consumed.")
+        int,
+        typer.Option("--events", min=1, max=1_000_000, help="Number of events or jobs to process."),
     ] = 30_000,
     in_turn: Annotated[
-        bool, typer.Option("--in-turn", help="Keys one after the other; default: at random.")
+        bool, typer.Option("--in-turn", help="Use keys sequentially instead of at random.")
     ] = False,
-    local: Annotated[bool, typer.Option("--local", help="get: the node's own state.")] = False,
+    local: Annotated[
+        bool,
+        typer.Option(
+            "--local", help="Use local instead of linearizable reads in the get workload."
+        ),
+    ] = False,
     to: Annotated[
-        str, typer.Option("--to", help="Which nodes serve: leader, followers or spread.")
+        str, typer.Option("--to", help="Nodes to connect to: leader, followers or spread.")
     ] = "leader",
-    seconds: Annotated[float, typer.Option("--seconds", min=0.1)] = 5.0,
-    warm_up: Annotated[float, typer.Option("--warm-up", min=0.0)] = 1.0,
+    seconds: Annotated[
+        float, typer.Option("--seconds", min=0.1, help="Measurement time in seconds.")
+    ] = 5.0,
+    warm_up: Annotated[
+        float, typer.Option("--warm-up", min=0.0, help="Warm-up time in seconds.")
+    ] = 1.0,
 ) -> None:
-    """Measure throughput and latency. It writes keys under bench/ and events under bench.*."""
+    """Measure throughput and latency.
+
+    The benchmark writes keys under bench/ and publishes events to topics under bench.*.
+    """
     if part not in _SUITES:
         raise typer.BadParameter('the parts that can be named are "hooks", "webhooks" and "jobs"')
     if to not in ("leader", "followers", "spread"):
@@ -120,7 +142,7 @@ async def _measure(plan: Plan, open_numbered: OpenClient) -> Result:
 
 
 async def _require_handler(open_numbered: OpenClient, handler: str) -> None:
-    """Fail with what to do when no node runs the handler of the benchmark, or will at once."""
+    """Wait briefly for a node to run the benchmark handler, and fail with a hint if none does."""
     hint = (
         'Put modules = ["cluster.bench.hook"] into [hooks] of every node\'s file, or start a'
         " cluster that has it: cluster dev --hooks configs/bench-hooks.toml"
@@ -128,7 +150,7 @@ async def _require_handler(open_numbered: OpenClient, handler: str) -> None:
     failure = ""
     async with open_numbered(0) as client:
         with trio.move_on_after(HANDLER_S):
-            while True:  # nodes that have just started register their handlers a moment later
+            while True:  # a node registers its handlers shortly after it starts
                 try:
                     (row,) = await client.hooks.metrics(handler)
                 except Rejected as rejected:
@@ -149,7 +171,7 @@ def _plans(
     common: dict[str, Any],
     chosen: dict[str, Any],
 ) -> list[Plan]:
-    """The one that was asked for, or the tour: `chosen` is of the one alone."""
+    """Return the requested workload, or the whole suite. `chosen` applies only to the former."""
     if workload is None:
         return [replace(plan, **common) for plan in suite]
     if workload not in WORKLOADS:
@@ -162,7 +184,8 @@ def _plans(
 
 
 async def _opener(cli: Cli, to: str) -> Callable[[int], AbstractAsyncContextManager[Client]]:
-    """How connection number n is opened: each starts at a node of the kind that was asked for."""
+    """Return a function that opens connection number n, starting at a node of the requested
+    role."""
     wanted = serving(to, list(zip(cli.endpoints, await probe_all(cli), strict=True)))
     if not wanted:
         raise NoLeader if to == "leader" else typer.BadParameter(f"no node for --to {to}")
@@ -175,10 +198,12 @@ async def _opener(cli: Cli, to: str) -> Callable[[int], AbstractAsyncContextMana
 
 
 def serving(to: str, nodes: Sequence[tuple[Endpoint, Mapping[str, Any]]]) -> list[Endpoint]:
-    """Which nodes serve, out of what those that were asked say. One that nobody named, but that is
-    needed, is reached where it tells clients to come."""
-    asked = {node["node"]: endpoint for endpoint, node in nodes if "node" in node}
-    told = {
+    """Choose the nodes to connect to from their status responses.
+
+    A node that is not in --endpoints is reached at the client address that it advertises.
+    """
+    queried = {node["node"]: endpoint for endpoint, node in nodes if "node" in node}
+    advertised = {
         name: parse_address(address)
         for _, node in nodes
         for name, address in node.get("client_addresses", {}).items()
@@ -187,10 +212,10 @@ def serving(to: str, nodes: Sequence[tuple[Endpoint, Mapping[str, Any]]]) -> lis
         ((node["term"], node["leader"]) for _, node in nodes if node.get("leader")),
         default=(0, None),
     )
-    known: dict[str, Endpoint] = {**told, **asked}
+    known: dict[str, Endpoint] = {**advertised, **queried}
     leading = [known[leader]] if leader in known else []
-    others = [endpoint for name, endpoint in asked.items() if name != leader]
-    others = others or [endpoint for name, endpoint in told.items() if name != leader]
+    others = [endpoint for name, endpoint in queried.items() if name != leader]
+    others = others or [endpoint for name, endpoint in advertised.items() if name != leader]
     return {"leader": leading, "followers": others, "spread": leading + others}[to]
 
 

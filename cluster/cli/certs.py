@@ -13,12 +13,11 @@ from cluster.config import parse_address
 from cluster.security.certs import LEAF_DAYS_DEFAULT, Issued, create_authority, issue
 from cluster.security.identity import Kind
 
-Directory = Annotated[Path, typer.Option("--dir", help="Where the authority is.")]
+Directory = Annotated[Path, typer.Option("--dir", help="Directory of the CA.")]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    certs = typer.Typer(no_args_is_help=True, help="Certificates for nodes and clients.")
+    certs = typer.Typer(no_args_is_help=True, help="Create TLS certificates for nodes and clients.")
     certs.command("init")(_init)
     certs.command("issue")(_issue)
     online(certs, "default-role")(_default_role)
@@ -26,11 +25,13 @@ def register(app: typer.Typer) -> None:
 
 
 def _init(
-    directory: Annotated[Path, typer.Argument(help="Created when missing.")],
+    directory: Annotated[
+        Path, typer.Argument(help="Directory for the CA files. It is created if needed.")
+    ],
     cluster: Annotated[str, typer.Option("--cluster", help="Name of the cluster.")] = "tremula",
     as_json: AsJson = False,
 ) -> None:
-    """Make a certificate authority; keep its key away from the nodes."""
+    """Create a certificate authority (CA). Do not copy its key to the nodes."""
     out = Output(as_json=as_json)
 
     def run() -> None:
@@ -42,19 +43,22 @@ def _init(
 
 
 def _issue(
-    name: Annotated[str, typer.Argument(help="Node's or client's name.")],
+    name: Annotated[str, typer.Argument(help="Name of the node or client.")],
     host: Annotated[
         list[str] | None,
-        typer.Option("--host", help="Node: IP address or DNS name that others dial; repeatable."),
+        typer.Option(
+            "--host", help="IP address or DNS name at which the node is reached. Repeatable."
+        ),
     ] = None,
     client: Annotated[
-        bool, typer.Option("--client", help="For a client, which may not be a node.")
+        bool,
+        typer.Option("--client", help="Issue a client certificate, which cannot act as a node."),
     ] = False,
     directory: Directory = Path(),
-    days: Annotated[int, typer.Option(help="How long it counts.")] = LEAF_DAYS_DEFAULT,
+    days: Annotated[int, typer.Option(help="Validity period in days.")] = LEAF_DAYS_DEFAULT,
     as_json: AsJson = False,
 ) -> None:
-    """Issue a certificate with its key, for a node or (--client) for a client."""
+    """Issue a certificate and private key for a node, or with --client for a client."""
     out = Output(as_json=as_json)
 
     def run() -> None:
@@ -101,12 +105,12 @@ async def _default_role(
 
 
 def _hosts(given: Iterable[str]) -> Iterator[str]:
-    """Without the ports that stand beside them in a configuration; several may have commas."""
+    """Yield host names without ports. Each value may be a comma-separated list."""
     for text in given:
         for each in text.split(","):
             try:
                 yield parse_address(each.strip()).host
-            except ValueError:  # a host alone; whether it is one, is checked with the node's name
+            except ValueError:  # a bare host; it is validated later, with the node name
                 yield each.strip().removeprefix("[").removesuffix("]")
 
 

@@ -1,8 +1,8 @@
-"""What becomes of the words that were typed: text, numbers and paths.
+"""Convert command-line arguments to strings, numbers and paths without pydantic.
 
-Typer has pydantic read them, whose import takes longer than most commands run. `install` puts this
-in its place; what is not known here is left to pydantic. The only file that knows private names of
-typer, so pyproject.toml holds its minor version.
+Typer converts every argument through pydantic, which takes longer to import than most commands take
+to run, and it has no public way to avoid that. `install` replaces the conversion for common types.
+This is the only module that uses Typer's private names, so pyproject.toml pins its minor version.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typer.core import _TyperParameter
 
 
 def install() -> None:
-    """Have typer read the arguments of all commands this way."""
+    """Make Typer use these conversions for all commands."""
     _TyperParameter.get_runtime_param = _runtime_param  # type: ignore[method-assign]
 
 
 def _runtime_param(self: _TyperParameter) -> RuntimeParam:
     descriptor = self.type_descriptor
-    return _Words(parameter_info=descriptor.parameter_info, annotation=descriptor.annotation)
+    return _Converter(parameter_info=descriptor.parameter_info, annotation=descriptor.annotation)
 
 
-class _Words(RuntimeParam):
-    """The words that were given for one parameter."""
+class _Converter(RuntimeParam):
+    """The conversion of one parameter's values."""
 
     def _coerce_value(self, value: Any, param: _TyperParameter, ctx: Any) -> Any:
         is_list = param.type_descriptor.is_list
@@ -43,15 +43,15 @@ class _Words(RuntimeParam):
 
     def _read(self, read: Callable[[Any], Any], word: Any) -> Any:
         value = read(word)
-        least, most = self.parameter_info.min, self.parameter_info.max
-        if least is not None and value < least:
-            raise ValueError(f"{word} is too small: {least} is the least")
-        if most is not None and value > most:
-            raise ValueError(f"{word} is too large: {most} is the most")
+        minimum, maximum = self.parameter_info.min, self.parameter_info.max
+        if minimum is not None and value < minimum:
+            raise ValueError(f"{word} is too small: {minimum} is the least")
+        if maximum is not None and value > maximum:
+            raise ValueError(f"{word} is too large: {maximum} is the most")
         return value
 
 
-def _whole_number(word: Any) -> int:
+def _integer(word: Any) -> int:
     try:
         return int(word)
     except ValueError:
@@ -67,7 +67,7 @@ def _number(word: Any) -> float:
 
 _READERS: Final[dict[Any, Callable[[Any], Any]]] = {
     str: str,
-    int: _whole_number,
+    int: _integer,
     float: _number,
     Path: Path,
 }

@@ -1,4 +1,4 @@
-"""`cluster config check`: everything that is wrong with a node's file, before a node is started."""
+"""`cluster config check`: validate a node's configuration file before it starts."""
 
 import os
 from collections.abc import Iterator
@@ -20,21 +20,22 @@ from hooks.handlers.requirements import missing
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    config = typer.Typer(no_args_is_help=True, help="The configuration of a node.")
+    config = typer.Typer(no_args_is_help=True, help="Validate configuration files.")
     config.command("check")(_check)
     app.add_typer(config, name="config")
 
 
 def _check(
-    file: Annotated[Path, typer.Argument(help="A node's TOML file.")],
+    file: Annotated[Path, typer.Argument(help="The node's TOML configuration file.")],
     files: Annotated[
         bool,
-        typer.Option("--files", help="Also check the files, folders and modules that it names."),
+        typer.Option(
+            "--files", help="Also check the files, directories and modules that it refers to."
+        ),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """List all problems of a file: place, key, reason and nearest spelling."""
+    """Validate a configuration file and list every problem with its location."""
     out = Output(as_json=as_json)
 
     def run() -> None:
@@ -67,7 +68,7 @@ def _check(
 
 
 def missing_files(config: NodeConfig) -> Iterator[str]:
-    """Files that a configuration names and that are not there, or not what they should be."""
+    """Yield a problem for each referenced file that is missing or invalid."""
     try:
         for problem in credential_problems(config):
             yield f"tls: {problem}"

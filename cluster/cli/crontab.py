@@ -1,4 +1,4 @@
-"""`cluster schedule import`: the schedules of a crontab, and handlers that run its commands."""
+"""`cluster schedule import`: convert a crontab to schedules and command handlers."""
 
 from __future__ import annotations
 
@@ -42,27 +42,41 @@ _WITH_USERS = ("/etc/crontab", "/etc/cron.d/")
 
 async def import_crontab(
     cli: Cli,
-    file: Annotated[Path, typer.Argument(help="Like /etc/crontab; - for `crontab -l |`.")],
+    file: Annotated[Path, typer.Argument(help="The crontab file, or - to read standard input.")],
     handlers: Annotated[
         Path | None,
         typer.Option("--handlers", help="Write handlers that run the commands to this new file."),
     ] = None,
     zone: Annotated[
-        str | None, typer.Option("--zone", help="Of its times; default: that of this machine.")
+        str | None,
+        typer.Option("--zone", help="Time zone of the crontab. Default: the local zone."),
     ] = None,
     queue: Annotated[
-        str, typer.Option("--queue", help="Of its jobs; another one for each crontab.")
+        str,
+        typer.Option("--queue", help="Queue for the jobs. Use a separate queue for each crontab."),
     ] = QUEUE,
     timeout: Annotated[
-        int | None, duration_option("--timeout", help="Of a command in --handlers; default: 12h.")
+        int | None,
+        duration_option(
+            "--timeout", help="Time limit for each command in --handlers. Default: 12h."
+        ),
     ] = None,
     users: Annotated[
         bool | None,
-        typer.Option("--users/--no-users", help="Whether it has a column of users; default: look."),
+        typer.Option(
+            "--users/--no-users", help="Whether the crontab has a user column. Default: detect it."
+        ),
     ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say it, and change nothing.")] = False,
+    dry_run: Annotated[
+        bool,
+        typer.Option("--dry-run", help="Show what would be imported without changing anything."),
+    ] = False,
 ) -> None:
-    """Make a schedule of each line of a crontab, which submits a job with the command as text."""
+    """Import a crontab.
+
+    Each line becomes a schedule that submits a job containing the command. Use --handlers to
+    generate the handlers that run those jobs.
+    """
     if wrong := validate_topic(queue):
         raise typer.BadParameter(f"--queue: {wrong.removeprefix('topic: ')}")
     if handlers is not None and handlers != STDIN and handlers.exists():
@@ -213,7 +227,7 @@ def _show(cli: Cli, found: Crontab, results: Mapping[int, str], removed: list[st
 
 
 def _note_leftovers(cli: Cli, plan: Plan) -> None:
-    """Name what the import leaves as it is, although the crontab says otherwise."""
+    """Report schedules that still differ from the crontab after the import."""
     for step in plan.steps:
         if step.previous is not None and step.previous.is_paused:
             cli.out.note(f"{step.entry.name} stays paused", style="yellow")
@@ -226,7 +240,7 @@ def _note_leftovers(cli: Cli, plan: Plan) -> None:
 
 
 def _advise(cli: Cli, found: Crontab, handlers: Path | None) -> None:
-    """What to do next, and what is not as with cron."""
+    """Print the next steps, and how the result differs from cron."""
     note = cli.out.note
     if left_out := sum(remark.is_problem for remark in found.remarks):
         note(f"{count_of(left_out, 'line')} left out", style="yellow")

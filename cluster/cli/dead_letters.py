@@ -1,4 +1,4 @@
-"""`cluster dlq ...`: events that a group gave up, and what becomes of them."""
+"""`cluster dlq ...`: inspect, edit, redrive and purge dead letters."""
 
 from __future__ import annotations
 
@@ -32,24 +32,23 @@ COLUMNS = (
 )  # fmt: skip
 LIST_DEFAULT = 100
 _NUMBER = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
-PER_REQUEST = 100  # letters that one redrive or purge names
+PER_REQUEST = 100  # dead letters per redrive or purge request
 
-GroupArgument = Annotated[str, typer.Argument(help="The group, the handler or the queue.")]
-RevisionArgument = Annotated[int, typer.Argument(help="The letter, as `dlq list` shows it.")]
-RevisionsArgument = Annotated[
-    list[int] | None, typer.Argument(help="Letters, as `dlq list` shows them.")
+GroupArgument = Annotated[str, typer.Argument(help="Name of a consumer group, handler or queue.")]
+RevisionArgument = Annotated[
+    int, typer.Argument(help="Revision of the dead letter, as shown by `dlq list`.")
 ]
-All = Annotated[bool, typer.Option("--all", help="Every letter that the group holds now.")]
+RevisionsArgument = Annotated[
+    list[int] | None, typer.Argument(help="Revisions of dead letters, as shown by `dlq list`.")
+]
+All = Annotated[bool, typer.Option("--all", help="Select all dead letters of the group.")]
 WithError = Annotated[
-    str | None, typer.Option("--error", help="Instead: those with this in their error.")
+    str | None, typer.Option("--error", help="Select dead letters whose error contains this text.")
 ]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(
-        no_args_is_help=True, help="Dead letters: events and jobs that were given up."
-    )
+    group = typer.Typer(no_args_is_help=True, help="Inspect, redrive and purge dead letters.")
     online(group, "list")(_list)
     online(group, "show")(_show)
     online(group, "edit")(_edit)
@@ -62,18 +61,23 @@ def register(app: typer.Typer) -> None:
 async def _list(
     cli: Cli,
     group: GroupArgument,
-    limit: Annotated[int, typer.Option("--limit", min=1, help="At most so many.")] = LIST_DEFAULT,
-    every: Annotated[bool, typer.Option("--all", help="No limit.")] = False,
+    limit: Annotated[
+        int, typer.Option("--limit", min=1, help="Maximum number of results.")
+    ] = LIST_DEFAULT,
+    every: Annotated[
+        bool, typer.Option("--all", help="Show all results, ignoring --limit.")
+    ] = False,
     by_error: Annotated[
-        bool, typer.Option("--by-error", help="Count those of the same error, of all letters.")
+        bool,
+        typer.Option("--by-error", help="Count all dead letters by error instead of listing them."),
     ] = False,
     wide: Wide = False,
 ) -> None:
-    """What a group gave up, and why."""
+    """List the dead letters of a group, handler or queue."""
     letters: list[dict[str, Any]] = []
     more = False
     async with cli.client() as client:
-        group = await _named(client, group)
+        group = await _resolve_group(client, group)
         async with aclosing(_letters(client, group)) as found:
             if by_error:
                 await _list_errors(cli, group, found)
@@ -96,7 +100,7 @@ async def _list(
 
 
 async def _list_errors(cli: Cli, group: str, letters: AsyncGenerator[dict[str, Any], None]) -> None:
-    """Errors that differ in their numbers alone count as one."""
+    """Count dead letters by error. Errors that differ only in numbers count as one."""
     errors: dict[str, dict[str, Any]] = {}
     async for letter in letters:
         line = letter["error"].partition("\n")[0]
@@ -122,13 +126,11 @@ async def _show(
     cli: Cli,
     group: GroupArgument,
     revision: RevisionArgument,
-    raw: Annotated[
-        bool, typer.Option("--raw", help="The bytes of the payload and nothing else.")
-    ] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Print only the payload bytes.")] = False,
 ) -> None:
-    """One letter with its event, and each attempt with its error and its output."""
+    """Show a dead letter with its event and the error and output of each attempt."""
     async with cli.client() as client:
-        group = await _named(client, group)
+        group = await _resolve_group(client, group)
         letter, event = await _letter(client, group, revision)
         cluster_id = (await client.request("status"))["cluster_id"]
     if raw:
@@ -141,7 +143,7 @@ async def _show(
             cli.out.line(f"\n{event_line(event)}")
         print_attempts(cli.out, failures)
 
-    failures = letter.pop("failures", [])  # an older node tells none
+    failures = letter.pop("failures", [])  # older nodes omit this field
     shown = None if event is None else cloud_event(event, cluster_id)
     cli.out.show({**letter, "failures": failures, "event": shown}, people)
     if event is None:
@@ -152,17 +154,21 @@ async def _edit(
     cli: Cli,
     group: GroupArgument,
     revision: RevisionArgument,
-    payload: Annotated[str | None, typer.Argument(help="- reads it from input.")] = None,
-    file: Annotated[Path | None, typer.Option("--file", help="Payload from a file.")] = None,
+    payload: Annotated[
+        str | None, typer.Argument(help="The payload, or - to read it from standard input.")
+    ] = None,
+    file: Annotated[
+        Path | None, typer.Option("--file", help="Read the payload from this file.")
+    ] = None,
     content_type: Annotated[
-        str | None, typer.Option("--content-type", help="Default: as it was.")
+        str | None, typer.Option("--content-type", help="New content type. Default: unchanged.")
     ] = None,
     header: Annotated[
         list[str] | None,
-        typer.Option("--header", help="NAME=VALUE; repeatable. Default: as they were."),
+        typer.Option("--header", help="Replace the headers, as NAME=VALUE. Repeatable."),
     ] = None,
 ) -> None:
-    """Change what the group gets when the letter is redriven; the log stays as it is."""
+    """Change the payload that a redrive delivers. The event in the log is not changed."""
     data = value_bytes(payload, file)
     headers: dict[str, str] = {}
     for text in header or ():
@@ -171,7 +177,7 @@ async def _edit(
             raise typer.BadParameter(f"--header is NAME=VALUE, got {text!r}")
         headers[name] = value
     async with cli.client() as client:
-        group = await _named(client, group)
+        group = await _resolve_group(client, group)
         letter, event = await _letter(client, group, revision)
         _, old_type, old_headers = _user_data(group, letter, event)
         arguments = [group, revision, data, content_type or old_type, headers or old_headers]
@@ -189,18 +195,18 @@ async def _redrive(
     every: All = False,
     error: WithError = None,
 ) -> None:
-    """Give letters back to their group, in order, as they are or as they were edited."""
-    _check_wanted(revisions, every, error)
+    """Deliver dead letters to their group again, in order and with any edits."""
+    _check_selection(revisions, every, error)
     redriven: list[list[int]] = []
     async with cli.client() as client:
-        group = await _named(client, group)
-        wanted = await _wanted(client, group, revisions, error)
+        group = await _resolve_group(client, group)
+        wanted = await _select_revisions(client, group, revisions, error)
         left = wanted
         while left:
             done = await client.request("dlq.redrive", [group, left[:PER_REQUEST]])
             redriven += done
             known = {revision for revision, _ in done}
-            # what is not named did not fit into one request, or is not there: once more will tell
+            # The rest either did not fit in one request or do not exist; retry to find out.
             rest = [revision for revision in left[:PER_REQUEST] if revision not in known]
             left = (rest if done else []) + left[PER_REQUEST:]
             if every and len(redriven) < len(wanted):
@@ -226,12 +232,12 @@ async def _purge(
     every: All = False,
     error: WithError = None,
 ) -> None:
-    """Throw letters away for good."""
-    _check_wanted(revisions, every, error)
+    """Delete dead letters permanently."""
+    _check_selection(revisions, every, error)
     purged = 0
     async with cli.client() as client:
-        group = await _named(client, group)
-        wanted = await _wanted(client, group, revisions, error)
+        group = await _resolve_group(client, group)
+        wanted = await _select_revisions(client, group, revisions, error)
         for start in range(0, len(wanted), PER_REQUEST):
             purged += await client.request(
                 "group.discard", [group, wanted[start : start + PER_REQUEST]]
@@ -246,20 +252,23 @@ async def _purge(
 async def _export(
     cli: Cli,
     group: GroupArgument,
-    file: Annotated[Path | None, typer.Option("--file", help="Default: output.")] = None,
+    file: Annotated[
+        Path | None,
+        typer.Option("--file", help="Write to this new file instead of standard output."),
+    ] = None,
 ) -> None:
-    """Write letters with their events as NDJSON, one on each line."""
+    """Export dead letters and their events as NDJSON."""
     number = 0
     async with cli.client() as client:
         cluster_id = (await client.request("status"))["cluster_id"]
-        group = await _named(client, group)
+        group = await _resolve_group(client, group)
         with written(file) as stream:
             async with aclosing(_letters(client, group)) as found:
                 async for letter in found:
                     try:
                         facts, event = await _letter(client, group, letter["revision"])
                     except Rejected:
-                        continue  # redriven or purged meanwhile
+                        continue  # redriven or purged in the meantime
                     shown = None if event is None else cloud_event(event, cluster_id)
                     line = exact_json.dumps({**facts, "event": shown}, ensure_ascii=False)
                     stream.write(line + "\n")
@@ -268,7 +277,7 @@ async def _export(
 
 
 async def _letters(client: Client, group: str) -> AsyncGenerator[dict[str, Any], None]:
-    """All letters of a group, page by page."""
+    """Yield all dead letters of a group, page by page."""
     after = 0
     while page := await client.request("dlq.list", [group, after]):
         for letter in page:
@@ -277,29 +286,29 @@ async def _letters(client: Client, group: str) -> AsyncGenerator[dict[str, Any],
 
 
 async def _letter(client: Client, group: str, revision: int) -> tuple[dict[str, Any], Event | None]:
-    """The facts of one letter, and its event if somebody still has it."""
+    """Return a dead letter's fields, and its event unless retention removed it."""
     letter = dict(await client.request("dlq.show", [group, revision]))
     fields = letter.pop("event")
     return letter, None if fields is None else event_from_wire(fields)
 
 
-def _check_wanted(revisions: list[int] | None, every: bool, error: str | None) -> None:
+def _check_selection(revisions: list[int] | None, every: bool, error: str | None) -> None:
     if [every, bool(revisions), error is not None].count(True) != 1:
         raise typer.BadParameter("give the revisions of letters, or else --all or --error")
 
 
-async def _wanted(
+async def _select_revisions(
     client: Client, group: str, revisions: list[int] | None, error: str | None
 ) -> list[int]:
-    """The letters that were asked for, those that were not named from the oldest on."""
+    """Return the given revisions, or else those of all matching dead letters, oldest first."""
     if revisions:
         return list(dict.fromkeys(revisions))
     async with aclosing(_letters(client, group)) as found:
         return [each["revision"] async for each in found if (error or "") in each["error"]]
 
 
-async def _named(client: Client, name: str) -> str:
-    """The group that somebody means: its own name goes before that of a queue or a handler."""
+async def _resolve_group(client: Client, name: str) -> str:
+    """Resolve a name to a group. A group name takes precedence over a queue or handler name."""
     try:
         await client.request("dlq.list", [name, 0, 1])
         return name
@@ -323,7 +332,7 @@ async def _named(client: Client, name: str) -> str:
 
 
 def _user_data(group: str, letter: dict[str, Any], event: Event | None) -> tuple[Any, Any, Any]:
-    """Payload, content type and headers of what a user published."""
+    """Return the payload, content type and headers of a user event."""
     revision = letter["revision"]
     if event is None:
         raise Failure(f"retention took the event of dead letter {revision} of group {group!r}")

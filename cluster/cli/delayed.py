@@ -1,4 +1,4 @@
-"""`cluster delayed ...`: events that wait for their time."""
+"""`cluster delayed ...`: list and cancel delayed events."""
 
 from typing import Annotated
 
@@ -12,8 +12,7 @@ from cluster.client import DelayedEvent
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(no_args_is_help=True, help="Events that wait for their time.")
+    group = typer.Typer(no_args_is_help=True, help="List and cancel delayed events.")
     online(group, "list")(_list)
     online(group, "cancel")(_cancel)
     app.add_typer(group, name="delayed")
@@ -21,9 +20,11 @@ def register(app: typer.Typer) -> None:
 
 async def _list(
     cli: Cli,
-    limit: Annotated[int, typer.Option("--limit", min=1, help="At most so many.")] = LISTED_DEFAULT,
+    limit: Annotated[
+        int, typer.Option("--limit", min=1, help="Maximum number of results.")
+    ] = LISTED_DEFAULT,
 ) -> None:
-    """List the events that wait, in the order in which they were left."""
+    """List pending delayed events in the order in which they were submitted."""
     found: list[DelayedEvent] = []
     more = True
     async with cli.client() as client:
@@ -44,9 +45,12 @@ async def _list(
 
 
 async def _cancel(
-    cli: Cli, identity: Annotated[int, typer.Argument(metavar="ID", min=0, help="As listed.")]
+    cli: Cli,
+    identity: Annotated[
+        int, typer.Argument(metavar="ID", min=0, help="ID shown by `delayed list`.")
+    ],
 ) -> None:
-    """Cancel a delayed event, if it still waits."""
+    """Cancel a delayed event that has not been published yet."""
     async with cli.client() as client:
         if not await client.cancel_delayed(identity):
             raise Failure(f"no event waits under the id {identity}")

@@ -13,7 +13,7 @@ from typing import Annotated
 import trio
 import typer
 
-from cluster.cli.dev_file import DevCluster, note_path, read_note, remove_note, write_note
+from cluster.cli.dev_file import DevCluster, note_path, read_note, remove_dev_file, write_note
 from cluster.cli.dev_nodes import CLIENT, DevNode, prepare, program
 from cluster.cli.events import show_event
 from cluster.cli.outcome import Exit, Failure
@@ -25,7 +25,7 @@ from cluster.node.nonblocking_output import Outlets
 from cluster.security.tls import client_context
 
 READY_S = 30.0
-GATEWAY_S = 10.0  # a gateway that does not come is no reason to stop
+GATEWAY_S = 10.0  # keep running even if a gateway fails to start
 TRY_NEXT = """
 Try, in another terminal:
   {cluster} status
@@ -38,32 +38,39 @@ Try, in another terminal:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     app.command("dev")(_dev)
 
 
 def _dev(
     command: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[-- COMMAND...]", help="Run this against it, then stop."),
+        typer.Argument(
+            metavar="[-- COMMAND...]", help="Run this command against the cluster, then stop."
+        ),
     ] = None,
-    data: Annotated[Path, typer.Option("--data", help="Where the nodes keep everything.")] = Path(
-        ".tremula/dev"
-    ),
+    data: Annotated[
+        Path,
+        typer.Option("--data", help="Directory for the configuration, data and logs of the nodes."),
+    ] = Path(".tremula/dev"),
     tls: Annotated[
-        bool, typer.Option("--tls", help="Certificates for everybody (a new cluster only).")
+        bool,
+        typer.Option(
+            "--tls", help="Generate certificates and use TLS. Applies only to a new cluster."
+        ),
     ] = False,
     hooks: Annotated[
         Path | None,
-        typer.Option("--hooks", help="A file with [hooks], or a hooks.d folder, for all three."),
+        typer.Option(
+            "--hooks", help="A file with a [hooks] section, or a hooks.d directory, for all nodes."
+        ),
     ] = None,
     fresh: Annotated[
-        bool, typer.Option("--fresh", help="Delete what an earlier run left there.")
+        bool, typer.Option("--fresh", help="Delete the data of earlier runs first.")
     ] = False,
-    quiet: Annotated[bool, typer.Option("--quiet", help="Do not follow events.")] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", help="Do not print events.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Start three nodes, follow their events until Ctrl-C, stop them cleanly."""
+    """Run a local three-node cluster and print its events until Ctrl-C."""
     out = Output(as_json=as_json)
 
     def run() -> None:
@@ -99,7 +106,7 @@ async def _run(
                     nursery.start_soon(_follow, out, nodes, cluster)
                 await trio.sleep_forever()
             finally:
-                remove_note(note, cluster.pid)
+                remove_dev_file(note, cluster.pid)
     finally:
         out.note(f"stopped; the data stays in {cluster.data} (--fresh begins anew)")
 
@@ -118,7 +125,7 @@ def _leave_note(out: Output, note: Path, cluster: DevCluster) -> None:
 async def _run_command(
     out: Output, nodes: list[DevNode], cluster: DevCluster, command: list[str]
 ) -> int:
-    """Run a command that finds the cluster in its environment; returns its exit code."""
+    """Run a command with the cluster's address in its environment, and return its exit code."""
     found = {
         "TREMULA_ENDPOINTS": ",".join(cluster.endpoints),
         "TREMULA_CA": cluster.ca,
@@ -139,9 +146,9 @@ async def _run_command(
 
 @asynccontextmanager
 async def _until_signal(out: Output, nodes: list[DevNode]) -> AsyncIterator[trio.Nursery]:
-    """A nursery that SIGINT, SIGTERM and SIGHUP cancel. In the end the nodes are stopped."""
+    """Open a nursery that SIGINT, SIGTERM and SIGHUP cancel, and stop the nodes on exit."""
     numbers = [signal.SIGINT, signal.SIGTERM]
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # or else `nohup` had a reason
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect `nohup`
         numbers.append(signal.SIGHUP)
     with trio.open_signal_receiver(*numbers) as signals:
         try:
@@ -159,8 +166,8 @@ async def _until_signal(out: Output, nodes: list[DevNode]) -> AsyncIterator[trio
 
 
 async def _stop(out: Output, nodes: list[DevNode], signals: AsyncIterator[int]) -> None:
-    """Stop all nodes cleanly; a second Ctrl-C kills them. None outlives this."""
-    Outlets()  # the terminal may be gone, and nothing that is said from here on may fail for that
+    """Stop all nodes gracefully, or kill them on a second Ctrl-C. No node outlives this call."""
+    Outlets()  # the terminal may be gone, and output must not fail because of that
     out.note("stopping ... (Ctrl-C again does not wait)")
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as nursery:
@@ -173,7 +180,7 @@ async def _stop(out: Output, nodes: list[DevNode], signals: AsyncIterator[int]) 
 
 async def _kill_on_signal(signals: AsyncIterator[int], nodes: list[DevNode]) -> None:
     async for number in signals:
-        if number != signal.SIGHUP:  # of a terminal that closes there are several
+        if number != signal.SIGHUP:  # a closing terminal sends several
             for node in nodes:
                 node.kill()
 
@@ -182,11 +189,11 @@ async def _start(out: Output, nodes: list[DevNode]) -> None:
     out.note(f"starting {len(nodes)} nodes ...")
     for node in nodes:
         await node.start()
-    with trio.move_on_after(READY_S) as patience:
+    with trio.move_on_after(READY_S) as deadline:
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(node.wait_ready)
-    if patience.cancelled_caught:
+    if deadline.cancelled_caught:
         tails = "\n".join(f"{node.name}:\n{node.tail()}" for node in nodes)
         raise Failure(f"the nodes were not ready within {READY_S:.0f} s\n{tails}")
     with trio.move_on_after(GATEWAY_S):
@@ -198,7 +205,7 @@ async def _start(out: Output, nodes: list[DevNode]) -> None:
 async def _welcome(out: Output, nodes: list[DevNode], cluster: DevCluster) -> None:
     async with _client(nodes, cluster) as client:
         leader = (await client.request("status")).get("leader")
-        unread = (await client.hooks.settings())["load_problems"]
+        load_problems = (await client.hooks.settings())["load_problems"]
     facts = [
         {
             "node": node.name,
@@ -221,8 +228,10 @@ async def _welcome(out: Output, nodes: list[DevNode], cluster: DevCluster) -> No
 
     shown = {"ready": True, "data": cluster.data, "dashboard": nodes[0].dashboard, "nodes": facts}
     out.show(shown, people)
-    told = {load_problem(item).partition(": ")[2] for item in unread}  # the same on every node
-    for problem in sorted(told):
+    problems = {
+        load_problem(item).partition(": ")[2] for item in load_problems
+    }  # the same on every node
+    for problem in sorted(problems):
         out.note(problem, style="yellow")
 
 

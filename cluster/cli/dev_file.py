@@ -1,7 +1,7 @@
-"""The note that a running `cluster dev` leaves, so that other commands find its nodes.
+"""The file through which other commands find a running `cluster dev`.
 
-One file per user: the cluster that was started last. It names the process that wrote it, and a note
-whose process is gone counts for nothing.
+There is one file per user, for the most recently started cluster. It contains the ID of the process
+that wrote it, and is ignored once that process has exited.
 """
 
 import json
@@ -26,25 +26,25 @@ class DevCluster(NamedTuple):
 
     @property
     def token(self) -> str | None:
-        """Who started it may do everything: all its nodes have the same."""
+        """The operator token, which all nodes of the cluster share."""
         from cluster.access.operator_token import token_of
 
         return next(filter(None, map(token_of, Path(self.data).glob("*/"))), None)
 
 
 def note_path(environment: Mapping[str, str]) -> Path:
-    """`$XDG_STATE_HOME/tremula/dev.json`, where state that survives no machine belongs."""
+    """Return `$XDG_STATE_HOME/tremula/dev.json`."""
     base = environment.get("XDG_STATE_HOME")
     if not base:
         try:
             base = str(Path.home() / ".local" / "state")
-        except RuntimeError:  # a user without a home, as containers have them
-            base = os.devnull  # no file is found below it, and none can be made there
+        except RuntimeError:  # the user has no home directory, as in some containers
+            base = os.devnull  # no file can exist or be created below it
     return Path(base) / "tremula" / "dev.json"
 
 
 def write_note(path: Path, cluster: DevCluster) -> None:
-    """Replace the note as a whole; raises OSError."""
+    """Replace the file atomically. Raises OSError."""
     make_private_directory(path.parent)
     new = path.with_suffix(f".{cluster.pid}")
     write_private(new, json.dumps(cluster._asdict(), indent=2) + "\n")
@@ -52,19 +52,19 @@ def write_note(path: Path, cluster: DevCluster) -> None:
 
 
 def read_note(path: Path) -> DevCluster | None:
-    """The cluster that runs now, or None."""
+    """Return the running cluster, or None."""
     try:
         cluster = DevCluster(**json.loads(path.read_text()))
         os.kill(cluster.pid, 0)
     except PermissionError:
-        return None  # the number belongs to somebody else's process now
+        return None  # the process ID was reused by another user
     except (OSError, ValueError, TypeError):
         return None
     return cluster
 
 
-def remove_note(path: Path, pid: int) -> None:
-    """Take the note away, unless another cluster has replaced it."""
+def remove_dev_file(path: Path, pid: int) -> None:
+    """Delete the file, unless another cluster has replaced it."""
     cluster = read_note(path)
     if cluster is not None and cluster.pid == pid:
         path.unlink(missing_ok=True)

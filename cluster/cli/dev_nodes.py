@@ -1,4 +1,4 @@
-"""The three nodes of `cluster dev`: their folders, files, ports and processes."""
+"""The three nodes of `cluster dev`: their directories, configuration, ports and processes."""
 
 import json
 import os
@@ -27,17 +27,17 @@ NAMES: Final = ("a", "b", "c")
 FIRST_PORT: Final = 7470
 PORT_BLOCKS: Final = 100
 GATEWAY: Final = 3
-"""Its port, counted from that for clients."""
-STOP_S: Final = 60.0  # a node lets its handlers finish and hands over; after this it is killed
-CLIENT: Final = "dev"  # the name in the certificate of whoever uses the cluster
+"""Offset of the gateway port from the client port."""
+STOP_S: Final = 60.0  # time to finish handlers and hand over before a node is killed
+CLIENT: Final = "dev"  # the name in the client certificate
 LOG_TAIL_LINES: Final = 15
 COMMAND: Final = (sys.executable, "-P", "-m", "cluster.cli")
-"""-P: not by the working directory, where a user may have a `cluster.py` or a `queue.py`."""
+"""-P keeps the working directory off the path; it may contain a `cluster.py` or `queue.py`."""
 
 
 @dataclass(slots=True, kw_only=True)
 class DevNode:
-    """One node: its file and, once started, its process."""
+    """One node: its configuration and, once started, its process."""
 
     name: str
     file: Path
@@ -50,17 +50,17 @@ class DevNode:
 
     @property
     def gateway(self) -> Address:
-        """Where its gateway listens. Files of older runs have no [gateway]."""
+        """The gateway address. Files written by older versions have no [gateway] section."""
         gateway, client = self.config.gateway, self.config.listen.client
         return gateway.listen if gateway else Address(client.host, client.port + GATEWAY)
 
     @property
     def dashboard(self) -> str:
-        """What the gateway serves to people."""
+        """The URL of the dashboard."""
         return f"http://{self.gateway}/ui/"
 
     def _defaults(self) -> dict[str, str]:
-        """What the nodes of this machine have where their files say nothing."""
+        """Return environment overrides for settings that the configuration file leaves unset."""
         defaults = {}
         if not self.config.gateway:
             defaults["TREMULA__GATEWAY__LISTEN"] = str(self.gateway)
@@ -73,7 +73,7 @@ class DevNode:
         with open(self.log, "ab", opener=open_private) as log:  # noqa: ASYNC230 - a local file
             self.process = await trio.lowlevel.open_process(
                 [*COMMAND, "node", "start", "--until-eof", "--config", str(self.file)],
-                # Nothing is ever sent; it ends with this process, however that ends.
+                # Nothing is sent. The pipe closes when this process exits, for any reason.
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -82,12 +82,12 @@ class DevNode:
                     **self._defaults(),
                     "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
                 },
-                # Ctrl-C belongs to `cluster dev`, which stops the nodes in order.
+                # Only `cluster dev` gets Ctrl-C, and it stops the nodes gracefully.
                 start_new_session=True,
             )
 
     async def wait_ready(self) -> None:
-        """Wait until /readyz says so; a node that ends first is a Failure with its last words."""
+        """Poll /readyz. Raise Failure with the end of the log if the node exits first."""
         process = self.process
         assert process is not None
         while not await is_ready(self.config.listen.http):
@@ -98,14 +98,14 @@ class DevNode:
             await trio.sleep(0.05)
 
     async def wait_gateway(self) -> None:
-        """Wait until its gateway answers."""
+        """Wait until the gateway responds."""
         while True:
             if await is_ready(self.gateway):
                 return
             await trio.sleep(0.05)
 
     async def stop(self) -> None:
-        """SIGTERM, and SIGKILL for a node that does not end in time."""
+        """Send SIGTERM, then SIGKILL if the node does not exit in time."""
         process = self.process
         if process is None or process.poll() is not None:
             return
@@ -117,18 +117,17 @@ class DevNode:
         await process.wait()
 
     def kill(self) -> None:
-        """SIGKILL, for whoever cannot wait."""
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
 
     def tail(self) -> str:
-        """The end of the node's log."""
+        """Return the last lines of the node's log."""
         lines = self.log.read_text(errors="replace").splitlines()
         return "\n".join(f"  {line}" for line in lines[-LOG_TAIL_LINES:])
 
 
 def program() -> str:
-    """What one types for this command: its name, or all of it where the shell does not find it."""
+    """Return how to invoke this program: its name if it is on PATH, or else the full command."""
     own = Path(sys.argv[0])
     found = shutil.which(own.name)
     if found is not None and os.path.samefile(found, own):
@@ -137,7 +136,7 @@ def program() -> str:
 
 
 async def is_ready(address: Address) -> bool:
-    """One question to a node's /readyz."""
+    """Query a node's /readyz once."""
     with trio.move_on_after(1.0):
         try:
             stream = await trio.open_tcp_stream(address.host, address.port)
@@ -153,8 +152,10 @@ async def is_ready(address: Address) -> bool:
 
 
 def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -> list[DevNode]:
-    """The nodes under `data`: those of last time, with their ports, or new ones. Nothing is deleted
-    or written before everything that will stand in their files is known to be right."""
+    """Return the existing nodes under `data`, or create new ones.
+
+    Nothing is deleted or written until all configuration has been validated.
+    """
     files = {name: data / f"{name}.toml" for name in NAMES}
     is_new = fresh or not all(file.exists() for file in files.values())
     ports = _choose_ports() if is_new else {}
@@ -172,7 +173,7 @@ def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -
         _delete(data)
     if not data.exists():
         make_private_directory(data)
-        # The default lies in somebody's project: what it holds is not for its repository.
+        # The default location is inside the user's project; keep it out of their repository.
         write_private(data / ".gitignore", "*\n")
     if is_new and tls:
         _make_certificates(data / "certs")
@@ -191,7 +192,7 @@ def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -
 
 
 def _share_token(directories: list[Path]) -> None:
-    """One token for whoever started the nodes, whichever of them he asks."""
+    """Give all nodes the same operator token."""
     found = (operator_token.token_of(directory) for directory in directories)
     token = next(filter(None, found), None) or secrets.make(os.urandom)
     for directory in directories:
@@ -201,8 +202,11 @@ def _share_token(directories: list[Path]) -> None:
 
 
 def _with_hooks(text: str, hooks: Path) -> str:
-    """A node's file with what --hooks names in the place of what it named last time. A file is
-    included, so that its modules are found beside it, and a change of it is taken up."""
+    """Return a configuration with `hooks` in place of the previous --hooks value.
+
+    A file is included rather than copied, so that modules next to it are found and changes are
+    reloaded.
+    """
     text = _INCLUDED.sub("", text).partition(_HOOKS_MARK)[0]
     name = json.dumps(str(hooks.absolute()))
     if hooks.is_dir():
@@ -254,7 +258,7 @@ key = "certs/{name}.key"
 
 
 def _delete(data: Path) -> None:
-    """Delete an earlier run's folder; only one that has the files of one."""
+    """Delete the directory of an earlier run, but only if it looks like one."""
     if not data.exists():
         return
     if not (data / "a.toml").exists():
@@ -273,10 +277,10 @@ def _make_certificates(directory: Path) -> None:
 
 
 def _choose_ports() -> dict[str, tuple[int, int, int, int]]:
-    """The ports of configs/three-node, or the next block of the same shape that is free.
+    """Return the ports of configs/three-node, or the next free block with the same layout.
 
-    Not ports that the kernel chooses: those it also gives to outgoing connections, and the nodes
-    want theirs again after a restart.
+    Ephemeral ports are unsuitable: the kernel also uses them for outgoing connections, and the
+    nodes need the same ports after a restart.
     """
     for block in range(PORT_BLOCKS):
         first = FIRST_PORT + block * 10 * len(NAMES)
@@ -290,7 +294,7 @@ def _choose_ports() -> dict[str, tuple[int, int, int, int]]:
 
 
 def is_free(port: int) -> bool:
-    """Whether nobody listens there."""
+    """Return whether nothing listens on the port."""
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError:

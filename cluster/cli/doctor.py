@@ -1,7 +1,7 @@
-"""`cluster doctor`: what is wrong, or soon will be, with this installation and this cluster.
+"""`cluster doctor`: diagnose the installation and the cluster without changing them.
 
-Each check is a finding: ok, a warning, or a problem with what to do about it. A cluster is not
-changed by it. `--deep` has each node scan what it stores, which takes disk reads and time.
+Each check yields a finding: ok, a warning, or a problem with a remedy. `--deep` makes each node
+scan its data, which takes time and disk reads.
 """
 
 import sys
@@ -28,17 +28,16 @@ from cluster.security.identity import CertificateError
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     online(app, "doctor")(_doctor)
 
 
 async def _doctor(
     cli: Cli,
     deep: Annotated[
-        bool, typer.Option("--deep", help="Each node also scans what it stores.")
+        bool, typer.Option("--deep", help="Also make each node scan all its stored data.")
     ] = False,
 ) -> None:
-    """Check this installation, the nodes, and that they agree."""
+    """Diagnose problems with the installation and the cluster. Exits with 1 if any is found."""
     findings = [*installation(), *_certificate(cli), *permission_findings(cli.secret_files)]
     nodes = await probe_all(cli)
     findings += agreement(nodes)
@@ -58,7 +57,7 @@ async def _doctor(
 
 
 def installation() -> Iterator[Finding]:
-    """This machine and this environment."""
+    """Check the local machine and Python environment."""
     version = ".".join(map(str, sys.version_info[:3]))
     yield Finding("software", "ok", f"Python {version}, SQLite {apsw.sqlite_lib_version()}")
     found = conflicts(packages_distributions())
@@ -79,13 +78,13 @@ def _certificate(cli: Cli) -> Iterator[Finding]:
 
 
 async def _handlers(cli: Cli) -> list[Finding]:
-    """What the first node that answers knows of the handlers."""
+    """Check the handlers, as reported by the first node that responds."""
     try:
         async with cli.client(timeout_s=min(PROBE_S, cli.timeout_s)) as client:
             rows = await client.hooks.list()
             settings = await client.hooks.settings()
     except TremulaError:
-        return []  # older than this question, or not there: `node` says so
+        return []  # the node is too old or unreachable, which the `node` check reports
     return list(handlers(rows, settings))
 
 

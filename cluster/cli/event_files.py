@@ -1,4 +1,4 @@
-"""`cluster event export | import`: events to a file and from one, as CloudEvents in NDJSON."""
+"""`cluster event export | import`: copy events to and from NDJSON files of CloudEvents."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from cluster.cli.files import bar, written
-from cluster.cli.importing import PATIENCE_S, Encoding, Import, Restart, Way
+from cluster.cli.importing import IMPORT_TIMEOUT_S, Encoding, Import, ImportContext, Restart
 from cluster.cli.quantities import count_of
 from cluster.cli.session import BreakGlass, Cli, online
 from cluster.client import Client, EventFilter
@@ -21,27 +21,47 @@ from pubsub.limits import MESSAGE_ID_WINDOW_MS
 
 
 def register(group: typer.Typer, wanted: Callable[..., EventFilter]) -> None:
-    """Add the commands to `event`; `wanted` makes a filter of their options."""
+    """Add the commands to `event`. `wanted` builds a filter from their options."""
 
     async def export(
         cli: Cli,
-        file: Annotated[Path | None, typer.Option("--file", help="Default: output.")] = None,
+        file: Annotated[
+            Path | None,
+            typer.Option("--file", help="Write to this new file instead of standard output."),
+        ] = None,
         pattern: Annotated[
-            str | None, typer.Option("--pattern", help="Only topics that match.")
+            str | None,
+            typer.Option("--pattern", help="Include only topics that match this pattern."),
         ] = None,
-        key: Annotated[str | None, typer.Option("--key", help="Only this key.")] = None,
-        from_revision: Annotated[int | None, typer.Option("--from-revision", min=1)] = None,
-        to_revision: Annotated[int | None, typer.Option("--to-revision", min=1)] = None,
+        key: Annotated[
+            str | None, typer.Option("--key", help="Include only events with this key.")
+        ] = None,
+        from_revision: Annotated[
+            int | None, typer.Option("--from-revision", min=1, help="First revision to include.")
+        ] = None,
+        to_revision: Annotated[
+            int | None, typer.Option("--to-revision", min=1, help="Last revision to include.")
+        ] = None,
         since: Annotated[
-            str | None, typer.Option("--since", help="A time (2026-01-31T12:00) or an age (10m).")
+            str | None,
+            typer.Option(
+                "--since",
+                help="Include only events since this time (2026-01-31T12:00) or age (10m).",
+            ),
         ] = None,
-        until: Annotated[str | None, typer.Option("--until", help="As --since.")] = None,
+        until: Annotated[
+            str | None,
+            typer.Option(
+                "--until",
+                help="Include only events up to this time or age. A date includes the whole day.",
+            ),
+        ] = None,
     ) -> None:
-        """Write events as CloudEvents, one on each line, in the order of the log."""
-        async with cli.client(timeout_s=max(cli.timeout_s, PATIENCE_S)) as client:
+        """Export events in log order as CloudEvents, one per line."""
+        async with cli.client(timeout_s=max(cli.timeout_s, IMPORT_TIMEOUT_S)) as client:
             status = await client.request("status", timeout_ms=int(cli.timeout_s * 1000))
             cluster_id = status["cluster_id"]
-            asked = wanted(
+            event_filter = wanted(
                 cluster_id,
                 pattern=pattern,
                 key=key,
@@ -53,10 +73,10 @@ def register(group: typer.Typer, wanted: Callable[..., EventFilter]) -> None:
                 since=since,
                 until=until,
             )
-            # what is published meanwhile is another export's business
+            # Exclude events that are published during the export.
             newest = int(status["revision"])
-            asked["to_revision"] = min(to_revision or newest, newest)
-            number = await _export(cli, client, cluster_id, asked, file) if newest else 0
+            event_filter["to_revision"] = min(to_revision or newest, newest)
+            number = await _export(cli, client, cluster_id, event_filter, file) if newest else 0
         cli.out.note(count_of(number, "event"))
 
     online(group, "export")(export)
@@ -64,13 +84,13 @@ def register(group: typer.Typer, wanted: Callable[..., EventFilter]) -> None:
 
 
 class ClientTarget:
-    """A cluster as the importer sees it."""
+    """The importer's interface to the cluster."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
     async def publish(self, items: list[list[Any]], trace: Trace) -> int:
-        """One atomic request; the client repeats it safely until the timeout."""
+        """Publish one atomic batch. The client retries it safely until the timeout."""
         correlation_id, causation_id, traceparent = trace
         meta = [correlation_id, causation_id, None, traceparent] if any(trace) else None
         _, count, *_ = await self._client.request("publish_batch", [items], trace=meta)
@@ -78,11 +98,11 @@ class ClientTarget:
 
 
 async def _export(
-    cli: Cli, client: Client, cluster_id: str, asked: EventFilter, file: Path | None
+    cli: Cli, client: Client, cluster_id: str, event_filter: EventFilter, file: Path | None
 ) -> int:
     number = 0
-    first, last = asked.get("from_revision") or 1, asked.get("to_revision") or 1
-    pages = client.every_event(**asked)
+    first, last = event_filter.get("from_revision") or 1, event_filter.get("to_revision") or 1
+    pages = client.every_event(**event_filter)
     with written(file) as stream, bar(cli, last - first + 1) as advance:
         async with aclosing(pages):
             async for page in pages:
@@ -96,7 +116,9 @@ async def _export(
 
 async def _import(
     cli: Cli,
-    file: Annotated[Path, typer.Argument(help="CloudEvents in JSON; - reads from input.")],
+    file: Annotated[
+        Path, typer.Argument(help="A file of CloudEvents in JSON, or - to read standard input.")
+    ],
     batch: Annotated[int, typer.Option("--batch", min=1, max=1000, help="Events per request.")] = (
         500
     ),
@@ -104,16 +126,16 @@ async def _import(
     restart: Restart = False,
     break_glass: BreakGlass = None,
 ) -> None:
-    """Publish the user events of a file again, in order; resumable."""
+    """Publish the user events of a file, in order. An interrupted import can be resumed."""
 
-    async def publish(way: Way) -> Imported:
-        target = ClientTarget(way.client)
+    async def publish(context: ImportContext) -> Imported:
+        target = ClientTarget(context.client)
         importer = EventImporter(
-            target, way.progress, save=way.save, records_max=batch, notify=way.notify
+            target, context.progress, save=context.save, records_max=batch, notify=context.notify
         )
-        return await importer.run(read_events(way.text))
+        return await importer.run(read_events(context.text))
 
-    what = Import(
+    job = Import(
         cli=cli,
         file=file,
         encoding=encoding,
@@ -121,7 +143,7 @@ async def _import(
         break_glass=break_glass,
         known_ms=MESSAGE_ID_WINDOW_MS,
     )
-    result = await what.run(publish)
+    result = await job.run(publish)
     if isinstance(result, int):
         cli.out.say(
             f"{file} was imported before ({result} lines); --restart does it again",

@@ -1,4 +1,4 @@
-"""`cluster event query | get | trace`: what happened, found by what events have in common."""
+"""`cluster event query | get | trace`: search the event log."""
 
 from __future__ import annotations
 
@@ -23,45 +23,58 @@ from pubsub.index import trace
 LISTED_DEFAULT = 20
 
 PatternOption = Annotated[
-    str | None, typer.Option("--pattern", help='Of the topic: "*" is one segment, ">" the rest.')
+    str | None,
+    typer.Option("--pattern", help='Topic pattern: "*" matches one segment, ">" one or more.'),
 ]
-KeyOption = Annotated[str | None, typer.Option("--key", help="Exactly this key.")]
-ActorOption = Annotated[str | None, typer.Option("--actor", help="Who did it.")]
+KeyOption = Annotated[str | None, typer.Option("--key", help="Include only events with this key.")]
+ActorOption = Annotated[
+    str | None, typer.Option("--actor", help="Include only events caused by this actor.")
+]
 CorrelationOption = Annotated[
-    str | None, typer.Option("--correlation-id", help="What it belongs to: an id or a revision.")
+    str | None,
+    typer.Option(
+        "--correlation-id", help="Include only events with this correlation ID or revision."
+    ),
 ]
 CausationOption = Annotated[
-    str | None, typer.Option("--causation-id", help="What caused it: an id or a revision.")
+    str | None,
+    typer.Option("--causation-id", help="Include only events with this causation ID or revision."),
 ]
 FromOption = Annotated[
-    int | None, typer.Option("--from-revision", min=1, help="This one and later ones.")
+    int | None, typer.Option("--from-revision", min=1, help="First revision to include.")
 ]
 ToOption = Annotated[
-    int | None, typer.Option("--to-revision", min=1, help="This one and earlier ones.")
+    int | None, typer.Option("--to-revision", min=1, help="Last revision to include.")
 ]
 SinceOption = Annotated[
-    str | None, typer.Option("--since", help="A time (2026-01-31T12:00) or an age (10m).")
+    str | None,
+    typer.Option(
+        "--since", help="Include only events since this time (2026-01-31T12:00) or age (10m)."
+    ),
 ]
 UntilOption = Annotated[
-    str | None, typer.Option("--until", help="As --since; a day belongs to it.")
+    str | None,
+    typer.Option(
+        "--until", help="Include only events up to this time or age. A date includes the whole day."
+    ),
 ]
 LocalOption = Annotated[
-    bool, typer.Option("--local", help="From the node that answers, possibly not the newest.")
+    bool,
+    typer.Option("--local", help="Read from the connected node only. The result may be stale."),
 ]
 
 
 class _Commands(Group):
     late: ClassVar = {
-        "replay": ("replays", "Hand out events to a group again, marked as replayed."),
-        "replays": ("replays", "Replays under way, and those that ended lately."),
-        "replay-cancel": ("replays", "Stop a replay; what was handed out stays so."),
+        "replay": ("replays", "Deliver past events to a group again."),
+        "replays": ("replays", "List running and recently finished replays."),
+        "replay-cancel": ("replays", "Cancel a replay."),
     }
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     group = typer.Typer(
-        cls=_Commands, no_args_is_help=True, help="The log of everything that happened."
+        cls=_Commands, no_args_is_help=True, help="Query, export, import and replay the event log."
     )
     online(group, "query")(_query)
     online(group, "get")(_get)
@@ -82,20 +95,23 @@ async def _query(
     since: SinceOption = None,
     until: UntilOption = None,
     limit: Annotated[
-        int, typer.Option("--limit", min=1, help="At most so many events.")
+        int, typer.Option("--limit", min=1, help="Maximum number of results.")
     ] = LISTED_DEFAULT,
-    every: Annotated[bool, typer.Option("--all", help="No limit.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", help="Show all results, ignoring --limit.")
+    ] = False,
     oldest_first: Annotated[
-        bool, typer.Option("--oldest-first", help="Default: the newest first.")
+        bool,
+        typer.Option("--oldest-first", help="Print the oldest events first instead of the newest."),
     ] = False,
     local: LocalOption = False,
 ) -> None:
-    """Find events by topic, key, actor, correlation, cause, revision or time."""
+    """Find events by topic, key, actor, correlation ID, causation ID, revision or time."""
     level = LOCAL if local else LINEARIZABLE
     shown = 0
     async with cli.client() as client:
         cluster_id = await cluster_id_of(client)
-        asked = wanted(
+        event_filter = wanted(
             cluster_id,
             pattern=pattern,
             key=key,
@@ -111,7 +127,7 @@ async def _query(
             descending=not oldest_first,
             level=level,
             limit=None if every else min(limit, 1_000),
-            **asked,
+            **event_filter,
         )
         async with aclosing(pages):
             async for page in pages:
@@ -127,10 +143,10 @@ async def _query(
 
 async def _get(
     cli: Cli,
-    revision: Annotated[int, typer.Argument(min=1, help="Its place in the log.")],
+    revision: Annotated[int, typer.Argument(min=1, help="Revision of the event.")],
     local: LocalOption = False,
 ) -> None:
-    """Print one event, whole."""
+    """Print all fields of one event."""
     async with cli.client() as client:
         cluster_id = await cluster_id_of(client)
         event = await client.event(revision, level=LOCAL if local else LINEARIZABLE)
@@ -150,11 +166,11 @@ async def _get(
 async def _trace(
     cli: Cli,
     target: Annotated[
-        str, typer.Argument(help="The revision of any event of it, or a correlation id.")
+        str, typer.Argument(help="A correlation ID, or the revision of any event in the trace.")
     ],
     local: LocalOption = False,
 ) -> None:
-    """Show what an event caused, and what caused it, as a tree."""
+    """Show the causes and effects of an event as a tree."""
     level = LOCAL if local else LINEARIZABLE
     async with cli.client() as client:
         cluster_id = await cluster_id_of(client)
@@ -188,7 +204,7 @@ def wanted(
     from_revision: int | None,
     to_revision: int | None,
 ) -> EventFilter:
-    """The filter that the options ask for."""
+    """Build an event filter from command-line options."""
     if pattern is not None:
         check_pattern(pattern)
     return {
@@ -205,14 +221,14 @@ def wanted(
 
 
 def parse_identifier(text: str, cluster_id: str) -> Identifier:
-    """A revision, alone or as CloudEvents show it, or else a text of a user's own."""
+    """Parse a revision, bare or as a CloudEvents ID. Any other string is a user-defined ID."""
     number = text.removeprefix(f"{cluster_id}-")
     is_revision = number.isascii() and number.isdigit() and len(number) < 19
     return int(number) if is_revision else text
 
 
 async def cluster_id_of(client: Client) -> str:
-    """Of the cluster that answers: a part of every event's id."""
+    """Return the cluster ID, which is part of every event ID."""
     return str((await client.status())["cluster_id"])
 
 

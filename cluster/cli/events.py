@@ -1,4 +1,4 @@
-"""How events are shown while they arrive: one line each for people, a CloudEvent for programs."""
+"""Print events as they arrive: one line of text each, or a CloudEvent with `--json`."""
 
 from cluster.cli.output import Brief, Output, cell
 from cluster.cli.times import show_time
@@ -7,8 +7,8 @@ from hooks.events.publisher import cloud_event, payload
 from hooks.replicated.capture import FULL
 from pubsub.events import Event
 
-VALUE_CHARACTERS_MAX = 120  # of one field on a line; --json has all of it
-# Fields that the line already shows, or that say little to a person who watches.
+VALUE_CHARACTERS_MAX = 120  # per field; --json prints the whole value
+# Fields that the line already shows, or that are of little use to a reader.
 _ALREADY_SHOWN = frozenset(("key", "value_encoding", "payload_encoding"))
 
 
@@ -21,13 +21,13 @@ def show_event(out: Output, event: Event, cluster_id: str) -> None:
 
 
 def event_line(event: Event) -> str:
-    """Revision, local time, topic, key and the facts of the event."""
+    """Format the revision, local time, topic, key and fields of an event."""
     facts = dict(payload(event))
     for name in ("value", "payload"):
         if facts.get(f"{name}_encoding") == "base64":
             facts[name] = f"({facts[f'{name}_size_bytes']} bytes)"
     if facts.get("value_capture") == FULL:
-        del facts["value_capture"]  # as nearly always
+        del facts["value_capture"]  # the usual case
     shown = " ".join(
         f"{name}={cell(Brief(cell(value), VALUE_CHARACTERS_MAX))}"
         for name, value in facts.items()

@@ -1,4 +1,4 @@
-"""Files that commands read and write, and how far they are in them."""
+"""Input and output files of commands, and progress bars for them."""
 
 import os
 import sys
@@ -16,7 +16,7 @@ from pubsub.encoding import TooLarge, read_whole
 
 STDIN: Final = Path("-")
 
-Advance = Callable[[int, int], None]  # how far, and how many
+Advance = Callable[[int, int], None]  # takes the position and the record count
 
 
 def standard_input() -> BinaryIO:
@@ -40,7 +40,7 @@ def read_file(file: Path, bytes_max: int) -> bytes:
 
 @contextmanager
 def opened(file: Path) -> Iterator[BinaryIO]:
-    """A file to import, or standard input."""
+    """Open a file for reading, or standard input for `-`."""
     if file == STDIN:
         yield standard_input()
         return
@@ -54,7 +54,7 @@ def opened(file: Path) -> Iterator[BinaryIO]:
 
 @contextmanager
 def written(file: Path | None) -> Iterator[IO[str]]:
-    """A file to export to, which must not exist, or standard output."""
+    """Create a new file for writing, or use standard output for None."""
     if file is None:
         yield sys.stdout
         return
@@ -71,7 +71,7 @@ def written(file: Path | None) -> Iterator[IO[str]]:
 
 @contextmanager
 def bar(cli: Cli, total: int | None) -> Iterator[Advance]:
-    """A progress bar on a terminal."""
+    """Show a progress bar if standard error is a terminal."""
     from rich import progress as bars  # slow to import, and most commands draw no bar
 
     console = progress_console()

@@ -1,4 +1,4 @@
-"""`cluster gateway`: the HTTP API before a cluster."""
+"""`cluster gateway`: serve the HTTP API in front of a cluster."""
 
 from __future__ import annotations
 
@@ -29,50 +29,64 @@ _OPTIONS: Final = {
     "listen": "--listen", "insecure": "--insecure", "key": "--tls-key",
     "cors_origins": "--cors-origin", "trusted_proxies": "--trusted-proxy",
 }  # fmt: skip
-"""What the settings are called here."""
+"""The command-line option for each setting."""
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     online(app, "gateway")(_gateway)
 
 
 async def _gateway(
     cli: Cli,
     listen: Annotated[
-        str, typer.Option("--listen", metavar="HOST:PORT", help="Where it is reached.")
+        str, typer.Option("--listen", metavar="HOST:PORT", help="Address to listen on.")
     ] = "127.0.0.1:7473",
     certificate: Annotated[
-        Path | None, typer.Option("--tls-certificate", help="What it shows; turns HTTPS on.")
+        Path | None, typer.Option("--tls-certificate", help="Server certificate. Enables HTTPS.")
     ] = None,
-    key: Annotated[Path | None, typer.Option("--tls-key", help="Key of that certificate.")] = None,
+    key: Annotated[
+        Path | None, typer.Option("--tls-key", help="Private key of the server certificate.")
+    ] = None,
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Let tokens leave this machine in plaintext.")
+        bool,
+        typer.Option(
+            "--insecure", help="Allow plain HTTP on a non-loopback address, which exposes tokens."
+        ),
     ] = False,
     hosts: Annotated[
         list[str] | None,
-        typer.Option("--host", metavar="NAME", help="Another name under which it is reached."),
+        typer.Option(
+            "--host", metavar="NAME", help="An additional host name to accept. Repeatable."
+        ),
     ] = None,
     origins: Annotated[
         list[str] | None,
-        typer.Option("--cors-origin", metavar="URL", help="A site whose pages may ask."),
+        typer.Option(
+            "--cors-origin",
+            metavar="URL",
+            help="An origin that may send cross-origin requests. Repeatable.",
+        ),
     ] = None,
     proxies: Annotated[
         list[str] | None,
         typer.Option(
-            "--trusted-proxy", metavar="ADDRESS", help="Believe its X-Forwarded-For; or a network."
+            "--trusted-proxy",
+            metavar="ADDRESS",
+            help="Trust X-Forwarded-For from this address or network. Repeatable.",
         ),
     ] = None,
     limits: Annotated[
         list[str] | None,
-        typer.Option("--limit", metavar="NAME=VALUE", help="As in [limits.gateway] of a node."),
+        typer.Option(
+            "--limit", metavar="NAME=VALUE", help="Set a limit, as in [limits.gateway]. Repeatable."
+        ),
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Log every request.")] = False,
     until_eof: Annotated[
-        bool, typer.Option("--until-eof", help="Stop as well when standard input ends.")
+        bool, typer.Option("--until-eof", help="Also stop when standard input is closed.")
     ] = False,
 ) -> None:
-    """Serve the HTTP API and the dashboard before the cluster, until Ctrl-C."""
+    """Serve the HTTP API and the dashboard in front of the cluster, until Ctrl-C."""
     from cluster.config.gateway import Settings, problems
     from cluster.gateway import server as gateway_server
     from cluster.gateway.nodes import Nodes
@@ -109,7 +123,7 @@ async def _gateway(
 
 
 def _limits(given: Sequence[str]) -> GatewayLimits:
-    """`NAME=VALUE`, as in the file of a node; a ValueError says what is wrong."""
+    """Parse `NAME=VALUE` limits as in [limits.gateway]. Raises ValueError."""
     from cluster.config.bounds import broken
     from cluster.gateway.limits import GatewayLimits
 
@@ -140,7 +154,7 @@ async def _follow_signals(stop: trio.Event) -> None:
 
 
 def _end_with_input() -> None:
-    """Whoever started this holds the other end, and is gone when it is closed."""
+    """Stop the gateway when the parent process closes standard input."""
     while os.read(0, 4096):
         pass
     os.kill(os.getpid(), signal.SIGTERM)

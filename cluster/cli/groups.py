@@ -1,4 +1,4 @@
-"""`cluster group ...`: consumer groups, where they stand, and their events."""
+"""`cluster group ...`: manage consumer groups and consume their events."""
 
 from typing import Annotated, Any
 
@@ -6,7 +6,7 @@ import typer
 
 from cluster.cli.events import show_event
 from cluster.cli.names import GroupName
-from cluster.cli.patterns import check_pattern, note_silent
+from cluster.cli.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option, durations_option, with_durations
 from cluster.cli.session import Cli, Wide, online
 from cluster.cli.start_position import START_HELP, parse_start
@@ -22,8 +22,7 @@ MODES = ("partitioned", "competing")
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(no_args_is_help=True, help="Consumer groups: clients that share events.")
+    group = typer.Typer(no_args_is_help=True, help="Manage consumer groups.")
     online(group, "create")(_create)
     online(group, "list")(_list)
     online(group, "describe")(_describe)
@@ -39,43 +38,71 @@ def register(app: typer.Typer) -> None:
 async def _create(
     cli: Cli,
     name: GroupName,
-    pattern: Annotated[str, typer.Argument(help='"*" is one segment, ">" one or more.')],
+    pattern: Annotated[
+        str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
+    ],
     mode: Annotated[
         str,
-        typer.Option("--mode", help="partitioned (each key in order) or competing (any member)."),
+        typer.Option(
+            "--mode",
+            help="partitioned (ordered per key) or competing (any member takes any event).",
+        ),
     ] = "partitioned",
     start: Annotated[str, typer.Option("--from", help=START_HELP)] = "latest",
     partitions: Annotated[
         int | None,
-        typer.Option("--partitions", min=1, max=PARTITIONS_MAX, help="A power of two, for ever."),
+        typer.Option(
+            "--partitions",
+            min=1,
+            max=PARTITIONS_MAX,
+            help="Number of partitions, a power of two. It cannot be changed later.",
+        ),
     ] = None,
     version: Annotated[
-        int, typer.Option("--version", min=0, help="A higher one changes pattern and options.")
+        int,
+        typer.Option(
+            "--version",
+            min=0,
+            help="Definition version. Raise it to change the pattern or options.",
+        ),
     ] = 0,
     lease_ms: Annotated[
-        int | None, duration_option("--lease", help="Competing: time to handle an event.")
+        int | None,
+        duration_option("--lease", help="Competing mode: time allowed for handling an event."),
     ] = None,
     max_deliveries: Annotated[
-        int | None, typer.Option("--max-deliveries", help="Competing: then it is a dead letter.")
+        int | None,
+        typer.Option(
+            "--max-deliveries", help="Competing mode: deliveries before an event is dead-lettered."
+        ),
     ] = None,
     backoff_ms: Annotated[
         Any,
-        durations_option("--backoff", help="Competing: the pauses, like 100ms,1s,10s."),
+        durations_option(
+            "--backoff", help="Competing mode: delays between deliveries, such as 100ms,1s,10s."
+        ),
     ] = None,
     max_in_flight: Annotated[
-        int | None, typer.Option("--max-in-flight", help="Competing: leased at once.")
+        int | None,
+        typer.Option("--max-in-flight", help="Competing mode: maximum events leased at once."),
     ] = None,
     ordered: Annotated[
-        bool, typer.Option("--ordered", help="Competing: one event of a key at a time.")
+        bool, typer.Option("--ordered", help="Competing mode: deliver one event per key at a time.")
     ] = False,
     cooldown_ms: Annotated[
-        int | None, duration_option("--cooldown", help="Partitioned: rest between two moves.")
+        int | None,
+        duration_option(
+            "--cooldown", help="Partitioned mode: minimum time between partition moves."
+        ),
     ] = None,
     unprotected: Annotated[
-        bool, typer.Option("--unprotected", help="Retention does not wait for this group.")
+        bool,
+        typer.Option(
+            "--unprotected", help="Let retention remove events that this group has not read."
+        ),
     ] = False,
 ) -> None:
-    """Define a group, or change its definition with a higher version."""
+    """Create a consumer group, or change its definition with a higher --version."""
     if problem := validate_name(name, "group"):
         raise typer.BadParameter(problem)
     if mode not in MODES:
@@ -96,12 +123,12 @@ async def _create(
             max_in_flight=max_in_flight,
             ordered=True if ordered else None,
         )
-        await note_silent(cli.out, client, known)
-    cli.out.say(f"{name} reads from revision {floor + 1}", _place(name, floor))
+        await warn_if_unmatched(cli.out, client, known)
+    cli.out.say(f"{name} reads from revision {floor + 1}", _position(name, floor))
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
-    """The groups, where they stand and what they gave up; those of handlers too."""
+    """List consumer groups, including those of handlers, with their lag and dead letters."""
     found: list[dict[str, Any]] = []
     async with cli.client() as client:
         revision = int((await client.status())["revision"])
@@ -122,14 +149,14 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
 
 
 async def _describe(cli: Cli, name: GroupName) -> None:
-    """Everything about one group: options, members, partitions, leases."""
+    """Show a group's options, members, and partitions or leases."""
     async with cli.client() as client:
         group = await client.group(name).describe()
     row = summary(group, group["revision"])
 
     def people() -> None:
         settings = {key: value for key, value in group["settings"].items() if key != "mode"}
-        facts = {name: value for name, value in row.items() if name != "dead_letters"}  # said twice
+        facts = {name: value for name, value in row.items() if name != "dead_letters"}  # duplicate
         cli.out.facts([*facts.items(), ("version", group["version"])])
         cli.out.line("\noptions")
         cli.out.facts(with_durations(settings).items())
@@ -146,21 +173,24 @@ async def _describe(cli: Cli, name: GroupName) -> None:
 
     cli.out.show(row | group, people)
     if group["held"]:
-        cli.out.note(f"held: its handler is disabled; {_enabling(name)} lets it go on")
+        cli.out.note(f"held: its handler is disabled; {_enable_command(name)} lets it go on")
 
 
 async def _consume(
     cli: Cli,
     name: GroupName,
     member: Annotated[
-        str | None, typer.Option("--member", help="Take over from a process of that name.")
+        str | None,
+        typer.Option("--member", help="Member name. Takes over from a process with the same name."),
     ] = None,
-    count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after so many.")] = None,
+    count: Annotated[
+        int | None, typer.Option("--count", min=1, help="Exit after this many events.")
+    ] = None,
     prefetch: Annotated[
-        int | None, typer.Option("--prefetch", min=2, help="Events in hand at once.")
+        int | None, typer.Option("--prefetch", min=2, help="Maximum unacknowledged events.")
     ] = None,
 ) -> None:
-    """Take events as a member of the group, print each and ack it, until Ctrl-C."""
+    """Join a group, then print and acknowledge each event until Ctrl-C."""
     seen = 0
     async with cli.client() as client:
         cluster_id = (await client.status())["cluster_id"]
@@ -181,14 +211,14 @@ async def _consume(
 
 
 async def _pause(cli: Cli, name: GroupName) -> None:
-    """Hand out nothing until `resume`; what is in hand can still be acked."""
+    """Pause delivery to a group. Events in flight can still be acknowledged."""
     async with cli.client() as client:
         await client.group(name).pause()
     cli.out.say(f"{name} is paused", {"group": name, "paused": True})
 
 
 async def _resume(cli: Cli, name: GroupName) -> None:
-    """Hand out events again."""
+    """Resume delivery to a paused group."""
     async with cli.client() as client:
         is_held = (await client.group(name).describe())["held"]
         await client.group(name).resume()
@@ -197,22 +227,26 @@ async def _resume(cli: Cli, name: GroupName) -> None:
         {"group": name, "paused": False, "held": is_held},
     )
     if is_held:
-        cli.out.note(f"it still waits: its handler is disabled; {_enabling(name)} lets it go on")
+        cli.out.note(
+            f"it still waits: its handler is disabled; {_enable_command(name)} lets it go on"
+        )
 
 
 async def _seek(
     cli: Cli, name: GroupName, start: Annotated[str, typer.Argument(help=START_HELP)]
 ) -> None:
-    """Go to another place of the log; what the members have in hand is void."""
+    """Move a group to another log position. Deliveries in flight become invalid."""
     async with cli.client() as client:
         floor = await client.group(name).seek(parse_start(start))
-    cli.out.say(f"{name} reads from revision {floor + 1}", _place(name, floor))
+    cli.out.say(f"{name} reads from revision {floor + 1}", _position(name, floor))
 
 
 async def _skip(
-    cli: Cli, name: GroupName, revision: Annotated[int, typer.Argument(min=1, help="Of the event.")]
+    cli: Cli,
+    name: GroupName,
+    revision: Annotated[int, typer.Argument(min=1, help="Revision of the event.")],
 ) -> None:
-    """Complete one event without handling it, so that the group gets past it."""
+    """Mark one event as completed without handling it."""
     async with cli.client() as client:
         skipped = await client.group(name).skip(revision)
     words = "is skipped" if skipped else "was dealt with before"
@@ -220,19 +254,22 @@ async def _skip(
 
 
 async def _delete(cli: Cli, name: GroupName) -> None:
-    """Forget a group with all that it holds; it lets go of retention."""
+    """Delete a group with its position and dead letters. It no longer holds back retention."""
     async with cli.client() as client:
         await client.group(name).delete()
     cli.out.say(f"{name} is deleted", {"group": name, "deleted": True})
 
 
-def _place(name: str, floor: int) -> dict[str, Any]:
-    """Where a group reads on; `floor`, which earlier releases told alone, is done."""
+def _position(name: str, floor: int) -> dict[str, Any]:
+    """Describe a group's position.
+
+    `floor` is the last completed revision, kept for compatibility.
+    """
     return {"group": name, "revision": floor + 1, "floor": floor}
 
 
 def summary(group: dict[str, Any], revision: int) -> dict[str, Any]:
-    """A group on one line."""
+    """Summarize a group as one table row."""
     floors = [partition["floor"] for partition in group["partitions"]]
     competing = group.get("competing") or {}
     return {
@@ -240,11 +277,11 @@ def summary(group: dict[str, Any], revision: int) -> dict[str, Any]:
         "mode": group["mode"],
         "pattern": group["pattern"],
         "members": len(group["members"]),
-        # a node of an older release counts every event
+        # Older nodes do not report the lag, so count every event.
         "lag": group.get("lag", max(0, revision - min(floors, default=revision))),
         "in_hand": competing.get("in_flight"),
         "completed": group["completed"],
-        "dead_letters": group["dead_held"],  # as in earlier releases
+        "dead_letters": group["dead_held"],  # kept for compatibility
         "dead_letters_held": group["dead_held"],
         "dead_letters_ever": group["dead"],
         "paused": group["paused"],
@@ -252,5 +289,5 @@ def summary(group: dict[str, Any], revision: int) -> dict[str, Any]:
     }
 
 
-def _enabling(group: str) -> str:
+def _enable_command(group: str) -> str:
     return f"`cluster hook enable {handler_of(group)}`"

@@ -1,4 +1,4 @@
-"""What the commands about handlers share: attempts as rows, and nodes that did not answer."""
+"""Output shared by the handler commands: attempt rows, and warnings about missing nodes."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ ATTEMPT_COLUMNS = ("started", "node", "revision", "events", "attempt", "outcome"
 
 
 def attempt_row(attempt: dict[str, Any]) -> list[object]:
-    """One attempt that a node remembers."""
+    """Format one attempt as a table row."""
     started = attempt.get("started_ms")
     error, output = attempt.get("error"), attempt.get("output")
-    said = f"{error}: {output}" if error and output and output not in error else error or output
+    message = f"{error}: {output}" if error and output and output not in error else error or output
     return [
         show_time(started) if started else None,
         attempt.get("node"),
@@ -25,12 +25,12 @@ def attempt_row(attempt: dict[str, Any]) -> list[object]:
         attempt.get("attempt"),
         attempt.get("outcome"),
         attempt.get("duration_ms"),
-        Brief(said),
+        Brief(message),
     ]
 
 
 def note_silent(cli: Cli, answers: list[Any], reached: list[Any], what: str) -> None:
-    """Say how many nodes did not answer, and what is missing for it."""
+    """Warn if some nodes did not respond. `what` says what is missing as a result."""
     if len(reached) < len(answers):
-        silent = len(answers) - len(reached)
-        cli.out.note(f"{silent} of {len(answers)} nodes did not answer: {what}", style="yellow")
+        missing = len(answers) - len(reached)
+        cli.out.note(f"{missing} of {len(answers)} nodes did not answer: {what}", style="yellow")

@@ -1,4 +1,4 @@
-"""`cluster hook capture ...`: what the log keeps of the values that are put."""
+"""`cluster hook capture ...`: control how much of each value the event log stores."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from pubsub.topics import did_you_mean
 COLUMNS = ("prefix", "mode", "bytes")
 EVERY_KEY = "(every key)"
 
-Prefix = Annotated[str, typer.Argument(help='What the keys begin with; "" is every key.')]
+Prefix = Annotated[str, typer.Argument(help='Key prefix. Use "" for all keys.')]
 
 
 def register(hook: typer.Typer) -> None:
     """Add the commands to `cluster hook`."""
-    group = typer.Typer(no_args_is_help=True, help="What the log keeps of values.")
+    group = typer.Typer(
+        no_args_is_help=True, help="Control how much of each written value the event log stores."
+    )
     online(group, "list")(_list)
     online(group, "set")(_set)
     online(group, "delete")(_delete)
@@ -27,7 +29,7 @@ def register(hook: typer.Typer) -> None:
 
 
 async def _list(cli: Cli) -> None:
-    """The rules by prefix; the longest prefix of a key wins."""
+    """List the capture rules. The longest matching prefix applies to a key."""
     async with cli.client() as client:
         rules = await client.request("capture.list")
     cli.out.show(
@@ -49,13 +51,13 @@ async def _set(
     prefix: Prefix,
     mode: Annotated[
         str,
-        typer.Argument(help="full, truncated, hash (SHA-256 and size) or none (size alone)."),
+        typer.Argument(help="full, truncated, hash (SHA-256 and size) or none (size only)."),
     ],
     size: Annotated[
-        int | None, size_option("--bytes", help="truncated: so much is kept, like 1KiB.")
+        int | None, size_option("--bytes", help="Bytes to keep in truncated mode, such as 1KiB.")
     ] = None,
 ) -> None:
-    """Set what the log keeps of values from now on; values in the store are always whole."""
+    """Set how much of future values the event log stores. The store always keeps whole values."""
     if mode not in MODES:
         raise typer.BadParameter(f"the modes are {', '.join(MODES)}{did_you_mean(mode, MODES)}")
     if size is not None and mode != TRUNCATED:
@@ -71,7 +73,7 @@ async def _set(
 
 
 async def _delete(cli: Cli, prefix: Prefix) -> None:
-    """Delete the rule of a prefix; its keys go by that of a shorter one, if there is one."""
+    """Delete a capture rule. Its keys fall back to the rule of a shorter prefix, if any."""
     async with cli.client() as client:
         await client.request("capture.delete", [prefix])
     cli.out.say(f"deleted: {prefix or EVERY_KEY}", {"prefix": prefix})

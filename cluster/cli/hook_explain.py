@@ -1,4 +1,4 @@
-"""`cluster hook explain`: what every handler makes of an event, and where the event is."""
+"""`cluster hook explain`: show how each handler treats an event."""
 
 from __future__ import annotations
 
@@ -25,33 +25,38 @@ def register(hook: typer.Typer) -> None:
 async def _explain(
     cli: Cli,
     event: Annotated[
-        str | None, typer.Argument(help="The revision or the id of an event of the log.")
+        str | None, typer.Argument(help="Revision or ID of an event in the log.")
     ] = None,
     topic: Annotated[
-        str | None, typer.Option("--topic", help="Instead: an event that need not have happened.")
+        str | None, typer.Option("--topic", help="Explain a hypothetical event with this topic.")
     ] = None,
     payload: Annotated[
-        str | None, typer.Option("--payload", help="Its payload: JSON for the cluster's topics.")
+        str | None,
+        typer.Option(
+            "--payload", help="Payload of the hypothetical event. JSON for system topics."
+        ),
     ] = None,
-    key: Annotated[str | None, typer.Option("--key", help="Its key.")] = None,
-    handler: Annotated[str | None, typer.Option("--handler", help="Only this one.")] = None,
+    key: Annotated[str | None, typer.Option("--key", help="Key of the hypothetical event.")] = None,
+    handler: Annotated[
+        str | None, typer.Option("--handler", help="Show only this handler, with its attempts.")
+    ] = None,
 ) -> None:
-    """Say for every handler whether an event is for it, and where the event is."""
+    """Show whether each handler matches an event, and how far it has processed it."""
     if (event is None) == (topic is None):
         raise typer.BadParameter("give the revision of an event, or else --topic")
     if topic is None and (payload is not None or key is not None):
         raise typer.BadParameter("--payload and --key are for --topic")
-    asked: dict[str, Any] = {} if handler is None else {"handler": handler}
+    query: dict[str, Any] = {} if handler is None else {"handler": handler}
     if event is not None:
         async with cli.client() as client:
             revision = parse_identifier(event, await cluster_id_of(client))
         if not isinstance(revision, int):
             raise typer.BadParameter(f"a revision, or an id of this cluster, is needed: {event!r}")
-        asked["revision"] = revision
+        query["revision"] = revision
     else:
         assert topic is not None
-        asked |= {"topic": topic, **_payload(topic, payload), **({"key": key} if key else {})}
-    answers = await ask_all(cli, "hooks.explain", [asked])
+        query |= {"topic": topic, **_payload(topic, payload), **({"key": key} if key else {})}
+    answers = await ask_all(cli, "hooks.explain", [query])
     reached = [answer for answer in answers if not isinstance(answer, TremulaError)]
     if not reached:
         raise next((a for a in answers if isinstance(a, Rejected)), answers[0])
@@ -83,21 +88,23 @@ def _show_explained(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
     several = len({row["handler"] for row in rows}) < len(rows)
     columns = ("handler", *(["group"] if several else []), "stage", "node", "attempt", "because")
     cli.out.table(columns, [[_cell(row, column) for column in columns] for row in rows])
-    told: list[tuple[str, list[Any]]] = []  # of several groups mostly the same
+    printed: list[tuple[str, list[Any]]] = []  # groups of one handler usually share their clauses
     for row in rows:
-        if (row["handler"], row["clauses"]) in told:
+        if (row["handler"], row["clauses"]) in printed:
             continue
-        told.append((row["handler"], row["clauses"]))
+        printed.append((row["handler"], row["clauses"]))
         if row["clauses"] and (whole or row["decision"] != Verdict.MATCH.value):
             cli.out.line(f"\nthe condition of {row['handler']}")
-            cli.out.table(("clause", "is"), [[text, _truth(said)] for text, said in row["clauses"]])
+            cli.out.table(
+                ("clause", "is"), [[text, _truth(value)] for text, value in row["clauses"]]
+            )
     if whole and (attempts := [each for row in rows for each in row["attempts"]]):
         cli.out.line("\nattempts that nodes remember")
         cli.out.table(ATTEMPT_COLUMNS, map(attempt_row, attempts))
 
 
 def _payload(topic: str, text: str | None) -> dict[str, Any]:
-    """What handlers get: of the cluster's own topics JSON, of others the bytes."""
+    """Parse --payload: JSON for system topics, unchanged for user topics."""
     if text is None:
         return {}
     if not topic.startswith("hooks."):
@@ -109,7 +116,7 @@ def _cell(row: dict[str, Any], column: str) -> object:
     if column == "node":
         return row.get("owner")
     if column == "because":
-        return _because(row)  # whole: it is what was asked for
+        return _because(row)  # never truncated, because it is the point of the command
     return row.get(column)
 
 
@@ -122,7 +129,7 @@ def _because(row: dict[str, Any]) -> str | None:
     return text
 
 
-def _truth(said: object) -> str:
-    if said is None:
+def _truth(value: object) -> str:
+    if value is None:
         return "depends"
-    return str(said).lower() if isinstance(said, bool) else f"error: {said}"
+    return str(value).lower() if isinstance(value, bool) else f"error: {value}"

@@ -1,4 +1,4 @@
-"""`cluster hook validate | events`: what needs no cluster."""
+"""`cluster hook validate | events`: handler commands that need no cluster."""
 
 from __future__ import annotations
 
@@ -27,11 +27,14 @@ def register(hook: typer.Typer) -> None:
 
 def _validate(
     path: Annotated[
-        Path, typer.Argument(help="A node's file, one with [[handlers]], a module, or a folder.")
+        Path,
+        typer.Argument(
+            help="A node configuration, a file with [[handlers]], a module or a directory."
+        ),
     ],
     as_json: AsJson = False,
 ) -> None:
-    """Load handlers as a node would, and list everything that is wrong with them."""
+    """Load handlers as a node would, and list every problem."""
     out = Output(as_json=as_json)
 
     def run() -> None:
@@ -46,7 +49,7 @@ def _validate(
             parts.append(_counted("schedule", schedules))
         if vetoes:
             parts.append(_counted("veto rule", [*vetoes]))
-        told = problems or [f"{path}: ok, {'; '.join(parts)}"]
+        lines = problems or [f"{path}: ok, {'; '.join(parts)}"]
         out.show(
             {
                 "path": str(path),
@@ -56,7 +59,7 @@ def _validate(
                 "problems": problems,
                 "warnings": warnings,
             },
-            lambda: out.line("\n".join(told)),
+            lambda: out.line("\n".join(lines)),
         )
         if problems:
             out.note(count_of(len(problems), "problem"), style="red")
@@ -71,10 +74,12 @@ def _counted(noun: str, names: list[str]) -> str:
 
 
 def _events(
-    pattern: Annotated[str, typer.Argument(help="Only those that match.")] = "hooks.>",
+    pattern: Annotated[
+        str, typer.Argument(help="List only topics that match this pattern.")
+    ] = "hooks.>",
     as_json: AsJson = False,
 ) -> None:
-    """The cluster's own event types; with --json each with the JSON Schema of its payload."""
+    """List the system event types. With --json, include the JSON Schema of each payload."""
     out = Output(as_json=as_json)
 
     def run() -> None:

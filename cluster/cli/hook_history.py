@@ -1,4 +1,4 @@
-"""`cluster hook test | history | replay`: handlers and what has happened."""
+"""`cluster hook test | history | replay`: run handlers on past events and list attempts."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from pubsub.topics import did_you_mean
 SHOWN_DEFAULT = 20
 RUN_MS = 60_000  # an attempt may take as long as its handler's timeout
 RANGE_HELP = (
-    "FROM..TO, both included: revisions, times (2026-01-31T12:00), ages (10m). "
-    "Nothing before the dots: from the oldest event on; after them: to the newest."
+    "An inclusive range of revisions, times (2026-01-31T12:00) or ages (10m). "
+    "Omit FROM to start at the oldest event, or TO to end at the newest."
 )
-Limit = Annotated[int, typer.Option("--limit", min=1, help="At most so many.")]
+Limit = Annotated[int, typer.Option("--limit", min=1, help="Maximum number of results.")]
 
 
 def register(hook: typer.Typer) -> None:
@@ -48,15 +48,19 @@ async def _test(
     against: Annotated[str, typer.Option("--against", metavar="FROM..TO", help=RANGE_HELP)],
     run: Annotated[
         bool,
-        typer.Option("--run", help="Also make an attempt at each match; its effects are shown."),
+        typer.Option("--run", help="Also run the handler on each match and print its effects."),
     ] = False,
     file: Annotated[
         Path | None,
-        typer.Option("--file", help="Its definition there instead of the one in force."),
+        typer.Option("--file", help="Use the definition in this file instead of the active one."),
     ] = None,
     limit: Limit = SHOWN_DEFAULT,
 ) -> None:
-    """Try a handler on real history: routing and condition, and with --run the handler itself."""
+    """Test a handler's pattern and filter on past events.
+
+    With --run, also call the handler. The effects that it returns are printed and discarded, but
+    its own side effects are real.
+    """
     total: dict[str, Any] = {
         "handler": name,
         "examined": 0,
@@ -80,12 +84,12 @@ async def _test(
                 run=run,
                 policy=policy,
                 limit=limit,
-                timeout_ms=_patience_ms(cli, run),
+                timeout_ms=_page_timeout_ms(cli, run),
             )
             total |= {"node": page["node"], "from": first, "to": page["to"]}
             last = page["to"]
             total["examined"] += page["examined"]
-            total["replayed"] += page.get("replayed", 0)  # an older node tells nothing of them
+            total["replayed"] += page.get("replayed", 0)  # older nodes omit this field
             counts.update(page["counts"])
             for found in ("matches", "errors", "runs"):
                 total[found] = [*total[found], *page[found]][:limit]
@@ -126,8 +130,8 @@ def _show_tested(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
         cli.out.table(ran, [_row(each, *ran) for each in total["runs"]])
         for each in total["runs"]:
             for effect, arguments in each["effects"]:
-                told = _shown(arguments, whole=not cli.out.people)
-                cli.out.line(f"  {each['revision']}: would {effect} {told}")
+                text = _shown(arguments, whole=not cli.out.people)
+                cli.out.line(f"  {each['revision']}: would {effect} {text}")
         if total["next_revision"] is not None:
             cli.out.note(f"stopped before revision {total['next_revision']}: --limit allows more")
     elif total["matches"]:
@@ -136,12 +140,12 @@ def _show_tested(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
 
 
 def _policy(file: Path, name: str) -> dict[str, Any]:
-    """The policy of the handler of that name in a file."""
+    """Return the policy of the named handler in a file."""
     found = read_handlers_file(file)
     handlers = {candidate.handler.name: candidate.handler for candidate in found.handlers}
     if name in handlers:
         return handlers[name].policy()
-    # What else is wrong with the file may be its own matter: a node's file has more sections.
+    # Ignore unrelated problems: a node's configuration file has other sections too.
     problems = [each for each in found.problems if each.name == name or not handlers]
     if problems:
         raise Failure("; ".join(map(str, problems)), code=Exit.USAGE)
@@ -150,7 +154,7 @@ def _policy(file: Path, name: str) -> dict[str, Any]:
 
 
 async def _with_code(cli: Cli, name: str) -> list[tuple[str, int]]:
-    """The first endpoint whose node has the handler's code."""
+    """Return the first endpoint whose node has the handler's code."""
     refusal: TremulaError | None = None
     for endpoint in cli.endpoints:
         try:
@@ -172,7 +176,7 @@ async def _with_code(cli: Cli, name: str) -> list[tuple[str, int]]:
 async def _history(
     cli: Cli, name: HandlerName, limit: Limit = SHOWN_DEFAULT, wide: Wide = False
 ) -> None:
-    """The attempts at events that the nodes remember, the newest first."""
+    """List a handler's recent attempts, newest first."""
     answers = await ask_all(cli, "hooks.history", [name, limit])
     reached = [answer for answer in answers if not isinstance(answer, TremulaError)]
     if not reached:
@@ -201,12 +205,17 @@ async def _replay(
     name: HandlerName,
     place: Annotated[str, typer.Argument(metavar="FROM..TO", help=RANGE_HELP)],
     rate: Annotated[
-        int | None, typer.Option("--rate", min=1, help="Events per second; default: no limit.")
+        int | None,
+        typer.Option("--rate", min=1, help="Maximum events per second. Default: no limit."),
     ] = None,
-    key: Annotated[str | None, typer.Option("--key", help="Only of this key.")] = None,
-    wait: Annotated[bool, typer.Option("--wait", help="Until all are handed out.")] = False,
+    key: Annotated[
+        str | None, typer.Option("--key", help="Replay only events with this key.")
+    ] = None,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait until the replay has finished.")
+    ] = False,
 ) -> None:
-    """Hand out events to a handler again, marked as replayed, without moving it."""
+    """Deliver past events to a handler again, marked as replayed. Its position is unchanged."""
     given = {"key": key, "rate_per_s": rate}
     options = {option: value for option, value in given.items() if value is not None} or None
     replays: list[dict[str, Any]] = []
@@ -228,7 +237,7 @@ async def _replay(
 
 
 async def _range(client: Client, text: str) -> tuple[int, int | None]:
-    """The revisions that FROM..TO means; the last one is None for the newest event."""
+    """Resolve FROM..TO to revisions. The end is None for the newest event."""
     first, dots, last = text.partition("..")
     if not dots:
         raise typer.BadParameter(f"{RANGE_HELP} Got {text!r}")
@@ -241,8 +250,8 @@ async def _range(client: Client, text: str) -> tuple[int, int | None]:
     return begin, end
 
 
-def _patience_ms(cli: Cli, run: bool) -> int:
-    """How long one page of a test may take."""
+def _page_timeout_ms(cli: Cli, run: bool) -> int:
+    """Return the timeout for one page of a test."""
     return max(int(cli.timeout_s * 1000), RUN_MS if run else 0)
 
 

@@ -1,4 +1,4 @@
-"""`cluster hook enable | disable | forget | settings`: what holds for handlers on every node."""
+"""`cluster hook enable | disable | forget | settings`: cluster-wide handler state."""
 
 from __future__ import annotations
 
@@ -27,10 +27,13 @@ async def _enable(
     cli: Cli,
     name: HandlerName,
     start: Annotated[
-        str | None, typer.Option("--from", help=f"Default: where it stands. {START_HELP}")
+        str | None,
+        typer.Option(
+            "--from", help=f"Resume at this position instead of the current one. {START_HELP}"
+        ),
     ] = None,
 ) -> None:
-    """Let a disabled handler go on, on every node; a group that is paused stays so."""
+    """Enable a disabled handler on every node. A paused group stays paused."""
     place = None if start is None else parse_start(start)
     async with cli.client() as client:
         is_paused = "paused" in (await _registered(client, name))["state"]
@@ -50,10 +53,10 @@ async def _disable(
     cli: Cli,
     name: HandlerName,
     reason: Annotated[
-        str | None, typer.Option("--reason", help="Is shown wherever the handler is.")
+        str | None, typer.Option("--reason", help="A reason to show in status output.")
     ] = None,
 ) -> None:
-    """Start nothing more of a handler on any node; its events wait."""
+    """Disable a handler on every node. Its events wait until it is enabled again."""
     async with cli.client() as client:
         await _registered(client, name)
         is_new = await client.hooks.disable(name, reason)
@@ -62,7 +65,7 @@ async def _disable(
 
 
 async def _forget(cli: Cli, name: HandlerName) -> None:
-    """Forget a handler that no node has any more: its place and its dead letters, for good."""
+    """Permanently delete the position and dead letters of a handler that no node defines."""
     async with cli.client() as client:
         await _registered(client, name)
         await client.hooks.forget(name)
@@ -73,13 +76,17 @@ async def _settings(
     cli: Cli,
     topics: Annotated[
         list[str] | None,
-        typer.Option("--publish-topics", metavar="PATTERN", help="Set them; repeatable."),
+        typer.Option(
+            "--publish-topics",
+            metavar="PATTERN",
+            help="Publish only the system events that match. Repeatable.",
+        ),
     ] = None,
     every: Annotated[
-        bool, typer.Option("--publish-all", help="Every topic reaches handlers and subscribers.")
+        bool, typer.Option("--publish-all", help="Publish all system events.")
     ] = False,
 ) -> None:
-    """Show, or set, which of the cluster's own events reach handlers and subscribers."""
+    """Show or set which system events reach handlers and subscribers."""
     if topics and every:
         raise typer.BadParameter("--publish-topics and --publish-all exclude each other")
     for pattern in topics or ():
@@ -101,8 +108,7 @@ async def _settings(
 
 
 async def _registered(client: Client, name: str) -> dict[str, Any]:
-    """What is known of a handler; a name that none has is refused with the nearest one there is,
-    before anything is changed."""
+    """Return a handler's details, or fail with a spelling suggestion before anything changes."""
     found = await client.hooks.info(name)
     if not found["registered"]:
         raise Failure(

@@ -1,4 +1,4 @@
-"""`cluster hook ...`: the handlers of the cluster, what they did, and how to make one run."""
+"""`cluster hook ...`: list handlers, show their metrics and trigger them."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -25,7 +25,7 @@ LIST_COLUMNS = (
     "handler", "type", "pattern", "state", "members", "lag", "completed", "dead_letters_held",
     "problem",
 )  # fmt: skip
-# What each node counts for itself since it started; `metrics` sums it over the nodes that answer.
+# Counted by each node since it started. `metrics` sums them over the nodes that respond.
 LOCAL_COUNTERS = (
     "attempts", "succeeded", "failures", "timeouts", "crashes", "cancelled", "retries", "in_flight",
     "checkpoints", "checkpoints_fenced", "effects_refused", "skipped", "filtered",
@@ -33,7 +33,7 @@ LOCAL_COUNTERS = (
     "batches", "batched", "partitions_parked", "compacted", "duration_ms_total",
 )  # fmt: skip
 CLUSTER_COUNTERS = ("completed", "dead_letters", "dead_letters_held", "lag", "members")
-# Columns of what most handlers have nothing of: shown when one has.
+# Columns that are usually zero, and are shown only if a handler has a value.
 RARE_COLUMNS = (
     "skipped", "filtered", "filter_failures", "coalesced", "throttled", "rate_limited",
     "held_by_after", "breaker_opened", "crashes", "effects_refused", "compacted",
@@ -54,23 +54,24 @@ ALWAYS_SHOWN = ("partitions", "concurrency", "timeout_ms", "retry_count", "on_fa
 
 class _Commands(Group):
     late: ClassVar = {
-        "enable": ("hook_switches", "Let a disabled handler go on, on every node."),
-        "disable": ("hook_switches", "Start nothing more of a handler; its events wait."),
-        "forget": ("hook_switches", "Forget a handler that no node has any more, for good."),
-        "settings": ("hook_switches", "Which of the cluster's own events are published."),
-        "explain": ("hook_explain", "Say for every handler whether an event is for it."),
-        "test": ("hook_history", "Try a handler on real history."),
-        "history": ("hook_history", "The attempts at events that the nodes remember."),
-        "replay": ("hook_history", "Hand out events to a handler again, marked as replayed."),
-        "validate": ("hook_files", "List everything that is wrong with handlers, or a file."),
-        "events": ("hook_files", "The cluster's own event types."),
-        "capture": ("hook_capture", "What the log keeps of values."),
+        "enable": ("hook_switches", "Enable a disabled handler on every node."),
+        "disable": ("hook_switches", "Disable a handler on every node."),
+        "forget": ("hook_switches", "Delete the state of a handler that no node defines."),
+        "settings": ("hook_switches", "Show or set which system events are published."),
+        "explain": ("hook_explain", "Show how each handler treats an event."),
+        "test": ("hook_history", "Test a handler on past events."),
+        "history": ("hook_history", "List the recent attempts of a handler."),
+        "replay": ("hook_history", "Deliver past events to a handler again."),
+        "validate": ("hook_files", "Validate handler definitions without a cluster."),
+        "events": ("hook_files", "List the system event types."),
+        "capture": ("hook_capture", "Control how much of each written value the event log stores."),
     }
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    hook = typer.Typer(cls=_Commands, no_args_is_help=True, help="Handlers of events.")
+    hook = typer.Typer(
+        cls=_Commands, no_args_is_help=True, help="Inspect and control event handlers."
+    )
     online(hook, "list")(_list)
     online(hook, "info")(_info)
     online(hook, "metrics")(_metrics)
@@ -79,12 +80,12 @@ def register(app: typer.Typer) -> None:
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
-    """The handlers, where they stand and what is wrong with them."""
+    """List handlers with their state, lag and problems."""
     async with cli.client() as client:
         handlers = await client.hooks.list()
-        unread = (await client.hooks.settings())["load_problems"]
+        load_problems = (await client.hooks.settings())["load_problems"]
     cli.out.show(
-        {"handlers": handlers, "load_problems": unread},
+        {"handlers": handlers, "load_problems": load_problems},
         lambda: cli.out.table(
             LIST_COLUMNS,
             _rows(handlers, LIST_COLUMNS),
@@ -92,7 +93,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
             wide=wide,
         ),
     )
-    for item in unread:
+    for item in load_problems:
         cli.out.note(load_problem(item), style="yellow")
     if queues := sorted({each["queue"] for each in handlers if each.get("queue")}):
         cli.out.note(
@@ -104,14 +105,14 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
 
 
 async def _info(cli: Cli, name: HandlerName) -> None:
-    """Everything about one handler: definition, partitions, dead letters."""
+    """Show a handler's definition, partitions and dead letters."""
     async with cli.client() as client:
         handler = await client.hooks.info(name)
 
     def people() -> None:
         facts = {n: v for n, v in handler.items() if n not in _INFO_TABLES and v not in (None, [])}
         definition = with_durations(_worth_showing(handler["definition"]))
-        del definition["name"]  # it comes first, as `handler`
+        del definition["name"]  # already shown as `handler`
         counters = {
             n: v for n, v in (handler["node_metrics"] or {}).items() if v and n != "durations"
         }
@@ -131,10 +132,10 @@ async def _info(cli: Cli, name: HandlerName) -> None:
 
 async def _metrics(
     cli: Cli,
-    name: Annotated[str | None, typer.Argument(help="One handler; default: all.")] = None,
+    name: Annotated[str | None, typer.Argument(help="Handler name. Default: all handlers.")] = None,
     wide: Wide = False,
 ) -> None:
-    """What the handlers did: counted by the cluster, and by each node since it started."""
+    """Show handler counters: cluster totals, and node counters since each node started."""
     answers = await ask_all(cli, "hooks.metrics", [name])
     reached = [answer for answer in answers if not isinstance(answer, TremulaError)]
     if not reached:
@@ -156,17 +157,26 @@ async def _metrics(
 
 async def _trigger(
     cli: Cli,
-    topic: Annotated[str, typer.Argument(help="Like orders.created, or hooks.kv.write_committed.")],
+    topic: Annotated[
+        str, typer.Argument(help="Topic, such as orders.created or hooks.kv.write_committed.")
+    ],
     payload: Annotated[
-        str | None, typer.Argument(help="As of `pub`; for the cluster's own topics JSON.")
+        str | None,
+        typer.Argument(help="The payload, or - to read standard input. JSON for system topics."),
     ] = None,
-    file: Annotated[Path | None, typer.Option("--file", help="Payload from a file.")] = None,
+    file: Annotated[
+        Path | None, typer.Option("--file", help="Read the payload from this file.")
+    ] = None,
     key: Annotated[str | None, typer.Option("--key", help="The event's key.")] = None,
     content_type: Annotated[
-        str | None, typer.Option("--content-type", help="As of `pub`; for topics of users.")
+        str | None,
+        typer.Option(
+            "--content-type",
+            help="Content type of the payload, for user topics. Default: detect it.",
+        ),
     ] = None,
 ) -> None:
-    """Run the handlers that match a topic, once in the cluster, on an event made by hand."""
+    """Run the handlers that match a topic on a synthetic event, once in the cluster."""
     if problem := validate_topic(topic):
         raise typer.BadParameter(problem)
     given = payload if payload is not None or file else ""
@@ -184,7 +194,7 @@ async def _trigger(
 
 
 def _worth_showing(definition: dict[str, Any]) -> dict[str, Any]:
-    """The keys that differ from their defaults, and those that one always wants to know."""
+    """Return the settings that differ from their defaults, plus the essential ones."""
     bare = HandlerDefinition(
         name="", pattern=Pattern(">"), type=HandlerType(definition["type"])
     ).as_dict()
@@ -198,12 +208,12 @@ def _worth_showing(definition: dict[str, Any]) -> dict[str, Any]:
 
 
 def summed(answers: Iterable[list[dict[str, Any]]]) -> list[dict[str, Any]]:
-    """One row per handler: what the cluster counts, and the sum of what the nodes count.
+    """Return one row per handler, with the cluster counters and the summed node counters.
 
-    Nodes apply at their own pace, so of the cluster's counters the newest answer holds.
+    Nodes apply entries at different speeds, so the newest response provides the cluster counters.
     """
     handlers: dict[str, dict[str, Any]] = {}
-    done: Counter[str] = Counter()  # by handlers of jobs: the cluster counts those of all together
+    done: Counter[str] = Counter()  # per job handler; the cluster counts only per queue
     for row in (row for answer in answers for row in answer):
         if row.get("queue"):
             done[row["handler"]] += (row["local"] or {}).get("completed", 0)
@@ -217,7 +227,7 @@ def summed(answers: Iterable[list[dict[str, Any]]]) -> list[dict[str, Any]]:
             total[name] += (row["local"] or {}).get(name, 0)
     for total in handlers.values():
         ended = sum(total[name] for name in ("succeeded", "failures", "timeouts", "crashes"))
-        total["dead_letters_ever"] = total["dead_letters"]  # its name in earlier releases
+        total["dead_letters_ever"] = total["dead_letters"]  # `dead_letters` is the older name
         total["completed"] = done.get(total["handler"], total["completed"])
         total["average_ms"] = round(total["duration_ms_total"] / ended, 1) if ended else None
     return [handlers[name] for name in sorted(handlers)]

@@ -1,4 +1,4 @@
-"""What `kv import` and `event import` share: which file, from which place on, and how it ended."""
+"""Progress tracking and error handling shared by `kv import` and `event import`."""
 
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -17,19 +17,23 @@ from cluster.transfer import progress as state
 from cluster.transfer.lines import BadRecord, texts
 from pubsub.encoding import Source
 
-PATIENCE_S: Final = 120.0  # an import outlasts a change of leader, a restart, a short partition
+IMPORT_TIMEOUT_S: Final = 120.0  # long enough for an election, a restart or a short partition
 
 Result = TypeVar("Result")
 
 Encoding = Annotated[
     str | None,
-    typer.Option("--encoding", help="Of a file that is neither UTF-8 nor marked, like cp1252."),
+    typer.Option(
+        "--encoding", help="Encoding of a file that is not UTF-8 and has no BOM, such as cp1252."
+    ),
 ]
-Restart = Annotated[bool, typer.Option("--restart", help="Forget an earlier import of this file.")]
+Restart = Annotated[
+    bool, typer.Option("--restart", help="Ignore the progress of an earlier import of this file.")
+]
 
 
-class Way(NamedTuple):
-    """What an importer goes by."""
+class ImportContext(NamedTuple):
+    """The inputs and callbacks of an importer."""
 
     client: Client
     text: Iterator[str]
@@ -40,7 +44,7 @@ class Way(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Import:
-    """One file on its way into a cluster."""
+    """The import of one file into a cluster."""
 
     cli: Cli
     file: Path
@@ -48,20 +52,20 @@ class Import:
     restart: bool
     break_glass: str | None
     compares: bool = False  # the importer writes only what differs
-    known_ms: int | None = None  # for how long the cluster knows what it was sent
+    known_ms: int | None = None  # how long the cluster deduplicates the records
 
-    async def run(self, importer: Callable[[Way], Awaitable[Result]]) -> Result | int:
-        """The result; or the number of records, if the file was imported before as it is."""
+    async def run(self, importer: Callable[[ImportContext], Awaitable[Result]]) -> Result | int:
+        """Return the result, or the record count if the unchanged file was already imported."""
         self._check_encoding()
         with opened(self.file) as stream:
-            timeout_s = max(self.cli.timeout_s, PATIENCE_S)
+            timeout_s = max(self.cli.timeout_s, IMPORT_TIMEOUT_S)
             async with self.cli.writer(self.break_glass, timeout_s=timeout_s) as client:
                 status = await client.request("status", timeout_ms=int(self.cli.timeout_s * 1000))
                 fresh = self._fresh(status["cluster_id"])
                 last = self._last(fresh)
                 if last.complete and last.is_of(fresh):
                     return last.written
-                self._tell_place(last)
+                self._report_resume(last)
                 try:
                     return await self._attempt(importer, client, stream, last.goes_on(fresh))
                 except state.ProgressMismatch as error:
@@ -72,18 +76,18 @@ class Import:
                 return await self._attempt(importer, client, stream, fresh)
 
     @property
-    def _keeps_place(self) -> bool:
-        # /dev/stdin is another file each time
+    def _is_resumable(self) -> bool:
+        # /dev/stdin is a different file each time
         return self.file != STDIN and self.file.is_file() and self.file.parts[:2] != ("/", "dev")
 
     def _fresh(self, cluster_id: str) -> state.Progress:
-        if self._keeps_place:
+        if self._is_resumable:
             return state.start(self.file, cluster_id)
         return state.Progress(cluster_id=cluster_id, size_bytes=0, modified_ns=0)
 
     def _last(self, fresh: state.Progress) -> state.Progress:
-        """Where the last import of this file stopped, if it matters."""
-        if self.restart or not self._keeps_place:
+        """Return the progress of the previous import of this file, if it applies."""
+        if self.restart or not self._is_resumable:
             return fresh
         try:
             last = state.resume(self.file, fresh.cluster_id)
@@ -92,7 +96,7 @@ class Import:
         is_done = last.complete or not last.is_of(fresh)
         return fresh if self.compares and is_done else last
 
-    def _tell_place(self, last: state.Progress) -> None:
+    def _report_resume(self, last: state.Progress) -> None:
         if last.sent:
             self.cli.out.note(f"resuming after {last.written} records")
         doubtful = last.sent - last.written
@@ -106,22 +110,22 @@ class Import:
 
     async def _attempt(
         self,
-        importer: Callable[[Way], Awaitable[Result]],
+        importer: Callable[[ImportContext], Awaitable[Result]],
         client: Client,
         stream: BinaryIO,
         begun: state.Progress,
     ) -> Result:
-        seen, reached, is_kept = 0, begun, self._keeps_place
+        seen, reached, is_kept = 0, begun, self._is_resumable
 
         def notify(records: int) -> None:
             nonlocal seen
             seen += records
-            advance(stream.tell() if self._keeps_place else 0, seen)
+            advance(stream.tell() if self._is_resumable else 0, seen)
 
         def save(progress: state.Progress) -> None:
             nonlocal reached, is_kept
             reached = progress
-            if not is_kept or progress == begun:  # the last import counts until this one writes
+            if not is_kept or progress == begun:  # keep the old progress until this import writes
                 return
             try:
                 state.save(self.file, progress)
@@ -134,7 +138,7 @@ class Import:
         text = texts(cast(Source, stream), self.encoding)
         with bar(self.cli, begun.size_bytes or None) as advance:
             try:
-                return await importer(Way(client, text, begun, save, notify))
+                return await importer(ImportContext(client, text, begun, save, notify))
             except BaseException as error:
                 cause = only(error)
                 if isinstance(cause, state.ProgressMismatch):
@@ -143,7 +147,7 @@ class Import:
 
     def _failure(self, cause: BaseException, written: int) -> Failure | None:
         again = "What was imported stays."
-        if self._keeps_place:
+        if self._is_resumable:
             again += " Run the same command again to go on."
         if self.known_ms is not None:
             again += f" Within {self.known_ms // 60_000} minutes nothing comes twice."

@@ -1,7 +1,8 @@
 """`cluster job work`: a worker that runs a command for each job.
 
-The command gets the payload as its input. What it prints is the result, what it writes to standard
-error is the log of the attempt, and a line there that begins like `50%` tells how far it is.
+The command reads the payload from standard input. Its standard output is the result, and its
+standard error is the log of the attempt. A log line that starts with a percentage, such as `50%`,
+reports progress.
 """
 
 from __future__ import annotations
@@ -29,34 +30,39 @@ from pubsub import exact_json
 from pubsub.limits import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
 
 KILL_S: Final = 5.0
-"""So long after TERM a command gets KILL, or sooner if somebody else may have its job by then."""
+"""Time between SIGTERM and SIGKILL. It is shorter if the job's lease expires sooner."""
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     online(app, "work")(_work)
 
 
 async def _work(
     cli: Cli,
-    queue: Annotated[str, typer.Argument(help="The queue.")],
-    command: Annotated[list[str], typer.Argument(help="After --, with its arguments.")],
+    queue: Annotated[str, typer.Argument(help="Queue name.")],
+    command: Annotated[list[str], typer.Argument(help="The command and its arguments, after --.")],
     concurrency: Annotated[
-        int, typer.Option("--concurrency", min=1, max=1000, help="So many at a time.")
+        int, typer.Option("--concurrency", min=1, max=1000, help="Number of jobs to run at once.")
     ] = 1,
-    worker: Annotated[str | None, typer.Option("--worker", help="Names this process.")] = None,
+    worker: Annotated[str | None, typer.Option("--worker", help="Name of this worker.")] = None,
     grace: Annotated[
-        str, typer.Option("--grace", help="For commands at work when the worker is to go.")
+        str,
+        typer.Option(
+            "--grace", help="Time that running commands get to finish when the worker stops."
+        ),
     ] = "5s",
 ) -> None:
-    """Run a command for each job, with the payload as its input, until Ctrl-C or TERM."""
+    """Run a command for each job in a queue, until Ctrl-C or SIGTERM.
+
+    The command reads the payload from standard input, and its standard output becomes the result.
+    """
     if shutil.which(command[0]) is None:
         raise Failure(f"there is no command {command[0]!r}", code=Exit.USAGE)
     async with cli.client() as client:
         try:
             if (await client.queue(queue).info())["paused"]:
                 cli.out.note(f"{queue} is paused: `cluster queue resume {queue}` lets it go on")
-        except Rejected as error:  # it begins with this worker
+        except Rejected as error:  # this worker creates the queue
             if error.code != "unknown_queue":
                 raise
         cli.out.note(f"waiting for jobs of {queue}")
@@ -65,8 +71,8 @@ async def _work(
 
 
 async def _run(cli: Cli, command: list[str], job: Job) -> object:
-    """One attempt; returns what the command printed."""
-    facts = {
+    """Run one attempt and return the command's output."""
+    variables = {
         "QUEUE": job.queue, "ID": str(job.id), "NAME": job.name, "ATTEMPT": str(job.attempt),
         "KEY": job.key or "",
     }  # fmt: skip
@@ -76,7 +82,7 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
         stdout=PIPE,
         stderr=PIPE,
         start_new_session=True,
-        env={**os.environ, **{f"TREMULA_JOB_{name}": value for name, value in facts.items()}},
+        env={**os.environ, **{f"TREMULA_JOB_{name}": value for name, value in variables.items()}},
     )
     running = _Running(process, job)
     try:
@@ -115,39 +121,39 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
 
 
 class _Running:
-    """A command at work, and what it has written."""
+    """A running command and its output."""
 
     def __init__(self, process: trio.Process, job: Job) -> None:
         self.result = bytearray()
         self.printed_bytes = 0
-        self._end = ""  # of its log
+        self._end = ""  # the tail of the log
         self._process = process
         self._job = job
-        self.notes = Notes(self._tell)
+        self.notes = Notes(self._report_progress)
 
     @property
     def last_line(self) -> str:
-        """Of its log."""
+        """The last line of the log."""
         return self._end.strip().rpartition("\n")[2].strip()
 
     async def feed(self) -> None:
-        """Give it the payload."""
+        """Write the payload to standard input."""
         assert self._process.stdin is not None, "asked for"
         try:
             async with self._process.stdin as stream:
                 await stream.send_all(self._job.data)
         except trio.BrokenResourceError:
-            pass  # It does not want to know.
+            pass  # The command does not read its input.
 
     async def read_result(self) -> None:
-        """All that it prints, and of that no more than a result can have."""
+        """Read all of standard output, and keep up to the maximum result size."""
         assert self._process.stdout is not None, "asked for"
         async for data in self._process.stdout:
             self.printed_bytes += len(data)
             self.result += data[: RESULT_BYTES_MAX - len(self.result)]
 
     async def read_log(self) -> None:
-        """All that it writes to standard error, the end of which is kept."""
+        """Read all of standard error, and keep its tail."""
         assert self._process.stderr is not None, "asked for"
         decoder, progress = getincrementaldecoder("utf-8")("replace"), commands.Progress()
         async for data in self._process.stderr:
@@ -156,12 +162,12 @@ class _Running:
             self.notes.add(text, progress.of(text))
 
     async def end_when_cancelled(self) -> None:
-        """Somebody cancelled the job: ask the command to end."""
+        """Stop the command when the job is cancelled."""
         await self._job.cancelling.wait()
         await self._stop()
 
     async def end(self) -> None:
-        """Leave nothing of it running."""
+        """Stop the command and its whole process group."""
         if self._process.returncode is None:
             with trio.CancelScope(shield=True):
                 await self._stop()
@@ -169,21 +175,21 @@ class _Running:
 
     async def _stop(self) -> None:
         signal_group(self._process, signal.SIGTERM)
-        is_ours_s = self._job.until - trio.current_time()
-        with trio.move_on_after(max(0.1, min(KILL_S, is_ours_s))):
+        lease_left_s = self._job.until - trio.current_time()
+        with trio.move_on_after(max(0.1, min(KILL_S, lease_left_s))):
             await self._process.wait()
         signal_group(self._process)
         await self._process.wait()
 
-    async def _tell(self, text: str, percent: int | None) -> None:
+    async def _report_progress(self, text: str, percent: int | None) -> None:
         try:
             await self._job.progress(percent, text)
         except TremulaError:
-            pass  # Only the job's own end matters.
+            pass  # Only the job's outcome matters.
 
 
 def _value(printed: bytes) -> object:
-    """JSON as what it says, other text without its last line end, and bytes as they are."""
+    """Parse output as JSON, or else as text without its final newline, or else keep the bytes."""
     if not printed.strip():
         return None
     try:

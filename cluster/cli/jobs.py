@@ -1,4 +1,4 @@
-"""`cluster job ...`: work that waits in queues until a worker takes it."""
+"""`cluster job ...`: submit, inspect and change jobs."""
 
 from __future__ import annotations
 
@@ -33,40 +33,40 @@ FIRST = ("id", "name", "state", "attempt", "submitted", "starts", "priority")
 LIST_DEFAULT = 100
 IF_EXISTS = ", ".join((RETURN, REFUSE, REPLACE, RESCHEDULE))
 
-Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
-QueueArgument = Annotated[str, typer.Argument(help="The queue.")]
-IdArgument = Annotated[int, typer.Argument(help="The job, as `job list` shows it.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
+QueueArgument = Annotated[str, typer.Argument(help="Queue name.")]
+IdArgument = Annotated[int, typer.Argument(help="Job ID, as shown by `job list`.")]
 IdsArgument = Annotated[
-    list[int] | None, typer.Argument(help="Jobs, as `job list` shows them; or name what they are.")
+    list[int] | None,
+    typer.Argument(help="Job IDs. Alternatively, use the filter options or --all."),
 ]
 _FILTERS = {
-    "state": f"Those that are {', '.join(NAMES)}.",
-    "name": "Those of this name.",
-    "tag": "Those with this tag.",
-    "key": "Those of this ordering key.",
-    "tenant": "Those of this tenant.",
-    "error": "Those with this in an error.",
+    "state": f"Select jobs in this state: {', '.join(NAMES)}.",
+    "name": "Select jobs with this name.",
+    "tag": "Select jobs with this tag.",
+    "key": "Select jobs with this ordering key.",
+    "tenant": "Select jobs of this tenant.",
+    "error": "Select jobs with an error that contains this text.",
 }
 
 
-class Chosen(NamedTuple):
-    """Which jobs a command is for, unless it names their ids."""
+class Selection(NamedTuple):
+    """The selection of jobs for a command that was given no IDs."""
 
     filters: Filters
     every: bool
-    yes: bool  # nobody is asked
+    yes: bool  # skip the confirmation
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(no_args_is_help=True, help="Jobs: work that waits in queues for workers.")
+    group = typer.Typer(no_args_is_help=True, help="Submit, inspect and run jobs.")
     online(group, "submit")(_submit)
-    online(group, "list")(_filtered(_list))
+    online(group, "list")(_with_filters(_list))
     online(group, "show")(_show)
     online(group, "wait")(_wait)
-    online(group, "cancel")(_choosing(_cancel))
-    online(group, "retry")(_choosing(_retry))
-    online(group, "move")(_choosing(_move))
+    online(group, "cancel")(_with_selection(_cancel))
+    online(group, "retry")(_with_selection(_retry))
+    online(group, "move")(_with_selection(_move))
     job_worker.register(group)
     app.add_typer(group, name="job")
 
@@ -74,48 +74,83 @@ def register(app: typer.Typer) -> None:
 async def _submit(
     cli: Cli,
     queue: QueueArgument,
-    name: Annotated[str, typer.Argument(help="What is to be done, like send.")],
-    payload: Annotated[str | None, typer.Argument(help="- reads it from input.")] = None,
-    file: Annotated[Path | None, typer.Option("--file", help="Payload from a file.")] = None,
-    priority: Annotated[
-        str | None, typer.Option("--priority", help=f"{', '.join(PRIORITIES)}.")
+    name: Annotated[str, typer.Argument(help="Job name, such as send.")],
+    payload: Annotated[
+        str | None, typer.Argument(help="The payload, or - to read it from standard input.")
     ] = None,
-    delay_ms: Annotated[int | None, duration_option("--delay", help="Start it later.")] = None,
-    at: Annotated[str | None, typer.Option("--at", help="Start it at 2027-01-31T12:00.")] = None,
+    file: Annotated[
+        Path | None, typer.Option("--file", help="Read the payload from this file.")
+    ] = None,
+    priority: Annotated[
+        str | None, typer.Option("--priority", help=f"Priority: {', '.join(PRIORITIES)}.")
+    ] = None,
+    delay_ms: Annotated[
+        int | None, duration_option("--delay", help="Start the job after this delay.")
+    ] = None,
+    at: Annotated[
+        str | None,
+        typer.Option("--at", help="Start the job at this time, such as 2027-01-31T12:00."),
+    ] = None,
     key: Annotated[
-        str | None, typer.Option("--key", help="Jobs of one key run one at a time, in order.")
+        str | None,
+        typer.Option(
+            "--key", help="Ordering key. Jobs with the same key run one at a time, in order."
+        ),
     ] = None,
     concurrency_key: Annotated[
-        str | None, typer.Option("--concurrency-key", help="Jobs of one such key have a limit:")
+        str | None,
+        typer.Option(
+            "--concurrency-key",
+            help="Jobs with the same concurrency key share the --concurrency limit.",
+        ),
     ] = None,
     concurrency: Annotated[
-        int | None, typer.Option("--concurrency", help="so many run at a time.")
+        int | None,
+        typer.Option("--concurrency", help="Maximum running jobs with this --concurrency-key."),
     ] = None,
-    tenant: Annotated[str | None, typer.Option("--tenant", help="Tenants take turns.")] = None,
+    tenant: Annotated[
+        str | None,
+        typer.Option("--tenant", help="Tenant of the job. Tenants share the workers fairly."),
+    ] = None,
     unique_key: Annotated[
-        str | None, typer.Option("--unique-key", help="There is one such job that is not over.")
+        str | None,
+        typer.Option("--unique-key", help="Allow only one unfinished job with this key."),
     ] = None,
     unique: Annotated[
-        str | None, typer.Option("--unique", help="The same within 1h is the same job.")
+        str | None,
+        typer.Option(
+            "--unique",
+            help="Treat identical jobs submitted within this period, such as 1h, as one job.",
+        ),
     ] = None,
     if_exists: Annotated[
-        str | None, typer.Option("--if-exists", help=f"If it is there: {IF_EXISTS}.")
+        str | None,
+        typer.Option(
+            "--if-exists", help=f"What to do if the unique job already exists: {IF_EXISTS}."
+        ),
     ] = None,
-    tag: Annotated[list[str] | None, typer.Option("--tag", help="Repeatable.")] = None,
+    tag: Annotated[list[str] | None, typer.Option("--tag", help="Tag the job. Repeatable.")] = None,
     time_limit_ms: Annotated[
-        int | None, duration_option("--time-limit", help="So long may an attempt take.")
+        int | None, duration_option("--time-limit", help="Time limit for each attempt.")
     ] = None,
     max_attempts: Annotated[
-        int | None, typer.Option("--max-attempts", help="Then it is dead.")
+        int | None, typer.Option("--max-attempts", help="Maximum attempts before the job is dead.")
     ] = None,
-    backoff_ms: Annotated[Any, durations_option("--backoff", help="Pauses between them.")] = None,
+    backoff_ms: Annotated[
+        Any, durations_option("--backoff", help="Delays between attempts, such as 1s,10s,1m.")
+    ] = None,
     max_age_ms: Annotated[
-        int | None, duration_option("--max-age", help="After that it is not tried again.")
+        int | None, duration_option("--max-age", help="Do not retry the job once it is this old.")
     ] = None,
-    wait: Annotated[bool, typer.Option("--wait", help="Print its result (--timeout).")] = False,
+    wait: Annotated[
+        bool,
+        typer.Option(
+            "--wait", help="Wait up to --timeout for the job to finish, and print its result."
+        ),
+    ] = False,
     break_glass: BreakGlass = None,
 ) -> None:
-    """Give a job to a queue."""
+    """Submit a job to a queue. The queue is created if it does not exist."""
     data = value_bytes(payload if payload is not None or file else "", file)
     given = {
         "priority": priority, "delay_ms": delay_ms, "at": at, "key": key, "tenant": tenant,
@@ -126,18 +161,18 @@ async def _submit(
     options: Any = {option: value for option, value in given.items() if value is not None}
     async with cli.writer(break_glass) as client:
         if cli.out.people:
-            await _note_new(cli, client, queue)
+            await _warn_of_similar_queue(cli, client, queue)
         job = await client.submit(queue, name, data, content_type=content_type_of(data), **options)
-        told = {"queue": queue, "id": job.id, "new": job.is_new}
+        fields = {"queue": queue, "id": job.id, "new": job.is_new}
         if wait:
             result = await job.wait(timeout_ms=int(cli.timeout_s * 1000))
-            _print_result(cli.out, result, told)
+            _print_result(cli.out, result, fields)
             return
-    cli.out.say(f"job {job.id}" if job.is_new else f"job {job.id}, which was there", told)
+    cli.out.say(f"job {job.id}" if job.is_new else f"job {job.id}, which was there", fields)
 
 
-async def _note_new(cli: Cli, client: Client, queue: str) -> None:
-    """A queue begins with its first job: say it where another one may have been meant."""
+async def _warn_of_similar_queue(cli: Cli, client: Client, queue: str) -> None:
+    """Warn if the job would create a queue whose name resembles an existing one."""
     try:
         await client.queue(queue).info()
     except Rejected as error:
@@ -149,10 +184,12 @@ async def _list(
     cli: Cli,
     queue: QueueArgument,
     filters: Filters,
-    limit: Annotated[int, typer.Option("--limit", min=1, help="At most so many.")] = LIST_DEFAULT,
+    limit: Annotated[
+        int, typer.Option("--limit", min=1, help="Maximum number of results.")
+    ] = LIST_DEFAULT,
     wide: Wide = False,
 ) -> None:
-    """The jobs of a queue, the oldest first."""
+    """List the jobs in a queue, oldest first."""
     found: list[dict[str, Any]] = []
     async with cli.client() as client:
         while len(found) <= limit:
@@ -173,7 +210,7 @@ async def _list(
 
 
 async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
-    """All that is known of a job: its payload, its attempts, what they wrote, its result."""
+    """Show a job's payload, attempts, logs and result."""
     async with cli.client() as client:
         job = await client.job(queue, identity).info()
 
@@ -195,7 +232,7 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
 
 
 def print_attempts(out: Output, failures: Iterable[Mapping[str, Any]]) -> None:
-    """The attempts at a job that failed, each with its error and what it wrote."""
+    """Print each failed attempt with its error and log."""
     for failure in failures:
         out.line(f"\nattempt {failure['number']}, {show_time(failure['ended_ms'])}")
         _print_lines(out, failure["error"])
@@ -203,7 +240,7 @@ def print_attempts(out: Output, failures: Iterable[Mapping[str, Any]]) -> None:
 
 
 async def _wait(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
-    """Wait for the end of a job, as long as --timeout says, and print its result."""
+    """Wait up to --timeout for a job to finish, and print its result."""
     async with cli.client() as client:
         result = await client.job(queue, identity).wait(timeout_ms=int(cli.timeout_s * 1000))
     _print_result(cli.out, result, {"queue": queue, "id": identity})
@@ -212,77 +249,85 @@ async def _wait(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
 async def _cancel(
     cli: Cli,
     queue: QueueArgument,
-    chosen: Chosen,
+    chosen: Selection,
     ids: IdsArgument = None,
     grace_ms: Annotated[
-        int | None, duration_option("--grace", help="For those that run: 30s.")
+        int | None, duration_option("--grace", help="Grace period for running jobs. Default: 30s.")
     ] = None,
 ) -> None:
-    """End jobs: at once those that wait, and those that run after their grace time."""
+    """Cancel jobs. Waiting jobs end at once, and running jobs after the grace period."""
     async with cli.client() as client:
-        found = await _found(cli, client, queue, ids, chosen, "Cancel")
-        of = client.queue(queue)
-        done = await _slices(cli, found, lambda part: of.cancel(part, grace_ms=grace_ms))
+        found = await _select_jobs(cli, client, queue, ids, chosen, "Cancel")
+        target = client.queue(queue)
+        done = await _change_in_batches(
+            cli, found, lambda part: target.cancel(part, grace_ms=grace_ms)
+        )
     cli.out.say(f"{done} cancelled", {"queue": queue, "cancelled": done})
 
 
 async def _retry(
     cli: Cli,
     queue: QueueArgument,
-    chosen: Chosen,
+    chosen: Selection,
     ids: IdsArgument = None,
 ) -> None:
-    """Let jobs start now: dead ones anew, and others before their time."""
+    """Run jobs now: restart dead jobs, and start delayed jobs early."""
     async with cli.client() as client:
-        found = await _found(cli, client, queue, ids, chosen, "Retry")
-        done = await _slices(cli, found, client.queue(queue).retry)
+        found = await _select_jobs(cli, client, queue, ids, chosen, "Retry")
+        done = await _change_in_batches(cli, found, client.queue(queue).retry)
     cli.out.say(f"{done} may start now", {"queue": queue, "retried": done})
 
 
 async def _move(
     cli: Cli,
     queue: QueueArgument,
-    chosen: Chosen,
+    chosen: Selection,
     ids: IdsArgument = None,
     priority: Annotated[
-        str | None, typer.Option("--priority", help=f"{', '.join(PRIORITIES)}.")
+        str | None, typer.Option("--priority", help=f"Priority: {', '.join(PRIORITIES)}.")
     ] = None,
-    delay_ms: Annotated[int | None, duration_option("--delay", help="From now on.")] = None,
-    to: Annotated[str | None, typer.Option("--to", help="Another queue, which is there.")] = None,
+    delay_ms: Annotated[
+        int | None,
+        duration_option("--delay", help="Start the jobs after this delay, counted from now."),
+    ] = None,
+    to: Annotated[
+        str | None, typer.Option("--to", help="Move the jobs to this existing queue.")
+    ] = None,
 ) -> None:
-    """Give jobs that wait another priority, another time or, also dead ones, another queue."""
+    """Change the priority or start time of waiting jobs, or move waiting and dead jobs to another
+    queue."""
     given = {"priority": priority, "delay_ms": delay_ms}
     changes: Any = {change: value for change, value in given.items() if value is not None}
     if not changes and to is None:
         raise typer.BadParameter("give --priority, --delay or --to")
     async with cli.client() as client:
-        found = await _found(cli, client, queue, ids, chosen, "Move")
-        of = client.queue(queue)
+        found = await _select_jobs(cli, client, queue, ids, chosen, "Move")
+        target = client.queue(queue)
 
         async def move(part: list[int]) -> int:
-            changed = await of.change(part, **changes) if changes else 0
-            return changed if to is None else await of.move(part, to)
+            changed = await target.change(part, **changes) if changes else 0
+            return changed if to is None else await target.move(part, to)
 
-        done = await _slices(cli, found, move)
+        done = await _change_in_batches(cli, found, move)
     cli.out.say(f"{done} moved", {"queue": queue, "moved": done})
     if done < len(found):
         stay = "run, are over or are not there" if to else "do not wait"
         cli.out.note(f"{len(found) - done} stay as they are: they {stay}")
 
 
-async def _found(
-    cli: Cli, client: Client, queue: str, ids: list[int] | None, chosen: Chosen, verb: str
+async def _select_jobs(
+    cli: Cli, client: Client, queue: str, ids: list[int] | None, chosen: Selection, verb: str
 ) -> list[int]:
-    """The jobs that were named, or those that fit, after somebody has seen how many they are."""
+    """Return the given IDs, or those of the matching jobs after the user confirms their number."""
     if [bool(ids), bool(chosen.filters), chosen.every].count(True) != 1:
         raise typer.BadParameter("give the ids of jobs, or what they are (--state ...), or --all")
     if ids:
         return list(dict.fromkeys(ids))
     found: list[int] = []
-    with cli.out.under_way("Looking for jobs") as tell:
+    with cli.out.progress("Looking for jobs") as report:
         async for page in client.queue(queue).every_id(**chosen.filters):
             found += page
-            tell(f"{len(found):,} so far")
+            report(f"{len(found):,} so far")
     jobs = f"{count_of(len(found), 'job')} of {queue}"
     if found and not chosen.yes:
         if not cli.out.people:
@@ -291,25 +336,30 @@ async def _found(
     return found
 
 
-async def _slices(cli: Cli, ids: list[int], change: Callable[[list[int]], Awaitable[int]]) -> int:
-    """Change jobs, some at a time; returns how many were changed."""
+async def _change_in_batches(
+    cli: Cli, ids: list[int], change: Callable[[list[int]], Awaitable[int]]
+) -> int:
+    """Change jobs in batches, and return how many changed."""
     done = 0
-    with cli.out.under_way("Changing jobs") as tell:
+    with cli.out.progress("Changing jobs") as report:
         for first in range(0, len(ids), JOBS_CHANGED_MAX):
-            tell(f"{first:,} of {len(ids):,}")
+            report(f"{first:,} of {len(ids):,}")
             done += await change(ids[first : first + JOBS_CHANGED_MAX])
     return done
 
 
-def _filtered(command: Command) -> Command:
-    """The same command, with the options that say which jobs as its `filters`."""
+def _with_filters(command: Command) -> Command:
+    """Add the job filter options to a command, which receives them as `filters`."""
     return _with_options(command, "filters", {}, lambda filters: filters)
 
 
-def _choosing(command: Command) -> Command:
-    """The same command, with these and two more as `chosen`."""
-    more = {"every": ("--all", "All jobs of the queue."), "yes": ("--yes", "Do not ask.")}
-    return _with_options(command, "chosen", more, Chosen)
+def _with_selection(command: Command) -> Command:
+    """Add the filter options, --all and --yes to a command, which receives them as `chosen`."""
+    more = {
+        "every": ("--all", "Select all jobs in the queue."),
+        "yes": ("--yes", "Do not prompt for confirmation."),
+    }
+    return _with_options(command, "chosen", more, Selection)
 
 
 def _with_options(
@@ -366,7 +416,7 @@ def _print_result(out: Output, result: object, fields: Mapping[str, object]) -> 
 
 
 def _text(result: object) -> str:
-    """A result as people get it."""
+    """Format a result for display."""
     if isinstance(result, bytes):
         return result.decode(errors="replace")
     if isinstance(result, str):

@@ -1,4 +1,4 @@
-"""`cluster kv list | watch`: many keys."""
+"""`cluster kv list | watch`: commands for a range of keys."""
 
 from contextlib import aclosing
 from typing import Annotated
@@ -16,7 +16,7 @@ from cluster.protocol import LINEARIZABLE, LOCAL, prefix_range
 
 LIST_KEYS_DEFAULT = 1_000
 
-Prefix = Annotated[str, typer.Argument(help="Keys that begin with this; all without it.")]
+Prefix = Annotated[str, typer.Argument(help="Key prefix. Default: all keys.")]
 
 
 def register(group: typer.Typer) -> None:
@@ -29,11 +29,13 @@ async def _list(
     cli: Cli,
     prefix: Prefix = "",
     limit: Annotated[
-        int, typer.Option("--limit", min=1, help="At most so many keys.")
+        int, typer.Option("--limit", min=1, help="Maximum number of results.")
     ] = LIST_KEYS_DEFAULT,
-    every: Annotated[bool, typer.Option("--all", help="No limit.")] = False,
-    keys_only: Annotated[bool, typer.Option("--keys-only", help="Without values.")] = False,
-    count: Annotated[bool, typer.Option("--count", help="Only how many there are.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", help="Show all results, ignoring --limit.")
+    ] = False,
+    keys_only: Annotated[bool, typer.Option("--keys-only", help="Omit the values.")] = False,
+    count: Annotated[bool, typer.Option("--count", help="Print only the number of keys.")] = False,
     local: Local = False,
 ) -> None:
     """List keys in order."""
@@ -66,24 +68,26 @@ async def _watch(
     cli: Cli,
     prefix: Prefix = "",
     start: Annotated[str, typer.Option("--from", help=START_HELP)] = "latest",
-    count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after so many.")] = None,
+    count: Annotated[
+        int | None, typer.Option("--count", min=1, help="Exit after this many events.")
+    ] = None,
 ) -> None:
-    """Follow the changes of keys, each exactly once, until Ctrl-C."""
+    """Print changes to keys as they happen, until Ctrl-C."""
     async with cli.client() as client:
         cluster_id = (await client.request("status"))["cluster_id"]
-        with_count = 0
+        seen = 0
         async with client.watch(prefix, parse_start(start)) as changes:
             async for event in changes:
                 show_event(cli.out, event, cluster_id)
-                with_count += 1
-                if with_count == count:
+                seen += 1
+                if seen == count:
                     return
 
 
 async def _page(
     client: Client, prefix: str, limit: int | None, keys_only: bool, level: str
 ) -> tuple[list[Entry], bool]:
-    """The first `limit` keys, and whether there are more."""
+    """Return the first `limit` keys, and whether there are more."""
     entries: list[Entry] = []
     async with aclosing(
         transfer.entries(client, prefix, keys_only=keys_only, level=level)

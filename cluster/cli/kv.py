@@ -1,4 +1,4 @@
-"""`cluster kv put | get | delete`: one key and its value."""
+"""`cluster kv put | get | delete`: commands for a single key."""
 
 from contextlib import nullcontext
 from pathlib import Path
@@ -25,27 +25,28 @@ Key = Annotated[str, typer.Argument(help="The key.")]
 ExpectedRevision = Annotated[
     int | None,
     typer.Option(
-        "--expected-revision", min=0, help="Only if this is the key's revision; 0: only if new."
+        "--expected-revision",
+        min=0,
+        help="Apply only if the key is at this revision. 0 means that it must not exist.",
     ),
 ]
 Local = Annotated[
     bool,
-    typer.Option("--local", help="What the node has now, possibly old, instead of the latest."),
+    typer.Option("--local", help="Read from the connected node only. The result may be stale."),
 ]
 
 
 class _Commands(Group):
     late: ClassVar = {
         "list": ("keys", "List keys in order."),
-        "watch": ("keys", "Follow the changes of keys, each exactly once, until Ctrl-C."),
-        "import": ("transfer", "Write the keys of a file, each exactly once; resumable."),
-        "export": ("transfer", "Write keys to a file that `kv import` reads."),
+        "watch": ("keys", "Print changes to keys as they happen."),
+        "import": ("transfer", "Import keys from a JSON or CSV file."),
+        "export": ("transfer", "Export keys as NDJSON."),
     }
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(cls=_Commands, no_args_is_help=True, help="Keys and values.")
+    group = typer.Typer(cls=_Commands, no_args_is_help=True, help="Read, write and watch keys.")
     online(group, "put")(_put)
     online(group, "get")(_get)
     online(group, "delete")(_delete)
@@ -55,16 +56,20 @@ def register(app: typer.Typer) -> None:
 async def _put(
     cli: Cli,
     key: Key,
-    value: Annotated[str | None, typer.Argument(help="The value; - reads it from input.")] = None,
-    file: Annotated[Path | None, typer.Option("--file", help="Take the value from a file.")] = None,
+    value: Annotated[
+        str | None, typer.Argument(help="The value, or - to read it from standard input.")
+    ] = None,
+    file: Annotated[
+        Path | None, typer.Option("--file", help="Read the value from this file.")
+    ] = None,
     ttl_ms: Annotated[
-        int | None, duration_option("--ttl", min=1, help="Expires after this.")
+        int | None, duration_option("--ttl", min=1, help="Delete the key after this time.")
     ] = None,
     expected_revision: ExpectedRevision = None,
     wait_for: WaitFor = None,
     break_glass: BreakGlass = None,
 ) -> None:
-    """Write a key."""
+    """Set the value of a key."""
     data = value_bytes(value, file)
     async with cli.writer(break_glass) as client:
         await check_handlers(client, wait_for)
@@ -77,7 +82,7 @@ async def _get(
     cli: Cli,
     key: Key,
     raw: Annotated[
-        bool, typer.Option("--raw", help="The bytes of the value and nothing else.")
+        bool, typer.Option("--raw", help="Print only the value bytes, without a newline.")
     ] = False,
     local: Local = False,
 ) -> None:
@@ -96,13 +101,15 @@ async def _delete(
     cli: Cli,
     key: Annotated[str | None, typer.Argument(help="The key.")] = None,
     prefix: Annotated[
-        str | None, typer.Option("--prefix", help="Instead: all keys that begin with this.")
+        str | None, typer.Option("--prefix", help="Delete all keys with this prefix.")
     ] = None,
-    yes: Annotated[bool, typer.Option("--yes", help="With --prefix: do not ask.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Do not prompt for confirmation with --prefix.")
+    ] = False,
     expected_revision: ExpectedRevision = None,
     break_glass: BreakGlass = None,
 ) -> None:
-    """Delete a key, or all that begin with a prefix."""
+    """Delete a key, or all keys with a prefix."""
     if (key is None) == (prefix is None):
         raise typer.BadParameter("give a key, or else --prefix")
     async with cli.writer(break_glass) as client:
@@ -117,7 +124,7 @@ async def _delete(
 
 
 async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> None:
-    """Delete the keys of a prefix page by page, after somebody has seen how many they are."""
+    """Delete the keys with a prefix page by page, after the user confirms their number."""
     count = await client.count(prefix=prefix)
     keys = f"{count_of(count, 'key')} that begin{'s' if count == 1 else ''}"
     if count and not yes:
@@ -133,7 +140,7 @@ async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> No
 
 
 def value_bytes(value: str | None, file: Path | None) -> bytes:
-    """A value from the command line, from standard input (-) or from a file."""
+    """Return a value from the command line, from standard input (-) or from a file."""
     if (value is None) == (file is None):
         raise typer.BadParameter("give a value, - or --file")
     if value not in (None, "-"):
@@ -149,7 +156,7 @@ def value_bytes(value: str | None, file: Path | None) -> bytes:
 
 
 def entry_fields(entry: Entry) -> dict[str, object]:
-    """A key in JSON."""
+    """Return the JSON fields of a key."""
     value = {} if entry.value is None else value_fields(entry.value)
     return {
         "key": entry.key,

@@ -1,7 +1,7 @@
-"""Commands that are imported when somebody runs them.
+"""Commands that are imported only when they run.
 
-A group lists such a command by its name and one line of help, so that help and completion are
-quick, and `kv get` does not import what `cluster dev` needs.
+A group lists each by its name and a one-line summary. That keeps help and completion fast, and `kv
+get` does not import what `cluster dev` needs.
 """
 
 from __future__ import annotations
@@ -17,15 +17,17 @@ from typer.main import get_group
 
 
 class Late(TyperCommand):
-    """Stands for a command, or for a group of them, in the list of its group."""
+    """A placeholder for a command or group that has not been imported yet."""
 
     def __init__(self, name: str, module: str, summary: str) -> None:
         super().__init__(name, help=summary)
         self.module = module
 
     def load(self, word: str = "") -> Any:
-        """The command itself, as `register` of its module adds it to a group. A group has only the
-        command that the next word names, if there is one: each takes a millisecond to make."""
+        """Import the module and return the real command.
+
+        If `word` names a command of the group, only that one is built: each takes a millisecond.
+        """
         holder = typer.Typer(rich_markup_mode=None)
         import_module(f"cluster.cli.{self.module}").register(holder)
         for group in (info.typer_instance for info in holder.registered_groups):
@@ -40,7 +42,7 @@ class Late(TyperCommand):
 
 
 class Group(TyperGroup):
-    """A group with late commands: for each name the module of this package, and a summary."""
+    """A group with lazy commands. `late` maps each name to a module and a summary."""
 
     late: ClassVar[Mapping[str, tuple[str, str]]] = {}
 
@@ -49,16 +51,16 @@ class Group(TyperGroup):
         self.commands.update({name: Late(name, *rest) for name, rest in self.late.items()})
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command that the arguments name."""
+        """Run the command, and add a hint if a negative number was taken for an option."""
         try:
             return super().invoke(ctx)
         except typer.TyperException as error:
             is_number = getattr(error, "option_name", "")[1:2].isdigit()
-            if is_number and "--" not in error.message:  # a group around this one has it too
+            if is_number and "--" not in error.message:  # an enclosing group sees the same error
                 error.message += ". A value that begins with - goes last, behind --"
             raise
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """The command that the arguments name, and what is left of them."""
+        """Resolve the command name, and load the command if it is lazy."""
         name, command, rest = super().resolve_command(ctx, args)
         return name, command.load(*rest[:1]) if isinstance(command, Late) else command, rest

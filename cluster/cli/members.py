@@ -1,4 +1,4 @@
-"""`cluster status | member ... | leader transfer`: who belongs to the cluster and who leads it."""
+"""`cluster status | member ... | leader transfer`: membership and leadership."""
 
 from collections.abc import Sequence
 from typing import Annotated, Any
@@ -11,9 +11,9 @@ from cluster.client import Endpoint
 from cluster.config import Address, parse_address
 from cluster.errors import Malformed, TremulaError
 
-VOTERS_SAFE = 3  # fewer survive no loss
-PROBE_S = 2.0  # a node that does not answer within this is shown as such
-# Titles short enough for 80 characters, and the fields of a node's status that they show.
+VOTERS_SAFE = 3  # fewer voters cannot survive a failure
+PROBE_S = 2.0  # a node that does not respond in this time is shown as unreachable
+# Column titles that fit in 80 characters, and the status field of each.
 COLUMNS = {
     "node": "node",
     "endpoint": "endpoint",
@@ -29,21 +29,20 @@ Name = Annotated[str, typer.Argument(help="The node's name.")]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     online(app, "status")(_status)
-    member = typer.Typer(no_args_is_help=True, help="Members of the cluster.")
+    member = typer.Typer(no_args_is_help=True, help="Manage cluster membership.")
     online(member, "list")(_list)
     online(member, "add")(_add)
     online(member, "promote")(_promote)
     online(member, "remove")(_remove)
     app.add_typer(member, name="member")
-    leader = typer.Typer(no_args_is_help=True, help="Leadership.")
+    leader = typer.Typer(no_args_is_help=True, help="Transfer leadership.")
     online(leader, "transfer")(_transfer)
     app.add_typer(leader, name="leader")
 
 
 async def ask_all(cli: Cli, request: str, args: Sequence[Any] = ()) -> list[Any]:
-    """What each endpoint answers, asked at once; a TremulaError where one does not."""
+    """Send a request to all endpoints at once. Return each response, or its TremulaError."""
     found: dict[Endpoint, Any] = {}
 
     async def ask(endpoint: Endpoint) -> None:
@@ -60,7 +59,7 @@ async def ask_all(cli: Cli, request: str, args: Sequence[Any] = ()) -> list[Any]
 
 
 async def probe_all(cli: Cli) -> list[dict[str, Any]]:
-    """What each node says of itself, or why it says nothing (`unreachable`)."""
+    """Return each node's status, or the error under the key `unreachable`."""
     answers = await ask_all(cli, "status")
     return [
         {
@@ -72,7 +71,7 @@ async def probe_all(cli: Cli) -> list[dict[str, Any]]:
 
 
 async def _status(cli: Cli) -> None:
-    """What each node says of itself."""
+    """Show the status of each node in --endpoints. Exits with 4 if none knows a leader."""
     nodes = await probe_all(cli)
 
     def people() -> None:
@@ -97,20 +96,20 @@ async def _status(cli: Cli) -> None:
 
 
 def _not_asked(cli: Cli, answering: list[dict[str, Any]]) -> list[tuple[str, str]]:
-    """Members that nobody asked, and where clients reach them."""
+    """Return the name and client address of each member that was not queried."""
     if len(answering) < len(cli.endpoints):
-        return []  # one of them may be behind the address that does not answer
+        return []  # the unreachable endpoint may be one of them
     asked = {node["node"] for node in answering}
     known = {k: v for node in answering for k, v in node.get("client_addresses", {}).items()}
     return sorted((name, address) for name, address in known.items() if name not in asked)
 
 
 async def _list(cli: Cli) -> None:
-    """The members, as the cluster agreed on them."""
+    """List the members of the cluster."""
     async with cli.client() as client:
         rows = await client.members()
         status = await client.status()
-    clients = status.get("client_addresses", {})  # an earlier release does not know them
+    clients = status.get("client_addresses", {})  # older nodes omit this field
     members = [
         {
             "name": member.name,
@@ -130,10 +129,14 @@ async def _list(cli: Cli) -> None:
 async def _add(
     cli: Cli,
     name: Name,
-    address: Annotated[str, typer.Argument(help="Its peer address, HOST:PORT.")],
+    address: Annotated[str, typer.Argument(help="Peer address of the node, as HOST:PORT.")],
     break_glass: BreakGlass = None,
 ) -> None:
-    """Let a node that was started with [cluster] join learn; `promote` then makes it a voter."""
+    """Add a node as a learner.
+
+    Start the node with `join` in its [cluster] section first. Once it has caught up, `member
+    promote` makes it a voter.
+    """
     try:
         checked = str(parse_address(address))
     except ValueError as error:
@@ -143,16 +146,16 @@ async def _add(
 
 
 async def _promote(cli: Cli, name: Name) -> None:
-    """Make a learner that has caught up a voter."""
+    """Promote a learner that has caught up to a voter."""
     await _change(cli, "member.promote", [name], f"{name} is a voter")
 
 
 async def _remove(
     cli: Cli,
     name: Name,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
 ) -> None:
-    """Remove a node; it comes back only when it is added again."""
+    """Remove a node from the cluster. It can rejoin only by being added again."""
     async with cli.client() as client:
         rows = await client.members()
     left = [row[0] for row in rows if row[3] == "voter" and row[0] != name]
@@ -166,16 +169,18 @@ async def _remove(
         seen = [row[0] for row in rows]
         try:
             result = await client.request("member.remove", [name, seen])
-        except Malformed:  # a node of an earlier release does not compare
+        except Malformed:  # older nodes do not accept the expected member list
             result = await client.request("member.remove", [name])
     _say(cli, "member.remove", result, f"{name} is no member any more")
 
 
 async def _transfer(
     cli: Cli,
-    name: Annotated[str | None, typer.Argument(help="Default: whoever is closest.")] = None,
+    name: Annotated[
+        str | None, typer.Argument(help="The new leader. Default: the most up-to-date voter.")
+    ] = None,
 ) -> None:
-    """Hand leadership to another voter without a pause for an election."""
+    """Transfer leadership to another voter without an election timeout."""
     async with cli.client() as client:
         leads = name is not None and (await client.status())["leader"] == name
         result = None if leads else await client.request("leader.transfer", [name])

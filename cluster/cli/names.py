@@ -1,4 +1,4 @@
-"""Names of handlers and of groups as people type them: what none can be is refused here."""
+"""Argument types that validate handler and group names."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""`cluster node start | verify | recover`: run one node in the foreground, check what it stored, or
-begin a new cluster with that."""
+"""`cluster node start | verify | recover`: run a node, check its data, or recover a cluster from
+it."""
 
 import errno
 import os
@@ -35,13 +35,13 @@ from hooks.handlers.host import HostNotStarted
 if TYPE_CHECKING:
     from cluster.storage.recovery import Recovered
 
-# What stops a node that is not a bug: the message says what to do, a traceback would hide it.
-_REFUSALS = (
+# Errors that are not bugs. Their message says what to do, and a traceback would hide it.
+_EXPECTED_ERRORS = (
     CertificateError, CorruptLog, CorruptState, DataDirError, Diverged, ForgottenEntries,
     HooksRefused, StorageFailed, UnsupportedEntry, UnsupportedState,
 )  # fmt: skip
-# A port that is taken, a directory that is not ours: the machine's word on what we asked of it.
-_MACHINE_SAYS_NO = frozenset(
+# Errors caused by the environment, such as a port in use or a directory without access.
+_ENVIRONMENT_ERRNOS = frozenset(
     (
         errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES, errno.EPERM, errno.ENOENT,
         errno.ENOTDIR, errno.EROFS, errno.ENOSPC, errno.EMFILE, errno.EPIPE,
@@ -51,24 +51,23 @@ _MACHINE_SAYS_NO = frozenset(
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    node = typer.Typer(no_args_is_help=True, help="Run a node.")
+    node = typer.Typer(no_args_is_help=True, help="Start, verify or recover a node.")
     node.command("start")(_start)
     node.command("verify")(_verify)
     node.command("recover")(_recover)
     app.add_typer(node, name="node")
 
 
-Config = Annotated[Path, typer.Option("--config", "-c", help="The node's TOML file.")]
+Config = Annotated[Path, typer.Option("--config", "-c", help="The node's TOML configuration file.")]
 
 
 def _start(
     config: Config,
     until_eof: Annotated[
-        bool, typer.Option("--until-eof", help="Stop as well when standard input ends.")
+        bool, typer.Option("--until-eof", help="Also stop when standard input is closed.")
     ] = False,
 ) -> None:
-    """Start a node from its file and run it until SIGTERM or Ctrl-C, which hand over cleanly."""
+    """Run a node in the foreground. SIGTERM or Ctrl-C stops it gracefully."""
 
     def run() -> None:
         from cluster.node.daemon import run as run_node  # only this command needs the whole node
@@ -80,7 +79,7 @@ def _start(
             trio.run(partial(run_node, checked, outlets, until_eof=until_eof))
         except BaseException as error:
             cause = only(error)
-            if problems := _of_configuration(cause, checked):
+            if problems := _configuration_problems(cause, checked):
                 raise located(config, problems, os.environ) from None
             if isinstance(cause, HostNotStarted):
                 raise Failure(
@@ -93,19 +92,18 @@ def _start(
                     "the node ran. Bring it back, or remove this node from the cluster and add it "
                     "again"
                 ) from None
-            if isinstance(cause, _REFUSALS) or (
-                isinstance(cause, OSError) and cause.errno in _MACHINE_SAYS_NO
+            if isinstance(cause, _EXPECTED_ERRORS) or (
+                isinstance(cause, OSError) and cause.errno in _ENVIRONMENT_ERRNOS
             ):
                 raise Failure(str(cause)) from None
             raise
 
-    outlets = Outlets()  # before anything is printed: nobody need be there to read it
+    outlets = Outlets()  # before any output, because nothing may be reading it
     finish(Output(as_json=False), run)
 
 
-def _of_configuration(cause: BaseException, config: NodeConfig) -> Sequence[Problem]:
-    """What is wrong with the file, if that is why the node does not run: it names something that
-    cannot be used here."""
+def _configuration_problems(cause: BaseException, config: NodeConfig) -> Sequence[Problem]:
+    """Return the configuration problems behind a startup error, if there are any."""
     if isinstance(cause, HooksRefused):
         return cause.problems
     if isinstance(cause, Unusable):
@@ -120,7 +118,7 @@ def _of_configuration(cause: BaseException, config: NodeConfig) -> Sequence[Prob
 
 
 def _verify(config: Config, as_json: AsJson = False) -> None:
-    """Read everything that a stopped node stored, a backup copy for example, and check it."""
+    """Check all data of a stopped node or of a backup."""
     out = Output(as_json=as_json)
 
     def run() -> None:
@@ -141,15 +139,17 @@ def _verify(config: Config, as_json: AsJson = False) -> None:
 
 def _recover(
     config: Config,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Begin a new cluster of this node alone, with what its data directory holds: a backup, or what
-    is left after the loss of a majority."""
+    """Start a new single-node cluster from this node's data directory.
+
+    Use it to restore a backup, or after a majority of the voters is lost. It cannot be undone.
+    """
     out = Output(as_json=as_json)
 
     def run() -> None:
-        from cluster.members.peering import own_address  # as above
+        from cluster.members.peering import own_address  # only this command needs it
         from cluster.storage.recovery import look, recover
 
         checked = load(config, os.environ)
@@ -162,7 +162,7 @@ def _recover(
                     raise Failure("this cannot be undone: say --yes", code=Exit.USAGE)
                 typer.confirm(f"{_consequences(found)} Go on?", abort=True)
             found = recover(directory, str(own_address(checked)), lambda: os.urandom(8).hex())
-        except _REFUSALS as error:
+        except _EXPECTED_ERRORS as error:
             raise Failure(str(error)) from None
         facts = {**found._asdict(), "new_cluster_id": directory.identity.cluster_id}
         directory.close()

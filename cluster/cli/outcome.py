@@ -1,7 +1,7 @@
-"""What an error means to whoever called: the exit code, and what to do next.
+"""Map errors to exit codes and hints.
 
-0 done; 1 it did not happen and will not; 2 what was asked makes no sense (arguments or
-configuration); 3 it may have happened; 4 the cluster cannot serve now, and nothing happened.
+0: success. 1: the request failed and had no effect. 2: invalid arguments or configuration. 3: the
+outcome is unknown. 4: the cluster is unavailable, and nothing changed.
 """
 
 import errno
@@ -39,9 +39,11 @@ class Exit(IntEnum):
 
 
 class Failure(Exception):
-    """A command cannot go on: what is wrong, what to do next, the exit code, and for programs the
-    word to branch on (docs/reference/errors.md). `happened`: what was asked for is done, and not
-    its end."""
+    """A command failed.
+
+    `code` is the exit code, and `word` the error code in JSON output (docs/reference/errors.md).
+    `happened` means that the write succeeded, but what the command waited for afterwards did not.
+    """
 
     def __init__(
         self,
@@ -72,7 +74,7 @@ _UNAVAILABLE = (NoLeader, NoMajority, NotLeader, Overloaded, Stopping, Unreachab
 
 
 def failure_of(error: BaseException) -> Failure | None:
-    """The failure that a known error means; None for a bug of ours, which shows its traceback."""
+    """Convert a known error to a Failure. Return None for a bug, which shows its traceback."""
     if isinstance(error, Failure):
         return error
     if isinstance(error, ConfigError):
@@ -80,7 +82,7 @@ def failure_of(error: BaseException) -> Failure | None:
     if isinstance(error, CertificateError):
         return Failure(str(error), code=Exit.USAGE, word="certificate")
     if isinstance(error, Malformed) and error.__cause__ is not None:
-        error = error.__cause__  # it was never sent
+        error = error.__cause__  # the request was never sent
         if not isinstance(error, UnicodeEncodeError):
             return Failure(f"an argument cannot be sent: {error}", code=Exit.USAGE)
     if isinstance(error, TremulaError):
@@ -91,29 +93,29 @@ def failure_of(error: BaseException) -> Failure | None:
             code = Exit.UNAVAILABLE
         return Failure(error.message(), hint=_hint(error), code=code, word=error.code)
     if isinstance(error, UnicodeEncodeError) and error.reason == "surrogates not allowed":
-        # That is how Python hands over the bytes of an argument that are none.
+        # Python represents undecodable bytes in arguments as surrogates.
         return Failure("an argument is not valid UTF-8", code=Exit.USAGE)
     if isinstance(error, OSError) and error.errno in FULL:
-        # Of the output: what was asked for may well be done.
+        # Writing the output failed, so the request itself may have succeeded.
         return Failure(f"cannot write: {error.strerror}", code=Exit.UNKNOWN_OUTCOME)
     if isinstance(error, OSError) and error.filename is not None:
-        # A file that the command line names, directly or not, and this machine does not let it use.
+        # A file given directly or indirectly on the command line cannot be used.
         return Failure(f"{error.filename}: {error.strerror}", code=Exit.USAGE)
     return None
 
 
 def report(failure: Failure, out: Output) -> None:
-    """Print a failure to standard error, as a sentence or as JSON."""
+    """Print a failure to standard error, as text or as JSON."""
     if out.as_json:
-        facts = {
+        fields = {
             "error": failure.message,
             "code": failure.word,
             "exit": int(failure.code),
             "outcome": failure.outcome,
         }
         if failure.hint:
-            facts["hint"] = failure.hint
-        out.json_note(facts)
+            fields["hint"] = failure.hint
+        out.json_note(fields)
         return
     out.note(f"error: {failure.message}", style="red")
     if failure.hint:
@@ -121,7 +123,7 @@ def report(failure: Failure, out: Output) -> None:
 
 
 def _hint(error: TremulaError) -> str:
-    if isinstance(error, Unreachable) and "TLS" in error.detail:  # so somebody runs there
+    if isinstance(error, Unreachable) and "TLS" in error.detail:
         return "--ca (TREMULA_CA) turns TLS on; see TLS in docs/guides/operations.md."
     if isinstance(error, Unreachable):
         return "Is a node running there? `cluster dev` starts a cluster on this machine."

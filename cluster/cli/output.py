@@ -1,10 +1,9 @@
-"""What the commands print: tables and sentences for people, JSON for programs.
+"""Command output: tables and text by default, JSON with `--json`.
 
-Results go to standard output, everything else to standard error. With `--json` a result is one JSON
-value, a stream one value on each line. A table that does not go to a terminal is tab-separated and
-nothing in it is cut: a pipe gets whole keys, values and errors.
+Results go to standard output, and everything else to standard error. With `--json`, a result is one
+JSON value, and a stream is one value per line. A piped table is tab-separated and never truncated.
 
-cluster/terminal.py escapes everything that goes to a terminal. Only this module writes past that
+cluster/terminal.py escapes everything that goes to a terminal. Only this module bypasses that
 filter, to add colours and progress displays.
 """
 
@@ -32,28 +31,28 @@ BRIEF_CHARACTERS_MAX: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class Brief:
-    """A text or a value of which a table shows only the beginning to people at a terminal."""
+    """A table cell that is truncated on a terminal."""
 
     value: str | bytes | None
     characters_max: int = BRIEF_CHARACTERS_MAX
 
 
 class Output:
-    """Where one command prints."""
+    """The output of one command."""
 
     def __init__(self, *, as_json: bool) -> None:
         self.as_json = as_json
         self.people = sys.stdout.isatty() and not as_json
 
     def show(self, value: object, human: Callable[[], None]) -> None:
-        """The result: `value` as JSON, or whatever `human` prints."""
+        """Print `value` with `--json`, or else call `human`."""
         if self.as_json:
             self.json_line(value)
         else:
             human()
 
     def say(self, sentence: object, value: object) -> None:
-        """A result that is one sentence for people."""
+        """Print `value` with `--json`, or else one sentence."""
         self.show(value, lambda: _write_line(sys.stdout, str(sentence)))
 
     def line(self, text: str) -> None:
@@ -76,8 +75,11 @@ class Output:
         first: Sequence[str] = (),
         wide: bool = True,
     ) -> None:
-        """Rows with titles. People get the columns `first` that matter most, and without `wide`
-        only as many as their terminal has room for."""
+        """Print a table.
+
+        On a terminal, the columns in `first` come first, and unless `wide` is set, columns that do
+        not fit are omitted.
+        """
         listed = list(rows)
         texts = [list(columns), *([cell(v, whole=not self.people) for v in row] for row in listed)]
         if not self.people:
@@ -89,10 +91,10 @@ class Output:
         briefs = {
             i for i, n in enumerate(order) if any(isinstance(row[n], Brief) for row in listed)
         }
-        room = shutil.get_terminal_size().columns
-        shown = len(columns) if wide else columns_that_fit(texts, briefs, room)
+        width = shutil.get_terminal_size().columns
+        shown = len(columns) if wide else columns_that_fit(texts, briefs, width)
         briefs = {number for number in briefs if number < shown}
-        titles, *lines = aligned([row[:shown] for row in texts], briefs, room)
+        titles, *lines = aligned([row[:shown] for row in texts], briefs, width)
         _write_line(unfiltered(sys.stdout), _styled(titles, "bold"))
         for line in lines:
             self.line(line)
@@ -100,27 +102,26 @@ class Output:
             self.note(f"--wide also shows: {', '.join(texts[0][shown:])}")
 
     def coloured(self, head: str, style: str, rest: str) -> None:
-        """A line whose first word has a colour on a terminal."""
+        """Print a line whose first word is coloured on a terminal."""
         text = _styled(head, style if self.people else "") + escape(rest)
         _write_line(unfiltered(sys.stdout), text)
 
     def facts(self, pairs: Iterable[tuple[str, object]]) -> None:
-        """Names and values, one pair on each line."""
+        """Print one name and value per line."""
         known = [(escape_line(name), cell(value, whole=not self.people)) for name, value in pairs]
         width = max(len(name) for name, _ in known)
         for name, text in known:
             self.line(f"{name:<{width}}  {text}")
 
     def note(self, text: str, style: str = "dim") -> None:
-        """Something beside the result, for people at a terminal and in logs of scripts."""
+        """Print a message to standard error."""
         shown = "\n".join(cell(line) for line in text.split("\n"))
-        # `echo` removes colours where nobody sees them
+        # `echo` strips colours if the stream is not a terminal.
         typer.echo(_styled(shown, style), file=unfiltered(sys.stderr))
 
     @contextmanager
-    def under_way(self, what: str) -> Iterator[Callable[[str], None]]:
-        """Something that may take long: a terminal at standard error shows a line with how far it
-        is, which goes away at the end."""
+    def progress(self, what: str) -> Iterator[Callable[[str], None]]:
+        """Show a temporary progress line if standard error is a terminal."""
         if self.as_json or not sys.stderr.isatty():
             yield lambda reached: None
             return
@@ -133,7 +134,7 @@ class Output:
             yield lambda reached: spinner.update(text=Text(escape_line(f"{what}: {reached}")))
 
     def json_note(self, value: object) -> None:
-        """The same for programs: one JSON value on standard error."""
+        """Print one JSON value to standard error."""
         _write_line(sys.stderr, json.dumps(value, ensure_ascii=False, default=_plain))
 
 
@@ -160,7 +161,7 @@ def _styled(text: str, style: str) -> str:
 
 
 def cell(value: object, *, whole: bool = False) -> str:
-    """A value as it stands in a table, on one line; `whole`: also where people get a part of it."""
+    """Format a value as a one-line table cell. `whole` disables truncation."""
     if isinstance(value, Brief):
         return cell(value.value, whole=True) if whole else _beginning(value)
     if value is None:
@@ -180,7 +181,7 @@ def cell(value: object, *, whole: bool = False) -> str:
 
 
 def readable(data: bytes, characters_max: int = 200) -> str:
-    """Bytes as text where they are text, cut to what fits a line."""
+    """Format bytes as truncated text, or as their size if they are not UTF-8."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -201,7 +202,7 @@ def _beginning(brief: Brief) -> str:
 
 
 def value_fields(value: bytes) -> dict[str, str]:
-    """A value in JSON: `value` when it is text, else `value_base64`; `kv import` reads both."""
+    """Return the JSON field `value` for text, or else `value_base64`. `kv import` reads both."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:

@@ -1,5 +1,4 @@
-"""Patterns as people type them: what can never match is refused, what never matched, or is kept
-from subscribers, is noted."""
+"""Validate topic patterns, and warn about those that are unlikely to deliver events."""
 
 from __future__ import annotations
 
@@ -12,18 +11,18 @@ from hooks.events.catalogue import CATALOGUE, pattern_problem
 from hooks.routing import is_published
 from pubsub.topics import Pattern, did_you_mean, is_reserved
 
-TOPICS_LOOKED_AT_MAX = 10_000  # so many known topics are compared; with more nothing is said
+TOPICS_LOOKED_AT_MAX = 10_000  # with more topics than this, no warning is given
 
 
 def check_pattern(text: str) -> Pattern:
-    """The pattern; one that no event can match is wrong usage, and a near one is named."""
+    """Parse a pattern. One that can never match is a usage error, with a suggestion."""
     if problem := pattern_problem(text):
         raise typer.BadParameter(problem)
     return Pattern(text)
 
 
-async def note_silent(out: Output, client: Client, pattern: Pattern) -> None:
-    """Tell people that nothing was ever published to what they ask for, and what is near."""
+async def warn_if_unmatched(out: Output, client: Client, pattern: Pattern) -> None:
+    """Warn if no topic matches the pattern yet, and suggest a similar one."""
     if out.as_json or any(pattern.matches(topic) for topic in CATALOGUE):
         return
     topics: list[str] = []
@@ -42,8 +41,8 @@ async def note_silent(out: Output, client: Client, pattern: Pattern) -> None:
     out.note(f'nothing was published yet to a topic that matches "{pattern.text}"{hint}')
 
 
-async def note_unpublished(out: Output, client: Client, pattern: Pattern) -> None:
-    """Tell people that `publish_topics` keeps everything that they ask for from subscribers."""
+async def warn_if_unpublished(out: Output, client: Client, pattern: Pattern) -> None:
+    """Warn if `publish_topics` hides all matching events from subscribers."""
     topics = [topic for topic in CATALOGUE if pattern.matches(topic)]
     if out.as_json or not topics or not is_reserved(pattern.text):
         return
@@ -59,7 +58,8 @@ async def note_unpublished(out: Output, client: Client, pattern: Pattern) -> Non
 
 
 def _spellings(text: str, topics: list[str]) -> dict[str, None]:
-    """What the text could have been meant to be: with a wildcard at its end, a family of topics."""
+    """Return candidate spellings: the topics, with the pattern's trailing wildcard if it has
+    one."""
     wildcard = text.rpartition(".")[2]
     if wildcard not in ("*", ">"):
         return dict.fromkeys(topics)

@@ -1,4 +1,4 @@
-"""`cluster pub`: an event of a user, now or later."""
+"""`cluster pub`: publish a user event, now or later."""
 
 import json
 from datetime import datetime
@@ -17,45 +17,61 @@ from pubsub.traceparent import validate_traceparent
 
 
 def register(app: typer.Typer) -> None:
-    """Add the command."""
     online(app, "pub")(_pub)
 
 
 async def _pub(
     cli: Cli,
-    topic: Annotated[str, typer.Argument(help="Like orders.created.")],
-    payload: Annotated[str | None, typer.Argument(help="- reads it from input.")] = None,
-    file: Annotated[Path | None, typer.Option("--file", help="Payload from a file.")] = None,
+    topic: Annotated[str, typer.Argument(help="Topic, such as orders.created.")],
+    payload: Annotated[
+        str | None, typer.Argument(help="The payload, or - to read it from standard input.")
+    ] = None,
+    file: Annotated[
+        Path | None, typer.Option("--file", help="Read the payload from this file.")
+    ] = None,
     key: Annotated[
-        str | None, typer.Option("--key", help="Events of one key are handled in order.")
+        str | None,
+        typer.Option("--key", help="Ordering key. Events with the same key are handled in order."),
     ] = None,
     content_type: Annotated[
-        str | None, typer.Option("--content-type", help="Default: JSON when it is JSON, or text.")
+        str | None,
+        typer.Option(
+            "--content-type",
+            help="Content type of the payload. Default: detect JSON, text or binary.",
+        ),
     ] = None,
     header: Annotated[
-        list[str] | None, typer.Option("--header", help="NAME=VALUE; repeatable.")
+        list[str] | None, typer.Option("--header", help="Add a header, as NAME=VALUE. Repeatable.")
     ] = None,
     message_id: Annotated[
         str | None,
-        typer.Option("--message-id", help="Again within two minutes: the first one's revision."),
+        typer.Option(
+            "--message-id",
+            help="Deduplication ID. A repeat within two minutes returns the first revision.",
+        ),
     ] = None,
     expected_last_revision: Annotated[
         int | None,
         typer.Option(
-            "--expected-last-revision", min=0, help="Only if the topic has nothing newer; 0: none."
+            "--expected-last-revision",
+            min=0,
+            help="Publish only if the topic has no event after this revision. 0 means no event "
+            "at all.",
         ),
     ] = None,
     schema_version: Annotated[
-        str | None, typer.Option("--schema-version", help="Of the payload.")
+        str | None, typer.Option("--schema-version", help="Schema version of the payload.")
     ] = None,
     delay_ms: Annotated[
-        int | None, duration_option("--delay", help="Publish it later, after this time.")
+        int | None, duration_option("--delay", help="Publish the event after this delay.")
     ] = None,
     at: Annotated[
-        str | None, typer.Option("--at", help="Publish it later, at 2026-01-31T12:00.")
+        str | None,
+        typer.Option("--at", help="Publish the event at this time, such as 2026-01-31T12:00."),
     ] = None,
     correlation_id: Annotated[
-        str | None, typer.Option("--correlation-id", help="What the event belongs to.")
+        str | None,
+        typer.Option("--correlation-id", help="Correlation ID that links related events."),
     ] = None,
     traceparent: Annotated[
         str | None, typer.Option("--traceparent", help="W3C trace context.")
@@ -63,7 +79,7 @@ async def _pub(
     wait_for: WaitFor = None,
     break_glass: BreakGlass = None,
 ) -> None:
-    """Append an event to the log, now or later."""
+    """Publish an event, now or after a delay."""
     _check_event(topic, traceparent)
     data = value_bytes(payload if payload is not None or file else "", file)
     at_ms = None if at is None else _wall_ms(at)
@@ -89,8 +105,8 @@ async def _pub(
             return
         common["expected_last_revision"] = expected_last_revision
         revision = await client.publish(topic, data, **common)
-        told = {"topic": topic, "revision": revision}
-        await finish_write(cli, client, f"revision {revision}", told, wait_for)
+        fields = {"topic": topic, "revision": revision}
+        await finish_write(cli, client, f"revision {revision}", fields, wait_for)
 
 
 def _check_event(topic: str, traceparent: str | None) -> None:
@@ -121,7 +137,7 @@ def _headers(texts: list[str] | None) -> dict[str, str]:
 
 
 def _wall_ms(text: str) -> int:
-    """A time in milliseconds since 1970; one without a zone is the local one."""
+    """Parse a time to milliseconds since the epoch. A time without a zone is local."""
     try:
         return max(0, int(datetime.fromisoformat(text).timestamp() * 1_000))
     except (ValueError, OverflowError, OSError):
@@ -131,7 +147,7 @@ def _wall_ms(text: str) -> int:
 
 
 def content_type_of(data: bytes) -> str:
-    """What a payload is when nobody says it."""
+    """Detect the content type of a payload."""
     try:
         exact_json.loads(data.decode())
     except UnicodeDecodeError:
@@ -142,7 +158,7 @@ def content_type_of(data: bytes) -> str:
 
 
 def json_value(text: str | bytes) -> Any:
-    """JSON that somebody typed."""
+    """Parse a JSON argument."""
     try:
         return json.loads(text)
     except ValueError as error:

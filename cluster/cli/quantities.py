@@ -1,4 +1,4 @@
-"""Durations, sizes and numbers of things as people write and read them on the command line."""
+"""Parse and format durations, sizes and counts."""
 
 from __future__ import annotations
 
@@ -30,27 +30,30 @@ _BYTES: Final = {
 
 
 def count_of(number: int, noun: str) -> str:
-    """A number of things: "1 key", "2 keys"."""
+    """Format a count with its noun: "1 key", "2 keys"."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def duration_option(*names: str, help: str, **more: Any) -> Any:
-    """An option that takes a duration like `10m`, and gives its milliseconds."""
+    """Declare an option that parses a duration such as `10m` to milliseconds."""
     return typer.Option(*names, parser=parse_duration, metavar="DURATION", help=help, **more)
 
 
 def durations_option(*names: str, help: str) -> Any:
-    """An option that takes several, like `1s,10s,1m`."""
+    """Declare an option that parses a list of durations such as `1s,10s,1m`."""
     return typer.Option(*names, parser=_durations, metavar="DURATION,...", help=help)
 
 
 def seconds_option(*names: str, help: str, **more: Any) -> Any:
-    """An option that gives seconds, 0.1 or more; a bare number is that many."""
+    """Declare an option that parses a duration of at least 0.1 s to seconds.
+
+    The unit is optional.
+    """
     return typer.Option(*names, parser=_seconds, metavar="DURATION", help=help, **more)
 
 
 def with_units(words: Iterable[str]) -> Iterator[str]:
-    """The words of a command; `--ttl-ms 5000` of earlier releases is `--ttl 5000ms`."""
+    """Rewrite the options of earlier releases: `--ttl-ms 5000` becomes `--ttl 5000ms`."""
     is_old = False
     rest = iter(words)
     for word in rest:
@@ -66,12 +69,12 @@ def with_units(words: Iterable[str]) -> Iterator[str]:
 
 
 def size_option(*names: str, help: str) -> Any:
-    """An option that takes a size like `10MiB`, and gives its bytes."""
+    """Declare an option that parses a size such as `10MiB` to bytes."""
     return typer.Option(*names, parser=_size_bytes, metavar="SIZE", help=help)
 
 
 def show_size(size: int | None) -> str | None:
-    """The largest binary unit that fits without a rest."""
+    """Format a size in the largest binary unit that divides it."""
     if size is None:
         return None
     units = ((factor, unit) for unit, factor in _BYTES.items() if unit == "B" or "i" in unit)
@@ -79,7 +82,7 @@ def show_size(size: int | None) -> str | None:
 
 
 def with_durations(settings: Mapping[str, object]) -> dict[str, object]:
-    """Settings as people write them: `timeout 5s`, where programs get `timeout_ms 5000`."""
+    """Format settings for display: `timeout_ms 5000` becomes `timeout 5s`."""
     shown: dict[str, object] = {}
     for name, value in settings.items():
         if "_ms" in name and isinstance(value, int):

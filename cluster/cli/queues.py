@@ -1,4 +1,4 @@
-"""`cluster queue ...`: queues of jobs, what they hold and how they hand it out."""
+"""`cluster queue ...`: manage job queues."""
 
 from __future__ import annotations
 
@@ -28,8 +28,7 @@ DEFAULTS = tuple(name.removesuffix("_ms") for name in OF_QUEUES if "rate" not in
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(no_args_is_help=True, help="Queues of jobs.")
+    group = typer.Typer(no_args_is_help=True, help="Manage job queues.")
     online(group, "list")(_list)
     online(group, "set")(_set)
     online(group, "pause")(_pause)
@@ -39,7 +38,7 @@ def register(app: typer.Typer) -> None:
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
-    """The queues, and how many of their jobs wait, run, are dead or have ended."""
+    """List queues with their numbers of waiting, running, dead and finished jobs."""
     found: list[dict[str, Any]] = []
     async with cli.client() as client:
         while page := await client.queues(found[-1]["queue"] if found else ""):
@@ -53,27 +52,37 @@ async def _set(
     cli: Cli,
     queue: QueueArgument,
     lease_ms: Annotated[
-        int | None, duration_option("--lease", help="A job whose worker is silent so long is lost.")
+        int | None,
+        duration_option(
+            "--lease", help="Lease time. A job is lost if its worker is silent for this long."
+        ),
     ] = None,
     max_attempts: Annotated[
-        int | None, typer.Option("--max-attempts", help="Of jobs that do not say.")
+        int | None, typer.Option("--max-attempts", help="Default maximum attempts per job.")
     ] = None,
-    backoff_ms: Annotated[Any, durations_option("--backoff", help="Like 1s,10s,1m.")] = None,
+    backoff_ms: Annotated[
+        Any,
+        durations_option("--backoff", help="Default delays between attempts, such as 1s,10s,1m."),
+    ] = None,
     concurrency: Annotated[
-        int | None, typer.Option("--concurrency", help="So many run at a time.")
+        int | None, typer.Option("--concurrency", help="Maximum jobs running at once.")
     ] = None,
-    rate: Annotated[str | None, typer.Option("--rate", help="Like 100/1m; or none.")] = None,
+    rate: Annotated[
+        str | None, typer.Option("--rate", help="Rate limit, such as 100/1m, or none.")
+    ] = None,
     keep_ms: Annotated[
-        int | None, duration_option("--keep", help="So long ended jobs can be looked at.")
+        int | None, duration_option("--keep", help="How long finished jobs are kept.")
     ] = None,
     losses_max: Annotated[
-        int | None, typer.Option("--losses-max", help="So many workers may a job lose.")
+        int | None,
+        typer.Option("--losses-max", help="Maximum times that a job may lose its worker."),
     ] = None,
     reset: Annotated[
-        list[str] | None, typer.Option("--reset", help="This option to its default; repeatable.")
+        list[str] | None,
+        typer.Option("--reset", help="Reset this option to its default. Repeatable."),
     ] = None,
 ) -> None:
-    """Change options of a queue, and show all. A queue begins with this if there is none."""
+    """Change a queue's options and print all of them. The queue is created if it does not exist."""
     given = {
         "lease_ms": lease_ms, "max_attempts": max_attempts, "backoff_ms": backoff_ms,
         "concurrency": concurrency, "rate": rate, "keep_ms": keep_ms, "losses_max": losses_max,
@@ -94,21 +103,21 @@ async def _set(
 
 
 async def _pause(cli: Cli, queue: QueueArgument) -> None:
-    """Hand out no jobs until `resume`; what runs goes on."""
+    """Pause a queue. Running jobs continue, but no new ones start."""
     async with cli.client() as client:
         await client.queue(queue).pause()
     cli.out.say(f"{queue} is paused", {"queue": queue, "paused": True})
 
 
 async def _resume(cli: Cli, queue: QueueArgument) -> None:
-    """Hand out jobs again."""
+    """Resume a paused queue."""
     async with cli.client() as client:
         await client.queue(queue).resume()
     cli.out.say(f"{queue} goes on", {"queue": queue, "paused": False})
 
 
 async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
-    """Remove a queue with all of its jobs."""
+    """Delete a queue and all its jobs."""
     async with cli.client() as client:
         found = await client.queue(queue).info()
         left = found["waiting"] + found["running"] + found["dead"]
@@ -131,7 +140,7 @@ def _row(found: dict[str, Any]) -> list[object]:
 
 
 def _options(options: dict[str, Any]) -> dict[str, object]:
-    """As people write them."""
+    """Format queue options for display."""
     shown = dict(options)
     rate_jobs, rate_ms = shown.pop("rate_jobs"), shown.pop("rate_ms")
     shown["rate"] = f"{rate_jobs}/{show_duration(rate_ms)}" if rate_ms else "none"

@@ -1,4 +1,4 @@
-"""`cluster event replay ...`: a part of the log once more, for one group."""
+"""`cluster event replay ...`: deliver a range of the log to a group again."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from pubsub.topics import validate_pattern
 COLUMNS = (
     "id", "group", "state", "from", "to", "next", "emitted", "pattern", "key", "rate", "by",
 )  # fmt: skip
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 EARLIEST = "earliest"
 MAY_BE_GONE = "Retention may have taken it: `cluster retention list` says up to where."
 
-PlaceHelp = "A revision, a time (2026-01-31T12:00) or an age (10m)."
+POSITION_HELP = "A revision, a time (2026-01-31T12:00) or an age (10m)."
 
 
 def register(group: typer.Typer) -> None:
@@ -37,25 +37,35 @@ def register(group: typer.Typer) -> None:
 async def _replay(
     cli: Cli,
     group: GroupArgument,
-    start: Annotated[str, typer.Option("--from", help=f'"earliest". {PlaceHelp}')],
-    end: Annotated[str | None, typer.Option("--to", help=f"{PlaceHelp} Default: now.")] = None,
+    start: Annotated[
+        str, typer.Option("--from", help=f'Start of the range. {POSITION_HELP} Or "earliest".')
+    ],
+    end: Annotated[
+        str | None, typer.Option("--to", help=f"End of the range. {POSITION_HELP} Default: now.")
+    ] = None,
     pattern: Annotated[
-        str | None, typer.Option("--pattern", help="Only of these topics of the group.")
+        str | None,
+        typer.Option("--pattern", help="Replay only topics that also match this pattern."),
     ] = None,
-    key: Annotated[str | None, typer.Option("--key", help="Only of this key.")] = None,
+    key: Annotated[
+        str | None, typer.Option("--key", help="Replay only events with this key.")
+    ] = None,
     rate: Annotated[
-        int | None, typer.Option("--rate", min=1, help="Events per second; default: no limit.")
+        int | None,
+        typer.Option("--rate", min=1, help="Maximum events per second. Default: no limit."),
     ] = None,
-    wait: Annotated[bool, typer.Option("--wait", help="Until all are handed out.")] = False,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait until the replay has finished.")
+    ] = False,
 ) -> None:
-    """Hand out events to a group again, marked as replayed, without moving the group."""
+    """Deliver past events to a group again, marked as replayed. Its position is unchanged."""
     if pattern is not None and (problem := validate_pattern(pattern)):
         raise typer.BadParameter(problem)
     given = {"pattern": pattern, "key": key, "rate_per_s": rate}
     options = {name: value for name, value in given.items() if value is not None}
     async with cli.client() as client:
         first = await revision_at(client, start, "--from")
-        # events of the moment before a time: the first one that is later is not wanted
+        # For a time, the range ends at the last event before it.
         last = None if end is None else await revision_at(client, end, "--to", before=True)
         if last is not None and last < first:
             raise Failure("there is nothing between --from and --to", hint=MAY_BE_GONE)
@@ -71,7 +81,7 @@ async def _replay(
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
-    """Replays under way, and those that ended lately."""
+    """List running and recently finished replays."""
     async with cli.client() as client:
         replays = await client.request("replay.list")
     cli.out.show(
@@ -83,9 +93,11 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
 
 async def _cancel(
     cli: Cli,
-    replay_id: Annotated[int, typer.Argument(metavar="ID", help="As `event replays` shows it.")],
+    replay_id: Annotated[
+        int, typer.Argument(metavar="ID", help="Replay ID, as shown by `event replays`.")
+    ],
 ) -> None:
-    """Stop a replay; what was handed out stays so."""
+    """Cancel a replay. Events that were already delivered are not affected."""
     async with cli.client() as client:
         was_running = await client.request("replay.cancel", [replay_id])
     sentence = "cancelled" if was_running else "it had ended before"
@@ -93,7 +105,7 @@ async def _cancel(
 
 
 async def until_ended(cli: Cli, client: Client, replay_id: int) -> dict[str, Any]:
-    told = 0
+    reported = 0
     while True:
         replays = await client.request("replay.list")
         found = next((replay for replay in replays if replay["id"] == replay_id), None)
@@ -101,10 +113,10 @@ async def until_ended(cli: Cli, client: Client, replay_id: int) -> dict[str, Any
             raise Failure(f"replay {replay_id} is gone: its group was removed")
         if found["state"] != "running":
             return dict(found)
-        if found["emitted"] != told:
-            told = found["emitted"]
-            cli.out.note(f"{told} events, at revision {found['next_revision']}")
-        await trio.sleep(LOOK_EVERY_S)
+        if found["emitted"] != reported:
+            reported = found["emitted"]
+            cli.out.note(f"{reported} events, at revision {found['next_revision']}")
+        await trio.sleep(POLL_INTERVAL_S)
 
 
 async def check_kept(
@@ -117,19 +129,21 @@ async def check_kept(
     pattern: str | None = None,
     key: str | None = None,
 ) -> None:
-    """Say what retention has taken of a range that a group is to get again; a Failure if nothing
-    is left of it. `start` as it was asked for: who says "earliest" asks for what there is."""
+    """Warn if retention removed part of a replay range, and fail if it removed all of it.
+
+    `start` is the user's argument. "earliest" asks only for what is left, so it is not checked.
+    """
     if start == EARLIEST:
         return
     first, last = place
     wanted = pattern or (await client.request("group.describe", [group]))["pattern"]
-    # Of a time the event before may have been meant: that it is gone is all that can be known.
-    asked = first if start.isdigit() else max(1, first - 1)
+    # A time may refer to the previous event; all that can be known is whether that one is gone.
+    requested = first if start.isdigit() else max(1, first - 1)
     try:
-        kept = await client.request("events.kept", [asked, wanted])
+        kept = await client.request("events.kept", [requested, wanted])
     except UnknownRequest:
-        return  # the node is of an older release
-    if kept <= asked:
+        return  # an older node
+    if kept <= requested:
         return
     gone = f"retention took events of {wanted} before revision {kept}"
     pages = client.every_event(
@@ -145,18 +159,20 @@ async def check_kept(
 
 
 async def revision_at(client: Client, text: str, option: str, *, before: bool = False) -> int:
-    """The revision that a place in the log means; of a time the first one from then on, or the
-    last one before it."""
+    """Resolve a log position to a revision.
+
+    A time resolves to the first event from then on, or with `before` to the last event up to then.
+    """
     if text == EARLIEST and not before:
         return 1
     if text.isascii() and text.isdigit() and int(text) >= 1:
         return int(text)
     wall_ms = parse_time(text, is_end=before)
     if wall_ms is None:
-        raise typer.BadParameter(f"{option}: {PlaceHelp} Got {text!r}")
+        raise typer.BadParameter(f"{option}: {POSITION_HELP} Got {text!r}")
     bounds = {"to_ms": wall_ms} if before else {"from_ms": wall_ms}
     cursor: int | None = None
-    while True:  # a page may be empty and not be the last
+    while True:  # an empty page is not necessarily the last
         arguments = [bounds, cursor, 1, before]
         found, cursor, _ = await client.request("events.query", arguments)
         if found:

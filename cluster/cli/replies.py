@@ -1,4 +1,4 @@
-"""`cluster request ...`: events that somebody answers."""
+"""`cluster request ...`: send requests and reply to them."""
 
 from pathlib import Path
 from typing import Annotated
@@ -17,15 +17,18 @@ from cluster.client.results import Reply
 from cluster.errors import Timeout
 from pubsub.topics import validate_topic
 
-Payload = Annotated[str | None, typer.Argument(help="- reads it from input.")]
-File = Annotated[Path | None, typer.Option("--file", help="Payload from a file.")]
-Raw = Annotated[bool, typer.Option("--raw", help="The bytes alone, without a newline.")]
-Identity = Annotated[int, typer.Argument(metavar="ID", min=1, help="The revision of its event.")]
+Payload = Annotated[
+    str | None, typer.Argument(help="The payload, or - to read it from standard input.")
+]
+File = Annotated[Path | None, typer.Option("--file", help="Read the payload from this file.")]
+Raw = Annotated[bool, typer.Option("--raw", help="Print only the reply bytes, without a newline.")]
+Identity = Annotated[
+    int, typer.Argument(metavar="ID", min=1, help="Request ID, which is the revision of its event.")
+]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(no_args_is_help=True, help="Events that somebody answers.")
+    group = typer.Typer(no_args_is_help=True, help="Send requests and reply to them.")
     online(group, "send")(_send)
     online(group, "wait")(_wait)
     online(group, "listen")(_listen)
@@ -35,20 +38,24 @@ def register(app: typer.Typer) -> None:
 
 async def _send(
     cli: Cli,
-    topic: Annotated[str, typer.Argument(help="Like prices.get.")],
+    topic: Annotated[str, typer.Argument(help="Topic, such as prices.get.")],
     payload: Payload = None,
     file: File = None,
     key: Annotated[
-        str | None, typer.Option("--key", help="Events of one key are handled in order.")
+        str | None,
+        typer.Option("--key", help="Ordering key. Events with the same key are handled in order."),
     ] = None,
     within_ms: Annotated[
         int | None,
-        duration_option("--within", help="Print its id at once; so long it can be answered."),
+        duration_option(
+            "--within",
+            help="Print the request ID without waiting, and accept a reply for this long.",
+        ),
     ] = None,
     break_glass: BreakGlass = None,
     raw: Raw = False,
 ) -> None:
-    """Publish an event and print the first reply to it, waiting as long as --timeout says."""
+    """Publish a request, wait up to --timeout, and print the first reply."""
     if problem := validate_topic(topic):
         raise typer.BadParameter(problem)
     data = value_bytes(payload if payload is not None or file else "", file)
@@ -65,7 +72,7 @@ async def _send(
 
 
 async def _wait(cli: Cli, identity: Identity, raw: Raw = False) -> None:
-    """Print the reply to a request of yours, which is there once."""
+    """Wait for the reply to a request that you sent, and print it. A reply can be read once."""
     async with cli.client() as client:
         try:
             reply = await client.reply(identity, timeout_ms=int(cli.timeout_s * 1000))
@@ -81,11 +88,16 @@ async def _wait(cli: Cli, identity: Identity, raw: Raw = False) -> None:
 
 async def _listen(
     cli: Cli,
-    pattern: Annotated[str, typer.Argument(help='"*" is one segment, ">" one or more.')] = ">",
+    pattern: Annotated[
+        str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
+    ] = ">",
     start: Annotated[str, typer.Option("--from", help=START_HELP)] = "latest",
-    count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after so many.")] = None,
+    count: Annotated[
+        int | None, typer.Option("--count", min=1, help="Exit after this many events.")
+    ] = None,
 ) -> None:
-    """Follow the requests that match, until Ctrl-C; the number before each is its id."""
+    """Print matching requests as they arrive, until Ctrl-C. Each line starts with the request
+    ID."""
     check_pattern(pattern)
     first = parse_start(start)
     seen = 0
@@ -106,7 +118,7 @@ async def _answer(
     file: File = None,
     break_glass: BreakGlass = None,
 ) -> None:
-    """Answer a request; the first answer counts."""
+    """Reply to a request. Only the first reply is accepted."""
     data = value_bytes(payload if payload is not None or file else "", file)
     async with cli.writer(break_glass) as client:
         accepted = await client.respond(identity, data, content_type=content_type_of(data))

@@ -1,4 +1,4 @@
-"""`cluster retention ...`: what the log keeps, and what it gives up."""
+"""`cluster retention ...`: manage retention of the event log."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.patterns import check_pattern, note_silent
+from cluster.cli.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option, show_size, size_option
 from cluster.cli.session import Cli, Wide, online
 from pubsub.durations import show_duration
@@ -17,18 +17,21 @@ COLUMNS = (
 )  # fmt: skip
 
 PatternArgument = Annotated[
-    str, typer.Argument(help='Topics; "*" is one segment, ">" one or more.')
+    str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
 ]
 MaxAge = Annotated[
-    int | None, duration_option("--max-age", min=1, help="No older than this, like 7d.")
+    int | None, duration_option("--max-age", min=1, help="Maximum age of events, such as 7d.")
 ]
-MaxEvents = Annotated[int | None, typer.Option("--max-events", min=1, help="No more than these.")]
-MaxBytes = Annotated[int | None, size_option("--max-bytes", help="No more than this, like 2GB.")]
+MaxEvents = Annotated[
+    int | None, typer.Option("--max-events", min=1, help="Maximum number of events.")
+]
+MaxBytes = Annotated[
+    int | None, size_option("--max-bytes", help="Maximum total size, such as 2GB.")
+]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(no_args_is_help=True, help="What the log keeps, and what it gives up.")
+    group = typer.Typer(no_args_is_help=True, help="Manage retention of the event log.")
     online(group, "list")(_list)
     online(group, "set")(_set)
     online(group, "delete")(_delete)
@@ -37,7 +40,7 @@ def register(app: typer.Typer) -> None:
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
-    """The rules, the most specific first; an event belongs to the first that matches."""
+    """List retention rules, most specific first. The first matching rule applies to an event."""
     async with cli.client() as client:
         rules = await client.request("retention.list")
     cli.out.show({"rules": rules}, lambda: cli.out.table(COLUMNS, map(_row, rules), wide=wide))
@@ -52,22 +55,25 @@ async def _set(
     max_events: MaxEvents = None,
     max_bytes: MaxBytes = None,
     for_ever: Annotated[
-        bool, typer.Option("--forever", help="Keep these, whatever a less specific rule says.")
+        bool,
+        typer.Option(
+            "--forever", help="Keep these events forever, overriding less specific rules."
+        ),
     ] = False,
 ) -> None:
-    """Set the rule of a pattern; protected groups get what they have not read all the same."""
+    """Set the retention rule for a pattern. Events that a protected group has not read are kept."""
     checked = check_pattern(pattern)
     bounds = [max_age, max_events, max_bytes]
     if for_ever == any(bound is not None for bound in bounds):
         raise typer.BadParameter("give --max-age, --max-events or --max-bytes, or else --forever")
     async with cli.client() as client:
         is_new = await client.request("retention.set", [pattern, *bounds])
-        await note_silent(cli.out, client, checked)
+        await warn_if_unmatched(cli.out, client, checked)
     cli.out.say(f"{'set' if is_new else 'changed'}: {pattern}", {"pattern": pattern, "new": is_new})
 
 
 async def _delete(cli: Cli, pattern: PatternArgument) -> None:
-    """Delete the rule of a pattern; its events belong to the next rule that matches."""
+    """Delete a retention rule. Its events fall back to the next matching rule."""
     async with cli.client() as client:
         await client.request("retention.delete", [pattern])
     cli.out.say(f"deleted: {pattern}", {"pattern": pattern})
@@ -77,10 +83,13 @@ async def _cap(
     cli: Cli,
     max_events: MaxEvents = None,
     max_bytes: MaxBytes = None,
-    off: Annotated[bool, typer.Option("--off", help="Take the cap away.")] = False,
+    off: Annotated[bool, typer.Option("--off", help="Remove the cap.")] = False,
 ) -> None:
-    """Limit the whole log, also against groups that have not read what goes: an event
-    hooks.system.retention_capped names them."""
+    """Limit the size of the whole log.
+
+    The cap also removes events that groups have not read. A hooks.system.retention_capped event
+    then names those groups.
+    """
     if off == (max_events is not None or max_bytes is not None):
         raise typer.BadParameter("give --max-events or --max-bytes, or else --off")
     async with cli.client() as client:

@@ -1,4 +1,4 @@
-"""`cluster schedule ...`: what happens at a time, once for the whole cluster."""
+"""`cluster schedule ...`: manage schedules."""
 
 from __future__ import annotations
 
@@ -25,14 +25,11 @@ from hooks.schedules.timing import Timing, parse, remark, stored
 from pubsub.durations import show_duration
 
 SHOWN: int = 5
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="As `schedule list` shows it.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name.")]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(
-        no_args_is_help=True, help="What happens at a time, once for the whole cluster."
-    )
+    group = typer.Typer(no_args_is_help=True, help="Manage schedules, which fire once per cluster.")
     online(group, "add")(_add)
     online(group, "list")(_list)
     online(group, "show")(_show)
@@ -48,40 +45,51 @@ def register(app: typer.Typer) -> None:
 
 async def _add(
     cli: Cli,
-    name: Annotated[str, typer.Argument(help="Adding it again changes it.")],
+    name: Annotated[
+        str, typer.Argument(help="Schedule name. An existing schedule with this name is updated.")
+    ],
     when: Annotated[
         str,
         typer.Argument(
-            help="'0 2 * * *' or @daily (cron), 10m (every ten minutes), 2026-12-24T18:00 (once)."
+            help="A cron expression ('0 2 * * *', @daily), an interval (10m) or one time "
+            "(2026-12-24T18:00)."
         ),
     ],
-    publish: Annotated[str | None, typer.Option("--publish", help="To this topic.")] = None,
+    publish: Annotated[
+        str | None, typer.Option("--publish", help="Publish an event to this topic.")
+    ] = None,
     put: Annotated[str | None, typer.Option("--put", help="Write this key.")] = None,
     job: Annotated[
         str | None, typer.Option("--job", metavar="QUEUE/NAME", help="Submit this job.")
     ] = None,
     payload: Annotated[
-        str, typer.Option("--payload", help="Of the event or the job, or the value.")
+        str, typer.Option("--payload", help="Payload of the event or job, or value of the key.")
     ] = "",
-    key: Annotated[str | None, typer.Option("--key", help="Of the event or the job.")] = None,
-    zone: Annotated[str, typer.Option("--zone", help="Like Europe/Riga.")] = "UTC",
+    key: Annotated[
+        str | None, typer.Option("--key", help="Ordering key of the event or job.")
+    ] = None,
+    zone: Annotated[str, typer.Option("--zone", help="Time zone, such as Europe/Riga.")] = "UTC",
     jitter: Annotated[
-        int | None, duration_option("--jitter", help="Later by up to so long, so that not all do.")
+        int | None,
+        duration_option("--jitter", help="Delay each run by up to this long, to spread the load."),
     ] = None,
     excluded: Annotated[
-        list[str] | None, typer.Option("--except", help="Not on this day; repeatable.")
+        list[str] | None, typer.Option("--except", help="Skip this date. Repeatable.")
     ] = None,
     times: Annotated[
-        int | None, typer.Option("--times", min=1, help="So often, then never.")
+        int | None, typer.Option("--times", min=1, help="Stop after this many runs.")
     ] = None,
     missed: Annotated[
-        str, typer.Option("--missed", help="What was missed: the latest one, all, or none.")
+        str, typer.Option("--missed", help="Which missed runs to catch up on: latest, all or none.")
     ] = LATEST,
     pause_after: Annotated[
-        int | None, typer.Option("--pause-after", min=1, help="So many failures in a row.")
+        int | None,
+        typer.Option(
+            "--pause-after", min=1, help="Pause the schedule after this many consecutive failures."
+        ),
     ] = None,
 ) -> None:
-    """Publish an event, write a key or submit a job, at a time or again and again."""
+    """Create or update a schedule that publishes an event, writes a key or submits a job."""
     if [publish, put, job].count(None) != 2:
         raise typer.BadParameter("give --publish TOPIC or --put KEY or --job QUEUE/NAME")
     if missed not in MISSED:
@@ -107,14 +115,14 @@ async def _add(
             pause_after=pause_after,
         )
         slots = await client.schedules.next(name)
-    told = {"name": name, "new": is_new, "next_ms": slots}
-    cli.out.say(f"{'added' if is_new else 'changed'}: {name}", told)
+    fields = {"name": name, "new": is_new, "next_ms": slots}
+    cli.out.say(f"{'added' if is_new else 'changed'}: {name}", fields)
     if not cli.out.as_json:
         _print_slots(cli, timing, slots)
 
 
 async def _list(cli: Cli) -> None:
-    """List schedules, and when each fires next."""
+    """List schedules with their next run times."""
     async with cli.client() as client:
         found = await client.schedules.list()
     columns = ("name", "when", "next", "fired", "state", "last", "zone", "skipped")
@@ -124,7 +132,7 @@ async def _list(cli: Cli) -> None:
 
 
 async def _show(cli: Cli, name: NameArgument) -> None:
-    """Show all that is known of a schedule."""
+    """Show the details of a schedule."""
     async with cli.client() as client:
         found = await client.schedules.info(name)
     found["time_zone_data"] = await _zone_data(cli)
@@ -134,7 +142,7 @@ async def _show(cli: Cli, name: NameArgument) -> None:
         ("name", name),
         ("when", _when(timing)),
         ("zone", timing.zone),
-        ("does", [_deed(*effect) for effect in definition["effects"]]),
+        ("does", [_format_effect(*effect) for effect in definition["effects"]]),
         ("state", _state(found)),
         ("next", _moment(found["slot_ms"], timing)),
         ("last", _moment(found["last_ms"], timing)),
@@ -143,7 +151,7 @@ async def _show(cli: Cli, name: NameArgument) -> None:
         ("error", found["error"]),
         ("in the name of", found["actor"]),
         ("in files of", found["files"]),
-        ("time-zone data", _told(found["time_zone_data"])),
+        ("time-zone data", _format_zone_data(found["time_zone_data"])),
     ]
     cli.out.show(found, lambda: cli.out.facts(facts))
 
@@ -151,9 +159,11 @@ async def _show(cli: Cli, name: NameArgument) -> None:
 async def _next(
     cli: Cli,
     name: NameArgument,
-    count: Annotated[int, typer.Option("--count", min=1, max=1000, help="So many.")] = SHOWN,
+    count: Annotated[
+        int, typer.Option("--count", min=1, max=1000, help="Number of run times to show.")
+    ] = SHOWN,
 ) -> None:
-    """Show when a schedule fires next, in its zone and in UTC."""
+    """Show a schedule's next run times, in its time zone and in UTC."""
     async with cli.client() as client:
         found = await client.schedules.info(name)
         slots = await client.schedules.next(name, count)
@@ -162,21 +172,21 @@ async def _next(
 
 
 async def _pause(cli: Cli, name: NameArgument) -> None:
-    """Let nothing happen until it is resumed."""
+    """Pause a schedule."""
     async with cli.client() as client:
         is_new = await client.schedules.pause(name)
     cli.out.say(f"{'paused' if is_new else 'was paused already'}: {name}", {"paused": name})
 
 
 async def _resume(cli: Cli, name: NameArgument) -> None:
-    """Go on with the next time from now; what passed meanwhile is passed."""
+    """Resume a schedule at its next run time. Runs missed while it was paused are skipped."""
     async with cli.client() as client:
         was_paused = await client.schedules.resume(name)
     cli.out.say(f"{'resumed' if was_paused else 'was not paused'}: {name}", {"resumed": name})
 
 
 async def _run(cli: Cli, name: NameArgument) -> None:
-    """Do now what the schedule does; what comes next stays."""
+    """Run a schedule once now. Its next run time is unchanged."""
     async with cli.client() as client:
         await client.schedules.run(name)
     cli.out.say(f"done: {name}", {"name": name, "done": 1})
@@ -185,12 +195,14 @@ async def _run(cli: Cli, name: NameArgument) -> None:
 async def _backfill(
     cli: Cli,
     name: NameArgument,
-    first: Annotated[str, typer.Option("--from", help="A time, or an age like 7d.")],
+    first: Annotated[
+        str, typer.Option("--from", help="Start of the period: a time, or an age such as 7d.")
+    ],
     last: Annotated[
-        str | None, typer.Option("--to", help="Up to before this; default: now.")
+        str | None, typer.Option("--to", help="End of the period, exclusive. Default: now.")
     ] = None,
 ) -> None:
-    """Do what the schedule would have done in a time that is over, once for each slot."""
+    """Run a schedule once for each of its run times in a past period."""
     from_ms, to_ms = _past(first), None if last is None else _past(last)
     async with cli.client() as client:
         done = await client.schedules.backfill(name, from_ms, to_ms)
@@ -198,20 +210,20 @@ async def _backfill(
 
 
 async def _remove(cli: Cli, name: NameArgument) -> None:
-    """Remove a schedule."""
+    """Delete a schedule."""
     async with cli.client() as client:
         await client.schedules.remove(name)
     cli.out.say(f"removed: {name}", {"removed": name})
 
 
 async def _zone_data(cli: Cli) -> dict[str, str]:
-    """What each node has that answers."""
+    """Return the time zone data version of each node that responds."""
     answers = await ask_all(cli, "status")
     reached = [answer for answer in answers if not isinstance(answer, TremulaError)]
     return {node["node"]: node["time_zone_data"] for node in reached if "time_zone_data" in node}
 
 
-def _told(zone_data: dict[str, str]) -> str:
+def _format_zone_data(zone_data: dict[str, str]) -> str:
     if len(versions := set(zone_data.values())) == 1:
         return versions.pop()
     listed = ", ".join(f"{node} has {version}" for node, version in sorted(zone_data.items()))
@@ -226,7 +238,7 @@ def _submission(job: str, data: bytes, key: str | None) -> effects.Effect:
 
 
 def _timing(when: str, zone: str) -> Timing:
-    """What would never fire is refused before anybody is asked."""
+    """Parse the timing locally, so that one that never fires is rejected before any request."""
     try:
         return parse({"when": when, "zone": check_zone(zone)})
     except ValueError as problem:
@@ -252,7 +264,7 @@ def _row(found: dict[str, Any]) -> list[object]:
     ]
 
 
-def _deed(kind: str, arguments: list[Any]) -> str:
+def _format_effect(kind: str, arguments: list[Any]) -> str:
     if kind == "job.submit":
         return f"submit {arguments[0]}/{arguments[1]}"
     return f"{kind} {arguments[0]}"

@@ -1,6 +1,7 @@
-"""What all commands that talk to a cluster share: where it is, how it is reached, how they end.
+"""Connection options and error handling for commands that connect to a cluster.
 
-`online` turns an async function into a command with the common options; the function gets a `Cli`.
+`online` turns an async function into a command with the common options. The function receives a
+`Cli`.
 """
 
 import errno
@@ -35,38 +36,50 @@ Endpoints = Annotated[
 ]  # fmt: skip
 CaFile = Annotated[
     Path | None,
-    typer.Option("--ca", envvar="TREMULA_CA", help="Certificate authority; turns TLS on."),
+    typer.Option("--ca", envvar="TREMULA_CA", help="CA certificate file. Enables TLS."),
 ]
 CertificateFile = Annotated[
-    Path | None, typer.Option("--certificate", envvar="TREMULA_CERTIFICATE", help="Who you are.")
+    Path | None,
+    typer.Option("--certificate", envvar="TREMULA_CERTIFICATE", help="Client certificate file."),
 ]
 KeyFile = Annotated[
-    Path | None, typer.Option("--key-file", envvar="TREMULA_KEY", help="Key of the certificate.")
+    Path | None,
+    typer.Option(
+        "--key-file", envvar="TREMULA_KEY", help="Private key file of the client certificate."
+    ),
 ]
 TokenFile = Annotated[
     Path | None,
     typer.Option(
-        "--token-file", envvar="TREMULA_TOKEN_FILE", help="Who you are; or TREMULA_TOKEN itself."
+        "--token-file",
+        envvar="TREMULA_TOKEN_FILE",
+        help="File that contains an access token. Alternatively, set TREMULA_TOKEN.",
     ),
 ]
 TimeoutSeconds = Annotated[
     float,
-    seconds_option("--timeout", envvar="TREMULA_TIMEOUT", show_default="10s", help="Patience."),
+    seconds_option(
+        "--timeout", envvar="TREMULA_TIMEOUT", show_default="10s", help="Timeout for each request."
+    ),
 ]
-Wide = Annotated[bool, typer.Option("--wide", help="All columns, however long the lines get.")]
-AsJson = Annotated[bool, typer.Option("--json", help="JSON for programs.")]
+Wide = Annotated[
+    bool, typer.Option("--wide", help="Show all columns, even if they do not fit the terminal.")
+]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 BreakGlass = Annotated[
     str | None,
     typer.Option(
-        "--break-glass", metavar="REASON", help="Ask no veto rule; the log keeps who, and why."
+        "--break-glass",
+        metavar="REASON",
+        help="Bypass veto rules. Your name and this reason are logged.",
     ),
 ]
 
 
 class Cli:
-    """One run of a command."""
+    """The output and connection settings of one command invocation."""
 
     def __init__(
         self,
@@ -89,7 +102,7 @@ class Cli:
 
     @property
     def endpoints(self) -> list[Endpoint]:
-        """Where the cluster is; a failure if nobody said so."""
+        """The node addresses. Raises Failure if there are none."""
         if not self._endpoints:
             raise Failure(
                 "no cluster to talk to",
@@ -102,7 +115,7 @@ class Cli:
     def client(
         self, endpoints: Sequence[Endpoint] | None = None, *, timeout_s: float | None = None
     ) -> AbstractAsyncContextManager[Client]:
-        """A client of the cluster, or of some of its nodes."""
+        """Open a client for the cluster, or for the given nodes."""
         timeout_ms = int((timeout_s or self.timeout_s) * 1000)
         options = ClientOptions(timeout_ms=timeout_ms, token=self.token)
         return open_client(endpoints or self.endpoints, tls=self.tls, options=options)
@@ -111,7 +124,7 @@ class Cli:
     async def writer(
         self, break_glass: str | None, *, timeout_s: float | None = None
     ) -> AsyncIterator[Client]:
-        """A client that asks no veto rule if somebody gives a reason for that."""
+        """Open a client that bypasses veto rules if `break_glass` gives a reason."""
         async with self.client(timeout_s=timeout_s) as client:
             yield client if break_glass is None else client.breaking_glass(break_glass)
 
@@ -136,7 +149,7 @@ def online(app: typer.Typer, name: str) -> Callable[[Callable[..., Awaitable[Non
 
 
 def finish(out: Output, run: Callable[[], None]) -> None:
-    """Run a command and leave with the exit code that its outcome means."""
+    """Run a command, and convert known errors to a message and an exit code."""
     try:
         run()
     except BaseException as error:
@@ -147,9 +160,9 @@ def finish(out: Output, run: Callable[[], None]) -> None:
             raise typer.Exit(130) from None
         failure = failure_of(cause)
         if isinstance(cause, OSError) and cause.errno in (errno.EPIPE, *FULL):
-            # What is left of our output goes nowhere; Python must not complain of that at exit.
+            # Discard buffered output, so that Python does not report an error at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-            if cause.errno == errno.EPIPE:  # whoever read it has had enough (`| head`)
+            if cause.errno == errno.EPIPE:  # the reader closed the pipe (`| head`)
                 raise typer.Exit(Exit.OK) from None
         if failure is None:
             raise
@@ -159,8 +172,8 @@ def finish(out: Output, run: Callable[[], None]) -> None:
 
 def _run(out: Output, common: dict[str, Any], function: Callable[[Cli], Awaitable[None]]) -> None:
     cli = _connect_options(out, **common)
-    # Ctrl-C ends the command itself: in a task of the client, where it could also strike, it would
-    # take the connection that is needed for leaving in good order.
+    # Deliver Ctrl-C to the main task. In one of the client's tasks it would close the connection
+    # that a graceful exit needs.
     trio.run(partial(function, cli), restrict_keyboard_interrupt_to_checkpoints=True)
 
 
@@ -200,8 +213,8 @@ def _connect_options(
 
 
 def read_token(path: Path) -> str:
-    """The token that a file holds, as people save it: with a byte-order mark, a newline, or in
-    the encoding of PowerShell."""
+    """Read a token from a file, tolerating a byte-order mark, a newline and PowerShell's
+    encoding."""
     try:
         text = decode_secret(path.read_bytes()).strip()
     except (OSError, NotText) as error:
@@ -213,11 +226,11 @@ def read_token(path: Path) -> str:
 
 
 def only(error: BaseException) -> BaseException:
-    """The one error inside nested groups: nurseries wrap what a command meant to say plainly."""
+    """Unwrap the relevant error from the exception groups that nurseries raise."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     if isinstance(error, BaseExceptionGroup):
-        # A cancelled sibling may add noise; what the user must know is the most certain error.
+        # A cancelled sibling may add unrelated errors, so prefer a known one.
         for each in error.exceptions:
             if failure_of(only(each)):
                 return only(each)

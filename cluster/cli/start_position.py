@@ -1,4 +1,4 @@
-"""Where a reader of the log begins, as people write it on the command line."""
+"""Parse the log position at which a reader starts."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ import typer
 
 from cluster.cli.times import parse_time
 
-START_HELP: Final = '"latest", "earliest", a revision, a time (2026-01-31T12:00) or an age (10m).'
+START_HELP: Final = (
+    'Log position: "latest", "earliest", a revision, a time (2026-01-31T12:00) or an age (10m).'
+)
 
 
 def parse_start(text: str, now_ms: int | None = None) -> int | str | list[object]:
-    """A word, a revision, or `["time", wall_ms]`, as `subscribe` takes it. A time without a zone is
-    the local one."""
+    """Return a keyword, a revision or `["time", wall_ms]`. A time without a zone is local."""
     if text in ("latest", "earliest"):
         return text
     if text.isascii() and text.isdigit() and int(text) >= 1:

@@ -1,7 +1,7 @@
-"""Tables on a terminal: whole values in the columns that fit, the most important ones first.
+"""Lay out tables for a terminal.
 
-A value is never broken over lines, so that it can be copied. A long one moves the rest of its own
-row aside; a text of which a part is enough (`briefs`) is cut to the room that there is.
+Values never wrap, so that they can be copied. A long value shifts the rest of its own row. Columns
+listed in `briefs` are truncated to the available width.
 """
 
 from __future__ import annotations
@@ -10,29 +10,29 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 GAP: Final = "  "
-ALIGNED_MAX: Final = 40  # a longer value would push the next column of all rows away
-BRIEF_MIN: Final = 20  # with less room than this a text says nothing
+ALIGNED_MAX: Final = 40  # a longer value would widen the column for all rows
+BRIEF_MIN: Final = 20  # text truncated to less than this is useless
 
-Rows = Sequence[Sequence[str]]  # the titles first
+Rows = Sequence[Sequence[str]]  # the header row comes first
 
 
-def columns_that_fit(rows: Rows, briefs: Collection[int], room: int) -> int:
-    """How many columns have room beside each other, at least one."""
+def columns_that_fit(rows: Rows, briefs: Collection[int], terminal_width: int) -> int:
+    """Return how many columns fit side by side, at least one."""
     taken = 0
     for number, width in enumerate(_widths(rows, briefs)):
         taken += min(width, BRIEF_MIN) if number in briefs else width
-        if taken > room and number:
+        if taken > terminal_width and number:
             return number
         taken += len(GAP)
     return len(rows[0])
 
 
-def aligned(rows: Rows, briefs: Collection[int], room: int) -> list[str]:
-    """A line for each row, its columns below those of the others; numbers end below each other."""
+def aligned(rows: Rows, briefs: Collection[int], terminal_width: int) -> list[str]:
+    """Return one line per row, with aligned columns and right-aligned numbers."""
     widths = _widths(rows, briefs)
     for number in briefs:
         others = sum(widths) - widths[number] + len(GAP) * (len(widths) - 1)
-        widths[number] = min(widths[number], max(BRIEF_MIN, room - others))
+        widths[number] = min(widths[number], max(BRIEF_MIN, terminal_width - others))
     numeric = [
         all(text.replace(".", "").isdigit() or text == "-" for text in texts) and {*texts} != {"-"}
         for _, *texts in zip(*rows, strict=True)
@@ -50,10 +50,10 @@ def aligned(rows: Rows, briefs: Collection[int], room: int) -> list[str]:
 
 
 def width_of(text: str) -> int:
-    """The columns of a terminal that a text takes: Chinese characters take two."""
+    """Return the width of a string in terminal cells. Wide characters take two."""
     if text.isascii():
         return len(text)
-    from rich.cells import cell_len  # imported for those who need it
+    from rich.cells import cell_len  # slow to import, and rarely needed
 
     return cell_len(text)
 

@@ -1,4 +1,4 @@
-"""Times as people write and read them: those of this machine's zone."""
+"""Parse and format times in the local time zone."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from pubsub.durations import parse_duration
 
 
 def parse_time(text: str, now_ms: int | None = None, *, is_end: bool = False) -> int | None:
-    """Milliseconds since 1970 of a time, a day or an age; None if it is none of them. A day that
-    ends a range belongs to it as a whole (`is_end`)."""
+    """Parse a time, date or age to milliseconds since the epoch, or return None.
+
+    With `is_end`, a date means the end of that day.
+    """
     try:
         now_ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
         return max(0, now_ms - parse_duration(text))
@@ -23,7 +25,7 @@ def parse_time(text: str, now_ms: int | None = None, *, is_end: bool = False) ->
 
 
 def show_time(wall_ms: int) -> str:
-    """A time to the millisecond, with its day when that is not today."""
+    """Format a time with milliseconds, and with its date unless that is today."""
     moment = datetime.fromtimestamp(wall_ms / 1000)
     if moment.date() == date.today():
         return moment.time().isoformat("milliseconds")
@@ -33,7 +35,7 @@ def show_time(wall_ms: int) -> str:
 def _end_of_day(text: str) -> int:
     try:
         day = date.fromisoformat(text)
-    except ValueError:  # it has a time
+    except ValueError:  # it includes a time of day
         return _wall_ms(datetime.fromisoformat(text))
     return _wall_ms(datetime.combine(day + timedelta(days=1), datetime.min.time())) - 1
 

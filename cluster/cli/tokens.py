@@ -1,7 +1,7 @@
-"""`cluster token ...` and `cluster role ...`: who may do what.
+"""`cluster token ...` and `cluster role ...`: manage access.
 
-A secret stands alone on standard output, so that `TOKEN=$(cluster token create ci ...)` has it and
-nothing else.
+A secret is the only thing printed to standard output, so that `TOKEN=$(cluster token create ci
+...)` works.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ COLUMNS = ("name", "state", "expires", "may", "kind", "creator", "created")
 
 
 def _grant(text: str) -> str:
-    """As it is, or what is wrong with it before anybody is asked."""
+    """Validate a grant locally."""
     try:
         return str(parse(text))
     except Malformed as problem:
@@ -37,26 +37,36 @@ def _expiry(text: str) -> str:
     return text
 
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="As `token list` shows it.")]
-RoleArgument = Annotated[str, typer.Argument(metavar="NAME", help="As `role list` shows it.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Token name.")]
+RoleArgument = Annotated[str, typer.Argument(metavar="NAME", help="Role name.")]
 Grants = Annotated[
     list[str] | None,
     typer.Option(
-        "--grant", parser=_grant, metavar="ACTION:SCOPE", help="Like keys.read:app/; repeatable."
+        "--grant",
+        parser=_grant,
+        metavar="ACTION:SCOPE",
+        help="A grant, such as keys.read:app/. Repeatable.",
     ),
 ]
 Roles = Annotated[
-    list[str] | None, typer.Option("--role", metavar="ROLE", help="Like reader; repeatable.")
+    list[str] | None,
+    typer.Option("--role", metavar="ROLE", help="A role, such as reader. Repeatable."),
 ]
 Expires = Annotated[
     str | None,
-    typer.Option("--expires", parser=_expiry, metavar="DURATION", help=f"Like 7d, or {NEVER}."),
+    typer.Option(
+        "--expires",
+        parser=_expiry,
+        metavar="DURATION",
+        help=f"Lifetime from now, such as 7d, or {NEVER}.",
+    ),
 ]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    token = typer.Typer(no_args_is_help=True, help="Tokens, and what certificates may do.")
+    token = typer.Typer(
+        no_args_is_help=True, help="Manage access tokens and certificate permissions."
+    )
     online(token, "create")(_create)
     online(token, "list")(_list)
     online(token, "show")(_show)
@@ -64,7 +74,7 @@ def register(app: typer.Typer) -> None:
     online(token, "rotate")(_rotate)
     online(token, "revoke")(_revoke)
     app.add_typer(token, name="token")
-    role = typer.Typer(no_args_is_help=True, help="Roles: grants under one name.")
+    role = typer.Typer(no_args_is_help=True, help="Manage roles, which are named sets of grants.")
     online(role, "set")(_set_role)
     online(role, "list")(_list_roles)
     online(role, "remove")(_remove_role)
@@ -73,22 +83,29 @@ def register(app: typer.Typer) -> None:
 
 async def _create(
     cli: Cli,
-    name: Annotated[str, typer.Argument(help="Who or what it is for.")],
+    name: Annotated[str, typer.Argument(help="Token name, such as that of the user or service.")],
     grant: Grants = None,
     role: Roles = None,
     expires: Expires = None,
     for_certificate: Annotated[
-        bool, typer.Option("--for-certificate", help="No token: the certificate NAME may do this.")
+        bool,
+        typer.Option(
+            "--for-certificate",
+            help="Grant the permissions to the certificate NAME instead of creating a token.",
+        ),
     ] = False,
 ) -> None:
-    """Create a token and print it, once. It expires after 90 days unless --expires says more."""
+    """Create a token and print it. It cannot be shown again.
+
+    The token expires after 90 days unless --expires is given.
+    """
     if not grant and not role:
         raise typer.BadParameter("give --grant ACTION:SCOPE or --role ROLE: it could do nothing")
     async with cli.client() as client:
         created = await client.tokens.create(
             name, grant or [], roles=role or [], expires=expires, is_certificate=for_certificate
         )
-    _tell_secret(cli, created)
+    _print_secret(cli, created)
     if for_certificate:
         cli.out.note(f"the certificate {name} may do this from now on, and nothing else")
     _warn_of_prefixes(cli, grant)
@@ -102,7 +119,7 @@ async def _create(
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
-    """List tokens and certificates with a row, and what they may do."""
+    """List tokens and registered certificates with their permissions."""
     async with cli.client() as client:
         found = await client.tokens.list()
         must_warn = cli.tls is not None and await _are_certificates_admins(client)
@@ -125,7 +142,7 @@ async def _are_certificates_admins(client: Client) -> bool:
 
 
 async def _show(cli: Cli, name: NameArgument) -> None:
-    """Show all that is known of a token; its secret nobody knows."""
+    """Show the details of a token, without its secret."""
     async with cli.client() as client:
         found = await client.tokens.info(name)
     facts = [
@@ -149,7 +166,7 @@ async def _change(
     role: Roles = None,
     expires: Expires = None,
 ) -> None:
-    """Give a token other grants, roles or another end; what is not named stays."""
+    """Change a token's grants, roles or expiry. Omitted options keep their values."""
     if not grant and not role and not expires:
         raise typer.BadParameter("give --grant, --role or --expires")
     async with cli.client() as client:
@@ -162,21 +179,22 @@ async def _rotate(
     cli: Cli,
     name: NameArgument,
     overlap: Annotated[
-        int | None, duration_option("--overlap", help="The old secret is good so long: 1d.")
+        int | None,
+        duration_option("--overlap", help="How long the old secret stays valid. Default: 1d."),
     ] = None,
     expires: Expires = None,
 ) -> None:
-    """Give a token a new secret and print it, once. What it may do stays."""
+    """Generate a new secret for a token and print it once. Its permissions are unchanged."""
     async with cli.client() as client:
         text = None if overlap is None else f"{overlap}ms"
         rotated = await client.tokens.rotate(name, overlap=text, expires=expires)
-    _tell_secret(cli, rotated)
+    _print_secret(cli, rotated)
     until = _day(rotated["old_secret_until_ms"])
     cli.out.note(f"the secret before is {f'good until {until}' if until else 'over'}")
 
 
 async def _revoke(cli: Cli, name: NameArgument) -> None:
-    """Take all rights away from a token or a certificate; what it is connected to ends."""
+    """Revoke a token or certificate permanently, and close its connections."""
     async with cli.client() as client:
         is_new = await client.tokens.revoke(name)
     cli.out.say(f"{'revoked' if is_new else 'was revoked already'}: {name}", {"revoked": name})
@@ -184,10 +202,12 @@ async def _revoke(cli: Cli, name: NameArgument) -> None:
 
 async def _set_role(
     cli: Cli,
-    name: Annotated[str, typer.Argument(help="Setting it again changes it, for all who have it.")],
+    name: Annotated[
+        str, typer.Argument(help="Role name. Changes apply to everyone who has the role.")
+    ],
     grant: Grants = None,
 ) -> None:
-    """Define a role, for `cluster token create --role`."""
+    """Create or update a role, for use with `cluster token create --role`."""
     if not grant:
         raise typer.BadParameter("give --grant ACTION:SCOPE, once or more")
     async with cli.client() as client:
@@ -197,7 +217,7 @@ async def _set_role(
 
 
 async def _list_roles(cli: Cli) -> None:
-    """List roles; the first ones every cluster has."""
+    """List roles, starting with the built-in ones."""
     async with cli.client() as client:
         found = await client.tokens.roles()
     rows = [(role["name"], role["built_in"], Brief(", ".join(role["grants"]))) for role in found]
@@ -205,25 +225,25 @@ async def _list_roles(cli: Cli) -> None:
 
 
 async def _remove_role(cli: Cli, name: RoleArgument) -> None:
-    """Remove a role that nobody has."""
+    """Delete a role that is not in use."""
     async with cli.client() as client:
         await client.tokens.remove_role(name)
     cli.out.say(f"removed: {name}", {"removed": name})
 
 
-def _tell_secret(cli: Cli, told: dict[str, Any]) -> None:
-    """The token, and beside it what to do with it."""
-    if told["token"] is None:
-        cli.out.show(told, lambda: None)
+def _print_secret(cli: Cli, created: dict[str, Any]) -> None:
+    """Print a new token, and a reminder to save it."""
+    if created["token"] is None:
+        cli.out.show(created, lambda: None)
         return
-    cli.out.show(told, lambda: cli.out.line(told["token"]))
-    until = _day(told["expires_ms"])
+    cli.out.show(created, lambda: cli.out.line(created["token"]))
+    until = _day(created["expires_ms"])
     ends = "does not expire" if until is None else f"expires on {until}"
     cli.out.note(f"keep it now, nobody can show it again; it {ends}")
 
 
 def _warn_of_prefixes(cli: Cli, grants: list[str] | None) -> None:
-    """`keys.read:app` also means `apple`, which few people want."""
+    """Warn that `keys.read:app` also matches `apple`, which is rarely intended."""
     for grant in map(parse, grants or []):
         scope = grant.scope
         if grant.action.startswith("keys.") and scope and scope[-1].isalnum():
@@ -238,7 +258,7 @@ def _row(found: dict[str, Any]) -> list[object]:
     return [
         found["name"],
         found["state"],
-        _left(found),
+        _format_expiry(found),
         Brief(", ".join((*found["roles"], *found["grants"])), 40),
         found["kind"],
         found["creator"],
@@ -246,14 +266,14 @@ def _row(found: dict[str, Any]) -> list[object]:
     ]
 
 
-def _left(found: dict[str, Any]) -> str | None:
+def _format_expiry(found: dict[str, Any]) -> str | None:
     if found["expires_ms"] is None:
         return NEVER
     return _day(found["expires_ms"])
 
 
 def _day(wall_ms: int | None) -> str | None:
-    """To the minute: nobody counts seconds here."""
+    """Format a time to the minute."""
     if wall_ms is None:
         return None
     return datetime.fromtimestamp(wall_ms / 1000).strftime("%Y-%m-%d %H:%M")

@@ -1,11 +1,11 @@
-"""`cluster sub | topic`: events as they arrive, and the topics that were published to."""
+"""`cluster sub | topic`: subscribe to events and list topics."""
 
 from typing import Annotated
 
 import typer
 
 from cluster.cli.events import show_event
-from cluster.cli.patterns import check_pattern, note_silent, note_unpublished
+from cluster.cli.patterns import check_pattern, warn_if_unmatched, warn_if_unpublished
 from cluster.cli.session import Cli, online
 from cluster.cli.start_position import START_HELP, parse_start
 from pubsub.topics import Pattern, validate_pattern
@@ -14,28 +14,31 @@ LISTED_DEFAULT = 1_000
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
     online(app, "sub")(_sub)
-    topic = typer.Typer(no_args_is_help=True, help="The topics that were published to.")
+    topic = typer.Typer(no_args_is_help=True, help="List topics.")
     online(topic, "list")(_list_topics)
     app.add_typer(topic, name="topic")
 
 
 async def _sub(
     cli: Cli,
-    pattern: Annotated[str, typer.Argument(help='"*" is one segment, ">" one or more.')] = ">",
+    pattern: Annotated[
+        str, typer.Argument(help='Topic pattern: "*" matches one segment, ">" one or more.')
+    ] = ">",
     start: Annotated[str, typer.Option("--from", help=START_HELP)] = "latest",
-    count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after so many.")] = None,
+    count: Annotated[
+        int | None, typer.Option("--count", min=1, help="Exit after this many events.")
+    ] = None,
 ) -> None:
-    """Follow the events that match, each exactly once, until Ctrl-C."""
+    """Print matching events as they arrive, until Ctrl-C."""
     known = check_pattern(pattern)
     first = parse_start(start)
     seen = 0
     async with cli.client() as client:
         cluster_id = (await client.request("status"))["cluster_id"]
         async with client.subscribe(pattern, first) as events:
-            await note_silent(cli.out, client, known)
-            await note_unpublished(cli.out, client, known)
+            await warn_if_unmatched(cli.out, client, known)
+            await warn_if_unpublished(cli.out, client, known)
             async for event in events:
                 show_event(cli.out, event, cluster_id)
                 seen += 1
@@ -45,10 +48,12 @@ async def _sub(
 
 async def _list_topics(
     cli: Cli,
-    pattern: Annotated[str, typer.Argument(help="Only those that match.")] = ">",
-    limit: Annotated[int, typer.Option("--limit", min=1, help="At most so many.")] = LISTED_DEFAULT,
+    pattern: Annotated[str, typer.Argument(help="List only topics that match this pattern.")] = ">",
+    limit: Annotated[
+        int, typer.Option("--limit", min=1, help="Maximum number of results.")
+    ] = LISTED_DEFAULT,
 ) -> None:
-    """List the topics of users, with the revision of the newest event of each."""
+    """List user topics with the revision of their newest event."""
     if problem := validate_pattern(pattern):
         raise typer.BadParameter(problem)
     matches = Pattern(pattern).matches

@@ -1,4 +1,4 @@
-"""`cluster kv import | export`: many keys from a file and to one."""
+"""`cluster kv import | export`: copy keys from and to files."""
 
 import json
 import time
@@ -14,7 +14,7 @@ import typer
 
 from cluster.cli.bulk import write_all
 from cluster.cli.files import written
-from cluster.cli.importing import Encoding, Import, Restart, Way
+from cluster.cli.importing import Encoding, Import, ImportContext, Restart
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import count_of
 from cluster.cli.session import BreakGlass, Cli, online
@@ -39,7 +39,7 @@ def register(group: typer.Typer) -> None:
 async def entries(
     client: Client, prefix: str, *, keys_only: bool = False, level: str = LINEARIZABLE
 ) -> AsyncGenerator[Entry, None]:
-    """All keys that begin with `prefix`, page by page."""
+    """Yield all keys with a prefix, page by page."""
     start, end = prefix_range(prefix)
     after: str | None = None
     while True:
@@ -52,7 +52,7 @@ async def entries(
 
 
 class ClientTarget:
-    """A cluster as the importer sees it."""
+    """The importer's interface to the cluster."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -63,7 +63,7 @@ class ClientTarget:
         await write_all(self._client, operations)
 
     async def read(self, keys: Sequence[str]) -> list[Entry | None]:
-        """What is there now, asked for all at once."""
+        """Read the current entries concurrently."""
         found: list[Entry | None] = [None] * len(keys)
 
         async def read_one(index: int) -> None:
@@ -77,51 +77,61 @@ class ClientTarget:
 
 async def _import(
     cli: Cli,
-    file: Annotated[Path, typer.Argument(help="JSON or a table (CSV); - reads from input.")],
+    file: Annotated[Path, typer.Argument(help="A JSON or CSV file, or - to read standard input.")],
     file_format: Annotated[
         str | None,
-        typer.Option("--format", help="ndjson or csv; default: the file's name, or what it says."),
+        typer.Option(
+            "--format", help="ndjson or csv. Default: detect it from the file name or content."
+        ),
     ] = None,
-    key_column: Annotated[str, typer.Option("--key-column", help="CSV: the key.")] = "key",
+    key_column: Annotated[
+        str, typer.Option("--key-column", help="CSV column that contains the key.")
+    ] = "key",
     value_column: Annotated[
         str | None,
         typer.Option(
             "--value-column",
-            help=f'CSV: the value, or "{EVERY_COLUMN}": all others. Default: "value", or all.',
+            help=f'CSV column with the value, or "{EVERY_COLUMN}" for all other columns. '
+            'Default: "value" if present, or else all.',
         ),
     ] = None,
     separator: Annotated[
         str | None,
-        typer.Option("--separator", help="CSV: comma, semicolon, tab or any other character."),
+        typer.Option(
+            "--separator", help="CSV separator: comma, semicolon, tab or any other character."
+        ),
     ] = None,
     encoding: Encoding = None,
     batch: Annotated[int, typer.Option("--batch", min=1, max=1000, help="Keys per request.")] = 100,
     in_flight: Annotated[
-        int, typer.Option("--in-flight", min=1, max=64, help="Requests at a time.")
+        int, typer.Option("--in-flight", min=1, max=64, help="Maximum concurrent requests.")
     ] = 8,
     changed_only: Annotated[
-        bool, typer.Option("--changed-only", help="Read first, write only what differs.")
+        bool, typer.Option("--changed-only", help="Write only the keys whose values differ.")
     ] = False,
     restart: Restart = False,
     break_glass: BreakGlass = None,
 ) -> None:
-    """Write the keys of a file: in atomic batches, resumable, each record exactly once."""
+    """Import keys from a JSON or CSV file.
+
+    Records are written in atomic batches, each exactly once. An interrupted import can be resumed.
+    """
     read = _reader(file, file_format, key_column, value_column, separator)
 
-    async def write(way: Way) -> Imported:
+    async def write(context: ImportContext) -> Imported:
         importer = Importer(
-            ClientTarget(way.client),
-            way.progress,
-            save=way.save,
+            ClientTarget(context.client),
+            context.progress,
+            save=context.save,
             wall_ms=lambda: time.time_ns() // 1_000_000,
             records_max=batch,
             in_flight_max=in_flight,
             changed_only=changed_only,
-            notify=way.notify,
+            notify=context.notify,
         )
-        return await importer.run(read(way.text))
+        return await importer.run(read(context.text))
 
-    what = Import(
+    job = Import(
         cli=cli,
         file=file,
         encoding=encoding,
@@ -129,7 +139,7 @@ async def _import(
         break_glass=break_glass,
         compares=changed_only,
     )
-    result = await what.run(write)
+    result = await job.run(write)
     if isinstance(result, int):
         records = count_of(result, "record")
         cli.out.say(
@@ -148,10 +158,16 @@ async def _import(
 
 async def _export(
     cli: Cli,
-    prefix: Annotated[str, typer.Argument(help="Keys that begin with this.")] = "",
-    file: Annotated[Path | None, typer.Option("--file", help="Default: output.")] = None,
+    prefix: Annotated[str, typer.Argument(help="Key prefix. Default: all keys.")] = "",
+    file: Annotated[
+        Path | None,
+        typer.Option("--file", help="Write to this new file instead of standard output."),
+    ] = None,
 ) -> None:
-    """Write keys as NDJSON that `kv import` reads. Pages are consistent, not the whole."""
+    """Export keys as NDJSON for `kv import`.
+
+    Each page is consistent, but the export is not a snapshot.
+    """
     number = 0
     with written(file) as stream:
         async with cli.client() as client, aclosing(entries(client, prefix)) as every:

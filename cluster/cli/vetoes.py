@@ -1,4 +1,4 @@
-"""`cluster veto ...`: rules that may refuse what is written."""
+"""`cluster veto ...`: manage rules that can reject writes."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ Name = Annotated[str, typer.Argument(help="The rule's name.")]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(no_args_is_help=True, help="Rules that may refuse what is written.")
+    group = typer.Typer(no_args_is_help=True, help="Manage veto rules, which can reject writes.")
     online(group, "list")(_list)
     online(group, "show")(_show)
     online(group, "set")(_set)
@@ -32,7 +31,7 @@ def register(app: typer.Typer) -> None:
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
-    """The rules by name, and how often each one objected."""
+    """List veto rules with their violation counts."""
     async with cli.client() as client:
         rules = await client.request("veto.list")
     cli.out.show(
@@ -44,7 +43,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
 
 
 async def _show(cli: Cli, name: Name) -> None:
-    """One rule, and what it objected to last."""
+    """Show a veto rule and its last violation."""
     async with cli.client() as client:
         rules = await client.request("veto.list")
     rule = next((each for each in rules if each["name"] == name), None)
@@ -63,39 +62,58 @@ async def _set(
     cli: Cli,
     name: Name,
     require: Annotated[
-        str | None, typer.Argument(help="The condition that must be true, like 'json.total > 0'.")
+        str | None,
+        typer.Argument(help="Condition that a write must satisfy, such as 'json.total > 0'."),
     ] = None,
     schema: Annotated[
         str | None,
-        typer.Option("--schema", help="In its place, a JSON Schema: as it stands, or @FILE."),
+        typer.Option(
+            "--schema", help="Validate against this JSON Schema instead: inline JSON, or @FILE."
+        ),
     ] = None,
     ask: Annotated[
         str | None,
-        typer.Option("--ask", help="In its place, the topic of requests that a program answers."),
+        typer.Option(
+            "--ask", help="Send a request to this topic instead, and let the reply decide."
+        ),
     ] = None,
     keys: Annotated[
-        str | None, typer.Option("--keys", help="For writes of keys that begin so.")
+        str | None, typer.Option("--keys", help="Apply to keys with this prefix.")
     ] = None,
     topics: Annotated[
-        str | None, typer.Option("--topics", help="For events of the topics that match.")
+        str | None, typer.Option("--topics", help="Apply to topics that match this pattern.")
     ] = None,
-    queues: Annotated[str | None, typer.Option("--queues", help="For jobs of this queue.")] = None,
+    queues: Annotated[
+        str | None, typer.Option("--queues", help="Apply to jobs in this queue.")
+    ] = None,
     operations: Annotated[
         list[str] | None,
-        typer.Option("--operation", help="put, delete, publish, respond, job, member; repeatable."),
+        typer.Option(
+            "--operation",
+            help="Apply to this operation: put, delete, publish, respond, job or member. "
+            "Repeatable.",
+        ),
     ] = None,
-    reason: Annotated[str | None, typer.Option("--reason", help="What the caller is told.")] = None,
+    reason: Annotated[
+        str | None, typer.Option("--reason", help="Error message for a rejected write.")
+    ] = None,
     mode: Annotated[
-        str | None, typer.Option("--mode", help="enforce, warn (done and told) or audit (counted).")
+        str | None,
+        typer.Option(
+            "--mode", help="enforce (reject), warn (allow and report) or audit (only count)."
+        ),
     ] = None,
     on_failure: Annotated[
-        str | None, typer.Option("--on-failure", help="refuse, or allow what it cannot judge.")
+        str | None,
+        typer.Option(
+            "--on-failure", help="What to do if the rule cannot be evaluated: refuse or allow."
+        ),
     ] = None,
     priority: Annotated[
-        int | None, typer.Option("--priority", help="The lowest is asked first; default: 100.")
+        int | None, typer.Option("--priority", help="Evaluation order, lowest first. Default: 100.")
     ] = None,
 ) -> None:
-    """Make a rule, or change it; on every node from now on."""
+    """Create or update a veto rule on every node."""
     table = {
         "name": name, "require": require, "schema": _schema(schema), "ask": ask,
         "keys": keys, "topics": topics, "queues": queues, "operations": operations or None,
@@ -110,19 +128,22 @@ async def _set(
 
 
 async def _remove(cli: Cli, name: Name) -> None:
-    """Remove a rule that was set by a command; one of a file is removed there."""
+    """Delete a rule created by `veto set`.
+
+    To delete a rule of a configuration file, edit the file.
+    """
     async with cli.client() as client:
         await client.request("veto.remove", [name])
     cli.out.say(f"removed: {name}", {"name": name})
 
 
 async def _enable(cli: Cli, name: Name) -> None:
-    """Ask a disabled rule again."""
+    """Enable a disabled rule."""
     await _switch(cli, name, "enable")
 
 
 async def _disable(cli: Cli, name: Name) -> None:
-    """Ask a rule no more, also one of a file, until somebody enables it."""
+    """Disable a rule, even one defined in a configuration file."""
     await _switch(cli, name, "disable")
 
 
@@ -136,7 +157,7 @@ async def _switch(cli: Cli, name: str, what: str) -> None:
 
 
 def _schema(given: str | None) -> object:
-    """What an option or a file has."""
+    """Parse --schema: inline JSON, or @FILE."""
     if given is None:
         return None
     try:

@@ -1,4 +1,4 @@
-"""`--wait-for HANDLER`: a write that is not over until handlers are done with its event."""
+"""`--wait-for HANDLER`: wait until handlers have processed the event of a write."""
 
 from __future__ import annotations
 
@@ -16,12 +16,16 @@ ENABLED = "enabled"
 
 WaitFor = Annotated[
     list[str] | None,
-    typer.Option("--wait-for", metavar="HANDLER", help="Until it is done with it; repeatable."),
+    typer.Option(
+        "--wait-for",
+        metavar="HANDLER",
+        help="Wait until this handler has processed the event. Repeatable.",
+    ),
 ]
 
 
 async def check_handlers(client: Client, handlers: Sequence[str] | None) -> None:
-    """Refuse a name that no handler has before anything is written."""
+    """Reject unknown handler names before anything is written."""
     for name in handlers or ():
         await client.hooks.info(name)
 
@@ -33,7 +37,10 @@ async def finish_write(
     value: dict[str, Any],
     handlers: Sequence[str] | None,
 ) -> None:
-    """Print what was written, and how each handler dealt with it; a Failure if one did not."""
+    """Wait for the handlers and print the result.
+
+    Raise Failure if one did not process the event.
+    """
     if not handlers:
         cli.out.say(sentence, value)
         return

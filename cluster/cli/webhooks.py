@@ -1,7 +1,7 @@
-"""`cluster webhook ...`: receivers outside that are told of events.
+"""`cluster webhook ...`: manage outgoing webhooks.
 
-A secret stands alone on standard output, so that `cluster webhook create ... > receiver.secret` has
-it and nothing else.
+A secret is the only thing printed to standard output, so that `cluster webhook create ... >
+receiver.secret` works.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
-from cluster.cli.patterns import check_pattern, note_silent
+from cluster.cli.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, Wide, online
 from cluster.cli.start_position import START_HELP, parse_start
@@ -27,28 +27,28 @@ from pubsub.encoding import NotText, decode_secret
 COLUMNS: Final = ("webhook", "events", "state", "last", "dead_letters", "url", "note")
 DELIVERIES: Final = ("event", "attempt", "status", "ms", "sent", "error", "number", "url", "head")
 Webhook = Annotated[
-    str, typer.Argument(metavar="WEBHOOK", help="ep_..., as `webhook list` shows it.")
+    str, typer.Argument(metavar="WEBHOOK", help="Webhook ID (ep_...), as shown by `webhook list`.")
 ]
-Url = Annotated[str | None, typer.Option("--url", help="Another receiver.")]
+Url = Annotated[str | None, typer.Option("--url", help="New URL of the receiver.")]
 Settings = Annotated[
     list[str] | None,
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Any key of a webhook in a file: timeout=5s, headers.X-Team=a, token=@FILE.",
+        help="Set an option, such as timeout=5s, headers.X-Team=a or token=@FILE. Repeatable.",
     ),
 ]
 Verify = Annotated[
     bool | None,
     typer.Option(
-        "--verify/--no-verify", help="Send nothing before the receiver has shown its secret."
+        "--verify/--no-verify",
+        help="Send no events until the receiver proves that it has the secret.",
     ),
 ]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands."""
-    group = typer.Typer(no_args_is_help=True, help="Receivers outside that are told of events.")
+    group = typer.Typer(no_args_is_help=True, help="Manage outgoing webhooks.")
     for name, function in _COMMANDS.items():
         online(group, name)(function)
     app.add_typer(group, name="webhook")
@@ -56,32 +56,40 @@ def register(app: typer.Typer) -> None:
 
 async def _create(
     cli: Cli,
-    url: Annotated[str, typer.Argument(help="Where requests go.")],
-    events: Annotated[str, typer.Option("--events", metavar="PATTERN", help="Like 'orders.>'.")],
-    name: Annotated[str | None, typer.Option("--name", help="shop for ep_shop.")] = None,
+    url: Annotated[str, typer.Argument(help="URL of the receiver.")],
+    events: Annotated[
+        str, typer.Option("--events", metavar="PATTERN", help="Topic pattern, such as 'orders.>'.")
+    ],
+    name: Annotated[
+        str | None, typer.Option("--name", help="Name for the ID: shop becomes ep_shop.")
+    ] = None,
     settings: Settings = None,
     signature: Annotated[
-        str | None, typer.Option("--signature", help="v1, or v2a with a key pair.")
+        str | None,
+        typer.Option("--signature", help="Signature scheme: v1 (shared secret) or v2a (key pair)."),
     ] = None,
     secret_from: Annotated[
-        Path | None, typer.Option("--secret-from", help="A file with a secret that you have.")
+        Path | None,
+        typer.Option(
+            "--secret-from", help="Read the secret from this file instead of generating one."
+        ),
     ] = None,
     verify: Verify = None,
 ) -> None:
-    """Send events to a receiver from now on, and print the secret that it verifies with, once."""
+    """Create a webhook and print its signing secret. The secret cannot be shown again."""
     pattern, given = check_pattern(events), _settings(settings)
     secret = None if secret_from is None else _content(secret_from)
     async with cli.client() as client:
-        made = await client.webhooks.create(
+        created = await client.webhooks.create(
             url, events, given, name=name, secret=secret, signature=signature, verify=verify
         )
-        _tell_secret(cli, made)
-        _note_problem(cli, made)
-        await note_silent(cli.out, client, pattern)
+        _print_secret(cli, created)
+        _note_problem(cli, created)
+        await warn_if_unmatched(cli.out, client, pattern)
 
 
 async def _list(cli: Cli, wide: Wide = False) -> None:
-    """List the webhooks of the cluster; those of files are in `cluster hook list`."""
+    """List webhooks. Those defined in configuration files are shown by `cluster hook list`."""
     async with cli.client() as client:
         found = await client.webhooks.list()
     rows = [_row(each, wide) for each in found]
@@ -91,7 +99,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
 
 
 async def _show(cli: Cli, webhook: Webhook) -> None:
-    """Show all that is known of a webhook; its secrets nobody can show."""
+    """Show the details of a webhook, without its secrets."""
     async with cli.client() as client:
         found = await client.webhooks.info(webhook)
     settings = {k: v for k, v in found["definition"].items() if k not in ("url", "pattern")}
@@ -116,12 +124,12 @@ async def _update(
     webhook: Webhook,
     url: Url = None,
     events: Annotated[
-        str | None, typer.Option("--events", metavar="PATTERN", help="Other events.")
+        str | None, typer.Option("--events", metavar="PATTERN", help="New topic pattern.")
     ] = None,
     settings: Settings = None,
     verify: Verify = None,
 ) -> None:
-    """Change what is named; `--set KEY=` gives a key its default."""
+    """Change a webhook's settings. `--set KEY=` resets a setting to its default."""
     if events is not None:
         check_pattern(events)
     async with cli.client() as client:
@@ -133,7 +141,7 @@ async def _update(
 
 
 async def _delete(cli: Cli, webhook: Webhook) -> None:
-    """Forget a webhook with its secrets, its dead letters and its history."""
+    """Delete a webhook with its secrets, dead letters and delivery history."""
     async with cli.client() as client:
         await client.webhooks.delete(webhook)
     cli.out.say(f"deleted: {webhook}", {"deleted": webhook})
@@ -142,11 +150,18 @@ async def _delete(cli: Cli, webhook: Webhook) -> None:
 async def _test(
     cli: Cli,
     webhook: Webhook,
-    topic: Annotated[str | None, typer.Option("--topic", help="Default: one that fits.")] = None,
-    payload: Annotated[str | None, typer.Option("--payload", help="JSON, or a text.")] = None,
-    key: Annotated[str | None, typer.Option("--key", help="Of the event.")] = None,
+    topic: Annotated[
+        str | None,
+        typer.Option(
+            "--topic", help="Topic of the test event. Default: one that matches the webhook."
+        ),
+    ] = None,
+    payload: Annotated[
+        str | None, typer.Option("--payload", help="Payload of the test event, as JSON or text.")
+    ] = None,
+    key: Annotated[str | None, typer.Option("--key", help="Key of the test event.")] = None,
 ) -> None:
-    """Send one event that is in no log, and show the request, the answer and the time it took."""
+    """Send a test event, and show the request, the response and the duration."""
     event = {"topic": topic, "key": key, "payload": None if payload is None else _json(payload)}
     given = {name: value for name, value in event.items() if value is not None}
     async with cli.client() as client:
@@ -170,15 +185,20 @@ async def _deliveries(
     cli: Cli,
     webhook: Webhook,
     before: Annotated[
-        int | None, typer.Option("--before", min=1, help="Those before this number.")
+        int | None, typer.Option("--before", min=1, help="List only deliveries before this number.")
     ] = None,
-    limit: Annotated[int, typer.Option("--limit", min=1, max=100, help="So many.")] = 20,
+    limit: Annotated[
+        int, typer.Option("--limit", min=1, max=100, help="Maximum number of results.")
+    ] = 20,
     answer: Annotated[
-        int | None, typer.Option("--answer", metavar="NUMBER", help="What was said to this one.")
+        int | None,
+        typer.Option(
+            "--answer", metavar="NUMBER", help="Print the response body of this delivery."
+        ),
     ] = None,
     wide: Wide = False,
 ) -> None:
-    """List the last attempts of a webhook, the newest first."""
+    """List a webhook's recent delivery attempts, newest first."""
     async with cli.client() as client:
         if answer is not None:
             cli.out.raw(await client.webhooks.answer(webhook, answer))
@@ -193,7 +213,7 @@ async def _deliveries(
 async def _resend(
     cli: Cli,
     webhook: Webhook,
-    revision: Annotated[int, typer.Argument(min=1, metavar="EVENT", help="Its revision.")],
+    revision: Annotated[int, typer.Argument(min=1, metavar="EVENT", help="Revision of the event.")],
 ) -> None:
     """Send one event again."""
     async with cli.client() as client:
@@ -204,16 +224,16 @@ async def _resend(
 async def _recover(
     cli: Cli,
     webhook: Webhook,
-    since: Annotated[str, typer.Option("--since", help="A time, or an age like 2h.")],
+    since: Annotated[str, typer.Option("--since", help="A time, or an age such as 2h.")],
 ) -> None:
-    """Send everything again that was given up since a time."""
+    """Resend all events that were dead-lettered since a given time."""
     since_ms = parse_time(since)
     if since_ms is None:
         raise typer.BadParameter(f"--since: a time or an age like 2h is needed, got {since!r}")
     async with cli.client() as client:
         recovered = await client.webhooks.recover(webhook, since_ms)
-    told = {"webhook": webhook, "recovered": recovered}
-    cli.out.say(f"{recovered} events come again", told)
+    fields = {"webhook": webhook, "recovered": recovered}
+    cli.out.say(f"{recovered} events come again", fields)
 
 
 async def _rotate(
@@ -221,27 +241,35 @@ async def _rotate(
     webhook: Webhook,
     overlap: Annotated[
         int | None,
-        duration_option("--overlap", help="So long the old secret signs as well; default: 1d."),
+        duration_option(
+            "--overlap", help="How long requests are also signed with the old secret. Default: 1d."
+        ),
     ] = None,
     secret_from: Annotated[
-        Path | None, typer.Option("--secret-from", help="A file with a secret that you have.")
+        Path | None,
+        typer.Option(
+            "--secret-from", help="Read the secret from this file instead of generating one."
+        ),
     ] = None,
 ) -> None:
-    """Give a webhook a new secret and print it, once."""
+    """Generate a new signing secret and print it once."""
     secret = None if secret_from is None else _content(secret_from)
     async with cli.client() as client:
-        made = await client.webhooks.rotate(webhook, overlap_ms=overlap, secret=secret)
-    _tell_secret(cli, made)
+        created = await client.webhooks.rotate(webhook, overlap_ms=overlap, secret=secret)
+    _print_secret(cli, created)
 
 
 async def _enable(
     cli: Cli,
     webhook: Webhook,
     start: Annotated[
-        str | None, typer.Option("--from", help=f"Default: where it stands. {START_HELP}")
+        str | None,
+        typer.Option(
+            "--from", help=f"Resume at this position instead of the current one. {START_HELP}"
+        ),
     ] = None,
 ) -> None:
-    """Let a webhook go on where it stopped; one that waits for its receiver asks it again."""
+    """Resume delivery where it stopped. An unverified receiver is verified again."""
     place = None if start is None else parse_start(start)
     async with cli.client() as client:
         found = await client.webhooks.enable(webhook, place)
@@ -251,13 +279,15 @@ async def _enable(
 async def _disable(
     cli: Cli,
     webhook: Webhook,
-    reason: Annotated[str | None, typer.Option("--reason", help="Is shown wherever it is.")] = None,
+    reason: Annotated[
+        str | None, typer.Option("--reason", help="A reason to show in status output.")
+    ] = None,
 ) -> None:
-    """Send nothing until it is enabled; its events wait."""
+    """Stop delivery. Events wait until the webhook is enabled again."""
     async with cli.client() as client:
         is_new = await client.webhooks.disable(webhook, reason)
-    told = {"webhook": webhook, "changed": is_new}
-    cli.out.say(f"{'disabled' if is_new else 'was disabled already'}: {webhook}", told)
+    fields = {"webhook": webhook, "changed": is_new}
+    cli.out.say(f"{'disabled' if is_new else 'was disabled already'}: {webhook}", fields)
 
 
 _COMMANDS: Final[dict[str, Callable[..., Awaitable[None]]]] = {
@@ -276,11 +306,11 @@ _COMMANDS: Final[dict[str, Callable[..., Awaitable[None]]]] = {
 }
 
 
-def _tell_secret(cli: Cli, made: dict[str, Any]) -> None:
-    shown = made["public_key"] or made["secret"]
-    cli.out.show(made, lambda: cli.out.line(shown))
-    what = "public key" if made["public_key"] else "secret, which nobody can show again"
-    cli.out.note(f"{made['webhook']}: above is its {what}")
+def _print_secret(cli: Cli, created: dict[str, Any]) -> None:
+    shown = created["public_key"] or created["secret"]
+    cli.out.show(created, lambda: cli.out.line(shown))
+    what = "public key" if created["public_key"] else "secret, which nobody can show again"
+    cli.out.note(f"{created['webhook']}: above is its {what}")
 
 
 def _note_problem(cli: Cli, found: dict[str, Any]) -> None:
@@ -290,7 +320,10 @@ def _note_problem(cli: Cli, found: dict[str, Any]) -> None:
 
 
 def _settings(given: list[str] | None) -> dict[str, object]:
-    """`--set KEY=VALUE`, with values as TOML or as they are; nothing stands for the default."""
+    """Parse `--set KEY=VALUE`.
+
+    A value is TOML or a plain string; an empty one means the default.
+    """
     found: dict[str, object] = {}
     for text in given or ():
         name, has_value, value = text.partition("=")
@@ -361,7 +394,7 @@ def _delivery(found: dict[str, Any], wide: bool) -> list[object]:
 
 
 def _text(text: str | None, wide: bool) -> object:
-    """Of any length: only who asks for everything gets lines that are longer than the terminal."""
+    """Truncate text on a terminal unless --wide is given."""
     return text if wide else Brief(text)
 
 

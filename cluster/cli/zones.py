@@ -1,4 +1,4 @@
-"""Time zones as people name them, and the one of this machine."""
+"""Validate time zone names, and find the local time zone."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ UTC_NAMES = ("Etc/UTC", "UCT", "Universal", "Zulu")
 
 
 def check_zone(name: str) -> str:
-    """The name of a time zone as it was given; refused if there is none."""
+    """Return the name if the time zone exists, or else raise a usage error."""
     try:
         parse({"cron": "@daily", "zone": name})
     except ValueError:
@@ -24,7 +24,7 @@ def check_zone(name: str) -> str:
 
 
 def local_zone(environment: Mapping[str, str]) -> str:
-    """That of this machine, by which its cron goes."""
+    """Return the local time zone, which is the one that cron uses."""
     if name := environment.get("TZ", "").removeprefix(":"):
         return name
     _, found, name = os.path.realpath("/etc/localtime").partition("/zoneinfo/")

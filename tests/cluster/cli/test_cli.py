@@ -176,9 +176,9 @@ def test_dev_note_counts_only_while_its_process_lives(tmp_path: Path) -> None:
     assert dev_file.read_note(path) is None
     dev_file.write_note(path, own)
     assert dev_file.read_note(path) == own
-    dev_file.remove_note(path, own.pid + 1)
+    dev_file.remove_dev_file(path, own.pid + 1)
     assert path.exists()
-    dev_file.remove_note(path, own.pid)
+    dev_file.remove_dev_file(path, own.pid)
     assert not path.exists()
     path.write_text(json.dumps({"pid": 2**22 + 1, "data": "d", "endpoints": [], "http": []}))
     assert dev_file.read_note(path) is None

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from cluster.cli.output import Output
-from cluster.cli.patterns import note_silent, note_unpublished
+from cluster.cli.patterns import warn_if_unmatched, warn_if_unpublished
 from cluster.client import open_client
 from cluster.config.address import parse_address
 from pubsub.topics import Pattern
@@ -135,12 +135,12 @@ async def test_a_topic_that_nobody_published_to_is_noted(
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.publish("invoices.created", b"")
         await client.publish("orders.created", b"")
-        await note_silent(Output(as_json=False), client, Pattern(pattern))
+        await warn_if_unmatched(Output(as_json=False), client, Pattern(pattern))
         told = capsys.readouterr()
         assert told.out == ""
         assert note in told.err
         assert bool(told.err) == bool(note)
-        await note_silent(Output(as_json=True), client, Pattern(pattern))
+        await warn_if_unmatched(Output(as_json=True), client, Pattern(pattern))
         assert capsys.readouterr().err == ""
 
 
@@ -160,10 +160,10 @@ async def test_who_asks_for_what_the_setting_keeps_is_told(
     """Of a pattern that it silences wholly people are told by what, and where the events are."""
     note = f'publish_topics keeps every event that matches "{pattern}" from subscribers'
     async with open_client([parse_address(endpoint)]) as client:
-        await note_unpublished(Output(as_json=False), client, Pattern(pattern))
+        await warn_if_unpublished(Output(as_json=False), client, Pattern(pattern))
         assert capsys.readouterr().err == ""
         await client.hooks.set_publish_topics(["hooks.cluster.*"])
-        await note_unpublished(Output(as_json=False), client, Pattern(pattern))
+        await warn_if_unpublished(Output(as_json=False), client, Pattern(pattern))
         await client.hooks.set_publish_topics([])
     told = capsys.readouterr().err
     assert (note in told, "it lets through hooks.cluster.*." in told) == (is_noted, is_noted)
