@@ -1,5 +1,5 @@
-"""The version of the distribution, by itself: a client needs no more of the package `cluster`."""
+"""The version of the distribution, in a module that imports nothing else of `cluster`."""
 
 from typing import Final
 
-VERSION: Final = "0.1.0"
+VERSION: Final = "0.3.0"

@@ -5,8 +5,6 @@ import os
 import signal
 import sys
 
-from cluster.version import VERSION
-
 
 def main() -> None:
     """Run the command line. This is the entry point of both scripts."""
@@ -14,7 +12,9 @@ def main() -> None:
     if not sys.stdout.isatty():  # files and pipes get UTF-8 in any locale
         sys.stdout.reconfigure(encoding="utf-8")  # type: ignore[union-attr]
     if sys.argv[1:] == ["--version"]:  # importing the rest takes ten times as long
-        print(f"tremula {VERSION}")
+        from cluster.cli.version import version_line
+
+        print(version_line())
         return
     # Imported objects live until exit, and collecting them would cost 10% of a short command.
     gc.disable()

@@ -14,8 +14,8 @@ from cluster.cli.lazy_commands import Group
 from cluster.cli.outcome import Exit, Failure, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import with_units
+from cluster.cli.version import version_line
 from cluster.terminal import protect_streams
-from cluster.version import VERSION
 
 
 class _Commands(Group):
@@ -86,7 +86,7 @@ app = typer.Typer(
 
 def _version(is_requested: bool) -> None:
     if is_requested:
-        typer.echo(f"tremula {VERSION}")
+        typer.echo(version_line())
         raise typer.Exit
 
 
