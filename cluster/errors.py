@@ -15,7 +15,7 @@ from dataclasses import dataclass, fields
 from traceback import format_exception_only
 from typing import Any, ClassVar, cast
 
-from pubsub.rejection import Rejection
+from pubsub.rejection import Rejection, split_hint
 
 DEFINITE = 0
 UNKNOWN = 1
@@ -152,6 +152,11 @@ class Rejected(DefiniteError):
     @property
     def code(self) -> str:
         return self.reason
+
+    @property
+    def suggestion(self) -> str | None:
+        """The existing name that resembles an unknown one, if the node found one."""
+        return split_hint(self.detail)[1]
 
     def message(self) -> str:
         return f"{self.reason}: {self.detail}" if self.detail else self.reason

@@ -111,9 +111,9 @@ async def _bench(
     The benchmark writes keys under bench/ and publishes events to topics under bench.*.
     """
     if part not in _SUITES:
-        raise typer.BadParameter('the parts that can be named are "hooks", "webhooks" and "jobs"')
+        raise typer.BadParameter('expected "hooks", "webhooks" or "jobs"')
     if to not in ("leader", "followers", "spread"):
-        raise typer.BadParameter("--to is leader, followers or spread")
+        raise typer.BadParameter("--to must be leader, followers or spread")
     common: dict[str, Any] = {
         "value_bytes": value_bytes, "keys": keys, "seconds": seconds, "warm_up_s": warm_up,
         "in_turn": in_turn, "events": events,
@@ -162,7 +162,7 @@ async def _require_handler(open_numbered: OpenClient, handler: str) -> None:
                         return
                     failure = f'no node of this cluster runs the handler "{handler}"'
                 await trio.sleep(HANDLER_S / 20)
-    raise Failure(failure or "no node says which handlers there are", hint=hint)
+    raise Failure(failure or "no node reported its handlers", hint=hint)
 
 
 def _plans(
@@ -175,7 +175,7 @@ def _plans(
     if workload is None:
         return [replace(plan, **common) for plan in suite]
     if workload not in WORKLOADS:
-        raise typer.BadParameter(f"--workload is one of {', '.join(WORKLOADS)}")
+        raise typer.BadParameter(f"--workload must be one of {', '.join(WORKLOADS)}")
     if workload in READ:
         chosen["rate"] = chosen["rate"] or RATE_DEFAULT
     if workload in (REACT, SEND):
@@ -250,6 +250,4 @@ def _show(out: Output, results: list[Result]) -> None:
         if result.errors:
             out.note(f"{result.plan.name}: errors {result.errors}", style="yellow")
         if result.client_cpu_percent > 90:
-            out.note(
-                f"{result.plan.name}: the client's own processor was the limit", style="yellow"
-            )
+            out.note(f"{result.plan.name}: limited by the client's CPU", style="yellow")

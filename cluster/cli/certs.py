@@ -63,9 +63,11 @@ def _issue(
 
     def run() -> None:
         if client and host:
-            raise typer.BadParameter("a client has no --host: nobody dials it")
+            raise typer.BadParameter("--host is not allowed with --client")
         if not client and not host:
-            raise typer.BadParameter("a node needs --host, the addresses that others dial")
+            raise typer.BadParameter(
+                "a node needs --host with the addresses at which it is reached"
+            )
         kind = Kind.CLIENT if client else Kind.NODE
         now = datetime.now(UTC)
         hosts = tuple(_hosts(host or ()))

@@ -45,9 +45,9 @@ class _Converter(RuntimeParam):
         value = read(word)
         minimum, maximum = self.parameter_info.min, self.parameter_info.max
         if minimum is not None and value < minimum:
-            raise ValueError(f"{word} is too small: {minimum} is the least")
+            raise ValueError(f"{word} is too small: the minimum is {minimum}")
         if maximum is not None and value > maximum:
-            raise ValueError(f"{word} is too large: {maximum} is the most")
+            raise ValueError(f"{word} is too large: the maximum is {maximum}")
         return value
 
 
@@ -55,14 +55,14 @@ def _integer(word: Any) -> int:
     try:
         return int(word)
     except ValueError:
-        raise ValueError(f"a whole number is needed, got {word!r}") from None
+        raise ValueError(f"expected an integer, got {word!r}") from None
 
 
 def _number(word: Any) -> float:
     try:
         return float(word)
     except ValueError:
-        raise ValueError(f"a number is needed, got {word!r}") from None
+        raise ValueError(f"expected a number, got {word!r}") from None
 
 
 _READERS: Final[dict[Any, Callable[[Any], Any]]] = {

@@ -89,4 +89,4 @@ def _start(config: NodeConfig) -> str:
     if config.cluster.join:
         return f"joins through {', '.join(map(str, config.cluster.join))}"
     count = max(1, len(config.cluster.peers))
-    return f"one of {count} first voters" if count > 1 else "a cluster of one"
+    return f"one of {count} initial voters" if count > 1 else "a single-node cluster"

@@ -80,7 +80,9 @@ async def import_crontab(
     if wrong := validate_topic(queue):
         raise typer.BadParameter(f"--queue: {wrong.removeprefix('topic: ')}")
     if handlers is not None and handlers != STDIN and handlers.exists():
-        raise Failure(f"{handlers} exists already", hint="Delete it first, or name another one.")
+        raise Failure(
+            f"{handlers} already exists", hint="Delete it first, or choose another file name."
+        )
     found = _read(file, check_zone(zone or local_zone(os.environ)), queue, users)
     source = _source(file)
     if dry_run:
@@ -153,7 +155,7 @@ async def _add(client: Client, step: Step, source: str, writes_handlers: bool) -
     is_same = previous is not None and (previous.job, previous.timing) == (job, timing.to_wire())
     if previous is not None and is_same and previous.source == source:
         return "as it was"
-    assert timing.cron is not None, "it is of a crontab"
+    assert timing.cron is not None, "crontab entries always have a cron expression"
     effect = submission(entry.queue, job, entry.payload, source)
     try:
         is_new = await client.schedules.add(
@@ -245,15 +247,17 @@ def _advise(cli: Cli, found: Crontab, handlers: Path | None) -> None:
     if left_out := sum(remark.is_problem for remark in found.remarks):
         note(f"{count_of(left_out, 'line')} left out", style="yellow")
     if not found.entries:
-        note("No line of it is a schedule.", style="yellow")
+        note("The crontab contains no schedules.", style="yellow")
         return
     if found.has_users:
-        note("Commands run as the user of the node, whatever the column of users says.")
+        note("Commands run as the node's user. The user column is ignored.")
     if handlers is None:
         note("Nothing runs new or changed commands yet: --handlers FILE writes their handlers.")
         return
     if handlers != STDIN:
-        note(f"Give {handlers} to the nodes: `cluster dev --hooks`, or in their [hooks] directory.")
+        note(
+            f"Add {handlers} to the nodes' [hooks] directory, or pass it to `cluster dev --hooks`."
+        )
 
 
 def _is_user(name: str) -> bool:

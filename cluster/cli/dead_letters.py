@@ -94,9 +94,9 @@ async def _list(
         ),
     )
     if more:
-        cli.out.note(f"only the first {limit}; --all shows the rest")
+        cli.out.note(f"showing the first {limit}; use --all to show the rest")
     if not letters:
-        cli.out.note(f'group "{group}" holds no dead letters')
+        cli.out.note(f'group "{group}" has no dead letters')
 
 
 async def _list_errors(cli: Cli, group: str, letters: AsyncGenerator[dict[str, Any], None]) -> None:
@@ -117,9 +117,11 @@ async def _list_errors(cli: Cli, group: str, letters: AsyncGenerator[dict[str, A
     titles = ("letters", "example", "last died", "error")
     cli.out.show({"errors": found}, lambda: cli.out.table(titles, rows))
     if found:
-        cli.out.note(f"`cluster dlq redrive {group} --error TEXT` gives back those with TEXT in it")
+        cli.out.note(
+            f"`cluster dlq redrive {group} --error TEXT` redrives those whose error contains TEXT"
+        )
     else:
-        cli.out.note(f'group "{group}" holds no dead letters')
+        cli.out.note(f'group "{group}" has no dead letters')
 
 
 async def _show(
@@ -147,7 +149,7 @@ async def _show(
     shown = None if event is None else cloud_event(event, cluster_id)
     cli.out.show({**letter, "failures": failures, "event": shown}, people)
     if event is None:
-        cli.out.note("retention took its event: it can only be purged", style="yellow")
+        cli.out.note("retention removed its event, so it can only be purged", style="yellow")
 
 
 async def _edit(
@@ -174,7 +176,7 @@ async def _edit(
     for text in header or ():
         name, equals, value = text.partition("=")
         if not equals or not name:
-            raise typer.BadParameter(f"--header is NAME=VALUE, got {text!r}")
+            raise typer.BadParameter(f"--header must be NAME=VALUE, got {text!r}")
         headers[name] = value
     async with cli.client() as client:
         group = await _resolve_group(client, group)
@@ -183,7 +185,7 @@ async def _edit(
         arguments = [group, revision, data, content_type or old_type, headers or old_headers]
         await client.request("dlq.edit", arguments)
     cli.out.say(
-        f"edited: `cluster dlq redrive {group} {revision}` gives it back",
+        f"edited: `cluster dlq redrive {group} {revision}` delivers it again",
         {"group": group, "revision": revision, "size_bytes": len(data)},
     )
 
@@ -221,7 +223,7 @@ async def _redrive(
         shown = ", ".join(map(str, missed[:10])) + (", ..." if len(missed) > 10 else "")
         raise Failure(
             f"{len(missed)} of {len(wanted)} not redriven: {shown}",
-            hint="There is no such letter, or retention took its event (`dlq list` shows which).",
+            hint="They do not exist, or retention removed their events. See `cluster dlq list`.",
         )
 
 
@@ -246,7 +248,7 @@ async def _purge(
                 cli.out.note(f"{purged} of {len(wanted)}")
     cli.out.say(f"{purged} purged", {"group": group, "purged": purged})
     if purged < len(wanted) and not every:
-        raise Failure(f"{len(wanted) - purged} of {len(wanted)} were not there")
+        raise Failure(f"{len(wanted) - purged} of {len(wanted)} were not found")
 
 
 async def _export(
@@ -273,7 +275,7 @@ async def _export(
                     line = exact_json.dumps({**facts, "event": shown}, ensure_ascii=False)
                     stream.write(line + "\n")
                     number += 1
-    cli.out.note(f"{number} letters")
+    cli.out.note(f"{number} dead letters")
 
 
 async def _letters(client: Client, group: str) -> AsyncGenerator[dict[str, Any], None]:
@@ -294,7 +296,7 @@ async def _letter(client: Client, group: str, revision: int) -> tuple[dict[str, 
 
 def _check_selection(revisions: list[int] | None, every: bool, error: str | None) -> None:
     if [every, bool(revisions), error is not None].count(True) != 1:
-        raise typer.BadParameter("give the revisions of letters, or else --all or --error")
+        raise typer.BadParameter("specify exactly one of: revisions, --all, --error")
 
 
 async def _select_revisions(
@@ -326,7 +328,7 @@ async def _resolve_group(client: Client, name: str) -> str:
             raise
         if len(found) > 1:
             raise Failure(
-                f"{name} is a queue and a handler: say {' or '.join(found)}", code=Exit.USAGE
+                f"{name} is both a queue and a handler: use {' or '.join(found)}", code=Exit.USAGE
             ) from None
         return found[0]
 
@@ -335,11 +337,11 @@ def _user_data(group: str, letter: dict[str, Any], event: Event | None) -> tuple
     """Return the payload, content type and headers of a user event."""
     revision = letter["revision"]
     if event is None:
-        raise Failure(f"retention took the event of dead letter {revision} of group {group!r}")
+        raise Failure(f"retention removed the event of dead letter {revision} of group {group!r}")
     if event.is_system:
         raise Failure(
-            f"{event.topic} says what happened: it has no payload that somebody chose",
-            hint="`cluster dlq show` has its facts.",
+            f"{event.topic} is a system event and has no user payload",
+            hint="`cluster dlq show` prints its fields.",
         )
     payload, content_type, headers, *_ = event.data
     return payload, content_type, headers

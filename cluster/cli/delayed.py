@@ -41,7 +41,7 @@ async def _list(
         ),
     )
     if more:
-        cli.out.note(f"only the first {len(found)}; --limit shows more")
+        cli.out.note(f"showing the first {len(found)}; use --limit to show more")
 
 
 async def _cancel(
@@ -53,5 +53,5 @@ async def _cancel(
     """Cancel a delayed event that has not been published yet."""
     async with cli.client() as client:
         if not await client.cancel_delayed(identity):
-            raise Failure(f"no event waits under the id {identity}")
+            raise Failure(f"no delayed event has the ID {identity}")
     cli.out.say(f"cancelled {identity}", {"id": identity})

@@ -33,7 +33,7 @@ Try, in another terminal:
   {cluster} kv get greeting
   {cluster} kv watch
   {cluster} pub orders.created '{"id": 1}'
-  kill -9 {pid}  (the leader: the others go on)
+  kill -9 {pid}  (the leader: the others keep running)
 """
 
 
@@ -75,11 +75,11 @@ def _dev(
 
     def run() -> None:
         if command and shutil.which(command[0]) is None:
-            raise Failure(f"there is no program {command[0]!r}", code=Exit.USAGE)
+            raise Failure(f"program {command[0]!r} not found", code=Exit.USAGE)
         note = note_path(os.environ)
         if not command and (running := read_note(note)):
             raise Failure(
-                f"`cluster dev` runs already (process {running.pid}, data in {running.data})",
+                f"`cluster dev` is already running (process {running.pid}, data in {running.data})",
                 hint=f"Use it, or stop it: kill {running.pid}",
             )
         nodes = prepare(data.absolute(), tls=tls, hooks=hooks, fresh=fresh)
@@ -108,7 +108,7 @@ async def _run(
             finally:
                 remove_dev_file(note, cluster.pid)
     finally:
-        out.note(f"stopped; the data stays in {cluster.data} (--fresh begins anew)")
+        out.note(f"stopped; the data stays in {cluster.data} (--fresh deletes it)")
 
 
 def _leave_note(out: Output, note: Path, cluster: DevCluster) -> None:
@@ -118,7 +118,7 @@ def _leave_note(out: Output, note: Path, cluster: DevCluster) -> None:
         endpoints = ",".join(cluster.endpoints)
         out.note(
             f"other commands need --endpoints {endpoints}: {note} cannot be written "
-            f"({error.strerror}); XDG_STATE_HOME names another place"
+            f"({error.strerror}); set XDG_STATE_HOME to a writable directory"
         )
 
 
@@ -168,7 +168,7 @@ async def _until_signal(out: Output, nodes: list[DevNode]) -> AsyncIterator[trio
 async def _stop(out: Output, nodes: list[DevNode], signals: AsyncIterator[int]) -> None:
     """Stop all nodes gracefully, or kill them on a second Ctrl-C. No node outlives this call."""
     Outlets()  # the terminal may be gone, and output must not fail because of that
-    out.note("stopping ... (Ctrl-C again does not wait)")
+    out.note("stopping ... (press Ctrl-C again to kill the nodes)")
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_kill_on_signal, signals, nodes)
@@ -239,7 +239,7 @@ async def _report_end(out: Output, node: DevNode) -> None:
     assert node.process is not None
     code = await node.process.wait()
     out.note(
-        f"node {node.name} ended (exit code {code}); its log: {node.log}\n"
+        f"node {node.name} exited (exit code {code}); its log: {node.log}\n"
         f"  start it again: {program()} node start --config {shlex.quote(str(node.file))}",
         style="yellow",
     )

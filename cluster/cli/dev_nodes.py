@@ -93,7 +93,7 @@ class DevNode:
         while not await is_ready(self.config.listen.http):
             if process.poll() is not None:
                 raise Failure(
-                    f"node {self.name} ended with exit code {process.returncode}:\n{self.tail()}"
+                    f"node {self.name} exited with code {process.returncode}:\n{self.tail()}"
                 )
             await trio.sleep(0.05)
 
@@ -185,8 +185,8 @@ def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -
         for address in (listen.client, listen.peer, listen.http):
             if not is_free(address.port):
                 raise Failure(
-                    f"port {address.port} of node {node.name} is taken",
-                    hint=f"Does a node of an earlier run still live? Otherwise change {node.file}.",
+                    f"port {address.port} of node {node.name} is in use",
+                    hint=f"Stop any leftover node, or change the port in {node.file}.",
                 )
     return nodes
 
@@ -228,7 +228,7 @@ def _node_file(name: str, ports: dict[str, tuple[int, int, int, int]], *, tls: b
         f'  {{ name = "{each}", address = "127.0.0.1:{ports[each][1]}" }},\n' for each in NAMES
     )
     text = f"""\
-# Node {name} of `cluster dev`. Written once; yours to change.
+# Node {name} of `cluster dev`. Generated once; you may edit it.
 
 [node]
 name = "{name}"
@@ -262,7 +262,7 @@ def _delete(data: Path) -> None:
     if not data.exists():
         return
     if not (data / "a.toml").exists():
-        raise Failure(f"{data} is no folder of `cluster dev`: not deleted")
+        raise Failure(f"{data} was not created by `cluster dev`, so it was not deleted")
     shutil.rmtree(data)
 
 

@@ -64,7 +64,7 @@ def installation() -> Iterator[Finding]:
     for conflict in found:
         yield Finding("packages", "problem", str(conflict))
     if not found:
-        yield Finding("packages", "ok", "no other distribution owns a package of ours")
+        yield Finding("packages", "ok", "no other distribution conflicts with Tremula's packages")
 
 
 def _certificate(cli: Cli) -> Iterator[Finding]:
@@ -90,7 +90,7 @@ async def _handlers(cli: Cli) -> list[Finding]:
 
 def _scan(endpoint: str, answer: Any) -> Finding:
     if isinstance(answer, UnknownRequest):
-        return Finding("scan", "warning", f"{endpoint}: this node cannot scan itself")
+        return Finding("scan", "warning", f"{endpoint}: this node does not support --deep")
     if isinstance(answer, TremulaError):
         return Finding("scan", "problem", f"{endpoint}: {answer.message()}")
     problems: list[str] = answer["problems"]

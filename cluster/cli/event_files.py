@@ -146,12 +146,12 @@ async def _import(
     result = await job.run(publish)
     if isinstance(result, int):
         cli.out.say(
-            f"{file} was imported before ({result} lines); --restart does it again",
+            f"{file} was already imported ({result} lines); use --restart to repeat it",
             {"lines": result, "published": 0, "complete": True},
         )
         return
     cli.out.say(
-        f"{count_of(result.published, 'event')} published, {result.known} were there already, "
-        f"{result.skipped} of the cluster itself left out",
+        f"{count_of(result.published, 'event')} published, {result.known} duplicates, "
+        f"{result.skipped} system events skipped",
         {**result._asdict(), "complete": True},
     )

@@ -133,7 +133,9 @@ async def _query(
             async for page in pages:
                 for event in page.events:
                     if shown == limit and not every:
-                        cli.out.note(f"there are more than {limit}: --limit or --all shows them")
+                        cli.out.note(
+                            f"there are more than {limit}; use --limit or --all to show them"
+                        )
                         return
                     show_event(cli.out, event, cluster_id)
                     shown += 1
@@ -151,7 +153,9 @@ async def _get(
         cluster_id = await cluster_id_of(client)
         event = await client.event(revision, level=LOCAL if local else LINEARIZABLE)
     if event is None:
-        raise Failure(f"there is no event {revision}", hint="It is not there yet, or not any more.")
+        raise Failure(
+            f"there is no event {revision}", hint="It does not exist yet, or retention removed it."
+        )
     envelope = cloud_event(event, cluster_id)
     if cli.out.as_json:
         cli.out.json_line(envelope)
@@ -188,7 +192,7 @@ async def _trace(
         else:
             cli.out.line(line.prefix + event_line(line.event).lstrip())
     if more:
-        cli.out.note(f"only the first {len(events)} events of it")
+        cli.out.note(f"showing the first {len(events)} events of the trace")
 
 
 def wanted(
@@ -242,6 +246,6 @@ def _time(option: str, text: str | None) -> int | None:
     wall_ms = parse_time(text, is_end=option == "--until")
     if wall_ms is None:
         raise typer.BadParameter(
-            f"{option}: a time like 2026-01-31T12:00 or an age like 10m is needed, got {text!r}"
+            f"{option}: expected a time like 2026-01-31T12:00 or an age like 10m, got {text!r}"
         )
     return wall_ms

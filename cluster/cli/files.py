@@ -61,8 +61,8 @@ def written(file: Path | None) -> Iterator[IO[str]]:
     try:
         stream = open(file, "x", encoding="utf-8", opener=open_private)  # noqa: SIM115 - below
     except FileExistsError:
-        hint = "Delete it first, name another one, or write to the output: > FILE"
-        raise Failure(f"{file} exists already", hint=hint, code=Exit.USAGE) from None
+        hint = "Delete it first, choose another name, or redirect standard output: > FILE"
+        raise Failure(f"{file} already exists", hint=hint, code=Exit.USAGE) from None
     except OSError as error:
         raise Failure(f"{file}: {error.strerror}", code=Exit.USAGE) from None
     with stream:

@@ -134,10 +134,10 @@ def _limits(given: Sequence[str]) -> GatewayLimits:
     for each in given:
         name, _, value = each.partition("=")
         if name not in names:
-            hint = did_you_mean(name, names) or f"; there are {', '.join(names)}"
-            raise ValueError(f'--limit: there is no "{name}"{hint}')
+            hint = did_you_mean(name, names) or f"; valid names are {', '.join(names)}"
+            raise ValueError(f'--limit: unknown limit "{name}"{hint}')
         if name not in durations and not (value.isascii() and value.isdigit()):
-            raise ValueError(f'--limit {name}: a number is needed, not "{value}"')
+            raise ValueError(f'--limit {name}: expected a number, got "{value}"')
         found[name] = value if name in durations else int(value)
     for name, problem in translate(found, keys).problems.items():
         raise ValueError(f"--limit {name}: {problem}")

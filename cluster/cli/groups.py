@@ -106,7 +106,7 @@ async def _create(
     if problem := validate_name(name, "group"):
         raise typer.BadParameter(problem)
     if mode not in MODES:
-        raise typer.BadParameter(f"--mode is {' or '.join(MODES)}, got {mode!r}")
+        raise typer.BadParameter(f"--mode must be {' or '.join(MODES)}, got {mode!r}")
     known = check_pattern(pattern)
     async with cli.client() as client:
         floor = await client.group(name).create(
@@ -145,7 +145,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
         ),
     )
     if not rows:
-        cli.out.note("no group is defined: `cluster group create NAME PATTERN` defines one")
+        cli.out.note("no groups; create one with `cluster group create NAME PATTERN`")
 
 
 async def _describe(cli: Cli, name: GroupName) -> None:
@@ -173,7 +173,7 @@ async def _describe(cli: Cli, name: GroupName) -> None:
 
     cli.out.show(row | group, people)
     if group["held"]:
-        cli.out.note(f"held: its handler is disabled; {_enable_command(name)} lets it go on")
+        cli.out.note(f"held: its handler is disabled; {_enable_command(name)} resumes it")
 
 
 async def _consume(
@@ -196,7 +196,7 @@ async def _consume(
         cluster_id = (await client.status())["cluster_id"]
         group = await client.group(name).describe()
         if group["paused"]:
-            cli.out.note(f"{name} is paused: `cluster group resume {name}` lets it go on")
+            cli.out.note(f"{name} is paused: `cluster group resume {name}` resumes it")
         wanted = prefetch or (min(count, 1000) + 1 if count else None)
         async with client.group(name).consume(member, prefetch=wanted) as deliveries:
             async for delivery in deliveries:
@@ -223,12 +223,12 @@ async def _resume(cli: Cli, name: GroupName) -> None:
         is_held = (await client.group(name).describe())["held"]
         await client.group(name).resume()
     cli.out.say(
-        f"{name} is no longer paused" if is_held else f"{name} goes on",
+        f"{name} is no longer paused" if is_held else f"{name} is resumed",
         {"group": name, "paused": False, "held": is_held},
     )
     if is_held:
         cli.out.note(
-            f"it still waits: its handler is disabled; {_enable_command(name)} lets it go on"
+            f"delivery is still held: its handler is disabled; {_enable_command(name)} resumes it"
         )
 
 
@@ -249,7 +249,7 @@ async def _skip(
     """Mark one event as completed without handling it."""
     async with cli.client() as client:
         skipped = await client.group(name).skip(revision)
-    words = "is skipped" if skipped else "was dealt with before"
+    words = "is skipped" if skipped else "was already completed"
     cli.out.say(f"event {revision} {words}", {"group": name, "skipped": bool(skipped)})
 
 

@@ -33,4 +33,4 @@ def note_silent(cli: Cli, answers: list[Any], reached: list[Any], what: str) -> 
     """Warn if some nodes did not respond. `what` says what is missing as a result."""
     if len(reached) < len(answers):
         missing = len(answers) - len(reached)
-        cli.out.note(f"{missing} of {len(answers)} nodes did not answer: {what}", style="yellow")
+        cli.out.note(f"{missing} of {len(answers)} nodes did not respond: {what}", style="yellow")

@@ -59,17 +59,19 @@ async def _set(
 ) -> None:
     """Set how much of future values the event log stores. The store always keeps whole values."""
     if mode not in MODES:
-        raise typer.BadParameter(f"the modes are {', '.join(MODES)}{did_you_mean(mode, MODES)}")
+        raise typer.BadParameter(
+            f"the mode must be one of {', '.join(MODES)}{did_you_mean(mode, MODES)}"
+        )
     if size is not None and mode != TRUNCATED:
-        raise typer.BadParameter(f"--bytes is for mode {TRUNCATED}")
+        raise typer.BadParameter(f"--bytes requires the mode {TRUNCATED}")
     async with cli.client() as client:
         changed = await client.request("capture.set", [prefix, mode, size])
     cli.out.say(
-        f"{'set' if changed else 'was so already'}: {prefix or EVERY_KEY} {mode}",
+        f"{'set' if changed else 'unchanged'}: {prefix or EVERY_KEY} {mode}",
         {"prefix": prefix, "mode": mode, "changed": changed},
     )
     if changed and mode != FULL:
-        cli.out.note("what the log has already stays as it is")
+        cli.out.note("events already in the log are not changed")
 
 
 async def _delete(cli: Cli, prefix: Prefix) -> None:

@@ -43,15 +43,17 @@ async def _explain(
 ) -> None:
     """Show whether each handler matches an event, and how far it has processed it."""
     if (event is None) == (topic is None):
-        raise typer.BadParameter("give the revision of an event, or else --topic")
+        raise typer.BadParameter("specify either an event revision or --topic")
     if topic is None and (payload is not None or key is not None):
-        raise typer.BadParameter("--payload and --key are for --topic")
+        raise typer.BadParameter("--payload and --key require --topic")
     query: dict[str, Any] = {} if handler is None else {"handler": handler}
     if event is not None:
         async with cli.client() as client:
             revision = parse_identifier(event, await cluster_id_of(client))
         if not isinstance(revision, int):
-            raise typer.BadParameter(f"a revision, or an id of this cluster, is needed: {event!r}")
+            raise typer.BadParameter(
+                f"expected a revision or an event ID of this cluster, got {event!r}"
+            )
         query["revision"] = revision
     else:
         assert topic is not None
@@ -70,20 +72,20 @@ async def _explain(
         "nodes_answered": len(reached),
     }
     cli.out.show(shown, lambda: _show_explained(cli, shown, whole=handler is not None))
-    note_silent(cli, answers, reached, "what they have in hand is not in it")
+    note_silent(cli, answers, reached, "their in-flight events are not shown")
 
 
 def _show_explained(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
     event, rows = shown["event"], shown["handlers"]
     marks = [mark for mark in ("triggered", "replayed") if event[mark]]
-    number = "made up" if event["revision"] is None else f"event {event['revision']}"
+    number = "hypothetical" if event["revision"] is None else f"event {event['revision']}"
     parts = [f"{number}: {event['topic']}", *([f"key {event['key']}"] if event["key"] else [])]
     cli.out.line(escape_line("  ".join([*parts, *marks])))
     if not rows:
         cli.out.note("the cluster has no handlers")
         return
     if any(row["stage"] == Stage.DEPENDS for row in rows):
-        cli.out.note("--payload and --key say what it depends on")
+        cli.out.note("the result depends on values that you can give with --payload and --key")
     cli.out.line("")
     several = len({row["handler"] for row in rows}) < len(rows)
     columns = ("handler", *(["group"] if several else []), "stage", "node", "attempt", "because")
@@ -99,7 +101,7 @@ def _show_explained(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:
                 ("clause", "is"), [[text, _truth(value)] for text, value in row["clauses"]]
             )
     if whole and (attempts := [each for row in rows for each in row["attempts"]]):
-        cli.out.line("\nattempts that nodes remember")
+        cli.out.line("\nrecent attempts")
         cli.out.table(ATTEMPT_COLUMNS, map(attempt_row, attempts))
 
 
@@ -125,7 +127,7 @@ def _because(row: dict[str, Any]) -> str | None:
     if row.get("due_in_ms") is not None:
         text = f"{text or 'it is due'}; due in {row['due_in_ms'] / 1000:g} s"
     if row.get("coalesced"):
-        text = f"{text or ''} (stands for {row['coalesced']} earlier ones)".lstrip()
+        text = f"{text or ''} (replaces {row['coalesced']} earlier events)".lstrip()
     return text
 
 

@@ -39,7 +39,7 @@ def _validate(
 
     def run() -> None:
         if not path.exists():
-            raise Failure(f"{path}: there is no such file", code=Exit.USAGE)
+            raise Failure(f"{path}: no such file", code=Exit.USAGE)
         found, handlers, schedules, warnings, vetoes = validate_path(path, os.environ)
         for warning in warnings:
             out.note(warning, style="yellow")
@@ -86,7 +86,7 @@ def _events(
         matches = check_pattern(pattern).matches
         types = [each for each in CATALOGUE.values() if matches(each.topic)]
         if not types:
-            raise typer.BadParameter(f'no event type of the cluster matches "{pattern}"')
+            raise typer.BadParameter(f'no system event type matches "{pattern}"')
         known = document()
         known["events"] = [each for each in known["events"] if matches(each["topic"])]
 

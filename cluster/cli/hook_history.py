@@ -108,14 +108,14 @@ def _show_tested(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
     counts = total["counts"]
     cli.out.line(
         f"{total['handler']} on {total['examined']} events, {total['from']} to {total['to']}: "
-        f"{counts['match']} match, {counts['error']} cannot be told"
+        f"{counts['match']} match, {counts['error']} cannot be evaluated"
     )
     cli.out.facts(
         [
-            ("its pattern is for others", counts["pattern"]),
-            ("not let through by publish_topics", counts["not_published"]),
-            ("its condition is false", counts["filter"]),
-            ("passed over: an earlier one, handed out again", total["replayed"]),
+            ("topic does not match", counts["pattern"]),
+            ("hidden by publish_topics", counts["not_published"]),
+            ("condition is false", counts["filter"]),
+            ("skipped replays and redrives", total["replayed"]),
         ]
     )
     columns = ("revision", "topic", "key")
@@ -125,7 +125,7 @@ def _show_tested(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
             (*columns, "error"), [_row(each, *columns, "error") for each in total["errors"]]
         )
     if run:
-        cli.out.line(f"\nattempts on {total['node']}, of which nothing was written down")
+        cli.out.line(f"\nattempts on {total['node']} (dry run, nothing was stored)")
         ran = (*columns, "outcome", "duration_ms", "error")
         cli.out.table(ran, [_row(each, *ran) for each in total["runs"]])
         for each in total["runs"]:
@@ -133,9 +133,11 @@ def _show_tested(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
                 text = _shown(arguments, whole=not cli.out.people)
                 cli.out.line(f"  {each['revision']}: would {effect} {text}")
         if total["next_revision"] is not None:
-            cli.out.note(f"stopped before revision {total['next_revision']}: --limit allows more")
+            cli.out.note(
+                f"stopped before revision {total['next_revision']}: raise --limit to continue"
+            )
     elif total["matches"]:
-        cli.out.line("\nthe first that match")
+        cli.out.line("\nfirst matches")
         cli.out.table(columns, [_row(each, *columns) for each in total["matches"]])
 
 
@@ -168,8 +170,8 @@ async def _with_code(cli: Cli, name: str) -> list[tuple[str, int]]:
     if isinstance(refusal, TremulaError):
         raise refusal
     raise Failure(
-        f"no node that was asked has the code of handler {name}",
-        hint="--endpoints names the nodes; `cluster hook info` says which have it.",
+        f"none of the queried nodes has the code of handler {name}",
+        hint="Add a node that has it to --endpoints. `cluster hook info` lists them.",
     )
 
 
@@ -196,8 +198,8 @@ async def _history(
         ),
     )
     if not attempts:
-        cli.out.note("no node remembers an attempt; a restart forgets them")
-    note_silent(cli, answers, reached, "their attempts are not in it")
+        cli.out.note("no recent attempts; nodes forget them when they restart")
+    note_silent(cli, answers, reached, "their attempts are not included")
 
 
 async def _replay(
@@ -222,7 +224,7 @@ async def _replay(
     async with cli.client() as client:
         groups = (await client.hooks.info(name))["groups"]
         if not groups:
-            raise Failure(f"no node has taken up handler {name} yet")
+            raise Failure(f"no node has started handler {name} yet")
         first, last = await _range(client, place)
         start = place.partition("..")[0] or EARLIEST
         await check_kept(cli, client, groups[0], start, (first, last), key=key)
@@ -246,7 +248,7 @@ async def _range(client: Client, text: str) -> tuple[int, int | None]:
     if end is not None and end < begin:
         if first.isdigit() and last.isdigit():
             raise typer.BadParameter(f"FROM..TO: {first} comes after {last}")
-        raise Failure(f"there is nothing between {first} and {last}", hint=MAY_BE_GONE)
+        raise Failure(f"there are no events between {first} and {last}", hint=MAY_BE_GONE)
     return begin, end
 
 

@@ -40,13 +40,13 @@ async def _enable(
         is_new = await client.hooks.enable(name, place)
     if not is_new and start is not None:
         raise Failure(
-            f"{name} is enabled: it goes on where it stands",
-            hint=f"To go elsewhere: cluster hook disable {name}, then this again.",
+            f"{name} is already enabled, so --from has no effect",
+            hint=f"To move it, run `cluster hook disable {name}` and then repeat this command.",
         )
-    sentence = f"{name} is enabled" if is_new else f"{name} was enabled before"
+    sentence = f"{name} is enabled" if is_new else f"{name} was already enabled"
     cli.out.say(sentence, {"handler": name, "changed": is_new, "paused": is_paused})
     if is_paused:
-        cli.out.note(f"it still waits: {name} is paused (`cluster group resume` lets it go on)")
+        cli.out.note(f"{name} is still paused; resume it with `cluster group resume`")
 
 
 async def _disable(
@@ -60,7 +60,7 @@ async def _disable(
     async with cli.client() as client:
         await _registered(client, name)
         is_new = await client.hooks.disable(name, reason)
-    sentence = f"{name} is disabled" if is_new else f"{name} was disabled before"
+    sentence = f"{name} is disabled" if is_new else f"{name} was already disabled"
     cli.out.say(sentence, {"handler": name, "changed": is_new})
 
 
@@ -88,7 +88,7 @@ async def _settings(
 ) -> None:
     """Show or set which system events reach handlers and subscribers."""
     if topics and every:
-        raise typer.BadParameter("--publish-topics and --publish-all exclude each other")
+        raise typer.BadParameter("--publish-topics and --publish-all are mutually exclusive")
     for pattern in topics or ():
         if problem := publish_problem(pattern):
             raise typer.BadParameter(problem)
@@ -100,7 +100,9 @@ async def _settings(
     def people() -> None:
         cli.out.facts([("publish_topics", found["publish_topics"] or "all")])
         for item in found["differing"]:
-            cli.out.note(f"the file of {item['node']} says {item['name']} = {item['value']}")
+            cli.out.note(
+                f"the configuration of {item['node']} sets {item['name']} = {item['value']}"
+            )
         for item in found["load_problems"]:
             cli.out.note(load_problem(item), style="yellow")
 

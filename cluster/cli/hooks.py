@@ -97,11 +97,11 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
         cli.out.note(load_problem(item), style="yellow")
     if queues := sorted({each["queue"] for each in handlers if each.get("queue")}):
         cli.out.note(
-            f"of handlers of jobs, lag, completed and dead letters are those of the queue"
-            f" ({', '.join(queues)}); `cluster hook metrics` has what each handler did"
+            f"for job handlers, lag, completed and dead letters count the whole queue"
+            f" ({', '.join(queues)}); `cluster hook metrics` counts per handler"
         )
     if not handlers:
-        cli.out.note("no node has a handler: [[hooks.handlers]] in its file defines one")
+        cli.out.note("no handlers; define one with [[hooks.handlers]] in a node's configuration")
 
 
 async def _info(cli: Cli, name: HandlerName) -> None:
@@ -121,7 +121,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
             ("nodes that have it", handler["nodes"]),
             ("partitions", handler["partitions"]),
             ("dead letters", handler["dead_letters"]),
-            ("on the node that was asked", [counters]),
+            ("on the connected node", [counters]),
         ):
             if rows and rows[0]:
                 cli.out.line(f"\n{title}")
@@ -152,7 +152,7 @@ async def _metrics(
             wide=wide,
         ),
     )
-    note_silent(cli, answers, reached, "their attempts are not in it")
+    note_silent(cli, answers, reached, "their attempts are not included")
 
 
 async def _trigger(
@@ -184,7 +184,9 @@ async def _trigger(
     if not is_reserved(topic):
         content_type = content_type or content_type_of(data)
     elif content_type is not None:
-        raise typer.BadParameter(f"--content-type: a payload of {topic} is JSON")
+        raise typer.BadParameter(
+            f"--content-type: not allowed, because {topic} always has a JSON payload"
+        )
     else:
         data = data or b"{}"
         json_value(data)

@@ -71,7 +71,9 @@ class Import:
                 except state.ProgressMismatch as error:
                     if not last.complete:
                         raise _mismatch(error) from None
-                self.cli.out.note(f"{self.file} begins in another way than it did: imported anew")
+                self.cli.out.note(
+                    f"{self.file} has changed at its start; importing it from the beginning"
+                )
                 stream.seek(0)
                 return await self._attempt(importer, client, stream, fresh)
 
@@ -104,8 +106,8 @@ class Import:
             saved_ms = state.progress_path(self.file).stat().st_mtime_ns // 1_000_000
             if time.time_ns() // 1_000_000 - saved_ms >= self.known_ms:
                 self.cli.out.note(
-                    f"the {doubtful} records after that may have been sent before: it is too long "
-                    "ago for the cluster to know"
+                    f"the {doubtful} records after that may be duplicated: the deduplication "
+                    "window has passed"
                 )
 
     async def _attempt(
@@ -133,7 +135,9 @@ class Import:
                 if error.errno in FULL:
                     raise
                 is_kept = False
-                self.cli.out.note(f"an import that stops begins anew: {error}")
+                self.cli.out.note(
+                    f"cannot save progress, so this import cannot be resumed: {error}"
+                )
 
         text = texts(cast(Source, stream), self.encoding)
         with bar(self.cli, begun.size_bytes or None) as advance:
@@ -146,13 +150,13 @@ class Import:
                 raise self._failure(cause, reached.written) or error from None
 
     def _failure(self, cause: BaseException, written: int) -> Failure | None:
-        again = "What was imported stays."
+        again = "Records imported so far are kept."
         if self._is_resumable:
-            again += " Run the same command again to go on."
+            again += " Run the same command again to resume."
         if self.known_ms is not None:
-            again += f" Within {self.known_ms // 60_000} minutes nothing comes twice."
+            again += f" Within {self.known_ms // 60_000} minutes, no record is duplicated."
         if isinstance(cause, BadRecord):
-            return Failure(f"{self.file}, {cause}", hint=f"Mend the file. {again}")
+            return Failure(f"{self.file}, {cause}", hint=f"Fix the file. {again}")
         if isinstance(cause, TremulaError):
             known = failure_of(cause)
             message = f"stopped after {written} records: {cause.message()}"
@@ -163,10 +167,10 @@ class Import:
         try:
             " ".encode(self.encoding or "utf-8")
         except LookupError:
-            message = f"--encoding: there is none with the name {self.encoding!r}"
+            message = f"--encoding: unknown encoding {self.encoding!r}"
             raise typer.BadParameter(message) from None
 
 
 def _mismatch(error: state.ProgressMismatch) -> Failure:
-    hint = "--restart forgets the earlier import."
+    hint = "Use --restart to ignore the earlier import."
     return Failure(str(error), hint=hint, code=Exit.USAGE)

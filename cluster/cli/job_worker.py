@@ -57,15 +57,15 @@ async def _work(
     The command reads the payload from standard input, and its standard output becomes the result.
     """
     if shutil.which(command[0]) is None:
-        raise Failure(f"there is no command {command[0]!r}", code=Exit.USAGE)
+        raise Failure(f"command {command[0]!r} not found", code=Exit.USAGE)
     async with cli.client() as client:
         try:
             if (await client.queue(queue).info())["paused"]:
-                cli.out.note(f"{queue} is paused: `cluster queue resume {queue}` lets it go on")
+                cli.out.note(f"{queue} is paused: `cluster queue resume {queue}` resumes it")
         except Rejected as error:  # this worker creates the queue
             if error.code != "unknown_queue":
                 raise
-        cli.out.note(f"waiting for jobs of {queue}")
+        cli.out.note(f"waiting for jobs in {queue}")
         run = partial(_run, cli, command)
         await client.work(queue, run, concurrency=concurrency, worker=worker, grace=grace)
 
@@ -138,7 +138,7 @@ class _Running:
 
     async def feed(self) -> None:
         """Write the payload to standard input."""
-        assert self._process.stdin is not None, "asked for"
+        assert self._process.stdin is not None, "opened as a pipe"
         try:
             async with self._process.stdin as stream:
                 await stream.send_all(self._job.data)
@@ -147,14 +147,14 @@ class _Running:
 
     async def read_result(self) -> None:
         """Read all of standard output, and keep up to the maximum result size."""
-        assert self._process.stdout is not None, "asked for"
+        assert self._process.stdout is not None, "opened as a pipe"
         async for data in self._process.stdout:
             self.printed_bytes += len(data)
             self.result += data[: RESULT_BYTES_MAX - len(self.result)]
 
     async def read_log(self) -> None:
         """Read all of standard error, and keep its tail."""
-        assert self._process.stderr is not None, "asked for"
+        assert self._process.stderr is not None, "opened as a pipe"
         decoder, progress = getincrementaldecoder("utf-8")("replace"), commands.Progress()
         async for data in self._process.stderr:
             text = decoder.decode(data)

@@ -168,7 +168,7 @@ async def _submit(
             result = await job.wait(timeout_ms=int(cli.timeout_s * 1000))
             _print_result(cli.out, result, fields)
             return
-    cli.out.say(f"job {job.id}" if job.is_new else f"job {job.id}, which was there", fields)
+    cli.out.say(f"job {job.id}" if job.is_new else f"job {job.id} (already exists)", fields)
 
 
 async def _warn_of_similar_queue(cli: Cli, client: Client, queue: str) -> None:
@@ -176,8 +176,8 @@ async def _warn_of_similar_queue(cli: Cli, client: Client, queue: str) -> None:
     try:
         await client.queue(queue).info()
     except Rejected as error:
-        if "did you mean" in error.detail:
-            cli.out.note(f"{error.detail} This job begins it", style="yellow")
+        if error.suggestion is not None:
+            cli.out.note(f"{error.detail} This job creates it", style="yellow")
 
 
 async def _list(
@@ -204,9 +204,9 @@ async def _list(
         lambda: cli.out.table(COLUMNS, map(_row, jobs), first=FIRST, wide=wide),
     )
     if more:
-        cli.out.note(f"only the first {limit}: --limit")
+        cli.out.note(f"showing the first {limit}; use --limit to show more")
     if not jobs:
-        cli.out.note(f"queue {queue} has no such job")
+        cli.out.note(f"queue {queue} has no matching jobs")
 
 
 async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
@@ -225,7 +225,7 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
         cli.out.facts({**shown, **policy}.items())
         print_attempts(cli.out, failures)
         if log:
-            cli.out.line("\nwritten by the last attempt")
+            cli.out.line("\nlog of the last attempt")
             _print_lines(cli.out, log)
 
     cli.out.show(job, people)
@@ -275,7 +275,7 @@ async def _retry(
     async with cli.client() as client:
         found = await _select_jobs(cli, client, queue, ids, chosen, "Retry")
         done = await _change_in_batches(cli, found, client.queue(queue).retry)
-    cli.out.say(f"{done} may start now", {"queue": queue, "retried": done})
+    cli.out.say(f"{done} ready to run", {"queue": queue, "retried": done})
 
 
 async def _move(
@@ -299,7 +299,7 @@ async def _move(
     given = {"priority": priority, "delay_ms": delay_ms}
     changes: Any = {change: value for change, value in given.items() if value is not None}
     if not changes and to is None:
-        raise typer.BadParameter("give --priority, --delay or --to")
+        raise typer.BadParameter("specify --priority, --delay or --to")
     async with cli.client() as client:
         found = await _select_jobs(cli, client, queue, ids, chosen, "Move")
         target = client.queue(queue)
@@ -311,8 +311,8 @@ async def _move(
         done = await _change_in_batches(cli, found, move)
     cli.out.say(f"{done} moved", {"queue": queue, "moved": done})
     if done < len(found):
-        stay = "run, are over or are not there" if to else "do not wait"
-        cli.out.note(f"{len(found) - done} stay as they are: they {stay}")
+        stay = "are running, finished or unknown" if to else "are not waiting"
+        cli.out.note(f"{len(found) - done} unchanged: they {stay}")
 
 
 async def _select_jobs(
@@ -320,7 +320,7 @@ async def _select_jobs(
 ) -> list[int]:
     """Return the given IDs, or those of the matching jobs after the user confirms their number."""
     if [bool(ids), bool(chosen.filters), chosen.every].count(True) != 1:
-        raise typer.BadParameter("give the ids of jobs, or what they are (--state ...), or --all")
+        raise typer.BadParameter("specify exactly one of: job IDs, filters such as --state, --all")
     if ids:
         return list(dict.fromkeys(ids))
     found: list[int] = []
@@ -331,7 +331,7 @@ async def _select_jobs(
     jobs = f"{count_of(len(found), 'job')} of {queue}"
     if found and not chosen.yes:
         if not cli.out.people:
-            raise Failure(f"that is {jobs}: --yes goes on", code=Exit.USAGE)
+            raise Failure(f"this affects {jobs}; use --yes to confirm", code=Exit.USAGE)
         typer.confirm(f"{verb} {jobs}?", abort=True)
     return found
 

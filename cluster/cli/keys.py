@@ -61,7 +61,7 @@ async def _list(
 
     cli.out.show({"entries": [entry_fields(entry) for entry in entries], "more": more}, rows)
     if more:
-        cli.out.note(f"only the first {len(entries)}; --all shows the rest")
+        cli.out.note(f"showing the first {len(entries)}; use --all to show the rest")
 
 
 async def _watch(

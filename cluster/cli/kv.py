@@ -111,7 +111,7 @@ async def _delete(
 ) -> None:
     """Delete a key, or all keys with a prefix."""
     if (key is None) == (prefix is None):
-        raise typer.BadParameter("give a key, or else --prefix")
+        raise typer.BadParameter("specify either a key or --prefix")
     async with cli.writer(break_glass) as client:
         if prefix is not None:
             await _delete_all(cli, client, prefix, yes=yes)
@@ -129,7 +129,7 @@ async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> No
     keys = f"{count_of(count, 'key')} that begin{'s' if count == 1 else ''}"
     if count and not yes:
         if not cli.out.people:
-            raise Failure(f"{keys} with {prefix!r}: --yes deletes them", code=Exit.USAGE)
+            raise Failure(f"{keys} with {prefix!r}; use --yes to delete them", code=Exit.USAGE)
         typer.confirm(f"Delete {keys} with {prefix!r}?", abort=True)
     deleted, after, more = 0, None, count > 0
     while more:
@@ -142,7 +142,7 @@ async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> No
 def value_bytes(value: str | None, file: Path | None) -> bytes:
     """Return a value from the command line, from standard input (-) or from a file."""
     if (value is None) == (file is None):
-        raise typer.BadParameter("give a value, - or --file")
+        raise typer.BadParameter("specify either a value (- for standard input) or --file")
     if value not in (None, "-"):
         return str(value).encode(errors="surrogateescape")
     source = file or "standard input"

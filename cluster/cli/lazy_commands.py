@@ -56,8 +56,8 @@ class Group(TyperGroup):
             return super().invoke(ctx)
         except typer.TyperException as error:
             is_number = getattr(error, "option_name", "")[1:2].isdigit()
-            if is_number and "--" not in error.message:  # an enclosing group sees the same error
-                error.message += ". A value that begins with - goes last, behind --"
+            if is_number and ctx.parent is None:  # once, although nested groups see it too
+                error.message += ". Put a value that starts with - last, after --"
             raise
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:

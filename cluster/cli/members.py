@@ -87,7 +87,7 @@ async def _status(cli: Cli) -> None:
             elif problem := (node.get("gateway") or {}).get("problem"):  # older nodes have none
                 cli.out.note(f"{node['node']}: no gateway, {problem}", style="yellow")
         for name, address in _not_asked(cli, answering):
-            cli.out.note(f"{name} was not asked: --endpoints does not have {address}")
+            cli.out.note(f"{name} was not queried: add {address} to --endpoints")
 
     cli.out.show({"nodes": nodes}, people)
     leaders = {node["leader"] for node in nodes if node.get("leader")}
@@ -161,9 +161,9 @@ async def _remove(
     left = [row[0] for row in rows if row[3] == "voter" and row[0] != name]
     was_voter = [name, "voter"] in [[row[0], row[3]] for row in rows]
     if was_voter and 0 < len(left) < VOTERS_SAFE and cli.out.people and not yes:
-        then = f"{' and '.join(left)} vote then, and the cluster stops when one of them does"
+        then = f"Only {' and '.join(left)} will vote, and the cluster will stop if one fails"
         if len(left) == 1:
-            then = f"{left[0]} is alone then, and what the cluster stores exists once"
+            then = f"{left[0]} will be the only voter, and the data will not be replicated"
         typer.confirm(f"{then}. Remove {name}?", abort=True)
     async with cli.client() as client:
         seen = [row[0] for row in rows]
@@ -171,7 +171,7 @@ async def _remove(
             result = await client.request("member.remove", [name, seen])
         except Malformed:  # older nodes do not accept the expected member list
             result = await client.request("member.remove", [name])
-    _say(cli, "member.remove", result, f"{name} is no member any more")
+    _say(cli, "member.remove", result, f"{name} is no longer a member")
 
 
 async def _transfer(
@@ -184,7 +184,7 @@ async def _transfer(
     async with cli.client() as client:
         leads = name is not None and (await client.status())["leader"] == name
         result = None if leads else await client.request("leader.transfer", [name])
-    sentence = f"{name} leads already" if leads else "leadership was handed over"
+    sentence = f"{name} is already the leader" if leads else "leadership was transferred"
     _say(cli, "leader.transfer", result, sentence)
 
 

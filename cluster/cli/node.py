@@ -89,7 +89,7 @@ def _start(
             if isinstance(cause, StorageFailed | FileNotFoundError) and not (path / LOCK).exists():
                 raise Failure(
                     f"the data directory {path} is gone: it was deleted, moved or unmounted while "
-                    "the node ran. Bring it back, or remove this node from the cluster and add it "
+                    "the node ran. Restore it, or remove this node from the cluster and add it "
                     "again"
                 ) from None
             if isinstance(cause, _EXPECTED_ERRORS) or (
@@ -159,8 +159,8 @@ def _recover(
             found = look(directory)
             if not yes:
                 if not out.people:
-                    raise Failure("this cannot be undone: say --yes", code=Exit.USAGE)
-                typer.confirm(f"{_consequences(found)} Go on?", abort=True)
+                    raise Failure("this cannot be undone; use --yes to confirm", code=Exit.USAGE)
+                typer.confirm(f"{_consequences(found)} Continue?", abort=True)
             found = recover(directory, str(own_address(checked)), lambda: os.urandom(8).hex())
         except _EXPECTED_ERRORS as error:
             raise Failure(str(error)) from None
@@ -174,13 +174,14 @@ def _recover(
 
 def _consequences(found: "Recovered") -> str:
     text = (
-        f"{found.node} begins a new cluster with its state of {show_time(found.wall_ms)} (about "
-        f"revision {found.revision}). What was written later elsewhere is not in it."
+        f"{found.node} will start a new cluster from its state at {show_time(found.wall_ms)} "
+        "(about "
+        f"revision {found.revision}). Later writes on other nodes will be lost."
     )
     if found.others:
         text += (
-            f" {', '.join(found.others)}: not members of it, until each was added again with an "
-            "empty data directory. Stop them first: a majority of them would go on as the old "
+            f" {', '.join(found.others)}: not members until each is added again with an "
+            "empty data directory. Stop them first: a majority of them would continue as the old "
             "cluster."
         )
     return text

@@ -123,46 +123,47 @@ def report(failure: Failure, out: Output) -> None:
 
 
 def _hint(error: TremulaError) -> str:
-    if isinstance(error, Unreachable) and "TLS" in error.detail:
-        return "--ca (TREMULA_CA) turns TLS on; see TLS in docs/guides/operations.md."
     if isinstance(error, Unreachable):
-        return "Is a node running there? `cluster dev` starts a cluster on this machine."
+        return (
+            "Is a node running there? `cluster dev` starts a cluster on this machine. "
+            "If the node uses TLS, pass --ca (TREMULA_CA); see docs/guides/operations.md."
+        )
     if isinstance(error, (NoLeader, NoMajority)):
-        return "A majority of the voters must run: `cluster status` shows who answers."
+        return "A majority of the voters must be running. `cluster status` shows which respond."
     if isinstance(error, Unauthorized):
         return (
-            "Say who you are: --token-file (or TREMULA_TOKEN), or --ca, --certificate and "
-            "--key-file. On a node's machine its DATA_DIR/operator-token will do."
+            "Authenticate with --token-file (or TREMULA_TOKEN), or with --ca, --certificate and "
+            "--key-file. On a node's machine, use DATA_DIR/operator-token."
         )
     if isinstance(error, Forbidden):
-        return "An administrator can add it: `cluster token`; docs/guides/access.md has all grants."
+        return "An administrator can grant it with `cluster token`. See docs/guides/access.md."
     if isinstance(error, OutcomeUnknown):
-        return "It may have happened: read before you repeat it."
+        return "The request may have been applied. Check before you retry it."
     if isinstance(error, LimitExceeded):
         return "docs/reference/limits.md says which limits can be raised."
     if isinstance(error, UnknownRequest):
         return "The node may be older than this command: `cluster status` shows versions."
     if isinstance(error, Rejected):
-        if error.code == "unknown_group":
-            name = error.detail.partition('"')[2].partition('"')[0]
-            known = f"that of a handler {name} is hook.{name}"
-            if name.startswith("hook."):
-                known = f"a handler that runs on every node has one for each, like {name}@NODE"
-            return f"`cluster group list` shows all; {known}."
         return _REJECTED.get(error.code, "")
     return ""
 
 
 _REJECTED = {
-    "revision_mismatch": "Somebody else wrote in between: read it and decide again.",
-    "reserved_topic": 'Topics under "hooks." belong to the cluster; choose another one.',
+    "unknown_group": (
+        "`cluster group list` shows all groups. The group of a handler is hook.NAME, "
+        "or hook.NAME@NODE if it runs on every node."
+    ),
+    "revision_mismatch": "Another client wrote in the meantime. Read the current value and retry.",
+    "reserved_topic": 'Topics under "hooks." are reserved. Choose another topic.',
     "no_handler": "`cluster hook list` shows the handlers and their patterns.",
-    "unknown_queue": "`cluster queue list` shows all.",
-    "unknown_job": "Jobs that ended are kept for an hour, or what `cluster queue set --keep` says.",
-    "unknown_schedule": "`cluster schedule list` shows all.",
-    "unknown_token": "`cluster token list` shows all.",
-    "unknown_role": "`cluster role list` shows all.",
-    "token_exists": "`cluster token change` gives it other rights, `rotate` another secret.",
+    "unknown_queue": "`cluster queue list` shows all queues.",
+    "unknown_job": (
+        "Finished jobs are kept for an hour, unless changed with `cluster queue set --keep`."
+    ),
+    "unknown_schedule": "`cluster schedule list` shows all schedules.",
+    "unknown_token": "`cluster token list` shows all tokens.",
+    "unknown_role": "`cluster role list` shows all roles.",
+    "token_exists": "Use `cluster token change` for its grants, or `rotate` for its secret.",
     "role_in_use": "Assign another with `cluster token change` or `cluster certs default-role`.",
     "session_expired": "The session was idle too long; run the command again.",
 }

@@ -38,7 +38,7 @@ async def warn_if_unmatched(out: Output, client: Client, pattern: Pattern) -> No
     if more:
         return
     hint = did_you_mean(pattern.text, _spellings(pattern.text, topics))
-    out.note(f'nothing was published yet to a topic that matches "{pattern.text}"{hint}')
+    out.note(f'no events have been published yet to a topic that matches "{pattern.text}"{hint}')
 
 
 async def warn_if_unpublished(out: Output, client: Client, pattern: Pattern) -> None:
@@ -52,8 +52,8 @@ async def warn_if_unpublished(out: Output, client: Client, pattern: Pattern) -> 
         return  # a node without handlers, or an older one
     if not any(is_published(topic, published) for topic in topics):
         out.note(
-            f'publish_topics keeps every event that matches "{pattern.text}" from subscribers; it'
-            f" lets through {', '.join(published)}. `cluster event query` shows the whole log"
+            f'publish_topics hides every event that matches "{pattern.text}" from subscribers; it'
+            f" allows {', '.join(published)}. `cluster event query` shows the whole log"
         )
 
 

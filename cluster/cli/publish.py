@@ -119,11 +119,11 @@ def _check_later(
     delay_ms: int | None, at_ms: int | None, expected: int | None, wait_for: WaitFor
 ) -> None:
     if at_ms is not None and delay_ms is not None:
-        raise typer.BadParameter("--delay and --at exclude each other")
+        raise typer.BadParameter("--delay and --at are mutually exclusive")
     if expected is not None:
-        raise typer.BadParameter("--expected-last-revision is for what is published now")
+        raise typer.BadParameter("--expected-last-revision cannot be used with --delay or --at")
     if wait_for:
-        raise typer.BadParameter("--wait-for is for what is published now")
+        raise typer.BadParameter("--wait-for cannot be used with --delay or --at")
 
 
 def _headers(texts: list[str] | None) -> dict[str, str]:
@@ -131,7 +131,7 @@ def _headers(texts: list[str] | None) -> dict[str, str]:
     for text in texts or ():
         name, equals, value = text.partition("=")
         if not equals or not name:
-            raise typer.BadParameter(f"--header is NAME=VALUE, got {text!r}")
+            raise typer.BadParameter(f"--header must be NAME=VALUE, got {text!r}")
         headers[name] = value
     return headers
 
@@ -142,7 +142,7 @@ def _wall_ms(text: str) -> int:
         return max(0, int(datetime.fromisoformat(text).timestamp() * 1_000))
     except (ValueError, OverflowError, OSError):
         raise typer.BadParameter(
-            f"--at: a time like 2026-01-31T12:00 is needed, got {text!r}; for a delay --delay"
+            f"--at: expected a time like 2026-01-31T12:00, got {text!r}; for a delay, use --delay"
         ) from None
 
 
@@ -164,4 +164,4 @@ def json_value(text: str | bytes) -> Any:
     except ValueError as error:
         raise typer.BadParameter(f"the payload is not JSON: {error}") from None
     except RecursionError:
-        raise typer.BadParameter("the payload is nested too deep") from None
+        raise typer.BadParameter("the payload is nested too deeply") from None

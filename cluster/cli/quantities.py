@@ -103,9 +103,9 @@ def _seconds(value: str | float) -> float:
     except ValueError:
         seconds = parse_duration(str(value)) / 1_000
     if not seconds >= SECONDS_MIN:
-        raise ValueError(f"{value} is too short: {SECONDS_MIN} s is the least")
+        raise ValueError(f"{value} is too short: the minimum is {SECONDS_MIN} s")
     if seconds > SECONDS_MAX:
-        raise ValueError(f"{value} is too long: {SECONDS_MAX} s is the most")
+        raise ValueError(f"{value} is too long: the maximum is {SECONDS_MAX} s")
     return seconds
 
 
@@ -116,8 +116,8 @@ def _in_ms(numbers: str) -> str:
 def _size_bytes(text: str) -> int:
     match = _SIZE.fullmatch(text)
     if match is None or match[2] not in _BYTES or not int(match[1]):
-        raise ValueError(f"a size like 1000, 10MiB or 2GB is needed, got {text!r}")
+        raise ValueError(f"expected a size like 1000, 10MiB or 2GB, got {text!r}")
     size = int(match[1]) * _BYTES[match[2]]
     if size > INTEGER_MAX:
-        raise ValueError(f"a size is at most {INTEGER_MAX} bytes, got {text!r}")
+        raise ValueError(f"a size must be at most {INTEGER_MAX} bytes, got {text!r}")
     return size

@@ -45,7 +45,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
             found += page
     cli.out.show({"queues": found}, lambda: cli.out.table(COLUMNS, map(_row, found), wide=wide))
     if not found:
-        cli.out.note("there is none: `cluster job submit QUEUE NAME` begins one")
+        cli.out.note("no queues; `cluster job submit QUEUE NAME` creates one")
 
 
 async def _set(
@@ -94,7 +94,7 @@ async def _set(
         known = name.replace("-", "_")
         if known not in DEFAULTS:
             hint = did_you_mean(known, DEFAULTS)
-            raise typer.BadParameter(f"--reset: one of {', '.join(DEFAULTS)}{hint}")
+            raise typer.BadParameter(f"--reset must be one of {', '.join(DEFAULTS)}{hint}")
         options[known] = None
     async with cli.client() as client:
         await client.queue(queue).define(**options)
@@ -113,7 +113,7 @@ async def _resume(cli: Cli, queue: QueueArgument) -> None:
     """Resume a paused queue."""
     async with cli.client() as client:
         await client.queue(queue).resume()
-    cli.out.say(f"{queue} goes on", {"queue": queue, "paused": False})
+    cli.out.say(f"{queue} is resumed", {"queue": queue, "paused": False})
 
 
 async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
@@ -121,10 +121,10 @@ async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
     async with cli.client() as client:
         found = await client.queue(queue).info()
         left = found["waiting"] + found["running"] + found["dead"]
-        jobs = count_of(left, "job") + (" that is not done" if left == 1 else " that are not done")
+        jobs = count_of(left, "unfinished job")
         if left and not yes:
             if not cli.out.people:
-                raise Failure(f"{queue} has {jobs}: --yes removes it", code=Exit.USAGE)
+                raise Failure(f"{queue} has {jobs}; use --yes to remove it", code=Exit.USAGE)
             typer.confirm(f"{queue} has {jobs}. Remove it?", abort=True)
         while jobs_left := await client.request("queue.remove", [queue]):
             if jobs_left // JOBS_CHANGED_MAX % 20 == 0:

@@ -22,7 +22,7 @@ COLUMNS = (
 )  # fmt: skip
 POLL_INTERVAL_S = 0.5
 EARLIEST = "earliest"
-MAY_BE_GONE = "Retention may have taken it: `cluster retention list` says up to where."
+MAY_BE_GONE = "Retention may have removed the events. See `cluster retention list`."
 
 POSITION_HELP = "A revision, a time (2026-01-31T12:00) or an age (10m)."
 
@@ -68,7 +68,7 @@ async def _replay(
         # For a time, the range ends at the last event before it.
         last = None if end is None else await revision_at(client, end, "--to", before=True)
         if last is not None and last < first:
-            raise Failure("there is nothing between --from and --to", hint=MAY_BE_GONE)
+            raise Failure("there are no events between --from and --to", hint=MAY_BE_GONE)
         await check_kept(cli, client, group, start, (first, last), pattern=pattern, key=key)
         replay_id = await client.request("replay.start", [group, first, last, options or None])
         found = await until_ended(cli, client, replay_id) if wait else None
@@ -88,7 +88,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
         {"replays": replays}, lambda: cli.out.table(COLUMNS, map(_row, replays), wide=wide)
     )
     if not replays:
-        cli.out.note("nothing is replayed")
+        cli.out.note("no replays")
 
 
 async def _cancel(
@@ -100,7 +100,7 @@ async def _cancel(
     """Cancel a replay. Events that were already delivered are not affected."""
     async with cli.client() as client:
         was_running = await client.request("replay.cancel", [replay_id])
-    sentence = "cancelled" if was_running else "it had ended before"
+    sentence = "cancelled" if was_running else "the replay had already finished"
     cli.out.say(sentence, {"id": replay_id, "cancelled": was_running})
 
 
@@ -145,7 +145,7 @@ async def check_kept(
         return  # an older node
     if kept <= requested:
         return
-    gone = f"retention took events of {wanted} before revision {kept}"
+    gone = f"retention removed events of {wanted} before revision {kept}"
     pages = client.every_event(
         limit=1, pattern=wanted, key=key, from_revision=first, to_revision=last
     )
@@ -153,9 +153,9 @@ async def check_kept(
         async for page in pages:
             if page.events:
                 left = page.events[0].revision
-                cli.out.note(f"{gone}; the first that is left of the range is {left}")
+                cli.out.note(f"{gone}; the range now starts at {left}")
                 return
-    raise Failure(f"nothing is left of the range: {gone}")
+    raise Failure(f"the whole range is gone: {gone}")
 
 
 async def revision_at(client: Client, text: str, option: str, *, before: bool = False) -> int:

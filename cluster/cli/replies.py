@@ -78,8 +78,8 @@ async def _wait(cli: Cli, identity: Identity, raw: Raw = False) -> None:
             reply = await client.reply(identity, timeout_ms=int(cli.timeout_s * 1000))
         except Timeout:
             raise Failure(
-                f"nobody has answered {identity} yet",
-                hint="Somebody still may: --timeout 1m waits longer.",
+                f"request {identity} has no reply yet",
+                hint="A reply may still arrive. Use --timeout 1m to wait longer.",
                 word="no_reply_yet",
                 happened=True,
             ) from None
@@ -124,8 +124,8 @@ async def _answer(
         accepted = await client.respond(identity, data, content_type=content_type_of(data))
     if not accepted:
         raise Failure(
-            f"the answer to {identity} was not accepted",
-            hint="Somebody was faster, its time is over, or there was no such request.",
+            f"the reply to {identity} was not accepted",
+            hint="The request already has a reply, has expired or does not exist.",
             word="not_accepted",
         )
     cli.out.say(f"answered {identity}", {"id": identity, "accepted": True})
@@ -134,8 +134,8 @@ async def _answer(
 def _show(cli: Cli, reply: Reply | None, raw: bool) -> None:
     if reply is None:
         raise Failure(
-            "nobody answered in time",
-            hint="`cluster request listen` shows what is asked; --timeout 1m waits longer.",
+            "no reply before the timeout",
+            hint="`cluster request listen` shows requests. Use --timeout 1m to wait longer.",
             word="no_reply",
             happened=True,
         )

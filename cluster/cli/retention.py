@@ -65,7 +65,9 @@ async def _set(
     checked = check_pattern(pattern)
     bounds = [max_age, max_events, max_bytes]
     if for_ever == any(bound is not None for bound in bounds):
-        raise typer.BadParameter("give --max-age, --max-events or --max-bytes, or else --forever")
+        raise typer.BadParameter(
+            "specify --max-age, --max-events or --max-bytes, or else --forever"
+        )
     async with cli.client() as client:
         is_new = await client.request("retention.set", [pattern, *bounds])
         await warn_if_unmatched(cli.out, client, checked)
@@ -91,7 +93,7 @@ async def _cap(
     then names those groups.
     """
     if off == (max_events is not None or max_bytes is not None):
-        raise typer.BadParameter("give --max-events or --max-bytes, or else --off")
+        raise typer.BadParameter("specify --max-events or --max-bytes, or else --off")
     async with cli.client() as client:
         await client.request("retention.cap", [max_events, max_bytes])
     sentence = "the whole log has no cap" if off else "the whole log is capped"

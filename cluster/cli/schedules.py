@@ -91,9 +91,11 @@ async def _add(
 ) -> None:
     """Create or update a schedule that publishes an event, writes a key or submits a job."""
     if [publish, put, job].count(None) != 2:
-        raise typer.BadParameter("give --publish TOPIC or --put KEY or --job QUEUE/NAME")
+        raise typer.BadParameter(
+            "specify exactly one of: --publish TOPIC, --put KEY, --job QUEUE/NAME"
+        )
     if missed not in MISSED:
-        raise typer.BadParameter(f"--missed: one of {', '.join(MISSED)}")
+        raise typer.BadParameter(f"--missed must be one of {', '.join(MISSED)}")
     timing = _timing(when, zone)
     data = value_bytes(payload, None)
     if publish is not None:
@@ -128,7 +130,7 @@ async def _list(cli: Cli) -> None:
     columns = ("name", "when", "next", "fired", "state", "last", "zone", "skipped")
     cli.out.show({"schedules": found}, lambda: cli.out.table(columns, map(_row, found)))
     if not found:
-        cli.out.note("there are none; `cluster schedule add` makes one")
+        cli.out.note("no schedules; create one with `cluster schedule add`")
 
 
 async def _show(cli: Cli, name: NameArgument) -> None:
@@ -142,15 +144,15 @@ async def _show(cli: Cli, name: NameArgument) -> None:
         ("name", name),
         ("when", _when(timing)),
         ("zone", timing.zone),
-        ("does", [_format_effect(*effect) for effect in definition["effects"]]),
+        ("action", [_format_effect(*effect) for effect in definition["effects"]]),
         ("state", _state(found)),
         ("next", _moment(found["slot_ms"], timing)),
         ("last", _moment(found["last_ms"], timing)),
         ("fired", found["fired"]),
         ("skipped", found["skipped"]),
         ("error", found["error"]),
-        ("in the name of", found["actor"]),
-        ("in files of", found["files"]),
+        ("runs as", found["actor"]),
+        ("configured on", found["files"]),
         ("time-zone data", _format_zone_data(found["time_zone_data"])),
     ]
     cli.out.show(found, lambda: cli.out.facts(facts))
@@ -175,7 +177,7 @@ async def _pause(cli: Cli, name: NameArgument) -> None:
     """Pause a schedule."""
     async with cli.client() as client:
         is_new = await client.schedules.pause(name)
-    cli.out.say(f"{'paused' if is_new else 'was paused already'}: {name}", {"paused": name})
+    cli.out.say(f"{'paused' if is_new else 'already paused'}: {name}", {"paused": name})
 
 
 async def _resume(cli: Cli, name: NameArgument) -> None:
@@ -227,7 +229,7 @@ def _format_zone_data(zone_data: dict[str, str]) -> str:
     if len(versions := set(zone_data.values())) == 1:
         return versions.pop()
     listed = ", ".join(f"{node} has {version}" for node, version in sorted(zone_data.items()))
-    return f"{listed}: that of the leader counts"
+    return f"{listed}: the leader's version applies"
 
 
 def _submission(job: str, data: bytes, key: str | None) -> effects.Effect:
@@ -299,5 +301,5 @@ def _shown(instant_ms: int, zone: Any) -> str:
 def _past(text: str) -> int:
     found = parse_time(text)
     if found is None or found > time.time() * 1000:
-        raise typer.BadParameter(f"a time that is over is needed, got {text!r}")
+        raise typer.BadParameter(f"expected a time in the past, got {text!r}")
     return found

@@ -105,8 +105,8 @@ class Cli:
         """The node addresses. Raises Failure if there are none."""
         if not self._endpoints:
             raise Failure(
-                "no cluster to talk to",
-                hint="Start one here with `cluster dev`, or name nodes with --endpoints HOST:PORT "
+                "no cluster endpoints are configured",
+                hint="Start a local cluster with `cluster dev`, or use --endpoints HOST:PORT "
                 "or TREMULA_ENDPOINTS.",
                 code=Exit.USAGE,
             )
@@ -201,7 +201,7 @@ def _connect_options(
     except ValueError as error:
         raise Failure(f"--endpoints: {error}", code=Exit.USAGE) from None
     if tls_ca is None and (tls_certificate or tls_key):
-        raise Failure("--certificate and --key-file need --ca beside them", code=Exit.USAGE)
+        raise Failure("--certificate and --key-file require --ca", code=Exit.USAGE)
     tls = client_context(tls_ca, tls_certificate, tls_key) if tls_ca else None
     token = read_token(token_file) if token_file else os.environ.get("TREMULA_TOKEN")
     if not (token or endpoints) and dev:
@@ -218,10 +218,10 @@ def read_token(path: Path) -> str:
     try:
         text = decode_secret(path.read_bytes()).strip()
     except (OSError, NotText) as error:
-        reason = getattr(error, "strerror", None) or "is no text"
+        reason = getattr(error, "strerror", None) or "not a text file"
         raise Failure(f"--token-file {path}: {reason}", code=Exit.USAGE) from None
     if not text or len(text.split()) != 1:
-        raise Failure(f"--token-file {path}: one token is expected there", code=Exit.USAGE)
+        raise Failure(f"--token-file {path}: expected exactly one token", code=Exit.USAGE)
     return text
 
 

@@ -22,7 +22,7 @@ def parse_start(text: str, now_ms: int | None = None) -> int | str | list[object
     wall_ms = parse_time(text, now_ms)
     if wall_ms is None:
         raise typer.BadParameter(
-            '"latest", "earliest", a revision from 1, a time like 2026-01-31T12:00 or an age like '
-            f"10m is needed, got {text!r}"
+            'expected "latest", "earliest", a revision from 1, a time like 2026-01-31T12:00 '
+            f"or an age like 10m, got {text!r}"
         )
     return ["time", wall_ms]

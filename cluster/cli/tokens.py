@@ -33,7 +33,7 @@ def _grant(text: str) -> str:
 
 def _expiry(text: str) -> str:
     if text != NEVER and not parse_duration(text):
-        raise ValueError(f'a time like 90d is needed, or "{NEVER}"')
+        raise ValueError(f'expected a duration like 90d, or "{NEVER}"')
     return text
 
 
@@ -100,19 +100,19 @@ async def _create(
     The token expires after 90 days unless --expires is given.
     """
     if not grant and not role:
-        raise typer.BadParameter("give --grant ACTION:SCOPE or --role ROLE: it could do nothing")
+        raise typer.BadParameter("specify at least one --grant ACTION:SCOPE or --role ROLE")
     async with cli.client() as client:
         created = await client.tokens.create(
             name, grant or [], roles=role or [], expires=expires, is_certificate=for_certificate
         )
     _print_secret(cli, created)
     if for_certificate:
-        cli.out.note(f"the certificate {name} may do this from now on, and nothing else")
+        cli.out.note(f"the certificate {name} now has exactly these permissions")
     _warn_of_prefixes(cli, grant)
     if created["is_first"]:
         cli.out.note(
-            "This is the first one: from now on the cluster refuses whoever has neither a token nor"
-            " a certificate.\nOn the machine of a node you may do everything still: --token-file"
+            "This is the first token, so the cluster now rejects clients without a token or"
+            " a certificate.\nFor full access on a node's machine, use --token-file"
             " DATA_DIR/operator-token",
             style="yellow",
         )
@@ -125,7 +125,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
         must_warn = cli.tls is not None and await _are_certificates_admins(client)
     cli.out.show({"tokens": found}, lambda: cli.out.table(COLUMNS, map(_row, found), wide=wide))
     if not found:
-        cli.out.note("there are none: `cluster token create` makes one")
+        cli.out.note("no tokens; create one with `cluster token create`")
     if must_warn:
         cli.out.note(
             "Every client certificate that is not listed here is an admin."
@@ -151,7 +151,7 @@ async def _show(cli: Cli, name: NameArgument) -> None:
         ("state", found["state"]),
         ("grants", found["grants"]),
         ("roles", found["roles"]),
-        ("created", f"{_day(found['created_ms'])} by {found['creator'] or 'nobody known'}"),
+        ("created", f"{_day(found['created_ms'])} by {found['creator'] or 'unknown'}"),
         ("expires", _day(found["expires_ms"]) or NEVER),
         ("ended", _day(found["ended_ms"])),
         ("old secret until", _day(found["old_secret_until_ms"])),
@@ -168,7 +168,7 @@ async def _change(
 ) -> None:
     """Change a token's grants, roles or expiry. Omitted options keep their values."""
     if not grant and not role and not expires:
-        raise typer.BadParameter("give --grant, --role or --expires")
+        raise typer.BadParameter("specify --grant, --role or --expires")
     async with cli.client() as client:
         await client.tokens.change(name, grant or None, roles=role or None, expires=expires)
     cli.out.say(f"changed: {name}", {"changed": name})
@@ -190,14 +190,14 @@ async def _rotate(
         rotated = await client.tokens.rotate(name, overlap=text, expires=expires)
     _print_secret(cli, rotated)
     until = _day(rotated["old_secret_until_ms"])
-    cli.out.note(f"the secret before is {f'good until {until}' if until else 'over'}")
+    cli.out.note(f"the old secret {f'is valid until {until}' if until else 'has expired'}")
 
 
 async def _revoke(cli: Cli, name: NameArgument) -> None:
     """Revoke a token or certificate permanently, and close its connections."""
     async with cli.client() as client:
         is_new = await client.tokens.revoke(name)
-    cli.out.say(f"{'revoked' if is_new else 'was revoked already'}: {name}", {"revoked": name})
+    cli.out.say(f"{'revoked' if is_new else 'already revoked'}: {name}", {"revoked": name})
 
 
 async def _set_role(
@@ -209,7 +209,7 @@ async def _set_role(
 ) -> None:
     """Create or update a role, for use with `cluster token create --role`."""
     if not grant:
-        raise typer.BadParameter("give --grant ACTION:SCOPE, once or more")
+        raise typer.BadParameter("specify at least one --grant ACTION:SCOPE")
     async with cli.client() as client:
         is_new = await client.tokens.set_role(name, grant)
     cli.out.say(f"{'set' if is_new else 'changed'}: {name}", {"role": name, "new": is_new})
@@ -239,7 +239,7 @@ def _print_secret(cli: Cli, created: dict[str, Any]) -> None:
     cli.out.show(created, lambda: cli.out.line(created["token"]))
     until = _day(created["expires_ms"])
     ends = "does not expire" if until is None else f"expires on {until}"
-    cli.out.note(f"keep it now, nobody can show it again; it {ends}")
+    cli.out.note(f"save the token now, because it cannot be shown again; it {ends}")
 
 
 def _warn_of_prefixes(cli: Cli, grants: list[str] | None) -> None:
@@ -248,8 +248,8 @@ def _warn_of_prefixes(cli: Cli, grants: list[str] | None) -> None:
         scope = grant.scope
         if grant.action.startswith("keys.") and scope and scope[-1].isalnum():
             cli.out.note(
-                f'{grant} means every key that begins with "{scope}", such as "{scope}2":'
-                f" for those below it say {grant}/",
+                f'{grant} matches every key that begins with "{scope}", such as "{scope}2":'
+                f" use {grant}/ for the keys below it",
                 style="yellow",
             )
 

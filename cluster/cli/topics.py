@@ -74,4 +74,4 @@ async def _list_topics(
         lambda: cli.out.table(["topic", "last revision"], found),
     )
     if more:
-        cli.out.note(f"only the first {len(found)}; --limit shows more")
+        cli.out.note(f"showing the first {len(found)}; use --limit to show more")

@@ -143,7 +143,8 @@ async def _import(
     if isinstance(result, int):
         records = count_of(result, "record")
         cli.out.say(
-            f"{file} was imported before ({records}); --changed-only compares it with the cluster, "
+            f"{file} was already imported ({records}); --changed-only compares it with the "
+            "cluster, "
             "--restart writes it again",
             {"records": result, "written": 0, "unchanged": 0, "expired": 0, "complete": True},
         )
@@ -191,7 +192,9 @@ def _reader(
     if separator is not None:
         separator = SEPARATORS.get(separator, separator)
         if len(separator) != 1 or separator in '"\r\n':
-            raise typer.BadParameter("--separator is comma, semicolon, tab or another character")
+            raise typer.BadParameter(
+                "--separator must be comma, semicolon, tab or another character"
+            )
     table = partial(
         read_table, key_column=key_column, value_column=value_column, separator=separator
     )
@@ -201,5 +204,5 @@ def _reader(
     if chosen is None:
         return partial(read_either, table=table)
     if chosen != "ndjson":
-        raise typer.BadParameter(f"--format is ndjson or csv, got {chosen!r}")
+        raise typer.BadParameter(f"--format must be ndjson or csv, got {chosen!r}")
     return read_json

@@ -39,7 +39,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
         lambda: cli.out.table(COLUMNS, map(_row, rules), first=FIRST, wide=wide),
     )
     if not rules:
-        cli.out.note("there are no rules: nothing is refused")
+        cli.out.note("no veto rules")
 
 
 async def _show(cli: Cli, name: Name) -> None:
@@ -122,9 +122,7 @@ async def _set(
     rule = {key: value for key, value in table.items() if value is not None}
     async with cli.client() as client:
         changed = await client.request("veto.set", [rule])
-    cli.out.say(
-        f"{'set' if changed else 'was so already'}: {name}", {"name": name, "changed": changed}
-    )
+    cli.out.say(f"{'set' if changed else 'unchanged'}: {name}", {"name": name, "changed": changed})
 
 
 async def _remove(cli: Cli, name: Name) -> None:
@@ -151,7 +149,7 @@ async def _switch(cli: Cli, name: str, what: str) -> None:
     async with cli.client() as client:
         changed = await client.request(f"veto.{what}", [name])
     cli.out.say(
-        f"{what}d: {name}" if changed else f"was {what}d already: {name}",
+        f"{what}d: {name}" if changed else f"already {what}d: {name}",
         {"name": name, "changed": changed},
     )
 
@@ -166,7 +164,7 @@ def _schema(given: str | None) -> object:
     except OSError as error:
         raise Failure(f"--schema: {given[1:]} cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
-        raise Failure(f"--schema: is no JSON: {error}") from None
+        raise Failure(f"--schema: invalid JSON: {error}") from None
 
 
 def _row(rule: dict[str, Any]) -> list[object]:

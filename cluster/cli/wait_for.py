@@ -53,9 +53,9 @@ async def finish_write(
             state = (await client.hooks.info(name))["state"]
             cli.out.say(sentence, value | {"handled": [*ends]})
             raise Failure(
-                f"revision {revision} is written; handler {name} is not done with it after "
+                f"revision {revision} is written; handler {name} has not processed it after "
                 f"{cli.timeout_s:g} s" + ("" if state == ENABLED else f": it is {state}"),
-                hint=f"`cluster hook explain {revision}` says where it is.",
+                hint=f"`cluster hook explain {revision}` shows its progress.",
                 code=Exit.UNKNOWN_OUTCOME,
                 happened=True,
             ) from None
@@ -64,7 +64,7 @@ async def finish_write(
             raise Failure(
                 f"revision {revision} is written; handler {name} did not process it: "
                 f"{end.state.replace('_', ' ')}: {end.because}",
-                hint=f"`cluster hook explain {revision}` says more.",
+                hint=f"`cluster hook explain {revision}` shows the details.",
                 word="not_handled",
                 happened=True,
             )

@@ -95,7 +95,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
     rows = [_row(each, wide) for each in found]
     cli.out.show({"webhooks": found}, lambda: cli.out.table(COLUMNS, rows, wide=wide))
     if not found:
-        cli.out.note("there are none: `cluster webhook create URL --events PATTERN` makes one")
+        cli.out.note("no webhooks; create one with `cluster webhook create URL --events PATTERN`")
 
 
 async def _show(cli: Cli, webhook: Webhook) -> None:
@@ -171,7 +171,7 @@ async def _test(
         ("sent to", found.get("url")),
         *request.get("headers", {}).items(),
         ("body", request.get("body")),
-        ("answer", found.get("status") or found["error"]),
+        ("response", found.get("status") or found["error"]),
         *found.get("headers", {}).items(),
         ("body", answer.decode(errors="replace")),
         ("took", f"{found['duration_ms']} ms"),
@@ -207,7 +207,7 @@ async def _deliveries(
     rows = [_delivery(each, wide) for each in found]
     cli.out.show({"deliveries": found}, lambda: cli.out.table(DELIVERIES, rows, wide=wide))
     if not found:
-        cli.out.note("nothing was sent yet, or it is a few seconds ago")
+        cli.out.note("no deliveries yet; new ones take a few seconds to appear")
 
 
 async def _resend(
@@ -218,7 +218,7 @@ async def _resend(
     """Send one event again."""
     async with cli.client() as client:
         found = await client.webhooks.resend(webhook, revision)
-    cli.out.say(f"event {revision} comes again, out of the {found['from']}", found)
+    cli.out.say(f"event {revision} will be resent from the {found['from']}", found)
 
 
 async def _recover(
@@ -229,11 +229,11 @@ async def _recover(
     """Resend all events that were dead-lettered since a given time."""
     since_ms = parse_time(since)
     if since_ms is None:
-        raise typer.BadParameter(f"--since: a time or an age like 2h is needed, got {since!r}")
+        raise typer.BadParameter(f"--since: expected a time or an age like 2h, got {since!r}")
     async with cli.client() as client:
         recovered = await client.webhooks.recover(webhook, since_ms)
     fields = {"webhook": webhook, "recovered": recovered}
-    cli.out.say(f"{recovered} events come again", fields)
+    cli.out.say(f"{recovered} events will be resent", fields)
 
 
 async def _rotate(
@@ -287,7 +287,7 @@ async def _disable(
     async with cli.client() as client:
         is_new = await client.webhooks.disable(webhook, reason)
     fields = {"webhook": webhook, "changed": is_new}
-    cli.out.say(f"{'disabled' if is_new else 'was disabled already'}: {webhook}", fields)
+    cli.out.say(f"{'disabled' if is_new else 'already disabled'}: {webhook}", fields)
 
 
 _COMMANDS: Final[dict[str, Callable[..., Awaitable[None]]]] = {
@@ -309,14 +309,14 @@ _COMMANDS: Final[dict[str, Callable[..., Awaitable[None]]]] = {
 def _print_secret(cli: Cli, created: dict[str, Any]) -> None:
     shown = created["public_key"] or created["secret"]
     cli.out.show(created, lambda: cli.out.line(shown))
-    what = "public key" if created["public_key"] else "secret, which nobody can show again"
-    cli.out.note(f"{created['webhook']}: above is its {what}")
+    what = "public key" if created["public_key"] else "secret, which cannot be shown again"
+    cli.out.note(f"{created['webhook']}: printed its {what}")
 
 
 def _note_problem(cli: Cli, found: dict[str, Any]) -> None:
     if found["problem"]:
-        again = f"`cluster webhook enable {found['webhook']}` asks again"
-        cli.out.note(f"it waits: {found['problem']}\n{again}", style="yellow")
+        again = f"`cluster webhook enable {found['webhook']}` retries the verification"
+        cli.out.note(f"delivery is on hold: {found['problem']}\n{again}", style="yellow")
 
 
 def _settings(given: list[str] | None) -> dict[str, object]:
@@ -328,7 +328,7 @@ def _settings(given: list[str] | None) -> dict[str, object]:
     for text in given or ():
         name, has_value, value = text.partition("=")
         if not has_value or not name:
-            raise typer.BadParameter(f"--set: KEY=VALUE is needed, got {text!r}")
+            raise typer.BadParameter(f"--set: expected KEY=VALUE, got {text!r}")
         key, _, inner = name.partition(".")
         read: object = _toml(value)
         if key in kept_keys() and value:
@@ -361,7 +361,7 @@ def _content(file: Path) -> str:
     try:
         return decode_secret(file.read_bytes()).strip()
     except (OSError, NotText) as error:
-        reason = getattr(error, "strerror", None) or "is no text"
+        reason = getattr(error, "strerror", None) or "not a text file"
         raise Failure(f"{file}: {reason}", code=Exit.USAGE) from None
 
 

@@ -19,7 +19,7 @@ def check_zone(name: str) -> str:
     except ValueError:
         meant = zone_meant(name)
         hint = f'; did you mean "{meant}"?' if meant else ""
-        raise typer.BadParameter(f'--zone: there is no time zone "{name}"{hint}') from None
+        raise typer.BadParameter(f'--zone: unknown time zone "{name}"{hint}') from None
     return name
 
 
@@ -29,5 +29,5 @@ def local_zone(environment: Mapping[str, str]) -> str:
         return name
     _, found, name = os.path.realpath("/etc/localtime").partition("/zoneinfo/")
     if not found:
-        raise typer.BadParameter("--zone is needed: this machine does not say its time zone")
+        raise typer.BadParameter("cannot detect the local time zone; specify --zone")
     return "UTC" if name in UTC_NAMES else name

@@ -196,8 +196,8 @@ class _Worker(Consumer):
         try:
             await self._requesting.request("queue.show", [self.queue])
         except TremulaError as error:
-            if "did you mean" in error.message():
-                log.warning("%s It begins with this worker", error.message())
+            if isinstance(error, Rejected) and error.suggestion is not None:
+                log.warning("%s This worker creates it", error.message())
 
     def _make_intake(self, settings: dict[str, Any]) -> Intake:
         lease_s = int(settings["settings"]["lease_ms"]) * 0.001

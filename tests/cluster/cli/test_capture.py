@@ -27,7 +27,7 @@ def test_rules_are_set_listed_and_deleted(endpoint: str) -> None:
     ran = on(endpoint, "hook", "capture", "set", "a/", "truncated", "--bytes", "2KiB", "--json")
     assert ran.json == {"prefix": "a/", "mode": "truncated", "changed": True}
     again = on(endpoint, "hook", "capture", "set", "a/", "truncated", "--bytes", "2048")
-    assert "was so already" in again.out
+    assert "unchanged" in again.out
     rules = on(endpoint, "hook", "capture", "list", "--json").json["rules"]
     assert {"prefix": "a/", "mode": "truncated", "bytes": 2048} in rules
     assert "2KiB" in on(endpoint, "hook", "capture", "list").out
@@ -40,7 +40,7 @@ def test_rules_are_set_listed_and_deleted(endpoint: str) -> None:
     ("arguments", "complaint"),
     [
         (("set", "a/", "hsah"), 'did you mean "hash"?'),
-        (("set", "a/", "hash", "--bytes", "1KiB"), "--bytes is for mode truncated"),
+        (("set", "a/", "hash", "--bytes", "1KiB"), "--bytes requires the mode truncated"),
         (("delete", "nothing/"), 'there is no rule of capture for "nothing/"'),
     ],
 )

@@ -45,13 +45,13 @@ def test_no_cluster_is_a_usage_error_that_says_how_to_get_one(tmp_path: Path) ->
     ("arguments", "reason"),
     [
         (("kv", "get", "x", "--endpoints", "nowhere"), "expected host:port, like nowhere:7470"),
-        (("kv", "put", "x", "--endpoints", "a:1"), "give a value"),
+        (("kv", "put", "x", "--endpoints", "a:1"), "specify either a value"),
         (("kv", "gte", "x"), "Did you mean 'get'"),
         (("kv", "put", "level", "-1"), "behind --"),
         (("kv", "put", "x", "y", "--ttl", "5"), "a duration like 90s"),
         (("certs", "issue", "a"), "a node needs --host"),
-        (("certs", "issue", "a", "--client", "--host", "b"), "a client has no --host"),
-        (("status", "--endpoints", "a:1", "--key-file", "k"), "need --ca beside them"),
+        (("certs", "issue", "a", "--client", "--host", "b"), "--host is not allowed"),
+        (("status", "--endpoints", "a:1", "--key-file", "k"), "require --ca"),
     ],
 )
 def test_usage_errors_are_exit_code_2(arguments: tuple[str, ...], reason: str) -> None:
@@ -77,7 +77,7 @@ def test_exit_codes_say_what_may_be_concluded() -> None:
     assert rejected is not None
     assert lost is not None
     assert (rejected.code, lost.code) == (1, 3)
-    assert "read before you repeat" in lost.hint
+    assert "Check before you retry" in lost.hint
 
 
 def test_certificates_from_the_command_line(tmp_path: Path) -> None:

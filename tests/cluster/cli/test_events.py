@@ -110,7 +110,7 @@ def test_an_export_is_imported_once(endpoint: str, tmp_path: Path) -> None:
         assert ran.json["published"] == 30
         assert ran.json["skipped"] == len(own)
         again = on(other, "event", "import", str(file))
-        assert "was imported before" in again.out
+        assert "was already imported" in again.out
         anew = on(other, "event", "import", str(file), "--restart", "--json")
         assert (anew.json["published"], anew.json["known"]) == (0, 30)
         assert found(other, "--key", "order-7") == ["order-7"]

@@ -66,7 +66,7 @@ def test_a_group_from_its_definition_to_its_end(cluster: Command, mode: str) -> 
     ran = cluster("group", "describe", f"g-{mode}")
     assert ran.code == 1
     assert "unknown_group" in ran.err
-    assert f"that of a handler g-{mode} is hook.g-{mode}.\n" in ran.err
+    assert "`cluster group list` shows all groups" in ran.err
 
 
 def test_what_makes_no_sense_is_refused_before_it_is_sent(cluster: Command) -> None:
@@ -160,5 +160,5 @@ def test_a_group_that_is_not_there_is_near_another(cluster: Command) -> None:
         assert ran.err.startswith(
             'error: unknown_group: there is no consumer group "biling"; did you mean "billing"?\n'
         )
-        assert "that of a handler biling is hook.biling." in ran.err
-    assert "has one for each, like hook.hosts@NODE." in cluster("dlq", "list", "hook.hosts").err
+        assert "The group of a handler is hook.NAME" in ran.err
+    assert "hook.NAME@NODE" in cluster("dlq", "list", "hook.hosts").err

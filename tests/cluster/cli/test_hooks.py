@@ -82,7 +82,7 @@ def _put(endpoint: str, key: str) -> int:
         (("kv", "put", "a/1", "x", "--wait-for", "adit"), 1, 'did you mean "audit"?'),
         (("pub", "orders.made", "{}", "--key", "o1", "--wait-for", "note_order"), 0, "handled by"),
         (("pub", "orders.made", "{}", "--key", "bad", "--wait-for", "note_order"), 1, "no such"),
-        (("pub", "slow.a", "--wait-for", "stuck", "--timeout", "0.5"), 3, "is not done with it"),
+        (("pub", "slow.a", "--wait-for", "stuck", "--timeout", "0.5"), 3, "has not processed it"),
         (("pub", "slow.a", "--wait-for", "stuck", "--delay", "5ms"), 2, "published now"),
     ],
 )
@@ -186,7 +186,7 @@ def test_a_handler_is_disabled_and_enabled(endpoint: str) -> None:
     """Its events wait; what is so already is no error; a near name is named."""
     disabled = _on(endpoint, "hook", "disable", "audit", "--reason", "for a test")
     assert (disabled.code, disabled.out) == (0, "audit is disabled\n")
-    assert _on(endpoint, "hook", "disable", "audit").out == "audit was disabled before\n"
+    assert _on(endpoint, "hook", "disable", "audit").out == "audit was already disabled\n"
     shown = [line.split() for line in _on(endpoint, "hook", "info", "audit").out.splitlines()]
     assert ["timeout", "5s"] in shown
     assert ["name", "audit"] not in shown
@@ -277,7 +277,7 @@ def test_a_pause_outlives_that_its_handler_is_disabled(endpoint: str) -> None:
     shown = _on(endpoint, "group", "describe", "hook.stuck", "--json").json
     assert (shown["paused"], shown["held"]) == (True, True)
     enabled = _on(endpoint, "hook", "enable", "stuck")
-    assert "it still waits: stuck is paused" in enabled.err
+    assert "stuck is still paused" in enabled.err
     assert _state(endpoint) == "paused"
     assert _on(endpoint, "hook", "disable", "stuck").code == 0
     resumed = _on(endpoint, "group", "resume", "hook.stuck")
@@ -341,11 +341,11 @@ def test_a_range_that_retention_took_is_not_handed_out_in_silence(endpoint: str)
         kept = revisions[2] + 1
         gone = replayed(f"{first}..{revisions[2]}")
         assert (gone.code, gone.out) == (1, "")
-        assert "nothing is left of the range" in gone.err
+        assert "the whole range is gone" in gone.err
         assert f"before revision {kept}" in gone.err
         part = replayed(f"{first}..{last}")
         assert (part.code, part.out.endswith(": 1 event\n")) == (0, True)
-        assert f"before revision {kept}; the first that is left of the range is {last}" in part.err
+        assert f"before revision {kept}; the range now starts at {last}" in part.err
         by_age = replayed("1h..")
         assert (by_age.code, f"before revision {kept}" in by_age.err) == (0, True)
         for place in (f"..{last}", f"{last}..{last}"):
@@ -354,7 +354,7 @@ def test_a_range_that_retention_took_is_not_handed_out_in_silence(endpoint: str)
             assert "retention" not in whole.err
         span = ("--from", str(first), "--to", str(revisions[2]))
         same = _on(endpoint, "event", "replay", "hook.note_order", *span)
-        assert (same.code, "nothing is left of the range" in same.err) == (1, True)
+        assert (same.code, "the whole range is gone" in same.err) == (1, True)
     finally:
         assert _on(endpoint, "retention", "delete", "orders.>").code == 0
 

@@ -75,7 +75,7 @@ def test_many_jobs_after_a_count(endpoint: str) -> None:
     for arguments in ([], ["1", "--all"]):
         assert _on(endpoint, "job", "retry", "many", *arguments).code == 2
     refused = _on(endpoint, "queue", "remove", "many")
-    assert "1 job that is not done" in refused.err
+    assert "1 unfinished job" in refused.err
     assert _on(endpoint, "queue", "remove", "many", "--yes").out == "many is removed\n"
     assert "`cluster queue list` shows all" in _on(endpoint, "job", "list", "many").err
 
@@ -110,7 +110,7 @@ def test_a_queue_and_its_options(endpoint: str) -> None:
     assert _on(endpoint, "queue", "pause", "options").out == "options is paused\n"
     queues = _on(endpoint, "queue", "list", "--json").json["queues"]
     assert [each["paused"] for each in queues if each["queue"] == "options"] == [True]
-    assert _on(endpoint, "queue", "resume", "options").out == "options goes on\n"
+    assert _on(endpoint, "queue", "resume", "options").out == "options is resumed\n"
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def test_wrong_revision_says_what_to_do(endpoint: str) -> None:
         "revision_mismatch",
         "did not happen",
     )
-    assert "read it and decide again" in error["hint"]
+    assert "Read the current value" in error["hint"]
 
 
 def test_list_pages_counts_and_says_when_there_is_more(endpoint: str) -> None:
@@ -63,7 +63,7 @@ def test_list_pages_counts_and_says_when_there_is_more(endpoint: str) -> None:
     lines = [line.split("\t") for line in listed.out.splitlines()]
     assert lines[0] == ["key", "revision", "version"]
     assert [line[0] for line in lines[1:]] == ["l/0", "l/1", "l/2"]
-    assert "only the first 3" in listed.err
+    assert "showing the first 3" in listed.err
     document = _on(endpoint, "kv", "list", "l/", "--all", "--json").json
     assert (len(document["entries"]), document["more"]) == (5, False)
     assert _on(endpoint, "kv", "list", "l/", "--count").out == "5\n"
@@ -93,7 +93,7 @@ def test_watch_shows_only_the_prefix(endpoint: str) -> None:
 def test_reserved_topics_and_bad_patterns_are_refused(endpoint: str) -> None:
     """What can never work is said before anything is sent, or refused by name."""
     reserved = _on(endpoint, "pub", "hooks.kv.x", "y")
-    assert (reserved.code, "belong to the cluster" in reserved.err) == (1, True)
+    assert (reserved.code, "are reserved" in reserved.err) == (1, True)
     assert _on(endpoint, "pub", "a..b", "y").code == 2
     assert _on(endpoint, "sub", "a.>.b").code == 2
     assert _on(endpoint, "sub", "a", "--from", "yesterday").code == 2
@@ -126,7 +126,7 @@ def test_import_is_resumable_and_export_reads_back(endpoint: str, tmp_path: Path
         "records": 250, "written": 250, "unchanged": 0, "expired": 0, "complete": True,
     }  # fmt: skip
     again = _on(endpoint, "kv", "import", str(file))
-    assert "was imported before (250 records)" in again.out
+    assert "was already imported (250 records)" in again.out
     _on(endpoint, "kv", "put", "i/7", "by hand")
     changed = _on(endpoint, "kv", "import", str(file), "--changed-only")
     assert changed.out == "250 records: 1 written, 249 unchanged\n"
@@ -301,4 +301,4 @@ def test_keys_of_a_prefix_are_deleted_when_somebody_says_yes(endpoint: str) -> N
 
 def test_leadership_of_the_leader_is_not_handed_over(endpoint: str) -> None:
     """It is said that nothing was to be done."""
-    assert _on(endpoint, "leader", "transfer", "solo").out == "solo leads already\n"
+    assert _on(endpoint, "leader", "transfer", "solo").out == "solo is already the leader\n"

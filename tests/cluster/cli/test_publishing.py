@@ -38,7 +38,7 @@ def test_an_expectation_that_fails_says_what_to_do(endpoint: str) -> None:
     """A definite error with a hint."""
     assert _on(endpoint, "pub", "e.t", "1", "--expected-last-revision", "0").code == 0
     refused = _on(endpoint, "pub", "e.t", "1", "--expected-last-revision", "0")
-    assert (refused.code, "read it and decide again" in refused.err) == (1, True)
+    assert (refused.code, "Read the current value" in refused.err) == (1, True)
 
 
 def test_what_an_event_belongs_to_is_in_its_cloud_event(endpoint: str) -> None:
@@ -75,7 +75,7 @@ def test_a_delayed_event_is_cancelled(endpoint: str) -> None:
     assert len(ids) == 1
     assert _on(endpoint, "delayed", "cancel", ids[0]).out == f"cancelled {ids[0]}\n"
     gone = _on(endpoint, "delayed", "cancel", ids[0])
-    assert (gone.code, "no event waits" in gone.err) == (1, True)
+    assert (gone.code, "no delayed event" in gone.err) == (1, True)
 
 
 def test_topics_are_listed(endpoint: str) -> None:
@@ -91,7 +91,7 @@ def test_topics_are_listed(endpoint: str) -> None:
         "l.a",
         "l.b",
     ]
-    assert "only the first 2" in short.err
+    assert "showing the first 2" in short.err
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ async def test_who_asks_for_what_the_setting_keeps_is_told(
     endpoint: str, capsys: pytest.CaptureFixture[str], pattern: str, is_noted: bool
 ) -> None:
     """Of a pattern that it silences wholly people are told by what, and where the events are."""
-    note = f'publish_topics keeps every event that matches "{pattern}" from subscribers'
+    note = f'publish_topics hides every event that matches "{pattern}" from subscribers'
     async with open_client([parse_address(endpoint)]) as client:
         await warn_if_unpublished(Output(as_json=False), client, Pattern(pattern))
         assert capsys.readouterr().err == ""
@@ -166,5 +166,5 @@ async def test_who_asks_for_what_the_setting_keeps_is_told(
         await warn_if_unpublished(Output(as_json=False), client, Pattern(pattern))
         await client.hooks.set_publish_topics([])
     told = capsys.readouterr().err
-    assert (note in told, "it lets through hooks.cluster.*." in told) == (is_noted, is_noted)
+    assert (note in told, "it allows hooks.cluster.*." in told) == (is_noted, is_noted)
     assert bool(told) == is_noted

@@ -29,7 +29,7 @@ def test_a_schedule_of_a_file(tmp_path: Path) -> None:
     with running_node(tmp_path, entry.format("tick", "1s") + entry.format("tock", "1h")) as address:
         _on(address, "sub", "ticks.>", "--from", "earliest", "--count", "1")
         shown = _on(address, "schedule", "show", "tick").out
-        assert "in files of     solo" in shown
+        assert "configured on   solo" in shown
         refused = _on(address, "schedule", "remove", "tick")
         assert (refused.code, "change it there" in refused.err) == (1, True)
     with running_node(tmp_path, entry.format("tock", "2h")) as address:
@@ -88,7 +88,7 @@ def test_the_life_of_a_schedule(endpoint: str) -> None:
     assert _on(endpoint, "schedule", "resume", "nightly").out == "resumed: nightly\n"
     assert len(_on(endpoint, "schedule", "next", "nightly", "--json").json["next_ms"]) == 5
     assert _on(endpoint, *add, "--put", "due").out.startswith("changed: nightly")
-    assert "in the name of  anonymous" in _on(endpoint, "schedule", "show", "nightly").out
+    assert "runs as         anonymous" in _on(endpoint, "schedule", "show", "nightly").out
     assert _on(endpoint, "schedule", "remove", "nightly").out == "removed: nightly\n"
 
 
@@ -96,9 +96,9 @@ def test_the_life_of_a_schedule(endpoint: str) -> None:
     ("arguments", "told"),
     [
         (["0 0 31 2 *", "--publish", "a"], "day-of-month"),
-        (["1h"], "--publish TOPIC or --put KEY"),
+        (["1h"], "--publish TOPIC, --put KEY"),
         (["1h", "--publish", "a", "--missed", "some"], "latest, all, none"),
-        (["@daily", "--publish", "a", "--zone", "Nowhere"], "no time zone"),
+        (["@daily", "--publish", "a", "--zone", "Nowhere"], "unknown time zone"),
         (["@daily", "--publish", "a", "--zone", "Berlin"], 'did you mean "Europe/Berlin"'),
         (["@dialy", "--publish", "a"], 'did you mean "@daily"'),
         (["2001-01-01T00:00", "--publish", "a"], "nothing would ever happen"),

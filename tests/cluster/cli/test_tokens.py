@@ -28,7 +28,7 @@ def test_the_secret_stands_alone_on_standard_output(endpoint: str) -> None:
     made = _on(endpoint, "token", "create", "ci", "--grant", "keys.read:app")
     assert made.code == 0, made.err
     assert take_apart(made.out.removesuffix("\n")) is not None
-    assert "nobody can show it again" in made.err
+    assert "cannot be shown again" in made.err
     assert "say keys.read:app/" in made.err
     assert "operator-token" in made.err
 
@@ -57,7 +57,7 @@ def test_the_life_of_a_token(endpoint: str) -> None:
     assert "grants            keys.read:app/\n" in shown
     assert "roles             deploys\n" in shown
     assert ask("token", "revoke", "ci").out == "revoked: ci\n"
-    assert ask("token", "revoke", "ci").out == "was revoked already: ci\n"
+    assert ask("token", "revoke", "ci").out == "already revoked: ci\n"
     listed = ask("token", "list", "--json").json["tokens"]
     assert [(each["name"], each["state"]) for each in listed] == [
         ("anna", "valid"),
@@ -115,4 +115,4 @@ def test_a_certificate_gets_rights_of_its_own(endpoint: str) -> None:
     made = _on(endpoint, "token", "create", "web", "--role", "reader", "--for-certificate")
     assert made.code == 0
     assert made.out == ""
-    assert "the certificate web may do this from now on" in made.err
+    assert "the certificate web now has exactly these permissions" in made.err
