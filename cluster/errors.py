@@ -1,12 +1,11 @@
-"""Every error that a caller of the cluster can get, split by what the caller may conclude.
+"""All errors that a caller of the cluster can get, classified by what the caller may conclude.
 
-`DefiniteError`: the request did not happen and never will. `OutcomeUnknown`: it may have happened.
-When in doubt an error is `OutcomeUnknown`. Each class has a stable `kind`, the key of `REGISTRY`;
-docs/reference/errors.md describes each and a test keeps it complete. An exception carries fields
-and builds its message from them; it never carries prose made elsewhere, except details of a
-refusal.
+`DefiniteError`: the request had no effect. `OutcomeUnknown`: it may have been applied. When in
+doubt, an error is `OutcomeUnknown`. Each class has a stable `kind`, which is its key in `REGISTRY`
+and its entry in docs/reference/errors.md. An exception carries fields and builds its message from
+them. Branch on `code` and the fields, never on the message.
 
-May not: know sockets, trio or how a request travels.
+This module must not depend on sockets or trio.
 """
 
 from __future__ import annotations
@@ -19,50 +18,53 @@ from pubsub.rejection import Rejection, split_hint
 
 DEFINITE = 0
 UNKNOWN = 1
-ERROR_TEXT_MAX = 8_192  # characters of a message or a field that a node sends
+ERROR_TEXT_MAX = 8_192  # characters in a message or field that a node sends
 
-# Rejections that stand for errors of another kind.
+# Rejection codes that are converted to errors of another kind.
 VETOED = "vetoed"
 VETOES_UNASKED = ("veto_unjudged", "veto_outdated")
 RIGHTS_CHANGED = "rights_changed"
-REPLACED_BYTES = "replaced_bytes"  # the limit that a smaller batch would keep
+REPLACED_BYTES = "replaced_bytes"  # a limit that a smaller batch would satisfy
 
 
 class TremulaError(Exception):
-    """The root of all errors that cross an interface of Tremula."""
+    """The base class of all errors that Tremula's interfaces raise."""
 
     kind: ClassVar[str]
 
     @property
     def code(self) -> str:
-        """The stable word to branch on; of a `Rejected` it is the reason of the rejection."""
+        """The stable error code: the kind, or for `Rejected` the reason."""
         return self.kind
 
     def message(self) -> str:
-        """One sentence for people, built from the fields."""
+        """Build a human-readable message from the fields."""
         raise NotImplementedError
 
     def __str__(self) -> str:
         return self.message()
 
     def to_wire(self) -> list[object]:
-        """`[outcome, kind, message, fields]`: who does not know the kind can still act on it."""
+        """Encode as `[outcome, kind, message, fields]`.
+
+        The outcome is usable even for an unknown kind.
+        """
         outcome = UNKNOWN if isinstance(self, OutcomeUnknown) else DEFINITE
         values = {name: _shortened(getattr(self, name)) for name in field_names(type(self))}
         return [outcome, self.kind, _shortened(self.message()), values]
 
 
 class DefiniteError(TremulaError):
-    """The request did not happen, and will not happen unless it is sent again."""
+    """The request had no effect, and will have none unless it is sent again."""
 
 
 class OutcomeUnknown(TremulaError):
-    """The request may have happened, or may still happen."""
+    """The request may have been applied, or may still be applied."""
 
 
 @dataclass(eq=False)
 class NotLeader(DefiniteError):
-    """This node does not lead; `leader` does, as far as this node knows."""
+    """This node is not the leader. `leader` is the leader that it knows of."""
 
     kind = "not_leader"
     leader: str | None = None
@@ -73,8 +75,10 @@ class NotLeader(DefiniteError):
 
 @dataclass(eq=False)
 class NoLeader(DefiniteError):
-    """The node knows no leader, so the request was not started. It may say how many of the voters
-    it reaches, itself included."""
+    """The node knows no leader, so the request was not started.
+
+    If set, `reached` is the number of voters that the node can reach, including itself.
+    """
 
     kind = "no_leader"
     reached: int | None = None
@@ -89,8 +93,7 @@ class NoLeader(DefiniteError):
 
 @dataclass(eq=False)
 class NoMajority(DefiniteError):
-    """The client could not send the request: what had to be answered first, by a majority of the
-    cluster, was not."""
+    """The request was not sent, because an earlier one got no response from a majority."""
 
     kind = "no_majority"
     timeout_ms: int
@@ -114,7 +117,7 @@ class Overloaded(DefiniteError):
 
 @dataclass(eq=False)
 class DiskFull(DefiniteError):
-    """The disks of so many nodes are nearly full that only what makes room is still done."""
+    """So many nodes are low on disk space that only writes that free space are accepted."""
 
     kind = "disk_full"
     nodes: list[str]
@@ -128,7 +131,7 @@ class DiskFull(DefiniteError):
 
 @dataclass(eq=False)
 class Rejected(DefiniteError):
-    """The replicated state machine refused the operation; `code` is the reason's stable word."""
+    """The state machine rejected the operation. `reason` is a stable code."""
 
     kind = "rejected"
     reason: str
@@ -136,13 +139,13 @@ class Rejected(DefiniteError):
 
     @classmethod
     def of(cls, rejection: Rejection) -> DefiniteError:
-        """The error that stands for a rejection of the state machine."""
+        """Convert a rejection of the state machine to the matching error."""
         code, detail = rejection
         if code == VETOED:
             rule, _, reason = detail.partition(": ")
             return Vetoed(rule, reason)
         if code in VETOES_UNASKED:
-            # Rules that this node has just heard of. Whoever asks again finds them known.
+            # This node has just learned of new rules, and will evaluate them on a retry.
             return Overloaded("requests that wait for new veto rules")
         if code == RIGHTS_CHANGED:
             # The node has caught up by now, and checks the repeated request against the new rights.
@@ -164,7 +167,7 @@ class Rejected(DefiniteError):
 
 @dataclass(eq=False)
 class Vetoed(DefiniteError):
-    """A veto rule of the cluster forbids it (docs/guides/veto.md)."""
+    """A veto rule rejected the request (docs/guides/veto.md)."""
 
     kind = "vetoed"
     rule: str
@@ -176,7 +179,7 @@ class Vetoed(DefiniteError):
 
 @dataclass(eq=False)
 class LimitExceeded(DefiniteError):
-    """Something is larger than its limit (docs/reference/limits.md)."""
+    """A size or count exceeds its limit (docs/reference/limits.md)."""
 
     kind = "limit_exceeded"
     limit: str
@@ -190,7 +193,7 @@ class LimitExceeded(DefiniteError):
 
 @dataclass(eq=False)
 class Malformed(DefiniteError):
-    """The bytes or the arguments do not have the shape that the protocol asks for."""
+    """The bytes or arguments do not conform to the protocol."""
 
     kind = "malformed"
     detail: str
@@ -201,7 +204,7 @@ class Malformed(DefiniteError):
 
 @dataclass(eq=False)
 class UnknownRequest(DefiniteError):
-    """The node serves no request of this name."""
+    """The node does not support a request with this name."""
 
     kind = "unknown_request"
     name: str
@@ -225,7 +228,7 @@ class Compacted(DefiniteError):
 
 @dataclass(eq=False)
 class Unauthorized(DefiniteError):
-    """Nobody knows who the caller is, so he may do nothing."""
+    """The caller is not authenticated."""
 
     kind = "unauthorized"
     detail: str
@@ -248,7 +251,7 @@ class Forbidden(DefiniteError):
 
 @dataclass(eq=False)
 class Stopping(DefiniteError):
-    """The node is shutting down and starts no new request; another node will."""
+    """The node is shutting down and accepts no new requests. Use another node."""
 
     kind = "stopping"
 
@@ -258,7 +261,7 @@ class Stopping(DefiniteError):
 
 @dataclass(eq=False)
 class VersionMismatch(DefiniteError):
-    """The two ends share no version of the protocol."""
+    """The two sides have no protocol version in common."""
 
     kind = "version_mismatch"
     ours: list[int]
@@ -285,7 +288,7 @@ class Unreachable(DefiniteError):
 
 @dataclass(eq=False)
 class Closed(DefiniteError):
-    """The client was closed before the request was sent; `detail` says why, if nobody closed it."""
+    """The client was closed before the request was sent. `detail` explains an unexpected close."""
 
     kind = "closed"
     detail: str = ""
@@ -296,8 +299,10 @@ class Closed(DefiniteError):
 
 @dataclass(eq=False)
 class Fenced(DefiniteError):
-    """What was delivered is not this consumer's any more: its session, its lease or its partition
-    was lost. The event is delivered again, to whoever has it now."""
+    """The consumer lost the session, lease or partition of a delivery.
+
+    The event is delivered again to its new owner.
+    """
 
     kind = "fenced"
     group: str
@@ -312,7 +317,7 @@ class Fenced(DefiniteError):
 
 @dataclass(eq=False)
 class JobFailed(DefiniteError):
-    """The job is over and has no result: it is dead or cancelled. None of its effects counts."""
+    """The job is dead or cancelled. It has no result, and none of its effects were applied."""
 
     kind = "job_failed"
     queue: str
@@ -354,7 +359,7 @@ class ActionFault(OutcomeUnknown):
 
 @dataclass(eq=False)
 class Timeout(OutcomeUnknown):
-    """The deadline passed while the request was under way."""
+    """The deadline passed while the request was in flight."""
 
     kind = "timeout"
     timeout_ms: int
@@ -365,7 +370,7 @@ class Timeout(OutcomeUnknown):
 
 @dataclass(eq=False)
 class LeaderChanged(OutcomeUnknown):
-    """Leadership moved while the request was under way."""
+    """The leader changed while the request was in flight."""
 
     kind = "leader_changed"
 
@@ -387,7 +392,7 @@ class ConnectionLost(OutcomeUnknown):
 
 @dataclass(eq=False)
 class RetryRefused(OutcomeUnknown):
-    """A retry was refused by the retry window, which says nothing about the first attempt."""
+    """The retry window rejected a retry, so the outcome of the first attempt is unknown."""
 
     kind = "retry_refused"
     reason: str
@@ -433,7 +438,7 @@ REGISTRY: dict[str, type[TremulaError]] = {
 
 
 def _shortened(value: object) -> object:
-    """Cut the middle out of a text that quotes a huge argument."""
+    """Cut the middle out of a string that quotes a huge argument."""
     if not isinstance(value, str) or len(value) <= ERROR_TEXT_MAX:
         return value
     half = ERROR_TEXT_MAX // 2
@@ -441,36 +446,36 @@ def _shortened(value: object) -> object:
 
 
 def sole(error: BaseException) -> BaseException:
-    """The one error inside nested groups: nurseries wrap what somebody meant to say plainly."""
+    """Unwrap a single error from the nested exception groups that nurseries raise."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
 
 
 def explain(error: BaseException) -> str:
-    """What a foreign error is, in a line; of a cancellation nothing."""
+    """Describe an exception in one line. Return an empty string for a cancellation."""
     if isinstance(sole(error), Exception):
         return "".join(format_exception_only(sole(error))).strip()
     return ""
 
 
 def field_names(error: type[TremulaError]) -> list[str]:
-    """The names of the fields of an error class, in the order of its constructor."""
+    """Return the field names of an error class, in constructor order."""
     return [field.name for field in fields(cast(Any, error))]
 
 
 def from_wire(value: Any) -> TremulaError:
-    """The error that `to_wire` described; whatever cannot be understood has an unknown outcome."""
+    """Decode the result of `to_wire`. Anything unrecognizable has an unknown outcome."""
     if not (isinstance(value, list) and len(value) >= 4 and isinstance(value[3], dict)):
         return OtherUnknown("undecodable", repr(value)[:200])
     outcome, kind, message, values = value[:4]
     error = REGISTRY.get(kind) if isinstance(kind, str) else None
-    # The outcome on the wire wins over what this version believes about the kind.
+    # The outcome on the wire overrides what this version assumes about the kind.
     if error is not None and issubclass(error, OutcomeUnknown) == (outcome != DEFINITE):
         known = field_names(error)
         try:
             return error(**{name: item for name, item in values.items() if name in known})
         except TypeError:
-            pass  # A field is missing: another version's idea of this kind. Keep its words.
+            pass  # Another version defines this kind with other fields. Keep its message.
     other = OtherDefinite if outcome == DEFINITE else OtherUnknown
     return other(str(kind), str(message))

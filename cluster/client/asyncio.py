@@ -1,16 +1,16 @@
-"""The client for programs under asyncio: the same methods, to be awaited there.
+"""The asyncio client.
 
     async with open_client("127.0.0.1:7470") as client:
         await client.put("greeting", b"hello")
         async with client.group("billing").consume() as deliveries:
-            async for delivery in deliveries:  # acks the one before
+            async for delivery in deliveries:  # acks the previous one
                 print(delivery.event.payload)
 
 `client = open_client(...)` stays open until `await client.aclose()`.
 
 The methods are those of `cluster.client.Client`, with the same arguments, results and errors. The
-client runs under trio in a thread of its own (portal.py); a coroutine that is cancelled gives up
-waiting, which does not take back what was sent.
+client runs under trio in its own thread (portal.py). Cancelling a coroutine stops the wait, but
+does not undo a request that was sent.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
 from cluster.client.job_handle import Job
 from cluster.client.jobs import Function, JobHandle, Queue, Working
-from cluster.client.requesting import Waiting
+from cluster.client.requesting import TimeoutOptions
 from cluster.client.results import Event
 from cluster.client.schedules import Schedules
 from cluster.client.stop_signals import HEAR_EVERY_S
@@ -60,7 +60,7 @@ T = TypeVar("T")
 def _awaited(
     method: Callable[Concatenate[S, P], Awaitable[T]],
 ) -> Callable[Concatenate[Facade[S], P], Coroutine[Any, Any, T]]:
-    """The same method, as a coroutine of asyncio."""
+    """Wrap a trio method as an asyncio coroutine."""
 
     @wraps(method)
     async def call(self: Facade[S], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -72,7 +72,7 @@ def _awaited(
 def _iterating(
     method: Callable[Concatenate[S, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Facade[S], P], AsyncIterator[T]]:
-    """The same method, as an iterator of asyncio."""
+    """Wrap a trio iterator method as an asyncio iterator."""
 
     @wraps(method)
     async def call(self: Facade[S], /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
@@ -94,7 +94,7 @@ async def _wake_again() -> None:
 
 
 class AsyncioDelivery(DeliveryFacade):
-    """One event in hand; see `cluster.client.delivery.Delivery`."""
+    """A delivered event; see `cluster.client.delivery.Delivery`."""
 
     ack = _awaited(TrioDelivery.ack)
     nack = _awaited(TrioDelivery.nack)
@@ -103,7 +103,7 @@ class AsyncioDelivery(DeliveryFacade):
 
 
 class _Block:
-    """What is closed at the end of its `async with`."""
+    """An async context manager that calls `aclose` on exit."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -117,29 +117,27 @@ class _Block:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """End it."""
         raise NotImplementedError
 
 
 class AsyncioSubscription(SubscriptionFacade, _Block):
-    """An iterator of events, to be left with its block or with `close`."""
+    """An iterator of events. Close it with `async with` or `aclose`."""
 
     def __aiter__(self) -> AsyncIterator[Event]:
         return self
 
     async def __anext__(self) -> Event:
-        """The next event; waits for it."""
+        """Wait for the next event."""
         while (event := self._arrivals.pop()) is None:
             await asyncio.wrap_future(self._arrivals.refill())
         return event
 
     async def position(self) -> int | None:
-        """Everything up to this revision has been handed out, also what did not match; None while
-        something is on its way."""
+        """Return the revision up to which the log was read, or None while events are buffered."""
         return await asyncio.wrap_future(self._portal.call(self._look))
 
     async def aclose(self) -> None:
-        """End the subscription, as `close` does."""
+        """Close the subscription."""
         self.close()
 
 
@@ -152,7 +150,7 @@ class AsyncioConsumer(ConsumerFacade[AsyncioDelivery], _Block):
         return self
 
     async def __anext__(self) -> AsyncioDelivery:
-        """The next delivery; acks the one before, if it is still in hand and not settled."""
+        """Ack the previous delivery unless it is settled, and wait for the next."""
         self._ack_last()
         while (delivery := self._pop()) is None:
             await asyncio.wrap_future(self._arrivals.refill())
@@ -203,7 +201,7 @@ class AsyncioHooks(Facade[Hooks]):
 
 
 class AsyncioSchedules(Facade[Schedules]):
-    """What happens at a time; see `cluster.client.schedules.Schedules`."""
+    """The cluster's schedules; see `cluster.client.schedules.Schedules`."""
 
     add = _awaited(Schedules.add)
     list = _awaited(Schedules.list)
@@ -217,7 +215,7 @@ class AsyncioSchedules(Facade[Schedules]):
 
 
 class AsyncioWebhooks(Facade[Webhooks]):
-    """Receivers outside; see `cluster.client.webhooks.Webhooks`."""
+    """The cluster's webhooks; see `cluster.client.webhooks.Webhooks`."""
 
     create = _awaited(Webhooks.create)
     list = _awaited(Webhooks.list)
@@ -235,7 +233,7 @@ class AsyncioWebhooks(Facade[Webhooks]):
 
 
 class AsyncioTokens(Facade[Tokens]):
-    """Who may do what; see `cluster.client.tokens.Tokens`."""
+    """Tokens and roles; see `cluster.client.tokens.Tokens`."""
 
     create = _awaited(Tokens.create)
     list = _awaited(Tokens.list)
@@ -251,7 +249,7 @@ class AsyncioTokens(Facade[Tokens]):
 
 
 class AsyncioJob(JobFacade):
-    """One job in hand; see `cluster.client.job_handle.Job`."""
+    """A job leased to this worker; see `cluster.client.job_handle.Job`."""
 
     complete = _awaited(Job.complete)
     fail = _awaited(Job.fail)
@@ -280,7 +278,7 @@ class AsyncioJobs(JobsFacade[AsyncioJob]):
         return self
 
     async def __anext__(self) -> AsyncioJob:
-        """The next job; completes the one before, if that has no last word."""
+        """Complete the previous job unless it is settled, and wait for the next."""
         return self._hand_out(await asyncio.wrap_future(self._begin(Jobs.__anext__)))
 
     async def __aenter__(self) -> Self:
@@ -330,7 +328,7 @@ class AsyncioQueue(QueueFacade):
 def _submitting(
     method: Callable[Concatenate[Client, P], Awaitable[JobHandle]],
 ) -> Callable[Concatenate[AsyncioClient, P], Coroutine[Any, Any, AsyncioJobHandle]]:
-    """The same method, whose job is one for asyncio, too."""
+    """Wrap a trio method that returns a job handle."""
 
     @wraps(method)
     async def call(self: AsyncioClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncioJobHandle:
@@ -353,7 +351,7 @@ class AsyncioClient(
     ],
     _Block,
 ):
-    """What a cluster offers; every method may raise a `TremulaError`."""
+    """A cluster client for asyncio. Every method may raise a `TremulaError`."""
 
     _group = AsyncioGroup
     _hooks = AsyncioHooks
@@ -403,8 +401,10 @@ class AsyncioClient(
         functions: Function | Mapping[str, Function],
         **how: Unpack[Working],
     ) -> None:
-        """Run functions for the jobs of a queue; see `cluster.client.Client.work`. Async ones run
-        in this loop, others in threads."""
+        """Run functions for the jobs of a queue; see `cluster.client.Client.work`.
+
+        Async functions run in this event loop, and others in threads.
+        """
         from cluster.client import job_worker
 
         portal, client = self._reach()
@@ -423,9 +423,9 @@ class AsyncioClient(
                 hearing.cancel()
 
     async def submit_many(
-        self, jobs: Iterable[Effect], **wait: Unpack[Waiting]
+        self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
     ) -> list[AsyncioJobHandle]:
-        """Many jobs; see `cluster.client.Client.submit_many`."""
+        """Submit many jobs; see `cluster.client.Client.submit_many`."""
         submitted = await asyncio.wrap_future(self._begin(Client.submit_many, jobs, **wait))
         return [self._submitted(each) for each in submitted]
 
@@ -438,7 +438,7 @@ class AsyncioClient(
         await asyncio.to_thread(self._lifetime.close, error)
 
     async def aclose(self) -> None:
-        """Let the consumers leave, and close the client with all that came of it."""
+        """Close all consumers, and then the client."""
         await asyncio.to_thread(self._lifetime.close)
 
 

@@ -1,16 +1,16 @@
-"""The client for programs without an event loop: every method waits for its answer.
+"""The blocking client, for programs without an event loop.
 
     with open_client("127.0.0.1:7470") as client:
         client.put("greeting", b"hello")
         with client.group("billing").consume() as deliveries:
-            for delivery in deliveries:  # acks the one before
+            for delivery in deliveries:  # acks the previous one
                 print(delivery.event.payload)
 
 `client = open_client(...)` stays open until `client.close()`.
 
-The methods are those of `cluster.client.Client`, with the same arguments, results and errors; many
-threads may share one client. It runs in a thread of its own (portal.py). Leave a consumer with its
-block: what was acked is written down, what was not goes to somebody else at once.
+The methods are those of `cluster.client.Client`, with the same arguments, results and errors. The
+client is thread-safe and runs in its own thread (portal.py). Use a consumer as a context manager:
+on exit its acks are committed, and unacknowledged events go to other members at once.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
 from cluster.client.job_handle import Job
 from cluster.client.jobs import Function, JobHandle, Queue, Working
-from cluster.client.requesting import Waiting
+from cluster.client.requesting import TimeoutOptions
 from cluster.client.results import Event
 from cluster.client.schedules import Schedules
 from cluster.client.stop_signals import HEAR_EVERY_S
@@ -62,14 +62,14 @@ def _wait(future: Future[T], look_every_s: float | None = None) -> T:
             pass
         return future.result()
     except BaseException:
-        future.cancel()  # Interrupted: nobody waits for it any more.
+        future.cancel()  # Interrupted, so the result is no longer needed.
         raise
 
 
 def _blocking(
     method: Callable[Concatenate[S, P], Awaitable[T]],
 ) -> Callable[Concatenate[Facade[S], P], T]:
-    """The same method, waiting."""
+    """Wrap a trio method as a blocking method."""
 
     @wraps(method)
     def call(self: Facade[S], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -81,7 +81,7 @@ def _blocking(
 def _iterating(
     method: Callable[Concatenate[S, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Facade[S], P], Iterator[T]]:
-    """The same method, as an iterator that waits."""
+    """Wrap a trio iterator method as a blocking iterator."""
 
     @wraps(method)
     def call(self: Facade[S], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
@@ -97,7 +97,7 @@ def _iterating(
 
 
 class BlockingDelivery(DeliveryFacade):
-    """One event in hand; see `cluster.client.delivery.Delivery`."""
+    """A delivered event; see `cluster.client.delivery.Delivery`."""
 
     ack = _blocking(TrioDelivery.ack)
     nack = _blocking(TrioDelivery.nack)
@@ -106,7 +106,7 @@ class BlockingDelivery(DeliveryFacade):
 
 
 class _Block:
-    """What is closed at the end of its `with`."""
+    """A context manager that calls `close` on exit."""
 
     def __enter__(self) -> Self:
         return self
@@ -120,18 +120,17 @@ class _Block:
         self.close()
 
     def close(self) -> None:
-        """End it."""
         raise NotImplementedError
 
 
 class BlockingSubscription(SubscriptionFacade, _Block):
-    """An iterator of events, to be left with its block or with `close`."""
+    """An iterator of events. Close it with `with` or `close`."""
 
     def __iter__(self) -> Iterator[Event]:
         return self
 
     def __next__(self) -> Event:
-        """The next event; waits for it."""
+        """Wait for the next event."""
         while (event := self._arrivals.pop()) is None:
             _wait(self._arrivals.refill())
         return event
@@ -146,7 +145,7 @@ class BlockingConsumer(ConsumerFacade[BlockingDelivery], _Block):
         return self
 
     def __next__(self) -> BlockingDelivery:
-        """The next delivery; acks the one before, if it is still in hand and not settled."""
+        """Ack the previous delivery unless it is settled, and wait for the next."""
         self._ack_last()
         while (delivery := self._pop()) is None:
             _wait(self._arrivals.refill())
@@ -197,7 +196,7 @@ class BlockingHooks(Facade[Hooks]):
 
 
 class BlockingSchedules(Facade[Schedules]):
-    """What happens at a time; see `cluster.client.schedules.Schedules`."""
+    """The cluster's schedules; see `cluster.client.schedules.Schedules`."""
 
     add = _blocking(Schedules.add)
     list = _blocking(Schedules.list)
@@ -211,7 +210,7 @@ class BlockingSchedules(Facade[Schedules]):
 
 
 class BlockingWebhooks(Facade[Webhooks]):
-    """Receivers outside; see `cluster.client.webhooks.Webhooks`."""
+    """The cluster's webhooks; see `cluster.client.webhooks.Webhooks`."""
 
     create = _blocking(Webhooks.create)
     list = _blocking(Webhooks.list)
@@ -229,7 +228,7 @@ class BlockingWebhooks(Facade[Webhooks]):
 
 
 class BlockingTokens(Facade[Tokens]):
-    """Who may do what; see `cluster.client.tokens.Tokens`."""
+    """Tokens and roles; see `cluster.client.tokens.Tokens`."""
 
     create = _blocking(Tokens.create)
     list = _blocking(Tokens.list)
@@ -245,7 +244,7 @@ class BlockingTokens(Facade[Tokens]):
 
 
 class BlockingJob(JobFacade):
-    """One job in hand; see `cluster.client.job_handle.Job`."""
+    """A job leased to this worker; see `cluster.client.job_handle.Job`."""
 
     complete = _blocking(Job.complete)
     fail = _blocking(Job.fail)
@@ -274,7 +273,7 @@ class BlockingJobs(JobsFacade[BlockingJob]):
         return self
 
     def __next__(self) -> BlockingJob:
-        """The next job; completes the one before, if that has no last word."""
+        """Complete the previous job unless it is settled, and wait for the next."""
         return self._hand_out(_wait(self._begin(Jobs.__anext__)))
 
     def __enter__(self) -> Self:
@@ -324,7 +323,7 @@ class BlockingQueue(QueueFacade):
 def _submitting(
     method: Callable[Concatenate[Client, P], Awaitable[JobHandle]],
 ) -> Callable[Concatenate[BlockingClient, P], BlockingJobHandle]:
-    """The same method, whose job waits, too."""
+    """Wrap a trio method that returns a job handle."""
 
     @wraps(method)
     def call(self: BlockingClient, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJobHandle:
@@ -347,7 +346,7 @@ class BlockingClient(
     ],
     _Block,
 ):
-    """What a cluster offers; every method may raise a `TremulaError`."""
+    """A blocking cluster client. Every method may raise a `TremulaError`."""
 
     _group = BlockingGroup
     _hooks = BlockingHooks
@@ -397,8 +396,10 @@ class BlockingClient(
         functions: Function | Mapping[str, Function],
         **how: Unpack[Working],
     ) -> None:
-        """Run functions for the jobs of a queue; see `cluster.client.Client.work`. They run in
-        threads, async ones under trio."""
+        """Run functions for the jobs of a queue; see `cluster.client.Client.work`.
+
+        Async functions run under trio, and others in threads.
+        """
         from cluster.client import job_worker
 
         portal, client = self._reach()
@@ -408,9 +409,9 @@ class BlockingClient(
             _wait(begun, HEAR_EVERY_S)
 
     def submit_many(
-        self, jobs: Iterable[Effect], **wait: Unpack[Waiting]
+        self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
     ) -> list[BlockingJobHandle]:
-        """Many jobs; see `cluster.client.Client.submit_many`."""
+        """Submit many jobs; see `cluster.client.Client.submit_many`."""
         submitted = _wait(self._begin(Client.submit_many, jobs, **wait))
         return [self._submitted(each) for each in submitted]
 
@@ -423,7 +424,7 @@ class BlockingClient(
         self._lifetime.close(error)
 
     def close(self) -> None:
-        """Let the consumers leave, and close the client with all that came of it."""
+        """Close all consumers, and then the client."""
         self._lifetime.close()
 
 

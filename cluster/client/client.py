@@ -1,14 +1,14 @@
-"""The client of a cluster, for programs under trio.
+"""The trio client.
 
     async with open_client([("127.0.0.1", 7470)]) as client:
         revision = await client.put("greeting", b"hello")
 
-Any node serves. A request is repeated on another node as long as that is safe, until its timeout;
-then it ends with a `DefiniteError` (it did not happen) or `OutcomeUnknown` (it may have). A
-mutation is applied once however often it was sent. Requests that are under way together have no
-order among each other: await the first where the order matters.
+Any node serves requests. A request is retried on other nodes while that is safe, until its timeout.
+It then raises `DefiniteError` (no effect) or `OutcomeUnknown` (possibly applied). A mutation is
+applied once, however often it is sent. Concurrent requests are not ordered, so await the first if
+the order matters.
 
-Many tasks may share one client: they share its connection and its session.
+Tasks may share a client, and with it one connection and one session.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from cluster.client.hooks import Handled, Hooks
 from cluster.client.jobs import Queueing
 from cluster.client.options import ClientOptions
 from cluster.client.publishing import Meta, Publishing, trace_of, with_defaults
-from cluster.client.request_reply import Asking
-from cluster.client.requesting import Waiting, in_ms, overriding
+from cluster.client.request_reply import RequestReply
+from cluster.client.requesting import TimeoutOptions, in_ms, overriding
 from cluster.client.results import (
     Decided,
     Entry,
@@ -62,20 +62,19 @@ from cluster.version import VERSION
 from hooks.effects import Effect, items
 
 
-class Client(Publishing, Asking, EventStore, Queueing):
-    """What a cluster offers. Every method may raise a `TremulaError`."""
+class Client(Publishing, RequestReply, EventStore, Queueing):
+    """A cluster client for trio. Every method may raise a `TremulaError`."""
 
     def __init__(self, dispatcher: Dispatcher, nursery: trio.Nursery, random: Random) -> None:
         self.dispatcher = dispatcher
         self.nursery = nursery
         self.random = random
         self.consumers: dict[Consumer, None] = {}
-        self._trace: list[Any] | None = None  # of requests that say nothing about their cause
-        self._override: str | None = None  # why the veto rules are not asked
+        self._trace: list[Any] | None = None  # default trace metadata
+        self._override: str | None = None  # the reason for bypassing veto rules
 
     def with_meta(self, **meta: Unpack[Meta]) -> Client:
-        """The same client, whose requests say what they belong to and what caused them, unless a
-        request says something else itself."""
+        """Return a view of this client that adds default trace metadata to its requests."""
         client = Client(self.dispatcher, self.nursery, self.random)
         client.consumers = self.consumers
         trace = trace_of(**meta)
@@ -84,21 +83,23 @@ class Client(Publishing, Asking, EventStore, Queueing):
         return client
 
     def breaking_glass(self, reason: str) -> Client:
-        """The same client, whose writes no veto rule is asked about (docs/guides/veto.md). That
-        needs a grant of its own, and the log keeps who did it and the reason."""
+        """Return a view of this client whose writes bypass veto rules (docs/guides/veto.md).
+
+        This requires a separate grant. The caller and the reason are logged.
+        """
         client = self.with_meta()
         client._override = reason
         return client
 
     @property
     def node(self) -> str | None:
-        """The name of the node that is connected at the moment."""
+        """The name of the connected node, if any."""
         link = self.dispatcher.link
         return None if link is None else link.facts.get("node")
 
     @property
     def cluster_id(self) -> str | None:
-        """The cluster of that node."""
+        """The cluster ID of the connected node, if any."""
         link = self.dispatcher.link
         return None if link is None else link.facts.get("cluster_id")
 
@@ -112,9 +113,10 @@ class Client(Publishing, Asking, EventStore, Queueing):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """Any request of docs/reference/protocol.md.
+        """Send any request of docs/reference/protocol.md, and return its result.
 
-        `trace` is [correlation id, causation id, hops, traceparent]; `identity` see `Dispatcher`.
+        `trace` is [correlation ID, causation ID, hops, traceparent]. For `identity`, see
+        `Dispatcher.start`.
         """
         task: trio.lowlevel.Task | None = None
         results: list[Any] = []
@@ -127,7 +129,7 @@ class Client(Publishing, Asking, EventStore, Queueing):
 
         def abandon(_: object) -> trio.lowlevel.Abort:
             nonlocal task
-            task = None  # Cancelled: the answer goes nowhere.
+            task = None  # Cancelled: discard the response.
             return trio.lowlevel.Abort.SUCCEEDED
 
         timeout_ms = in_ms("timeout", timeout, timeout_ms)
@@ -153,7 +155,7 @@ class Client(Publishing, Asking, EventStore, Queueing):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> None:
-        """The same without a task: `done(result or TremulaError)` is called once. HOT."""
+        """Start a request, and call `done(result or TremulaError)` exactly once. Hot path."""
         if self._trace is not None:
             trace = with_defaults(trace, self._trace)
         if self._override is not None:
@@ -168,26 +170,29 @@ class Client(Publishing, Asking, EventStore, Queueing):
         ttl: str | None = None,
         ttl_ms: int | None = None,
         expected_revision: int | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """Write a key, for ever or for a `ttl` like "1h"; returns the revision. `expected_revision`
-        0: only if it does not exist."""
+        """Write a key and return the revision.
+
+        The key expires after `ttl`, such as "1h". With `expected_revision`, the key must be at that
+        revision; 0 means that it must not exist.
+        """
         effect = effects.put(
             key, value, ttl=ttl, ttl_ms=ttl_ms, expected_revision=expected_revision
         )
         return int(await self.request(*effect, **wait))
 
     async def delete(
-        self, key: str, *, expected_revision: int | None = None, **wait: Unpack[Waiting]
+        self, key: str, *, expected_revision: int | None = None, **wait: Unpack[TimeoutOptions]
     ) -> int:
-        """Delete a key; returns the revision, or 0 if there was nothing to delete."""
+        """Delete a key. Return the revision, or 0 if the key did not exist."""
         effect = effects.delete(key, expected_revision=expected_revision)
         return int(await self.request(*effect, **wait))
 
     async def batch(
-        self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[Waiting]
+        self, operations: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
     ) -> Written:
-        """All of `put(...)` and `delete(...)`, effects of `tremula`, or nothing."""
+        """Apply `put(...)` and `delete(...)` effects atomically."""
         return Written(*await self.request("batch", [items(operations)], **wait))
 
     async def txn(
@@ -198,11 +203,11 @@ class Client(Publishing, Asking, EventStore, Queueing):
         *,
         thens: Iterable[Sequence[Any]] = (),
         elses: Iterable[Sequence[Any]] = (),
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Decided:
-        """If all of `compare(...)` hold do `then`, else `otherwise`, in one step.
+        """Atomically apply `then` if every `compare(...)` holds, and `otherwise` if not.
 
-        `thens` and `elses` are older names of the two.
+        `thens` and `elses` are older names for the two branches.
         """
         name, args = effects.txn(compares, then or thens, otherwise or elses)
         succeeded, results = await self.request(name, args, **wait)
@@ -210,9 +215,12 @@ class Client(Publishing, Asking, EventStore, Queueing):
         return Decided(succeeded, [_result(*each) for each in zip(asked, results, strict=True)])
 
     async def get(
-        self, key: str, *, level: str = LINEARIZABLE, **wait: Unpack[Waiting]
+        self, key: str, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
     ) -> Entry | None:
-        """The key, or None. `level` "local": this node's applied state, possibly old."""
+        """Return a key's entry, or None.
+
+        `level="local"` reads the connected node and may be stale.
+        """
         row = await self.request("get", [key, level], **wait)
         return None if row is None else Entry(*row)
 
@@ -226,10 +234,12 @@ class Client(Publishing, Asking, EventStore, Queueing):
         after: str | None = None,
         keys_only: bool = False,
         level: str = LINEARIZABLE,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Page:
-        """One page of the keys that begin with `prefix`, or from `start` up to before `end`, where
-        "" is no end; the next one is `after` the last key of this."""
+        """Return one page of the keys with `prefix`, or from `start` up to but excluding `end`.
+
+        An empty `end` means no upper bound. For the next page, pass the last key as `after`.
+        """
         if prefix is not None:
             start, end = prefix_range(prefix)
         args = [start, end, limit, after, keys_only, level]
@@ -242,10 +252,12 @@ class Client(Publishing, Asking, EventStore, Queueing):
         *,
         keys_only: bool = False,
         level: str = LINEARIZABLE,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> AsyncGenerator[Entry, None]:
-        """All keys that begin with `prefix`, in order, however many. They are read page by page:
-        what is written meanwhile may be among them."""
+        """Yield all keys with `prefix` in order.
+
+        Keys are read page by page, so concurrent writes may be included.
+        """
         after, more = None, True
         while more:
             page = await self.range(
@@ -263,9 +275,9 @@ class Client(Publishing, Asking, EventStore, Queueing):
         *,
         prefix: str | None = None,
         level: str = LINEARIZABLE,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """How many keys begin with `prefix`, or are from `start` up to before `end`."""
+        """Count the keys with `prefix`, or from `start` up to but excluding `end`."""
         if prefix is not None:
             start, end = prefix_range(prefix)
         return int(await self.request("count", [start, end, level], **wait))
@@ -277,45 +289,52 @@ class Client(Publishing, Asking, EventStore, Queueing):
         pattern: str | None = None,
         limit: int | None = None,
         level: str = LINEARIZABLE,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> LogPage:
-        """One page of the log, with the events that match."""
+        """Return the matching events in one page of the log."""
         args = [from_revision, pattern, limit, level]
         events, following, newest = await self.request("events.read", args, **wait)
         return LogPage([event_from_wire(fields) for fields in events], following, newest)
 
-    async def status(self, **wait: Unpack[Waiting]) -> dict[str, Any]:
-        """Facts about the node that is connected, for people."""
+    async def status(self, **wait: Unpack[TimeoutOptions]) -> dict[str, Any]:
+        """Return the status of the connected node."""
         return dict(await self.request("status", **wait))
 
-    async def members(self, *, level: str = LINEARIZABLE, **wait: Unpack[Waiting]) -> list[Member]:
-        """The nodes that belong to the cluster."""
+    async def members(
+        self, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
+    ) -> list[Member]:
+        """Return the members of the cluster."""
         return [Member(*row[:4]) for row in await self.request("members", [level], **wait)]
 
     def subscribe(
         self, pattern: str, start: Start = "latest", *, credits: int | None = None
     ) -> Subscription:
-        """Events that match, from a revision, "latest", "earliest" or ["time", wall_ms] on; of the
-        cluster's own ones those that `publish_topics` lets through."""
+        """Subscribe to events that match a pattern.
+
+        `start` is a revision, "latest", "earliest" or ["time", wall_ms]. System events are limited
+        to those that `publish_topics` allows.
+        """
         granted = self.dispatcher.options.credits if credits is None else credits
         return Subscription(self.dispatcher, pattern, start, granted)
 
     def requests(
         self, pattern: str, start: Start = "latest", *, credits: int | None = None
     ) -> Subscription:
-        """Events that wait for a reply, for whoever answers them with `respond`. A reader that lags
-        gets each of them nevertheless, also when its time is over."""
+        """Subscribe to requests, to reply to them with `respond`.
+
+        A reader that lags still gets every request, even one that has expired.
+        """
         granted = self.dispatcher.options.credits if credits is None else credits
         return Subscription(self.dispatcher, pattern, start, granted, wanted=_is_request)
 
     def group(self, name: str) -> Group:
-        """The consumer group of that name."""
+        """Return a handle for a consumer group."""
         return Group(self, name)
 
     async def groups(
-        self, after: str = "", limit: int | None = None, **wait: Unpack[Waiting]
+        self, after: str = "", limit: int | None = None, **wait: Unpack[TimeoutOptions]
     ) -> list[dict[str, Any]]:
-        """A page of the consumer groups, each as `Group.describe` has it, by name."""
+        """Return one page of consumer groups in name order, each as `Group.describe` returns it."""
         args = [after, limit]
         return list(await self.request("group.list", args, **wait))
 
@@ -326,27 +345,29 @@ class Client(Publishing, Asking, EventStore, Queueing):
 
     @property
     def schedules(self) -> Schedules:
-        """What happens at a time."""
+        """The schedules of the cluster."""
         return Schedules(self)
 
     @property
     def webhooks(self) -> Webhooks:
-        """Receivers outside that the cluster tells of events."""
+        """The webhooks of the cluster."""
         return Webhooks(self)
 
     @property
     def tokens(self) -> Tokens:
-        """Who may do what."""
+        """The tokens and roles of the cluster."""
         return Tokens(self)
 
-    async def wait_handled(self, handler: str, revision: int, **wait: Unpack[Waiting]) -> Handled:
-        """Wait until a handler is done with an event, such as that of a put; see `Hooks.wait`."""
+    async def wait_handled(
+        self, handler: str, revision: int, **wait: Unpack[TimeoutOptions]
+    ) -> Handled:
+        """Wait until a handler has finished with an event; see `Hooks.wait`."""
         return await self.hooks.wait(handler, revision, **wait)
 
     def watch(
         self, key_prefix: str, start: Start = "latest", *, credits: int | None = None
     ) -> Subscription:
-        """Every change of the keys that begin with `key_prefix`, whatever `publish_topics` says."""
+        """Subscribe to all changes of keys with a prefix, regardless of `publish_topics`."""
         granted = self.dispatcher.options.credits if credits is None else credits
         return Subscription(self.dispatcher, "hooks.kv.*", start, granted, key_prefix)
 
@@ -360,7 +381,7 @@ def make_client(
     options: ClientOptions | None = None,
     random: Random | None = None,
 ) -> Client:
-    """A client for as long as `nursery` lives; nobody says farewell for it."""
+    """Create a client that lives as long as `nursery`. Its session is left to expire."""
     options = options or ClientOptions()
     random = random or Random()
     info: dict[str, object] = {"client": f"tremula-python/{VERSION}"}
@@ -382,13 +403,16 @@ async def open_client(
     network: Dialer | None = None,
     random: Random | None = None,
 ) -> AsyncIterator[Client]:
-    """A client for the time of the block. It connects in the background, to the first endpoint
-    that answers; requests wait for that as long as their timeout allows."""
+    """Open a client for the duration of the block.
+
+    It connects in the background to the first endpoint that responds. Requests wait for the
+    connection until their timeout.
+    """
     places = parse_endpoints(endpoints)
     problem: BaseException | None = None
     try:
         async with trio.open_nursery() as outer:
-            # A program that is cancelled still writes down what its consumers acked, and leaves.
+            # Even a cancelled program commits its consumers' acks and leaves its groups.
             nursery = outer if network is not None else await outer.start(_shielded_nursery)
             network = network or TcpNetwork(nursery)
             client = make_client(
@@ -401,8 +425,8 @@ async def open_client(
                 raise
             except BaseException as error:
                 blame(client, error)
-                # Carried around the nursery, which would wrap it in an ExceptionGroup: `except
-                # Rejected` around the block is to work as inside it.
+                # Re-raised outside the nursery, which would wrap it in an ExceptionGroup and defeat
+                # an `except Rejected` around the block.
                 problem = error
             finally:
                 await _leave_groups(client)
@@ -423,7 +447,7 @@ def _is_request(event: Event) -> bool:
 
 
 async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
-    """A nursery that ends when it is cancelled itself, and not with its surroundings."""
+    """Run a nursery that is shielded from outside cancellation."""
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as nursery:
             task_status.started(nursery)
@@ -431,13 +455,13 @@ async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
 
 
 def blame(client: Client, error: BaseException) -> None:
-    """What ends the program's part: who has a job in hand tells it as the reason."""
+    """Record the error that ended the program's block, as the failure reason for jobs in flight."""
     for consumer in client.consumers:
         consumer.ended_by = error
 
 
 async def _leave_groups(client: Client) -> None:
-    """Let the consumers leave that are still there: their events go on at once elsewhere."""
+    """Close the remaining consumers, so that other members get their events at once."""
     if client.consumers:
         with trio.CancelScope(deadline=trio.current_time() + CLOSE_S, shield=True):
             async with trio.open_nursery() as nursery:

@@ -1,15 +1,16 @@
-"""A consumer: one member of a group, for a program that takes its events one after the other.
+"""A consumer: one member of a group, which iterates over its events.
 
     async for delivery in client.group("billing").consume():
         await charge(delivery.event)
 
-The previous delivery is acked when the next is asked for. With `auto_ack=False` the program says it
-itself: `await delivery.ack()`. `async with` leaves the group at the end of the block: what was
-acked is written down first, what was not is delivered to somebody else.
+Requesting the next delivery acks the previous one. With `auto_ack=False`, call `await
+delivery.ack()` instead. `async with` leaves the group at the end of the block: acks are committed
+first, and unacknowledged events go to other members.
 
-It joins, keeps its session alive, and joins again under new tokens when it has lost it (a pause of
-the process, a partition of the network): what was in hand is then void, `Delivery.is_valid` is
-false, an ack raises Fenced, and the events come again, here or elsewhere.
+The consumer joins the group and keeps its session alive. If it loses the session, for example in a
+process pause or a network partition, it rejoins with new fencing tokens. Deliveries in flight are
+then invalid: `Delivery.is_valid` is false, an ack raises Fenced, and the events are delivered
+again.
 """
 
 from __future__ import annotations
@@ -37,15 +38,15 @@ from cluster.errors import (
 from pubsub.consumer_groups.lease import Lease
 
 MEMBER_TTL_MS: Final = 10_000
-"""After so long without a word the cluster gives what a member had to the others."""
+"""After this long without a keepalive, the cluster reassigns a member's work."""
 LEASE_MARGIN: Final = 0.1
-"""A member stops that much of its session's time before the cluster can give up on it."""
+"""The fraction of its session time by which a member stops before the session can expire."""
 PREFETCH_PARTITIONED: Final = 1_024
 CLOSE_S: Final = 5.0
-"""So long may a consumer take to write down what was acked and to leave."""
+"""Time allowed for committing acks and leaving the group."""
 PAUSE_S: Final = 0.1
 COMPETING: Final = "competing"
-# The definite answers after which to go on makes no sense: the user is told.
+# Permanent errors, which are raised to the user instead of retried.
 _FINAL: Final = (
     "unknown_group", "wrong_mode", "malformed", "limit_exceeded", "unknown_operation",
     "unknown_request", "unauthorized", "closed",
@@ -53,15 +54,15 @@ _FINAL: Final = (
 
 
 class Consuming(TypedDict, total=False):
-    """How a consumer takes its events."""
+    """Options of a consumer."""
 
-    prefetch: int | None  # that may be in hand at once
-    ttl: str | None  # like "10s": after so long without a sign of life others get its events
+    prefetch: int | None  # maximum unacknowledged events
+    ttl: str | None  # session timeout, such as "10s"; other members then get the events
     ttl_ms: int | None
 
 
 class Consumer:
-    """An asynchronous iterator of deliveries; use it as `async with` to leave in good order."""
+    """An async iterator of deliveries. Use `async with` to leave the group gracefully."""
 
     def __init__(
         self,
@@ -79,7 +80,8 @@ class Consumer:
         self.group = group
         self.member = member or f"client-{requesting.random.getrandbits(48):012x}"
         self.lost = 0  # how often the session was lost
-        self.ended_by: BaseException | None = None  # what ends the program's part, if it is known
+        # the error that ended the program's block, if known
+        self.ended_by: BaseException | None = None
         self._requesting = requesting
         self._prefetch = prefetch
         self._auto_ack = auto_ack
@@ -95,13 +97,13 @@ class Consumer:
         self._scope: trio.CancelScope | None = None
         self._closed = False
 
-    # --- for the user ---
+    # --- public interface ---
 
     def __aiter__(self) -> Consumer:
         return self
 
     async def __anext__(self) -> Delivery:
-        """The next delivery; acks the one before, if it is still in hand and not settled."""
+        """Ack the previous delivery unless it is settled, and wait for the next."""
         last = self._last
         if last is not None and self._auto_ack:
             self._last = None
@@ -109,7 +111,7 @@ class Consumer:
                 try:
                     last.ack_nowait()
                 except Fenced:
-                    pass  # It comes again, as what is not acked does.
+                    pass  # The event is delivered again.
         while True:
             delivery = self.next_nowait()
             if delivery is not None:
@@ -132,7 +134,7 @@ class Consumer:
         await self.aclose()
 
     def next_nowait(self) -> Delivery | None:
-        """The next delivery that has arrived, or None; it acks nothing. HOT."""
+        """Return the next buffered delivery, or None, without acking anything. Hot path."""
         intake = self._intake
         if intake is None or self._closed:
             self._start()
@@ -142,12 +144,12 @@ class Consumer:
         return intake.next_nowait()
 
     async def flush(self) -> None:
-        """Wait until the cluster has all that was settled so far."""
+        """Wait until everything settled so far is committed."""
         while self._intake is not None and not self._intake.is_flushed and self._ended is None:
             await self._wait_news()
 
     async def aclose(self) -> None:
-        """Write down what was settled, and leave the group; takes five seconds at most."""
+        """Commit what was settled and leave the group, within five seconds."""
         if self._closed:
             return
         self._closed = True
@@ -165,12 +167,12 @@ class Consumer:
 
     @property
     def is_closed(self) -> bool:
-        """Whether it has left, or is about to."""
+        """Whether the consumer has left the group or is leaving it."""
         return self._closed
 
     @property
     def problem(self) -> str | None:
-        """Why what was settled is not written down, for people; None: it is."""
+        """Why settled deliveries cannot be committed, or None."""
         return None if self._intake is None else self._intake.problem
 
     # --- Host ---
@@ -182,11 +184,11 @@ class Consumer:
 
     @property
     def alive_until(self) -> float:
-        """So long does the member's session go on at least, on the client's clock."""
+        """The time, on the client's clock, until which the session is certainly valid."""
         return self._lease.until
 
     def now(self) -> float:
-        """See `Host`; may be asked from any thread."""
+        """See `Host`. Thread-safe."""
         return 0.0 if self._clock is None else self._clock.current_time()
 
     def tell_news(self) -> None:
@@ -221,7 +223,7 @@ class Consumer:
                     return error, is_certain
             await trio.sleep(PAUSE_S)
 
-    # --- the member's life ---
+    # --- membership ---
 
     def _start(self) -> None:
         if self._scope is None and not self._closed:
@@ -259,11 +261,11 @@ class Consumer:
                     error = self._loss_error
                     if error is None or error.code not in _FINAL:
                         continue
-                self._end(error)  # Not raised: out of a nursery it would end the whole client.
+                self._end(error)  # Not raised, because that would close the whole client.
                 return nursery.cancel_scope.cancel()
 
     async def _describe(self) -> dict[str, Any]:
-        """Describe the group; waits for a cluster that answers."""
+        """Describe the group, retrying until the cluster responds."""
         while True:
             try:
                 return dict(await self._requesting.request("group.describe", [self.group]))
@@ -281,7 +283,7 @@ class Consumer:
         return PartitionedIntake(self._requesting.dispatcher, self, prefetch, tells_failures=tells)
 
     async def _join(self) -> TremulaError | None:
-        """Join the group; returns why that cannot be."""
+        """Join the group. Return the error if that fails."""
         self._loss = trio.Event()
         self._loss_error = None
         sent_at = trio.current_time()
@@ -292,7 +294,7 @@ class Consumer:
         return None
 
     async def _stay(self) -> None:
-        """Keep the session until it is lost."""
+        """Send keepalives until the session is lost."""
         while not self._loss.is_set():
             with trio.move_on_after(self._ttl_ms / 3000):
                 await self._loss.wait()
@@ -313,7 +315,7 @@ class Consumer:
         try:
             await self._requesting.request("group.leave", [self.member, self.group])
         except TremulaError:
-            pass  # The session ends in time.
+            pass  # The session expires by itself.
 
     def _renew(self, sent_at: float) -> None:
         self._lease.renew(sent_at)
@@ -325,7 +327,7 @@ class Consumer:
         self.tell_news()
 
     async def _wait_news(self) -> None:
-        """Wait for what happens after the caller looked."""
+        """Wait for the next state change."""
         if self._news.is_set():
             self._news = trio.Event()
         await self._news.wait()

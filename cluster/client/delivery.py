@@ -1,8 +1,7 @@
-"""One event in the hands of a consumer, and what its user may say about it.
+"""One event delivered to a consumer, and the ways to settle it.
 
-An event stays in hand until it is settled: acked, sent back, or given up. Each of these has two
-forms. `ack` waits until the cluster has it, and raises what became of it instead; `ack_nowait` only
-notes it, and it travels with the next batch.
+An event is in flight until it is acked, nacked or dead-lettered. `ack` waits until the cluster has
+committed the ack, and raises if it cannot. `ack_nowait` only queues it for the next batch.
 """
 
 from __future__ import annotations
@@ -29,35 +28,35 @@ from pubsub.limits import (
 )
 
 EFFECTS_BYTES_MAX: Final = 1024 * 1024
-"""Of one event: they travel in one request with the acks of others."""
+"""Per event, because effects share one request with the acks of other events."""
 
 Effect = effects.Effect | Sequence[Any]
-"""Those of `tremula`, or `[operation, [argument, ...]]` written by hand."""
+"""An effect of `tremula`, or a raw `[operation, [argument, ...]]`."""
 
 
 class Holder(Protocol):
-    """Who handed the delivery out."""
+    """The intake that made a delivery."""
 
     def is_valid(self, delivery: Delivery) -> bool:
-        """Whether it is still this consumer's."""
+        """Return whether this consumer still owns the delivery."""
 
     def settle(self, delivery: Delivery, verdict: Verdict | None, waiter: Waiter | None) -> None:
-        """It is completed or given up; raises Fenced."""
+        """Complete or dead-letter the delivery. Raises Fenced."""
 
     def send_back(
         self, delivery: Delivery, delay_ms: int | None, error: str | None, waiter: Waiter
     ) -> None:
-        """It is to be delivered again; raises Fenced."""
+        """Request a redelivery. Raises Fenced."""
 
     async def extend(self, delivery: Delivery, lease_ms: int | None) -> None:
-        """Keep it for longer; raises Fenced."""
+        """Extend the lease. Raises Fenced."""
 
 
 CLOSED: Final = "the consumer was closed"
 
 
 class Waiter:
-    """Somebody waits until the cluster has what was said about an event."""
+    """Lets a task wait until the settlement of an event is committed."""
 
     __slots__ = ("_error", "_event")
 
@@ -66,19 +65,19 @@ class Waiter:
         self._error: TremulaError | None = None
 
     def tell(self, error: TremulaError | None) -> None:
-        """It has, or this is what became of it."""
+        """Report success, or the error."""
         self._error = error
         self._event.set()
 
     async def wait(self) -> None:
-        """Wait for `tell`; raises its error."""
+        """Wait for `tell`, and raise its error."""
         await self._event.wait()
         if self._error is not None:
             raise self._error
 
 
 class Delivery:
-    """An event and how it came; settle it once."""
+    """An event with its delivery details. Settle it once."""
 
     __slots__ = (
         "attempt", "event", "failures", "holder", "is_settled", "origin", "partition", "redrives",
@@ -95,22 +94,22 @@ class Delivery:
         origin: object,
     ) -> None:
         self.event = event
-        self.revision = event.revision  # by which it counts: of a replay its own, not the event's
-        self.replayed = False  # it was handed out before: by a replay or out of the dead letters
-        self.redrives = 0  # how often it came back out of the dead letters
+        self.revision = event.revision  # its position in the group; a replay has its own
+        self.replayed = False  # delivered again by a replay or a redrive
+        self.redrives = 0  # how often it was redriven
         self.attempt = attempt  # 1 for the first delivery, as far as is known
         self.partition = partition  # 0 in a competing group
         self.token = token  # the fencing token under which it was delivered
         self.holder = holder
-        self.origin = origin  # the holder's own note
+        self.origin = origin  # private to the holder
         self.is_settled = False
-        self.failures: tuple[Failure, ...] = ()  # of a partitioned group: what was said before
+        self.failures: tuple[Failure, ...] = ()  # earlier nacks, in a partitioned group
 
     def __repr__(self) -> str:
         return f"Delivery({self.revision}, {self.event.topic!r}, attempt={self.attempt})"
 
     def again(self) -> Delivery:
-        """The next attempt at it."""
+        """Return the delivery for the next attempt."""
         next_one = Delivery(
             self.event, self.attempt + 1, self.partition, self.token, self.holder, self.origin
         )
@@ -121,35 +120,34 @@ class Delivery:
         return next_one
 
     def stand_for(self, original: Event, redrives: int) -> None:
-        """It hands out `original` again."""
+        """Mark this delivery as a replay or redrive of `original`."""
         self.event = original
         self.replayed = True
         self.redrives = redrives
 
     @property
     def is_valid(self) -> bool:
-        """False once it was settled or lost: what is done about it now may be done twice."""
+        """False once the delivery is settled or lost. Work done after that may be repeated."""
         return not self.is_settled and self.holder.is_valid(self)
 
     async def ack(self, effects: Iterable[Effect] = ()) -> None:
-        """It is dealt with. `effects` are applied with that, all or none, exactly once.
+        """Acknowledge the event, and apply `effects` atomically with the ack, exactly once.
 
-        Raises Fenced if it is not this consumer's any more, and Rejected if the effects were
-        refused: then none was applied, and the event is a dead letter that says why.
+        Raises Fenced if this consumer no longer owns the event. Raises Rejected if the effects were
+        rejected: none is applied, and the event becomes a dead letter with the reason.
         """
         waiter = Waiter()
         self.holder.settle(self, verdict_of(effects), waiter)
         await waiter.wait()
 
     def ack_nowait(self, effects: Iterable[Effect] = ()) -> None:
-        """The same without waiting: what becomes of it, `Consumer.flush` tells, or nobody."""
+        """Acknowledge the event without waiting. `Consumer.flush` waits for the commit."""
         self.holder.settle(self, verdict_of(effects) if effects else None, None)
 
     async def nack(
         self, delay_ms: int | None = None, error: str | None = None, *, delay: str | None = None
     ) -> None:
-        """It was not dealt with: deliver it again, after a `delay` like "10s" or the group's own
-        backoff."""
+        """Request a redelivery after `delay`, such as "10s", or after the group's backoff."""
         delay_ms = in_ms("delay", delay, delay_ms)
         if delay_ms is not None and not _is_within(delay_ms, 0, REDELIVERY_DELAY_MS_MAX):
             raise Malformed(f"delay_ms: from 0 to {REDELIVERY_DELAY_MS_MAX}, got {delay_ms!r}")
@@ -159,15 +157,18 @@ class Delivery:
         await waiter.wait()
 
     async def dead_letter(self, error: str) -> None:
-        """Give it up: it becomes a dead letter of the group, and is not delivered again."""
+        """Move the event to the group's dead letters. It is not delivered again."""
         verdict = Verdict(attempts=self.attempt, error=_error_text(error))
         waiter = Waiter()
         self.holder.settle(self, verdict, waiter)
         await waiter.wait()
 
     async def extend(self, lease_ms: int | None = None, *, lease: str | None = None) -> None:
-        """Keep it for longer than the group's lease. The consumer extends what is in hand by
-        itself; this asks for more at once. A partitioned group has no leases: nothing to do."""
+        """Extend the lease beyond the group's default.
+
+        The consumer renews leases automatically; this requests more time at once. It does nothing
+        in a partitioned group, which has no leases.
+        """
         lease_ms = in_ms("lease", lease, lease_ms)
         if lease_ms is not None and not _is_within(lease_ms, LEASE_MS_MIN, LEASE_MS_MAX):
             raise Malformed(f"lease_ms: from {LEASE_MS_MIN} to {LEASE_MS_MAX}, got {lease_ms!r}")
@@ -175,8 +176,10 @@ class Delivery:
 
 
 def verdict_of(given: Iterable[Effect]) -> Verdict | None:
-    """An ack with these effects; None: without any. What cannot travel is told before anything is
-    settled."""
+    """Return the verdict for an ack with effects, or None without any.
+
+    Effects that cannot be sent raise here, before anything is settled.
+    """
     try:
         operations = [[name, list(arguments)] for name, arguments in effects.several(given)]
         size = len(msgpack.packb(operations)) if operations else 0
@@ -192,7 +195,7 @@ def verdict_of(given: Iterable[Effect]) -> Verdict | None:
 
 
 def _error_text(error: object) -> str:
-    """What is kept of an error; half of a surrogate pair, as in names of files, cannot travel."""
+    """Shorten an error for storage. Lone surrogates, as in file names, cannot be sent."""
     if not isinstance(error, str):
         raise Malformed(f"the error is a text, got {error!r}")
     return shorten(error, ERROR_BYTES_MAX)

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from cluster.client.requesting import telling
+from cluster.client.requesting import raises_malformed
 from hooks import effects
 from hooks.effects import Effect
 
-put = telling(effects.put)
-delete = telling(effects.delete)
-publish = telling(effects.publish)
-emit = telling(effects.emit)
-respond = telling(effects.respond)
-submit = telling(effects.submit)
+put = raises_malformed(effects.put)
+delete = raises_malformed(effects.delete)
+publish = raises_malformed(effects.publish)
+emit = raises_malformed(effects.emit)
+respond = raises_malformed(effects.respond)
+submit = raises_malformed(effects.submit)
 
 
-@telling
+@raises_malformed
 def txn(
     compares: Iterable[Sequence[Any]],
     thens: Iterable[Effect | Sequence[Any]] = (),

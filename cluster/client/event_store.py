@@ -1,18 +1,18 @@
-"""What a client finds in the event log: one event, those that have something in common, a trace."""
+"""Client methods that read the event log: single events, queries and traces."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from typing import TypedDict, Unpack
 
-from cluster.client.requesting import Requesting, Waiting
+from cluster.client.requesting import Requesting, TimeoutOptions
 from cluster.client.results import Event, EventPage, Trace, event_from_wire
 from cluster.protocol import LINEARIZABLE
 from pubsub.events import Identifier
 
 
 class EventFilter(TypedDict, total=False):
-    """What events must have; all bounds include themselves."""
+    """Conditions that events must meet. All bounds are inclusive."""
 
     pattern: str | None
     key: str | None
@@ -26,12 +26,12 @@ class EventFilter(TypedDict, total=False):
 
 
 class EventStore(Requesting):
-    """The half of a client that looks back."""
+    """The client's methods for reading past events."""
 
     async def event(
-        self, revision: int, *, level: str = LINEARIZABLE, **wait: Unpack[Waiting]
+        self, revision: int, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
     ) -> Event | None:
-        """The event of a revision; None if it is not there, yet or any more."""
+        """Return the event at a revision, or None if it does not exist yet or was removed."""
         fields = await self.request("events.get", [revision, level], **wait)
         return None if fields is None else event_from_wire(fields)
 
@@ -46,7 +46,7 @@ class EventStore(Requesting):
         timeout_ms: int | None = None,
         **wanted: Unpack[EventFilter],
     ) -> EventPage:
-        """One page of the events that match, the oldest or the newest first."""
+        """Return one page of matching events, oldest or newest first."""
         fields = {name: value for name, value in wanted.items() if value is not None}
         args = [fields, cursor, limit, descending, level]
         rows, following, newest = await self.request(
@@ -64,7 +64,7 @@ class EventStore(Requesting):
         timeout_ms: int | None = None,
         **wanted: Unpack[EventFilter],
     ) -> AsyncGenerator[EventPage, None]:
-        """All pages of at most `limit` events; what is published meanwhile may be among them."""
+        """Yield all pages of at most `limit` events. Concurrent events may be included."""
         cursor: int | None = None
         while True:
             page = await self.query_events(
@@ -87,11 +87,11 @@ class EventStore(Requesting):
         *,
         limit: int | None = None,
         level: str = LINEARIZABLE,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Trace:
-        """All events of a correlation, oldest first, and whether there may be more.
+        """Return the events of a correlation, oldest first, and whether there may be more.
 
-        `pubsub.index.trace.tree` shows what caused what.
+        `pubsub.index.trace.tree` arranges them by cause.
         """
         args = [correlation_id, limit, level]
         rows, more = await self.request("events.trace", args, **wait)

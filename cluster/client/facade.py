@@ -1,6 +1,6 @@
-"""The parts of the client that asyncio and blocking programs see alike.
+"""Base classes shared by the blocking client (blocking.py) and the asyncio client (asyncio.py).
 
-All that differs is what a method returns, a value or a coroutine: blocking.py and asyncio.py.
+The two differ only in whether a method returns a value or a coroutine.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ S_co = TypeVar("S_co", covariant=True)
 
 
 class Facade(Generic[S_co]):
-    """Something of the client in the portal's thread."""
+    """A proxy for an object of the trio client, which runs in the portal's thread."""
 
     def __init__(self, lifetime: Lifetime, find: Callable[[Client], S_co]) -> None:
-        """`find` finds it in whichever client this process has."""
+        """`find` returns the object from the client of the current process."""
         self._lifetime = lifetime
         self._find = find
 
@@ -53,13 +53,13 @@ class Facade(Generic[S_co]):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Future[T]:
-        """Call a method of it there."""
+        """Call a method of the object in the portal's thread."""
         portal, target = self._reach()
         return portal.call(lambda: method(target, *args, **kwargs))
 
 
 class Held(Facade[S_co]):
-    """Something that one process has in hand: it does not pass to those forked from it."""
+    """A proxy bound to one process. A forked child does not inherit it."""
 
     def __init__(self, lifetime: Lifetime, portal: Portal, target: S_co) -> None:
         super().__init__(lifetime, lambda _: target)
@@ -71,7 +71,7 @@ class Held(Facade[S_co]):
 
 
 class DeliveryFacade(Held[Delivery]):
-    """One event in hand; see `cluster.client.delivery.Delivery`."""
+    """A delivered event; see `cluster.client.delivery.Delivery`."""
 
     @property
     def event(self) -> Event:
@@ -80,7 +80,7 @@ class DeliveryFacade(Held[Delivery]):
 
     @property
     def revision(self) -> int:
-        """By which it counts in the group."""
+        """The position of the delivery in the group."""
         return self._target.revision
 
     @property
@@ -90,7 +90,7 @@ class DeliveryFacade(Held[Delivery]):
 
     @property
     def replayed(self) -> bool:
-        """It was handed out before, by a replay or out of the dead letters."""
+        """Whether the event is delivered again by a replay or a redrive."""
         return self._target.replayed
 
     @property
@@ -99,12 +99,12 @@ class DeliveryFacade(Held[Delivery]):
         return self._target.is_valid
 
     def ack_nowait(self, effects: Iterable[Effect] = ()) -> None:
-        """Ack without waiting: it travels with the next batch."""
+        """Acknowledge the event with the next batch, without waiting."""
         self._portal.settle_soon(self._target, list(effects))
 
 
 class SubscriptionFacade:
-    """Events on their way to another thread, until `close`."""
+    """A subscription whose events are read from another thread."""
 
     def __init__(self, lifetime: Lifetime, make: Callable[[Client], Subscription]) -> None:
         self._lifetime = lifetime
@@ -129,7 +129,7 @@ D = TypeVar("D", bound=DeliveryFacade)
 
 
 class ConsumerFacade(Held[Consumer], Generic[D]):
-    """Deliveries on their way to another thread; see `cluster.client.consumer.Consumer`."""
+    """A consumer used from another thread; see `cluster.client.consumer.Consumer`."""
 
     _delivery: type[D]
 
@@ -143,17 +143,17 @@ class ConsumerFacade(Held[Consumer], Generic[D]):
 
     @property
     def member(self) -> str:
-        """The name under which it is a member of the group."""
+        """The member name in the group."""
         return self._target.member
 
     def _ack_last(self) -> None:
-        """Ack the delivery before, if it is still in hand and not settled."""
+        """Ack the previous delivery unless it is settled."""
         last, self._last = self._last, None
         if last is not None and self._auto_ack:
             last.ack_nowait()
 
     def _pop(self) -> D | None:
-        """The next delivery that is here and was not lost on its way: that one comes again."""
+        """Return the next buffered delivery that is still valid. Invalid ones are redelivered."""
         while (delivery := self._arrivals.pop()) is not None:
             if delivery.is_valid:
                 self._last = self._delivery(self._lifetime, self._portal, delivery)
@@ -177,21 +177,21 @@ class GroupFacade(Facade[Group], Generic[C]):
     def consume(
         self, member: str | None = None, *, auto_ack: bool = True, **how: Unpack[Consuming]
     ) -> C:
-        """A consumer of the group's events; see `cluster.client.group.Group.consume`."""
+        """Join the group as a consumer; see `cluster.client.group.Group.consume`."""
         portal, group = self._reach()
         consumer = group.consume(member, auto_ack=False, **how)
         return self._consumer(self._lifetime, portal, consumer, auto_ack)
 
 
 class JobFacade(Held[Job]):
-    """One job in hand; see `cluster.client.job_handle.Job`."""
+    """A job leased to this worker; see `cluster.client.job_handle.Job`."""
 
     def __repr__(self) -> str:
         return repr(self._target)
 
     @property
     def id(self) -> int:
-        """By which `client.job(queue, id)` finds it."""
+        """The job ID, for `client.job(queue, id)`."""
         return self._target.id
 
     @property
@@ -201,12 +201,12 @@ class JobFacade(Held[Job]):
 
     @property
     def name(self) -> str:
-        """What is to be done."""
+        """The job name."""
         return self._target.name
 
     @property
     def attempt(self) -> int:
-        """1 for the first one."""
+        """The attempt number, starting at 1."""
         return self._target.attempt
 
     @property
@@ -216,7 +216,7 @@ class JobFacade(Held[Job]):
 
     @property
     def headers(self) -> dict[str, str]:
-        """Those of its submission."""
+        """The headers given at submission."""
         return self._target.headers
 
     @property
@@ -226,16 +226,16 @@ class JobFacade(Held[Job]):
 
     @property
     def content_type(self) -> str | None:
-        """Of the payload."""
+        """The content type of the payload."""
         return self._target.content_type
 
     @property
     def cancelled(self) -> bool:
-        """Whether to stop: somebody cancelled it, or another worker may have it by now."""
+        """Whether to stop: the job was cancelled, or another worker may have it by now."""
         return self._target.cancelled
 
     def payload(self) -> Any:
-        """The payload: a value if it was stored as JSON, else bytes."""
+        """Return the payload, decoded if it is JSON and as bytes if not."""
         return self._target.payload()
 
 
@@ -243,7 +243,7 @@ J = TypeVar("J", bound=JobFacade)
 
 
 class JobsFacade(Held[Jobs], Generic[J]):
-    """The jobs of a queue, one after the other; see `cluster.client.job_consumer.Jobs`."""
+    """An iterator over the jobs of a queue; see `cluster.client.job_consumer.Jobs`."""
 
     _job: type[J]
 
@@ -254,7 +254,7 @@ class JobsFacade(Held[Jobs], Generic[J]):
 
     @property
     def worker(self) -> str:
-        """The name under which it is a member of the queue's group."""
+        """The member name in the queue's group."""
         return self._target.worker
 
     def _hand_out(self, job: Job) -> J:
@@ -270,7 +270,7 @@ class JobHandleFacade(Facade[JobHandle]):
         super().__init__(lifetime, lambda client: find(client).job(queue, identity))
         self.queue = queue
         self.id = identity
-        self.is_new = False  # submitted just now, and not one that was there
+        self.is_new = False  # False if the submission matched an existing job
 
     def __repr__(self) -> str:
         return f"JobHandle({self.queue!r}, {self.id})"
@@ -297,7 +297,7 @@ W = TypeVar("W", bound=JobsFacade[Any])
 
 
 class ClientFacade(Facade[Client], Generic[G, H, S, E, K, U, A, Q, W]):
-    """What a cluster offers; every method may raise a `TremulaError`."""
+    """A cluster client. Every method may raise a `TremulaError`."""
 
     _group: type[G]
     _hooks: type[H]
@@ -317,21 +317,24 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, U, A, Q, W]):
         tls: SSLContext | None = None,
         options: ClientOptions | None = None,
     ) -> Self:
-        """A client, until it is closed or its block is left. It connects in the background, to the
-        first endpoint that answers; requests wait for that as long as their timeout allows."""
+        """Open a client. Close it explicitly, or use it as a context manager.
+
+        It connects in the background to the first endpoint that responds. Requests wait for the
+        connection until their timeout.
+        """
         places = parse_endpoints(endpoints)
         lifetime = Lifetime(partial(Portal, places, tls=tls, options=options))
-        _ = lifetime.portal  # what cannot be opened is told here
+        _ = lifetime.portal  # raise startup errors here
         return cls(lifetime, lambda client: client)
 
     @property
     def node(self) -> str | None:
-        """The name of the node that is connected at the moment."""
+        """The name of the connected node, if any."""
         return self._reach()[1].node
 
     @property
     def cluster_id(self) -> str | None:
-        """The cluster of that node."""
+        """The cluster ID of the connected node, if any."""
         return self._reach()[1].cluster_id
 
     @property
@@ -341,44 +344,42 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, U, A, Q, W]):
 
     @property
     def schedules(self) -> S:
-        """What happens at a time."""
+        """The schedules of the cluster."""
         return self._schedules(self._lifetime, lambda client: self._find(client).schedules)
 
     @property
     def webhooks(self) -> E:
-        """Receivers outside that the cluster tells of events."""
+        """The webhooks of the cluster."""
         return self._webhooks(self._lifetime, lambda client: self._find(client).webhooks)
 
     @property
     def tokens(self) -> K:
-        """Who may do what."""
+        """The tokens and roles of the cluster."""
         return self._tokens(self._lifetime, lambda client: self._find(client).tokens)
 
     def with_meta(self, **meta: Unpack[Meta]) -> Self:
-        """The same client, whose requests say what they belong to and what caused them."""
-        trace_of(**meta)  # what is wrong is told here
+        """Return a view of this client that adds default trace metadata to its requests."""
+        trace_of(**meta)  # validate now
         return type(self)(self._lifetime, lambda client: self._find(client).with_meta(**meta))
 
     def breaking_glass(self, reason: str) -> Self:
-        """The same client, whose writes no veto rule is asked about; see `Client`."""
+        """Return a view of this client whose writes bypass veto rules; see `Client`."""
         return type(self)(self._lifetime, lambda client: self._find(client).breaking_glass(reason))
 
     def group(self, name: str) -> G:
-        """The consumer group of that name."""
+        """Return a handle for a consumer group."""
         return self._group(self._lifetime, lambda client: self._find(client).group(name))
 
     def job(self, queue: str, identity: int) -> A:
-        """The job of that id."""
+        """Return a handle for a job."""
         return self._handle(self._lifetime, self._find, queue, identity)
 
     def queue(self, name: str) -> Q:
-        """The queue of that name."""
+        """Return a handle for a queue."""
         return self._queue(self._lifetime, lambda client: self._find(client).queue(name))
 
     def jobs(self, queue: str, worker: str | None = None, *, concurrency: int = 1) -> W:
-        """The jobs of a queue, one after the other: the one before is completed when the next is
-        asked for. With a higher `concurrency` so many may be in hand, and each needs its own last
-        word. `worker` names a running process."""
+        """Iterate over the jobs of a queue; see `cluster.client.Client.jobs`."""
         portal, client = self._reach()
         found = client.jobs(queue, worker, concurrency=concurrency)
         return self._jobs(self._lifetime, portal, found)
@@ -389,19 +390,20 @@ class ClientFacade(Facade[Client], Generic[G, H, S, E, K, U, A, Q, W]):
         return found
 
     def subscribe(self, pattern: str, start: Start = "latest", *, credits: int | None = None) -> U:
-        """Events that match, from a revision, "latest", "earliest" or ["time", wall_ms] on."""
+        """Subscribe to matching events, from a revision, "latest", "earliest" or ["time",
+        wall_ms]."""
         return self._subscription(
             self._lifetime, lambda client: client.subscribe(pattern, start, credits=credits)
         )
 
     def requests(self, pattern: str, start: Start = "latest", *, credits: int | None = None) -> U:
-        """Events that wait for a reply, for whoever answers them with `respond`."""
+        """Subscribe to requests, to reply to them with `respond`."""
         return self._subscription(
             self._lifetime, lambda client: client.requests(pattern, start, credits=credits)
         )
 
     def watch(self, key_prefix: str, start: Start = "latest", *, credits: int | None = None) -> U:
-        """Every change of the keys that begin with `key_prefix`."""
+        """Subscribe to all changes of keys with a prefix."""
         return self._subscription(
             self._lifetime, lambda client: client.watch(key_prefix, start, credits=credits)
         )

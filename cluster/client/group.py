@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Any, Unpack
 
 from cluster.client.consumer import Consumer, Consuming
-from cluster.client.requesting import Requesting, Waiting, in_ms
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from cluster.client.subscription import Start
 from cluster.protocol import LINEARIZABLE
 from pubsub.limits import PARTITIONS_DEFAULT
@@ -22,7 +22,7 @@ COMPETING = "competing"
 
 
 class Group:
-    """The group of that name, whether or not it exists yet."""
+    """A handle for a consumer group, which need not exist yet."""
 
     def __init__(self, requesting: Requesting, name: str) -> None:
         self.name = name
@@ -46,14 +46,14 @@ class Group:
         backoff_ms: Iterable[int] | None = None,
         max_in_flight: int | None = None,
         ordered: bool | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """Define the group, or confirm that it is defined so; returns the lowest floor.
+        """Create the group, or confirm its definition. Return the lowest floor.
 
-        "partitioned": the members share the partitions, each key is in order with one of them.
-        "competing": any member takes the next event, under a lease. Mode and partitions stay for
-        ever; another pattern or other options need a higher `version`. docs/guides/consumers.md
-        describes the options.
+        In "partitioned" mode, members share the partitions, and each key is delivered in order to
+        one member. In "competing" mode, any member leases the next event. The mode and partition
+        count cannot change; changing the pattern or other options needs a higher `version`.
+        docs/guides/consumers.md describes the options.
         """
         if backoff is not None:
             steps = [backoff] if isinstance(backoff, str) else backoff
@@ -74,55 +74,60 @@ class Group:
         return int(await self._requesting.request("group.define", args, **wait))
 
     async def describe(
-        self, *, level: str = LINEARIZABLE, **wait: Unpack[Waiting]
+        self, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]
     ) -> dict[str, Any]:
-        """Everything about the group but its dead letters; raises Rejected("unknown_group")."""
+        """Return the group's state, without dead letters. Raises Rejected("unknown_group")."""
         args = [self.name, level]
         return dict(await self._requesting.request("group.describe", args, **wait))
 
-    async def pause(self, **wait: Unpack[Waiting]) -> None:
-        """Hand out nothing until `resume`; what is in hand can still be acked."""
+    async def pause(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Pause delivery. Events in flight can still be acked."""
         await self._requesting.request("group.pause", [self.name], **wait)
 
-    async def resume(self, **wait: Unpack[Waiting]) -> None:
-        """Hand out events again."""
+    async def resume(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Resume delivery."""
         await self._requesting.request("group.resume", [self.name], **wait)
 
-    async def seek(self, start: Start, **wait: Unpack[Waiting]) -> int:
-        """Go to another place of the log, back or forth; returns the new floor. What the members
-        have in hand is void."""
+    async def seek(self, start: Start, **wait: Unpack[TimeoutOptions]) -> int:
+        """Move to another log position and return the new floor.
+
+        Deliveries in flight become invalid.
+        """
         args = [self.name, start]
         return int(await self._requesting.request("group.seek", args, **wait))
 
-    async def skip(self, revision: int, **wait: Unpack[Waiting]) -> Any:
+    async def skip(self, revision: int, **wait: Unpack[TimeoutOptions]) -> Any:
         """Complete one event without handling it."""
         args = [self.name, revision]
         return await self._requesting.request("group.skip", args, **wait)
 
-    async def delete(self, **wait: Unpack[Waiting]) -> None:
-        """Forget the group with all that it holds; it lets go of retention."""
+    async def delete(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Delete the group with all its state. It no longer holds back retention."""
         await self._requesting.request("group.remove", [self.name], **wait)
 
     async def dead_letters(
-        self, after: int = 0, limit: int | None = None, **wait: Unpack[Waiting]
+        self, after: int = 0, limit: int | None = None, **wait: Unpack[TimeoutOptions]
     ) -> list[dict[str, Any]]:
-        """A page of the dead letters after a revision, by revision."""
+        """Return one page of the dead letters after a revision."""
         args = [self.name, after, limit]
         return list(await self._requesting.request("dlq.list", args, **wait))
 
-    async def redrive(self, revisions: Iterable[int], **wait: Unpack[Waiting]) -> Any:
-        """Deliver dead letters again, to this group alone."""
+    async def redrive(self, revisions: Iterable[int], **wait: Unpack[TimeoutOptions]) -> Any:
+        """Deliver dead letters again, to this group only."""
         args = [self.name, list(revisions)]
         return await self._requesting.request("dlq.redrive", args, **wait)
 
-    async def purge(self, revisions: Iterable[int], **wait: Unpack[Waiting]) -> int:
-        """Delete dead letters; returns how many there were."""
+    async def purge(self, revisions: Iterable[int], **wait: Unpack[TimeoutOptions]) -> int:
+        """Delete dead letters, and return how many were deleted."""
         args = [self.name, list(revisions)]
         return int(await self._requesting.request("group.discard", args, **wait))
 
     def consume(
         self, member: str | None = None, *, auto_ack: bool = True, **how: Unpack[Consuming]
     ) -> Consumer:
-        """A consumer of the group's events. `member` names a running process: a second one under
-        the same name takes over from the first. `prefetch` events may be in hand at once."""
+        """Join the group as a consumer.
+
+        `member` names the process; a second one with the same name takes over from the first.
+        `prefetch` limits the unacknowledged events.
+        """
         return Consumer(self._requesting, self.name, member, auto_ack=auto_ack, **how)

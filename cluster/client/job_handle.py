@@ -1,11 +1,11 @@
-"""A job in the hands of a worker, and what the worker may say of it.
+"""A job leased to a worker, and the ways to settle it.
 
     async for job in client.jobs("mail"):
-        async with job:  # done at its end; an exception fails this attempt and no other job
+        async with job:  # completes on exit; an exception fails only this attempt
             await send(job.payload())
 
-Each job gets one last word: `complete`, `fail`, `snooze` or `give_up`. They return when the cluster
-has it.
+Settle each job once, with `complete`, `fail`, `snooze` or `give_up`. They return once the cluster
+has committed the outcome.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 import trio
 
 from cluster.client.delivery import Delivery, Effect, Waiter, verdict_of
-from cluster.client.requesting import in_ms, telling
+from cluster.client.requesting import in_ms, raises_malformed
 from cluster.errors import Fenced, LimitExceeded, Malformed
 from hooks.jobs.options import JSON, as_json
 from pubsub.consumer_groups.cursor import Verdict
@@ -30,30 +30,30 @@ from pubsub.limits import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES
 
 log: Final = logging.getLogger("tremula.jobs")
 POLICY_PREFIX: Final = "job-"
-"""Of headers that say what the submission asked of the worker."""
+"""The prefix of headers that pass submission options to the worker."""
 ATTEMPT_HEADER: Final = POLICY_PREFIX + "timeout_ms"
 LEFT: Final = "its worker went on without a word about it"
 
 
 class JobHolder(Protocol):
-    """Who handed the job out."""
+    """The worker that holds a job."""
 
     queue: str
 
     def say(
         self, job: Job, word: str, argument: object, verdict: Verdict | None, waiter: Waiter | None
     ) -> None:
-        """The last word about a job; raises Fenced."""
+        """Settle a job. Raises Fenced."""
 
     def until(self, job: Job) -> float:
-        """So long is it the worker's at least, on the client's clock."""
+        """Return the time, on the client's clock, until which the lease is certainly valid."""
 
     async def note(self, job: Job, progress: int | None, text: str) -> bool:
-        """Tell how far it is; whether it goes on."""
+        """Report progress. Return False if the job was cancelled."""
 
 
 class Job:
-    """A job that this worker has; see the module."""
+    """A job leased to this worker."""
 
     __slots__ = (
         "_delivery", "_holder", "_origin", "_payload", "cancelling", "key", "queue", "started_at",
@@ -62,10 +62,10 @@ class Job:
     def __init__(
         self, delivery: Delivery, holder: JobHolder, cancelling: trio.Event, origin: object = None
     ) -> None:
-        """`origin` lives as long as somebody has a job of it."""
+        """`origin` is kept alive as long as this job is referenced."""
         self.queue = holder.queue
         self.key = delivery.event.key  # its ordering key
-        self.cancelling = cancelling  # set when somebody cancelled it
+        self.cancelling = cancelling  # set when the job is cancelled
         self._origin = origin
         self.started_at = trio.current_time()
         self._delivery = delivery
@@ -77,33 +77,33 @@ class Job:
 
     @property
     def id(self) -> int:
-        """By which `client.job(queue, id)` finds it."""
+        """The job ID, for `client.job(queue, id)`."""
         return self._delivery.revision
 
     @property
     def name(self) -> str:
-        """What is to be done."""
+        """The job name."""
         return self._delivery.event.topic
 
     @property
     def attempt(self) -> int:
-        """1 for the first one."""
+        """The attempt number, starting at 1."""
         return self._delivery.attempt
 
     @property
     def headers(self) -> dict[str, str]:
-        """Those of its submission."""
+        """The headers given at submission."""
         given = self._delivery.event.headers or {}
         return {n: value for n, value in given.items() if not n.startswith(POLICY_PREFIX)}
 
     @property
     def content_type(self) -> str | None:
-        """Of the payload."""
+        """The content type of the payload."""
         return self._delivery.event.content_type
 
     @property
     def timeout_ms(self) -> int | None:
-        """So long may this attempt take."""
+        """The time limit for this attempt."""
         given = (self._delivery.event.headers or {}).get(ATTEMPT_HEADER, "")
         # A submitter can set this header directly, without the checks of the option.
         is_valid = given.isdecimal() and OF_JOBS["timeout_ms"].is_valid(int(given))
@@ -116,40 +116,39 @@ class Job:
 
     @property
     def delivery(self) -> Delivery:
-        """How it came."""
+        """The underlying delivery."""
         return self._delivery
 
     @property
     def is_settled(self) -> bool:
-        """Whether its last word was said."""
+        """Whether the job has an outcome."""
         return self._delivery.is_settled
 
     @property
     def cancelled(self) -> bool:
-        """Whether to stop: somebody cancelled it, or another worker may have it by now."""
+        """Whether to stop: the job was cancelled, or another worker may have it by now."""
         return self.cancelling.is_set() or not self._delivery.is_valid
 
     @property
     def until(self) -> float:
-        """So long is it this worker's at least, on trio's clock."""
+        """The time, on trio's clock, until which the lease is certainly valid."""
         return self._holder.until(self)
 
     def payload(self) -> Any:
-        """The payload: a value if it was stored as JSON, else bytes."""
+        """Return the payload, decoded if it is JSON and as bytes if not."""
         return json.loads(self._payload) if self.content_type == JSON else self.data
 
     async def complete(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
-        """It is done. `effects` (writes, events, further jobs) are applied with that, all or none,
-        exactly once.
+        """Complete the job, and apply `effects` (writes, events, jobs) atomically, exactly once.
 
-        The result, a value or bytes, is there for whoever waits. Raises Fenced if another worker
-        has the job, and Rejected if the effects were refused: then none was applied, and the job is
-        dead with the reason.
+        `result` is a JSON value or bytes, for clients that wait for the job. Raises Fenced if
+        another worker has the job. Raises Rejected if the effects were rejected: none is applied,
+        and the job is dead with the reason.
         """
         await self._answer("ack", *_end(result, effects))
 
     def complete_nowait(self, result: object = None, effects: Iterable[Effect] = ()) -> None:
-        """The same without waiting: what was refused, the job's dead letter tells."""
+        """Complete the job without waiting. A rejection shows up in its dead letter."""
         self._holder.say(self, "ack", *_end(result, effects), None)
 
     async def fail(
@@ -159,22 +158,24 @@ class Job:
         *,
         retry_in_ms: int | None = None,
     ) -> None:
-        """This attempt failed. The next one comes after the queue's pause or this one; after the
-        last one the job is dead."""
+        """Fail this attempt, and retry after `retry_in` or the queue's backoff.
+
+        After the last attempt, the job is dead.
+        """
         delay_ms = _delay_ms("retry_in", retry_in, retry_in_ms)
         await self._answer("nack", [delay_ms, error_text(error)])
 
     async def snooze(self, delay: str | None = None, *, delay_ms: int | None = None) -> None:
-        """Not yet: it comes again after a time like "10m", and this attempt does not count."""
+        """Run the job again after a delay such as "10m". This attempt does not count."""
         await self._answer("later", _delay_ms("delay", delay, delay_ms) or 0)
 
     async def give_up(self, error: str | BaseException) -> None:
-        """It will never succeed: it is dead at once."""
+        """Fail the job permanently, without further attempts."""
         text = error_text(error)
         await self._answer("dead", text, Verdict(error=text))
 
     async def progress(self, percent: int | None = None, text: str = "") -> bool:
-        """Tell how far it is, and add a line to its log. False: it was cancelled."""
+        """Report progress and add a line to the job's log. Return False if it was cancelled."""
         if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
             raise Malformed(f"percent: from 0 to 100, got {percent!r}")
         goes_on = await self._holder.note(self, percent, f"{text}\n" if text else "")
@@ -197,9 +198,11 @@ class Job:
         return is_own
 
     def end_nowait(self, error: BaseException | None = None, *, is_done: bool = True) -> bool:
-        """Say what follows from how its work ended, unless something was said; whether that error
-        is dealt with: it belongs to this job, and the worker goes on. What stops the worker itself
-        gives the job back, and the attempt does not count."""
+        """Settle the job according to how its work ended, unless it is already settled.
+
+        Return whether the error is handled, so that the worker continues. An error that stops the
+        worker itself releases the job, and the attempt does not count.
+        """
         is_own = isinstance(error, Exception)
         if not self.is_settled:
             try:
@@ -221,8 +224,7 @@ class Job:
 
 
 def error_text(error: str | BaseException) -> str:
-    """What is kept of an error: of an exception its type, its message, and the last lines of its
-    traceback."""
+    """Format an error for storage: for an exception, its type, message and last frames."""
     if isinstance(error, BaseException):
         told = TracebackException.from_exception(error)
         summary = "".join(told.format_exception_only()).strip()
@@ -234,7 +236,10 @@ def error_text(error: str | BaseException) -> str:
 
 
 def _end(result: object, effects: Iterable[Effect]) -> tuple[str | bytes | None, Verdict | None]:
-    """What goes with a completion; what cannot travel is told before anything is said."""
+    """Encode the result and effects.
+
+    Anything that cannot be sent raises before the job is settled.
+    """
     verdict, kept = verdict_of(effects), _result(result)
     size = 0 if kept is None else len(kept.encode() if isinstance(kept, str) else kept)
     if size > RESULT_BYTES_MAX:
@@ -246,12 +251,12 @@ def _end(result: object, effects: Iterable[Effect]) -> tuple[str | bytes | None,
 
 
 def _result(value: object) -> str | bytes | None:
-    """As the cluster keeps it: JSON as text, and bytes as they are."""
+    """Encode a result: bytes unchanged, and other values as a JSON string."""
     if value is None or isinstance(value, bytes):
         return value
     if isinstance(value, bytearray | memoryview):
         return bytes(value)
-    return telling(as_json)(value)
+    return raises_malformed(as_json)(value)
 
 
 def _delay_ms(name: str, delay: str | None, delay_ms: int | None) -> int | None:

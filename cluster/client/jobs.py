@@ -1,10 +1,10 @@
-"""Jobs and their queues, as a client sees them.
+"""Client methods for jobs and queues.
 
     job = await client.submit("mail", "send", {"to": "ann@example.org"}, delay="10m")
     result = await job.wait(timeout="1h")
 
-docs/guides/jobs.md describes the options. Working on jobs has files of its own: job_consumer.py is
-the loop, working.py runs functions.
+docs/guides/jobs.md describes the options. job_consumer.py iterates over jobs, and job_worker.py
+runs functions for them.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 import trio
 
 from cluster.client import effects
-from cluster.client.requesting import Requesting, Waiting, in_ms, telling, wait_for
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
 from cluster.errors import JobFailed, Malformed
 from cluster.protocol import LINEARIZABLE
 from hooks.effects import Effect, items
 from pubsub.consumer_groups.steps import REQUEST_STEPS_MAX, operation_steps
 
-if TYPE_CHECKING:  # most programs, and most commands, have nothing to do with jobs
+if TYPE_CHECKING:  # most programs and commands do not use jobs
     from cluster.client.job_consumer import Jobs
     from hooks.jobs.options import JobOptions, QueueOptions
 
@@ -36,7 +36,7 @@ Identities = list[int]  # `list` is a method below
 
 
 class Filters(TypedDict, total=False):
-    """Which jobs of a queue; all that is named has to fit."""
+    """Conditions that jobs must all meet."""
 
     state: str | None
     name: str | None
@@ -45,11 +45,11 @@ class Filters(TypedDict, total=False):
     concurrency_key: str | None
     unique_key: str | None
     tenant: str | None
-    error: str | None  # a part of one
+    error: str | None  # a substring of an error
 
 
 class Changes(TypedDict, total=False):
-    """What can be said of a job that waits."""
+    """Options that can be changed on a waiting job."""
 
     priority: Literal["critical", "high", "normal", "low"]
     delay: str  # from now
@@ -57,36 +57,38 @@ class Changes(TypedDict, total=False):
 
 
 class Working(TypedDict, total=False):
-    """How a worker runs functions."""
+    """Options of `work`."""
 
-    concurrency: int  # so many at a time, 1
+    concurrency: int  # jobs to run at once; default 1
     worker: str | None  # a name for this process
-    grace: str  # for a job that is cancelled, and for all when the worker is to go: "5s"
+    grace: str  # time to finish after a cancellation or shutdown; default "5s"
 
 
 class JobHandle:
-    """A job that was submitted, wherever it is."""
+    """A handle for a submitted job."""
 
     def __init__(
         self, requesting: Requesting, queue: str, identity: int, is_new: bool = False
     ) -> None:
         self.queue = queue
         self.id = identity
-        self.is_new = is_new  # submitted just now, and not one that was there
+        self.is_new = is_new  # False if the submission matched an existing job
         self._requesting = requesting
 
     def __repr__(self) -> str:
         return f"JobHandle({self.queue!r}, {self.id})"
 
-    async def info(self, *, level: str = LINEARIZABLE, **wait: Unpack[Waiting]) -> Facts:
-        """All that is known of it; raises Rejected("unknown_job") when it is forgotten."""
+    async def info(self, *, level: str = LINEARIZABLE, **wait: Unpack[TimeoutOptions]) -> Facts:
+        """Return the job's details. Raises Rejected("unknown_job") once it is no longer kept."""
         args = [self.queue, self.id, level]
         found = dict(await self._requesting.request("job.show", args, **wait))
         return {**found, "result": _value(found["result"])}
 
-    async def wait(self, **wait: Unpack[Waiting]) -> Any:
-        """Wait until it is over, ten seconds if no `timeout` says otherwise; returns its result.
-        Raises JobFailed when it is dead or cancelled, and Timeout."""
+    async def wait(self, **wait: Unpack[TimeoutOptions]) -> Any:
+        """Wait for the job to finish and return its result. The default timeout is ten seconds.
+
+        Raises JobFailed if the job is dead or cancelled, and Timeout.
+        """
         found = await wait_for(
             self._requesting,
             "job.wait",
@@ -99,74 +101,81 @@ class JobHandle:
         return _value(found["result"])
 
     async def cancel(
-        self, grace: str | None = None, *, grace_ms: int | None = None, **wait: Unpack[Waiting]
+        self,
+        grace: str | None = None,
+        *,
+        grace_ms: int | None = None,
+        **wait: Unpack[TimeoutOptions],
     ) -> bool:
-        """End it. If it runs, its worker is asked to stop, and after a `grace` like "30s" nobody
-        listens to that any more. False: it was over."""
+        """Cancel the job. Return False if it had already finished.
+
+        A running job's worker is asked to stop, and is ignored after `grace`, such as "30s".
+        """
         args = [self.queue, [self.id], in_ms("grace", grace, grace_ms)]
         return bool(await self._requesting.request("job.cancel", args, **wait))
 
-    async def retry(self, **wait: Unpack[Waiting]) -> bool:
-        """Let it start now: a dead one anew, one that waits before its time. False: neither."""
+    async def retry(self, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Run a dead or delayed job now. Return False if it is neither."""
         return bool(await self._requesting.request("job.retry", [self.queue, [self.id]], **wait))
 
     async def change(self, **changes: Unpack[Changes]) -> bool:
-        """Give it another priority or time; False: it does not wait."""
+        """Change the priority or start time. Return False if the job is not waiting."""
         args = [self.queue, [self.id], _changes(changes)]
         return bool(await self._requesting.request("job.change", args))
 
-    async def move(self, to: str, **wait: Unpack[Waiting]) -> bool:
-        """Give it to another queue; False: it runs or is over. This handle still finds it."""
+    async def move(self, to: str, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Move the job to another queue. Return False if it is running or finished.
+
+        This handle stays valid.
+        """
         return bool(await self._requesting.request("job.move", [self.queue, [self.id], to], **wait))
 
 
 class Queue:
-    """The queue of that name, whether or not it exists yet."""
+    """A handle for a queue, which need not exist yet."""
 
     def __init__(self, requesting: Requesting, name: str) -> None:
         self.name = name
         self._requesting = requesting
 
     async def define(self, **options: Unpack[QueueOptions]) -> None:
-        """Change the options that are named, None to the default. Without such a queue there is one
-        from now on."""
+        """Set the given options, creating the queue if needed. None resets an option."""
         from hooks.jobs import options as job_options
 
-        args = [self.name, telling(job_options.of_queue)(options)]
+        args = [self.name, raises_malformed(job_options.of_queue)(options)]
         await self._requesting.request("queue.define", args)
 
-    async def info(self, **wait: Unpack[Waiting]) -> Facts:
-        """Its options, its workers, and how many of its jobs wait, run, are dead or ended; raises
-        Rejected("unknown_queue")."""
+    async def info(self, **wait: Unpack[TimeoutOptions]) -> Facts:
+        """Return the queue's options, workers and job counts. Raises Rejected("unknown_queue")."""
         return dict(await self._requesting.request("queue.show", [self.name], **wait))
 
-    async def pause(self, **wait: Unpack[Waiting]) -> None:
-        """Hand out no jobs until `resume`; what runs goes on."""
+    async def pause(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Pause the queue. Running jobs continue."""
         await self._requesting.request("group.pause", [f"job.{self.name}"], **wait)
 
-    async def resume(self, **wait: Unpack[Waiting]) -> None:
-        """Hand out jobs again."""
+    async def resume(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Resume the queue."""
         await self._requesting.request("group.resume", [f"job.{self.name}"], **wait)
 
-    async def remove(self, **wait: Unpack[Waiting]) -> None:
-        """Remove it with its jobs, a thousand at a time."""
+    async def remove(self, **wait: Unpack[TimeoutOptions]) -> None:
+        """Delete the queue and its jobs, a thousand per request."""
         while await self._requesting.request("queue.remove", [self.name], **wait):
             pass
 
     async def list(
         self, after: int = 0, limit: int | None = None, **filters: Unpack[Filters]
     ) -> Rows:
-        """A page of its jobs, by id."""
+        """Return one page of jobs in ID order."""
         fitting = {name: value for name, value in filters.items() if value is not None}
         args = [self.name, fitting or None, after, limit]
         return list(await self._requesting.request("job.list", args))
 
     async def find(self, **filters: Unpack[Filters]) -> Identities:
-        """The ids of all of its jobs that fit."""
+        """Return the IDs of all matching jobs."""
         return [identity async for page in self.every_id(**filters) for identity in page]
 
     async def every_id(self, **filters: Unpack[Filters]) -> AsyncIterator[Identities]:
-        """The same, page by page: for a program that shows how far it is."""
+        """Yield the IDs of matching jobs page by page, for example to show progress."""
         fitting = {name: value for name, value in filters.items() if value is not None}
         after = 0
         while page := await self._requesting.request("job.find", [self.name, fitting, after]):
@@ -174,7 +183,7 @@ class Queue:
             after = page[-1]
 
     async def every_job(self, **filters: Unpack[Filters]) -> AsyncIterator[Rows]:
-        """All of its jobs that fit, page by page."""
+        """Yield matching jobs page by page."""
         after = 0
         while page := await self.list(after, **filters):
             yield page
@@ -186,31 +195,33 @@ class Queue:
         grace: str | None = None,
         *,
         grace_ms: int | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """End up to a thousand jobs; returns how many were not over."""
+        """Cancel up to a thousand jobs. Return how many had not finished."""
         args = [self.name, [*identities], in_ms("grace", grace, grace_ms)]
         return int(await self._requesting.request("job.cancel", args, **wait))
 
-    async def retry(self, identities: Iterable[int], **wait: Unpack[Waiting]) -> int:
-        """Let up to a thousand jobs start now; returns how many do."""
+    async def retry(self, identities: Iterable[int], **wait: Unpack[TimeoutOptions]) -> int:
+        """Run up to a thousand jobs now. Return how many were affected."""
         args = [self.name, [*identities]]
         return int(await self._requesting.request("job.retry", args, **wait))
 
     async def change(self, identities: Iterable[int], **changes: Unpack[Changes]) -> int:
-        """Give up to a thousand jobs that wait another priority or time; returns how many."""
+        """Change the priority or start time of up to a thousand waiting jobs. Return how many."""
         args = [self.name, [*identities], _changes(changes)]
         return int(await self._requesting.request("job.change", args))
 
-    async def move(self, identities: Iterable[int], to: str, **wait: Unpack[Waiting]) -> int:
-        """Give up to a thousand jobs to another queue, all or none; returns how many. Those that
-        run or are over stay."""
+    async def move(self, identities: Iterable[int], to: str, **wait: Unpack[TimeoutOptions]) -> int:
+        """Atomically move up to a thousand jobs to another queue, and return how many.
+
+        Running and finished jobs are not moved.
+        """
         args = [self.name, [*identities], to]
         return int(await self._requesting.request("job.move", args, **wait))
 
 
 class Queueing(Requesting):
-    """The part of a client that has to do with jobs."""
+    """The client's methods for jobs."""
 
     async def submit(
         self,
@@ -222,17 +233,20 @@ class Queueing(Requesting):
         headers: dict[str, str] | None = None,
         **options: Unpack[JobOptions],
     ) -> JobHandle:
-        """Give a job to a queue. The payload is a value that JSON can hold, or bytes. `timeout` is
-        that of an attempt; docs/guides/jobs.md has the other options."""
+        """Submit a job. The payload is a JSON value or bytes.
+
+        `timeout` limits each attempt. docs/guides/jobs.md describes the other options.
+        """
         effect = effects.submit(
             queue, name, payload, content_type=content_type, headers=headers, **options
         )
         identity, is_new = await self.request(*effect)
         return JobHandle(self, queue, identity, is_new)
 
-    async def submit_many(self, jobs: Iterable[Effect], **wait: Unpack[Waiting]) -> list[JobHandle]:
-        """Many jobs, each an effect `submit(...)` of `tremula`: five hundred at a time, of which
-        all or none are submitted."""
+    async def submit_many(
+        self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]
+    ) -> list[JobHandle]:
+        """Submit many `submit(...)` effects, in atomic batches of 500."""
         waiting, handles = [*jobs], list[JobHandle]()
         if any(name != "job.submit" for name, *_ in waiting):
             raise Malformed("submit_many: effects submit(...) are needed, and no others")
@@ -245,21 +259,23 @@ class Queueing(Requesting):
         return handles
 
     def job(self, queue: str, identity: int) -> JobHandle:
-        """The job of that id."""
+        """Return a handle for a job."""
         return JobHandle(self, queue, identity)
 
     def queue(self, name: str) -> Queue:
-        """The queue of that name."""
+        """Return a handle for a queue."""
         return Queue(self, name)
 
-    async def queues(self, after: str = "", **wait: Unpack[Waiting]) -> Rows:
-        """A page of the queues, each as `Queue.info` has it, by name."""
+    async def queues(self, after: str = "", **wait: Unpack[TimeoutOptions]) -> Rows:
+        """Return one page of queues in name order, each as `Queue.info` returns it."""
         return list(await self.request("queue.list", [after], **wait))
 
     def jobs(self, queue: str, worker: str | None = None, *, concurrency: int = 1) -> Jobs:
-        """The jobs of a queue, one after the other: the one before is completed when the next is
-        asked for. With a higher `concurrency` so many may be in hand, and each needs its own last
-        word. `worker` names a running process."""
+        """Iterate over the jobs of a queue. Requesting the next job completes the previous one.
+
+        With a `concurrency` above 1, that many jobs may be in flight, and each must be settled
+        explicitly. `worker` names this process.
+        """
         from cluster.client.job_consumer import Jobs
 
         return Jobs(self, queue, worker, concurrency=concurrency)
@@ -270,11 +286,11 @@ class Queueing(Requesting):
         functions: Function | Mapping[str, Function],
         **how: Unpack[Working],
     ) -> None:
-        """Run a function for each job of a queue, or the one that has the job's name, until the
-        program gets SIGTERM or Ctrl-C.
+        """Run a function for each job of a queue, until SIGTERM or Ctrl-C.
 
-        A function gets the job. Async ones run under trio, others in threads. docs/guides/jobs.md
-        says what follows from how they end.
+        `functions` is one function, or a mapping from job names to functions. Each receives the
+        job. Async functions run under trio, and others in threads. docs/guides/jobs.md describes
+        how their results and exceptions are treated.
         """
         from cluster.client import job_worker
 
@@ -298,7 +314,7 @@ def _transactions(jobs: list[list[object]]) -> Iterator[list[list[object]]]:
 
 
 def _value(result: object) -> Any:
-    """What a worker returned: JSON is kept as text."""
+    """Decode a result. JSON values are stored as strings."""
     return json.loads(result) if isinstance(result, str) else result
 
 

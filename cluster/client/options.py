@@ -1,4 +1,4 @@
-"""How a client behaves: every wait and every queue of it, with unit and reason."""
+"""The timeouts and queue limits of a client, with their units and reasons."""
 
 from __future__ import annotations
 
@@ -9,47 +9,48 @@ from pubsub.durations import in_ms
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientOptions:
-    """Bounds of one client."""
+    """Settings of one client."""
 
-    # Milliseconds until a request that does not say so itself is given up.
+    # Default request timeout.
     timeout_ms: int = 10_000
-    timeout: str | None = None  # the same as a duration like "5s"; afterwards None
-    # Milliseconds that one node may take for a request that can be sent again: a node that is cut
-    # off from its cluster must not eat the whole timeout while another one would answer.
+    timeout: str | None = None  # the same as a duration such as "5s"; converted to `timeout_ms`
+    # Timeout per node for a request that can be retried. A node cut off from its cluster must not
+    # use up the whole timeout while another node could respond.
     attempt_timeout_ms: int = 3_000
-    # Mutations of this client under way. The cluster remembers the last 512 results per client
-    # (docs/reference/limits.md); half of that leaves room for those that a slow retry holds back.
+    # Mutations in flight. The cluster remembers the last 512 results per client
+    # (docs/reference/limits.md); half of that leaves a margin for slow retries.
     mutations_in_flight_max: int = 256
-    # Requests under way on the connection: the node's own bound, above it only its queue grows.
+    # Requests in flight on the connection. This is the node's own limit; more would only queue
+    # there.
     requests_in_flight_max: int = 1_024
-    # Bytes of large requests (above 16 KiB) under way; above it, requests wait in the client. With
-    # more than the cluster does in `attempt_timeout_ms` each would be sent again and again.
+    # Bytes of large requests (above 16 KiB) in flight. With more than the cluster can process in
+    # `attempt_timeout_ms`, each would be resent repeatedly.
     large_bytes_in_flight_max: int = 2 * 1024 * 1024
-    # Requests that wait in the client for a connection or for room; one more is `overloaded`.
+    # Requests queued in the client. Beyond this, a request fails with `overloaded`.
     requests_waiting_max: int = 65_536
-    # Seconds between attempts after a refusal that will pass (no leader, overloaded): doubled each
-    # time up to the maximum, times a random factor between a half and one.
+    # Backoff after a temporary error (no leader, overloaded). It doubles up to the maximum, and is
+    # multiplied by a random factor between 0.5 and 1.
     backoff_s: float = 0.02
     backoff_s_max: float = 0.5
-    # Seconds without a byte from the node, with something under way, until it is asked whether it
-    # is alive, and until the connection is given up for another endpoint.
+    # With requests in flight, how long a node may be silent before it is pinged, and before the
+    # client switches to another endpoint.
     ping_after_s: float = 1.0
     silence_s_max: float = 2.5
-    # Bytes a second of a slow line: for large requests the node may be silent longer, since it can
-    # say nothing before it has received them.
+    # The slowest link speed assumed. It extends the silence limit for large requests, because a
+    # node cannot respond before it has received them.
     line_bytes_per_s_min: int = 500_000
-    # Seconds for which a node may only refuse before another endpoint is tried.
+    # How long a node may return only temporary errors before another endpoint is tried.
     refusals_s_max: float = 0.5
-    # Events that a subscription may hold in memory; the node is granted no more.
+    # Events that a subscription may buffer.
     credits: int = 256
-    # Who asks: a token of `cluster token create`, or a JWT that the nodes know how to check.
+    # A token from `cluster token create`, or a JWT that the nodes can verify.
     token: str | None = field(default=None, repr=False)
-    # It asks for others, as the HTTP gateway does: once there are tokens, its own certificate
-    # gives them no rights.
+    # The client acts for other callers, as the HTTP gateway does. Once tokens exist, its own
+    # certificate grants them nothing.
     for_others: bool = False
 
     def __post_init__(self) -> None:
-        """The relations without which the client could not work."""
+        """Convert `timeout`, and check that the settings are consistent."""
         if self.timeout is not None:
             object.__setattr__(self, "timeout_ms", in_ms("timeout", self.timeout, None))
             object.__setattr__(self, "timeout", None)

@@ -1,4 +1,4 @@
-"""What a client publishes: events of user topics, at once or later, and what became of them."""
+"""Client methods that publish user events, now or later."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, TypedDict, Unpack
 
 from cluster.client import effects
-from cluster.client.requesting import Requesting, Waiting, in_ms
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from cluster.client.results import DelayedEvent, DelayedPage, Topic, TopicPage, Written
 from cluster.errors import Malformed
 from cluster.protocol import LINEARIZABLE
@@ -15,7 +15,7 @@ from pubsub.traceparent import validate_traceparent
 
 
 class Publishing(Requesting):
-    """The publishing half of a client."""
+    """The client's methods for publishing."""
 
     async def publish(
         self,
@@ -31,13 +31,13 @@ class Publishing(Requesting):
         correlation_id: str | int | None = None,
         causation_id: str | int | None = None,
         traceparent: str | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """Append an event to the log; returns its revision.
+        """Publish an event and return its revision.
 
-        With a `message_id` that the topic had within two minutes it is no new event, and the answer
-        is the first one's revision. With an `expected_last_revision` it is refused if the topic has
-        a newer event (0: if it has any).
+        If the topic had the same `message_id` within two minutes, no event is added, and the first
+        revision is returned. With `expected_last_revision`, the request is rejected if the topic
+        has a newer event; 0 means any event.
         """
         effect = effects.publish(
             topic,
@@ -53,21 +53,20 @@ class Publishing(Requesting):
         return int(await self.request(*effect, **wait, trace=trace))
 
     async def publish_batch(
-        self, events: Iterable[Effect | Sequence[Any]], **wait: Unpack[Waiting]
+        self, events: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
     ) -> Written:
-        """All events or none: each an effect `publish(...)`, or a row of
-        docs/reference/protocol.md.
+        """Publish events atomically. Each is a `publish(...)` effect or a protocol row.
 
-        Returns the revisions of those that are new; `publish_all` says more.
+        The result covers only the new events; `publish_all` covers duplicates too.
         """
         rows = _rows(events)
         first, count, *_ = await self.request("publish_batch", [rows], **wait)
         return Written(first, count)
 
     async def publish_all(
-        self, events: Iterable[Effect | Sequence[Any]], **wait: Unpack[Waiting]
+        self, events: Iterable[Effect | Sequence[Any]], **wait: Unpack[TimeoutOptions]
     ) -> list[int]:
-        """The same; returns the revision of each, those included that were published before."""
+        """Publish events atomically, and return the revision of each, including duplicates."""
         rows = _rows(events)
         first, _, *more = await self.request("publish_batch", [rows], **wait)
         before = dict(more[0]) if more else {}
@@ -95,13 +94,12 @@ class Publishing(Requesting):
         correlation_id: str | int | None = None,
         causation_id: str | int | None = None,
         traceparent: str | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> int:
-        """Let an event wait for a `delay` like "10m", or until `at_ms` since 1970, on the cluster's
-        clock.
+        """Publish an event after `delay`, such as "10m", or at `at_ms` on the cluster's clock.
 
-        Returns the id by which it can be cancelled. It comes out once and never early, usually
-        within a fifth of a second.
+        Return an ID for `cancel_delayed`. The event is published once and never early, usually
+        within 200 ms of its time.
         """
         effect = effects.publish(
             topic,
@@ -112,13 +110,13 @@ class Publishing(Requesting):
             message_id=message_id,
             schema_version=schema_version,
         )
-        event = (*effect.arguments, None)[:6]  # without options it is one shorter
+        event = (*effect.arguments, None)[:6]  # the options are omitted if empty
         args = [*event, in_ms("delay", delay, delay_ms), at_ms]
         trace = trace_of(correlation_id, causation_id, traceparent)
         return int(await self.request("publish_later", args, **wait, trace=trace))
 
-    async def cancel_delayed(self, identity: int, **wait: Unpack[Waiting]) -> bool:
-        """Whether the event was still waiting: if so, it never comes out."""
+    async def cancel_delayed(self, identity: int, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Cancel a delayed event. Return whether it was still pending."""
         return bool(await self.request("delayed.cancel", [identity], **wait))
 
     async def delayed_events(
@@ -127,9 +125,9 @@ class Publishing(Requesting):
         *,
         limit: int | None = None,
         level: str = LINEARIZABLE,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> DelayedPage:
-        """One page of the events that wait, by id."""
+        """Return one page of pending delayed events in ID order."""
         args = [after_id, limit, level]
         rows, more = await self.request("delayed.list", args, **wait)
         return DelayedPage([DelayedEvent(*row) for row in rows], more)
@@ -140,9 +138,9 @@ class Publishing(Requesting):
         *,
         limit: int | None = None,
         level: str = LINEARIZABLE,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> TopicPage:
-        """One page of the topics that were published to, by name."""
+        """Return one page of topics in name order."""
         args = [after, limit, level]
         rows, more = await self.request("topics.list", args, **wait)
         return TopicPage([Topic(*row) for row in rows], more)
@@ -153,12 +151,12 @@ def _rows(events: Iterable[Effect | Sequence[Any]]) -> list[list[Any]]:
 
 
 class Meta(TypedDict, total=False):
-    """What a request belongs to, and what caused it."""
+    """Trace metadata of a request."""
 
     correlation_id: str | int | None
     causation_id: str | int | None
-    hops: int | None  # from handler to handler, of what caused it and it
-    traceparent: str | None  # of W3C trace context
+    hops: int | None  # length of the handler chain that led to it
+    traceparent: str | None  # W3C trace context
 
 
 def trace_of(
@@ -167,7 +165,7 @@ def trace_of(
     traceparent: str | None = None,
     hops: int | None = None,
 ) -> list[Any] | None:
-    """What an event belongs to, as it travels; raises Malformed for what is no traceparent."""
+    """Encode trace metadata for the wire. Raises Malformed for an invalid traceparent."""
     if traceparent is not None and (problem := validate_traceparent(traceparent)):
         raise Malformed(problem)
     trace = [correlation_id, causation_id, hops, traceparent]

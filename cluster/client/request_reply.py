@@ -1,4 +1,4 @@
-"""Request and reply: an event that somebody answers.
+"""Request and reply.
 
     reply = await client.emit_and_wait("prices.get", "apples", timeout="2s")
     if reply is not None:
@@ -8,8 +8,8 @@
         async for request in requests:
             await client.respond(request, "1.20")
 
-The first reply counts. Whoever waits is told wherever it was given, and over a change of the leader
-or the end of the node that it asked.
+Only the first reply is accepted. It reaches the requester from any node, even across a leader
+change or a node failure.
 """
 
 from __future__ import annotations
@@ -20,18 +20,20 @@ import trio
 
 from cluster.client import effects
 from cluster.client.publishing import trace_of
-from cluster.client.requesting import Requesting, Waiting, in_ms, wait_for
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, wait_for
 from cluster.client.results import Event, Reply
 from cluster.errors import Malformed
 from pubsub.limits import REPLY_MS_MAX
 
 LATE_MS: Final = 10_000
-"""So much longer than its time a waiter asks how it ended: the cluster may be without a leader. The
-cluster keeps a reply for longer, so one that is not there then was never accepted."""
+"""How long after the deadline a requester keeps polling, since the cluster may have no leader.
+
+Replies are kept for longer, so one that is missing by then was never accepted.
+"""
 
 
-class Asked(Waiting, total=False):
-    """What a request may have beside its topic and payload, as `publish` takes it."""
+class RequestOptions(TimeoutOptions, total=False):
+    """Options of a request, as for `publish`."""
 
     key: str | None
     content_type: str | None
@@ -43,8 +45,8 @@ class Asked(Waiting, total=False):
     traceparent: str | None
 
 
-class Asking(Requesting):
-    """The part of a client that asks and answers."""
+class RequestReply(Requesting):
+    """The client's methods for request and reply."""
 
     async def emit(
         self,
@@ -53,10 +55,12 @@ class Asking(Requesting):
         *,
         reply_within: str | None = None,
         reply_within_ms: int | None = None,
-        **how: Unpack[Asked],
+        **how: Unpack[RequestOptions],
     ) -> int:
-        """Publish an event that may be answered for a time like "1h", or a minute. Returns its id,
-        the revision of the event, for `reply`."""
+        """Publish a request, and return its ID (the event's revision) for `reply`.
+
+        It accepts a reply for `reply_within`, such as "1h", or by default for a minute.
+        """
         effect = effects.emit(
             topic,
             payload,
@@ -73,27 +77,31 @@ class Asking(Requesting):
         return int(await self.request(*effect, timeout=timeout, timeout_ms=timeout_ms, trace=trace))
 
     async def reply(
-        self, identity: int, *, keep: bool = False, **wait: Unpack[Waiting]
+        self, identity: int, *, keep: bool = False, **wait: Unpack[TimeoutOptions]
     ) -> Reply | None:
-        """Wait for the first reply to a request that this client's holder made, and fetch it: it is
-        there once, or for fifteen seconds more if you `keep` it. None: nobody answered in time.
-        Raises Timeout while somebody still may."""
+        """Wait for the reply to one of this caller's requests.
+
+        A reply can be read once, or with `keep` for another 15 seconds. Return None if the request
+        expired without a reply. Raises Timeout if one may still arrive.
+        """
         found = await wait_for(
             self, "reply.wait", [identity], lambda answer: answer is not None, wait
         )
         if not found:
             return None
         if (link := self.dispatcher.link) is not None:
-            # if that is lost, time ends it
+            # If this message is lost, the reply expires.
             link.tell_now("reply.forget", [identity, True] if keep else [identity])
         return Reply(identity, *found)
 
     async def emit_and_wait(
-        self, topic: str, payload: bytes | str, **how: Unpack[Asked]
+        self, topic: str, payload: bytes | str, **how: Unpack[RequestOptions]
     ) -> Reply | None:
-        """Publish an event and wait for the first reply, for `timeout` from the moment when the
-        event is in the log. None: nobody answered in time, and nobody was told that he did. Asked
-        again with the same `message_id` within fifteen seconds, it has the same reply."""
+        """Publish a request, and wait `timeout` from its commit for the first reply.
+
+        None means that no reply was accepted in time. Repeating the call with the same `message_id`
+        within 15 seconds returns the same reply.
+        """
         given = in_ms("timeout", how.pop("timeout", None), how.pop("timeout_ms", None))
         timeout_ms = int(self.dispatcher.options.timeout_ms if given is None else given)
         if not 1 <= timeout_ms <= REPLY_MS_MAX:
@@ -112,8 +120,9 @@ class Asking(Requesting):
         *,
         content_type: str | None = None,
         headers: dict[str, str] | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> bool:
-        """Answer a request, an event or its id. False: somebody was faster, or it is too late."""
+        """Reply to a request, given as an event or ID. Return False if it has a reply or
+        expired."""
         effect = effects.respond(request, payload, content_type=content_type, headers=headers)
         return bool(await self.request(*effect, **wait))

@@ -1,4 +1,4 @@
-"""What the parts of a client need of it: its publishing, its event store, groups, consumers."""
+"""The interface that the parts of a client share, and helpers for their requests."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def telling(make: Callable[P, T]) -> Callable[P, T]:
-    """The same function; what is wrong with its arguments is Malformed."""
+def raises_malformed(make: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a function so that invalid arguments raise Malformed."""
 
     @wraps(make)
     def made(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -32,22 +32,22 @@ def telling(make: Callable[P, T]) -> Callable[P, T]:
     return made
 
 
-in_ms = telling(durations.in_ms)
+in_ms = raises_malformed(durations.in_ms)
 
 
-class Waiting(TypedDict, total=False):
-    """How long a request may take, for another time than the client's own."""
+class TimeoutOptions(TypedDict, total=False):
+    """A timeout that overrides the client's default."""
 
     timeout: str | None  # like "5s"
     timeout_ms: int | None
 
 
 WAIT_MS: Final = 10_000
-WAIT_ROUND_MS: Final = 2_000  # of one request: a node that dies costs no more than that
+WAIT_ROUND_MS: Final = 2_000  # per request, which bounds the delay that a dead node causes
 
 
 def overriding(reason: str, name: str, args: Sequence[Any]) -> tuple[str, list[Any]]:
-    """A request as it is made without asking the veto rules, if it is one that they may refuse."""
+    """Rewrite a request to bypass veto rules, if they apply to it."""
     if name == "member.add":
         return name, [*args, reason]
     row = REQUESTS.get(name)
@@ -57,12 +57,12 @@ def overriding(reason: str, name: str, args: Sequence[Any]) -> tuple[str, list[A
 
 
 class Requesting(ABC):
-    """A client, as its parts see it."""
+    """The base class of a client's parts."""
 
     dispatcher: Dispatcher
     random: Random
-    nursery: trio.Nursery  # of the client's life: what works for a consumer runs there
-    consumers: dict[Any, None]  # that have not left: the client lets them, before it closes
+    nursery: trio.Nursery  # lives as long as the client, and runs the consumers' tasks
+    consumers: dict[Any, None]  # open consumers, which the client closes before it closes itself
 
     @abstractmethod
     async def request(
@@ -75,7 +75,7 @@ class Requesting(ABC):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """Any request of docs/reference/protocol.md."""
+        """Send any request of docs/reference/protocol.md."""
 
 
 async def wait_for(
@@ -83,17 +83,19 @@ async def wait_for(
     name: str,
     args: Sequence[Any],
     is_over: Callable[[Any], bool],
-    wait: Waiting,
+    wait: TimeoutOptions,
 ) -> Any:
-    """Ask a question that a node answers when something has happened, until it has; raises
-    Timeout. The last argument of each request is its patience."""
+    """Repeat a long-polling request until `is_over` accepts the response. Raises Timeout.
+
+    The poll duration is appended as the last argument of each request.
+    """
     timeout_ms = in_ms("timeout", wait.get("timeout"), wait.get("timeout_ms")) or WAIT_MS
     deadline = trio.current_time() + timeout_ms / 1000
     while True:
         left_ms = int((deadline - trio.current_time()) * 1000)
         if left_ms <= 0:
             raise Timeout(timeout_ms)
-        patience = [*args, min(left_ms, WAIT_ROUND_MS)]
-        answer = await requesting.request(name, patience, timeout_ms=left_ms)
+        poll_args = [*args, min(left_ms, WAIT_ROUND_MS)]
+        answer = await requesting.request(name, poll_args, timeout_ms=left_ms)
         if is_over(answer):
             return answer

@@ -1,4 +1,4 @@
-"""What a client answers with: named tuples, so that their parts have names and order alike."""
+"""The result types of the client. They are named tuples, so they can also be unpacked."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from pubsub import events
 
 
 class Event(events.Event):
-    """One committed event, as a client gets it."""
+    """A committed event."""
 
     __slots__ = ()
 
     def fields(self) -> dict[str, Any]:
-        """Its payload as plain values with names, as handlers get it (docs/reference/events.md)."""
+        """Return the payload as named values, as handlers see it (docs/reference/events.md)."""
         from hooks.events import publisher  # most programs never need the catalogue
 
         return publisher.payload(self)
 
 
 class Entry(NamedTuple):
-    """A key of the store; `value` is None where only keys were asked for."""
+    """A key with its value. `value` is None for a keys-only read."""
 
     key: str
     value: bytes | None
@@ -31,7 +31,7 @@ class Entry(NamedTuple):
 
 
 class Page(NamedTuple):
-    """Some keys of a range; `revision` is that of the state they were read from."""
+    """One page of a key range, read at `revision`."""
 
     entries: list[Entry]
     more: bool
@@ -39,44 +39,44 @@ class Page(NamedTuple):
 
 
 class Written(NamedTuple):
-    """The events that a batch made: their revisions follow each other."""
+    """The consecutive revisions that a batch produced."""
 
     first_revision: int
     number: int
 
 
 class Decided(NamedTuple):
-    """What a transaction did; `results` has one for each item of the branch that was taken."""
+    """The result of a transaction. `results` has one item per operation of the branch taken."""
 
     succeeded: bool
     results: list[Any]
 
 
 class LogPage(NamedTuple):
-    """Some events of the log; it may hold none and not be the last."""
+    """One page of the log. An empty page is not necessarily the last."""
 
     events: list[Event]
-    next_revision: int  # to go on from
-    newest_revision: int  # of the log: it ends where the two meet
+    next_revision: int  # where the next page starts
+    newest_revision: int  # the end of the log
 
 
 class EventPage(NamedTuple):
-    """Some of the events that match; it may hold none and not be the last."""
+    """One page of a query. An empty page is not necessarily the last."""
 
     events: list[Event]
-    cursor: int | None  # ask again with it; None: that was all
-    newest_revision: int  # of the log that was read
+    cursor: int | None  # for the next page; None after the last
+    newest_revision: int  # the end of the log
 
 
 class Trace(NamedTuple):
     """The events of a correlation."""
 
     events: list[Event]
-    more: bool  # there may be
+    more: bool  # whether there may be more events
 
 
 class DelayedEvent(NamedTuple):
-    """An event that waits for its time."""
+    """A pending delayed event."""
 
     id: int
     due_ms: int
@@ -86,24 +86,24 @@ class DelayedEvent(NamedTuple):
 
 
 class DelayedPage(NamedTuple):
-    """Some of the events that wait."""
+    """One page of delayed events."""
 
     events: list[DelayedEvent]
     more: bool
 
 
 class Reply(NamedTuple):
-    """The first answer to a request."""
+    """The reply to a request."""
 
-    id: int  # of the request
+    id: int  # the request ID
     payload: bytes
     content_type: str | None
     headers: dict[str, str] | None
-    actor: str | None  # who answered
+    actor: str | None  # the sender of the reply
     wall_ms: int
 
     def fields(self) -> dict[str, Any]:
-        """What it says as plain values with names, as `Event.fields` does."""
+        """Return the reply as named values, like `Event.fields`."""
         from hooks.events import publisher
 
         text, encoding = publisher.as_text(self.payload)
@@ -125,14 +125,14 @@ class Topic(NamedTuple):
 
 
 class TopicPage(NamedTuple):
-    """Some topics, by name."""
+    """One page of topics."""
 
     topics: list[Topic]
     more: bool
 
 
 class Member(NamedTuple):
-    """A node that belongs to the cluster."""
+    """A member of the cluster."""
 
     name: str
     uid: str
@@ -141,6 +141,6 @@ class Member(NamedTuple):
 
 
 def event_from_wire(fields: list[Any]) -> Event:
-    """An event in the form of the wire; fields of a newer node are left out."""
+    """Decode an event, ignoring any extra fields from a newer node."""
     revision, topic, key, data, *rest = fields[: len(Event._fields)]
     return Event(revision, topic, key, tuple(data), *rest)

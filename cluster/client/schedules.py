@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Unpack
 
-from cluster.client.requesting import Requesting, Waiting, in_ms
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from hooks.effects import Effect
 
 Facts = dict[str, Any]
@@ -20,7 +20,7 @@ Times = list[int]  # `list` is a method below
 
 
 class Schedules:
-    """What can be asked about schedules, and said to them."""
+    """Manage schedules."""
 
     def __init__(self, requesting: Requesting) -> None:
         self._requesting = requesting
@@ -37,11 +37,13 @@ class Schedules:
         times: int | None = None,
         missed: str | None = None,
         pause_after: int | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> bool:
-        """Do all of `does`, effects of `tremula`, at a time or again and again; False: there was
-        one of that name, and it is changed. `when` is cron ("0 2 * * *"), an interval ("10m") or a
-        time ("2027-01-15T09:00")."""
+        """Create or update a schedule that applies the effects `does`. Return True if it is new.
+
+        `when` is a cron expression ("0 2 * * *"), an interval ("10m") or one time
+        ("2027-01-15T09:00").
+        """
         timing = {
             "when": when, "zone": zone, "jitter_ms": in_ms("jitter", jitter, jitter_ms),
             "excluded": [*excluded],
@@ -50,8 +52,8 @@ class Schedules:
         args = [name, timing, [effect.to_wire() for effect in does], options]
         return bool(await self._requesting.request("schedule.add", args, **wait))
 
-    async def list(self, **wait: Unpack[Waiting]) -> Rows:
-        """Every schedule, by name, as `info` has it."""
+    async def list(self, **wait: Unpack[TimeoutOptions]) -> Rows:
+        """Return all schedules in name order, each as `info` returns it."""
         found: Rows = []
         while page := await self._requesting.request(
             "schedule.list", [found[-1]["name"] if found else ""], **wait
@@ -59,34 +61,36 @@ class Schedules:
             found += page
         return found
 
-    async def info(self, name: str, **wait: Unpack[Waiting]) -> Facts:
-        """All that is known of one; raises Rejected("unknown_schedule")."""
+    async def info(self, name: str, **wait: Unpack[TimeoutOptions]) -> Facts:
+        """Return the details of a schedule. Raises Rejected("unknown_schedule")."""
         return dict(await self._requesting.request("schedule.show", [name], **wait))
 
-    async def next(self, name: str, number: int = 5, **wait: Unpack[Waiting]) -> Times:
-        """When it fires next; empty if it is paused or over."""
+    async def next(self, name: str, number: int = 5, **wait: Unpack[TimeoutOptions]) -> Times:
+        """Return the next run times. There are none if the schedule is paused or finished."""
         return list(await self._requesting.request("schedule.next", [name, number], **wait))
 
-    async def pause(self, name: str, **wait: Unpack[Waiting]) -> bool:
-        """Let nothing happen until `resume`; False: it was paused."""
+    async def pause(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Pause a schedule. Return False if it was already paused."""
         return bool(await self._requesting.request("schedule.pause", [name], **wait))
 
-    async def resume(self, name: str, **wait: Unpack[Waiting]) -> bool:
-        """Go on with the next time from now; False: it was not paused."""
+    async def resume(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Resume a schedule at its next run time. Return False if it was not paused."""
         return bool(await self._requesting.request("schedule.resume", [name], **wait))
 
-    async def run(self, name: str, **wait: Unpack[Waiting]) -> None:
-        """Do now what it does; what comes next stays."""
+    async def run(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
+        """Run a schedule once now. Its next run time is unchanged."""
         await self._requesting.request("schedule.run", [name], **wait)
 
     async def backfill(
-        self, name: str, from_ms: int, to_ms: int | None = None, **wait: Unpack[Waiting]
+        self, name: str, from_ms: int, to_ms: int | None = None, **wait: Unpack[TimeoutOptions]
     ) -> int:
-        """Do what it would have done from one time up to before another, or up to now; returns how
-        often that was."""
+        """Run a schedule for each run time from `from_ms` until before `to_ms` or now.
+
+        Return the number of runs.
+        """
         args = [name, from_ms, to_ms]
         return int(await self._requesting.request("schedule.run", args, **wait))
 
-    async def remove(self, name: str, **wait: Unpack[Waiting]) -> None:
-        """Remove it."""
+    async def remove(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
+        """Delete a schedule."""
         await self._requesting.request("schedule.remove", [name], **wait)

@@ -1,10 +1,8 @@
-"""A subscription that outlives connections: events in order, from where the reader is.
+"""A subscription that survives reconnects and yields events in order.
 
-Delivery is at least once over reconnects and exactly once on one connection: after a reconnect the
-node is asked for what follows the last event received, so nothing is lost and, as long as this
-object lives, nothing comes twice. A reader that starts again elsewhere goes on from `position`.
-
-May not: hold more events than the credits that it granted.
+After a reconnect it resumes after the last event received, so this object loses and repeats
+nothing. A new subscription can continue from `position`. It never buffers more events than the
+credits that it has granted.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ Start = int | str | list[Any]
 
 
 class Subscription:
-    """An asynchronous iterator of events. Leave it with `close`, or use it as `async with`."""
+    """An async iterator of events. Close it with `close` or `async with`."""
 
     def __init__(
         self,
@@ -45,13 +43,12 @@ class Subscription:
         key_prefix: str | None = None,
         wanted: Callable[[Event], bool] = lambda event: True,
     ) -> None:
-        """With a `key_prefix` it is a watch of keys, from which no setting keeps anything. Only
-        events that are `wanted` are handed out."""
-        self.position: int | None = None  # everything up to this revision has been handed out
+        """With `key_prefix`, watch keys regardless of `publish_topics`. `wanted` filters events."""
+        self.position: int | None = None  # the log has been read up to this revision
         self._dispatcher = dispatcher
         self._pattern = pattern
         self._start = start  # where the next link has to start
-        # Who begins with the earliest or at a time takes what retention has left, on each link.
+        # A reader that starts at "earliest" or a time accepts gaps from retention on every link.
         self._takes_what_is_left = start == "earliest" or isinstance(start, list)
         self._credits = credits
         self._key_prefix = key_prefix
@@ -59,7 +56,7 @@ class Subscription:
         self._link: Link | None = None
         self._id = 0
         self._next_number = 1
-        # Events and bookmarks (integers) that were received and not handed out.
+        # Events and bookmarks (integers) that were received but not yet returned.
         self._received: deque[Event | int] = deque()
         self._spent = 0  # credits used up and not granted again
         self._ended: TremulaError | None = None
@@ -70,7 +67,7 @@ class Subscription:
         return self
 
     async def __anext__(self) -> Event:
-        """The next event; raises Compacted and what else ends a subscription for good."""
+        """Wait for the next event. Raises Compacted and other permanent errors."""
         while True:
             event = self.next_nowait()
             if event is not None:
@@ -92,7 +89,7 @@ class Subscription:
         self.close()
 
     def next_nowait(self) -> Event | None:
-        """The next event that has arrived, or None; `position` moves on in either case."""
+        """Return the next buffered event, or None. `position` advances in either case."""
         while self._received:
             item = self._received.popleft()
             if isinstance(item, int):
@@ -106,7 +103,7 @@ class Subscription:
         return None
 
     def close(self) -> None:
-        """End the subscription; what was received stays readable."""
+        """Close the subscription. Buffered events stay readable."""
         self._dispatcher.unsubscribe(self)
         if self._link is not None:
             self._link.close_sink(self._id)
@@ -123,7 +120,7 @@ class Subscription:
         self._spent = self._credits - waiting - granted
         args = [self._pattern, self._start, granted]
         if self._key_prefix is not None:
-            # a node of the first release leaves the choice to us, and so does `next_nowait`
+            # Nodes of the first release do not filter by prefix, so `next_nowait` does.
             args.append(self._key_prefix if link.watches_prefixes else True)
         self._id = link.open_sink(self, args)
 
@@ -137,7 +134,7 @@ class Subscription:
         self._end(Closed())
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """See `Sink`. A gap in the numbers would be a lost event: the link is not to be trusted."""
+        """See `Sink`. A gap in the numbers means a lost event, so the link is closed."""
         if first_number != self._next_number and self._link is not None:
             self._link.session.close(f"event {self._next_number} of a subscription is missing")
             return
@@ -165,7 +162,7 @@ class Subscription:
         problem = Closed() if error is None else from_wire(error)
         link, self._link = self._link, None
         if isinstance(problem, (Stopping, NoLeader, NotLeader, Overloaded)):
-            if link is not None:  # The next link goes on.
+            if link is not None:  # Resume on the next link.
                 link.session.close(f"trying another endpoint: {problem}")
             return
         self._dispatcher.unsubscribe(self)
@@ -175,7 +172,7 @@ class Subscription:
         self._start = ["earliest", revision] if self._takes_what_is_left else revision
 
     def _spend(self) -> None:
-        """Grant again in halves, so that the node never waits for a reader that keeps up."""
+        """Grant credits in halves, so that the node never waits for a reader that keeps up."""
         self._spent += 1
         if self._link is not None and self._spent * 2 >= self._credits:
             self._link.grant(self._id, self._spent)

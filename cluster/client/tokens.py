@@ -1,7 +1,7 @@
-"""Who may do what in a cluster: tokens, rights of certificates, and roles, as a client sees them.
+"""Client methods for tokens, certificate permissions and roles.
 
     created = await client.tokens.create("ci", ["keys.read:app/", "topics.publish:builds.>"])
-    print(created["token"])  # now, and never again
+    print(created["token"])  # it cannot be shown again
 
 docs/guides/access.md describes grants and roles. Times are in milliseconds since 1970.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final, Unpack
 
-from cluster.client.requesting import Requesting, Waiting, in_ms
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from cluster.errors import Malformed
 
 Facts = dict[str, Any]
@@ -22,7 +22,7 @@ NEVER: Final = "never"
 
 
 class Tokens:
-    """What can be asked about tokens and roles, and said to them."""
+    """Manage tokens and roles."""
 
     def __init__(self, requesting: Requesting) -> None:
         self._requesting = requesting
@@ -35,17 +35,19 @@ class Tokens:
         roles: Texts = (),
         expires: str | None = None,
         is_certificate: bool = False,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Facts:
-        """A new `token`, which nobody gets to see again, and whether it `is_first`: from then on
-        who has neither a token nor a certificate is refused. It expires after 90 days, or another
-        time like "7d", or "never". With `is_certificate` the certificate of that name may do this
-        from now on, and nothing else."""
+        """Create a token. The result has the `token`, which cannot be shown again, and `is_first`.
+
+        After the first token, clients without a token or certificate are rejected. `expires` is a
+        duration such as "7d", or "never"; the default is 90 days. With `is_certificate`, the
+        certificate of that name gets exactly these permissions instead.
+        """
         args = [name, [*grants], [*roles], _lifetime_ms(expires), is_certificate]
         return dict(await self._requesting.request("token.create", args, **wait))
 
-    async def list(self, **wait: Unpack[Waiting]) -> Rows:
-        """All tokens, by name, as `info` has them; those that ended for a month more."""
+    async def list(self, **wait: Unpack[TimeoutOptions]) -> Rows:
+        """Return all tokens in name order. Expired and revoked ones are listed for a month."""
         found: Rows = []
         while page := await self._requesting.request(
             "token.list", [found[-1]["name"] if found else ""], **wait
@@ -53,8 +55,8 @@ class Tokens:
             found += page
         return found
 
-    async def info(self, name: str, **wait: Unpack[Waiting]) -> Facts:
-        """All that is known of one; raises Rejected("unknown_token")."""
+    async def info(self, name: str, **wait: Unpack[TimeoutOptions]) -> Facts:
+        """Return the details of a token. Raises Rejected("unknown_token")."""
         return dict(await self._requesting.request("token.show", [name], **wait))
 
     async def change(
@@ -64,9 +66,9 @@ class Tokens:
         *,
         roles: Texts | None = None,
         expires: str | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> None:
-        """Let it do this from now on, and nothing else; what is None stays as it is."""
+        """Replace a token's grants, roles or expiry. None keeps the current value."""
         lists = [None if texts is None else [*texts] for texts in (grants, roles)]
         args = [name, *lists, _lifetime_ms(expires)]
         await self._requesting.request("token.change", args, **wait)
@@ -77,42 +79,41 @@ class Tokens:
         *,
         overlap: str | None = None,
         expires: str | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Facts:
-        """The same `token` with a new secret. The one before is good for a day still, or for
-        another time like "1h" or "0s"."""
+        """Generate a new secret. The old one stays valid for `overlap`, by default a day."""
         args = [name, in_ms("overlap", overlap, None), _lifetime_ms(expires)]
         return dict(await self._requesting.request("token.rotate", args, **wait))
 
-    async def revoke(self, name: str, **wait: Unpack[Waiting]) -> bool:
-        """Take all rights away, for good; False: that was so already."""
+    async def revoke(self, name: str, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Revoke a token permanently. Return False if it was already revoked."""
         return bool(await self._requesting.request("token.revoke", [name], **wait))
 
-    async def roles(self, **wait: Unpack[Waiting]) -> Rows:
-        """Every role with its grants."""
+    async def roles(self, **wait: Unpack[TimeoutOptions]) -> Rows:
+        """Return all roles with their grants."""
         return [*await self._requesting.request("role.list", **wait)]
 
-    async def set_role(self, name: str, grants: Texts, **wait: Unpack[Waiting]) -> bool:
-        """Whoever has the role may do this from now on; False: there was one, and it is changed."""
+    async def set_role(self, name: str, grants: Texts, **wait: Unpack[TimeoutOptions]) -> bool:
+        """Create or update a role. Return True if it is new."""
         return bool(await self._requesting.request("role.set", [name, [*grants]], **wait))
 
-    async def remove_role(self, name: str, **wait: Unpack[Waiting]) -> None:
-        """Remove a role that nobody has."""
+    async def remove_role(self, name: str, **wait: Unpack[TimeoutOptions]) -> None:
+        """Delete a role that is not in use."""
         await self._requesting.request("role.remove", [name], **wait)
 
-    async def certificate_role(self, **wait: Unpack[Waiting]) -> Facts:
+    async def certificate_role(self, **wait: Unpack[TimeoutOptions]) -> Facts:
         """Return the `role` of certificates that have no entry of their own, and whether it makes
         them admins (`is_admin`)."""
         return dict(await self._requesting.request("certificate_role.show", **wait))
 
-    async def set_certificate_role(self, role: str, **wait: Unpack[Waiting]) -> bool:
+    async def set_certificate_role(self, role: str, **wait: Unpack[TimeoutOptions]) -> bool:
         """Set that role, and return whether it changed. With "none" such certificates need a
         token."""
         return bool(await self._requesting.request("certificate_role.set", [role], **wait))
 
 
 def _lifetime_ms(expires: str | None) -> int | None:
-    """0 is for ever, so nobody means it by a time."""
+    """Parse `expires`. On the wire 0 means never, so a zero duration is rejected."""
     if expires == NEVER:
         return 0
     lifetime_ms = in_ms("expires", expires, None)

@@ -1,9 +1,9 @@
-"""The webhooks of a cluster, as a client sees them.
+"""Client methods for webhooks.
 
     created = await client.webhooks.create("https://example.com/hook", "orders.>")
-    created["secret"]       # what the receiver verifies with; nobody is told it again
+    created["secret"]  # the signing secret; it cannot be shown again
 
-`settings` are the keys of a handler of type webhook, as a file has them: {"timeout": "5s"}.
+`settings` are the configuration keys of a webhook handler, such as {"timeout": "5s"}.
 docs/guides/webhooks.md describes them.
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Unpack
 
-from cluster.client.requesting import Requesting, Waiting, in_ms
+from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from cluster.client.subscription import Start
 
 Facts = dict[str, Any]
@@ -21,7 +21,7 @@ Settings = Mapping[str, object]
 
 
 class Webhooks:
-    """What can be asked about webhooks, and said to them."""
+    """Manage webhooks."""
 
     def __init__(self, requesting: Requesting) -> None:
         self._requesting = requesting
@@ -36,23 +36,25 @@ class Webhooks:
         secret: str | None = None,
         signature: str | None = None,
         verify: bool | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Facts:
-        """Send the events of a pattern to a receiver from now on. `signature`: "v1", or "v2a" with
-        a key pair. `verify`: nothing is sent before the receiver has shown that it knows the
-        secret."""
+        """Create a webhook for the events that match a pattern.
+
+        `signature` is "v1", or "v2a" for a key pair. With `verify`, no events are sent until the
+        receiver proves that it has the secret.
+        """
         definition = {**(settings or {}), "url": url, "pattern": events}
         if secret is not None:
             definition["secret"] = secret
         options = {"name": name, "signature": signature, "verify": verify}
         return dict(await self._requesting.request("webhook.create", [definition, options], **wait))
 
-    async def list(self, **wait: Unpack[Waiting]) -> Rows:
-        """Every webhook that the cluster knows, by id; those of files are handlers."""
+    async def list(self, **wait: Unpack[TimeoutOptions]) -> Rows:
+        """Return all webhooks in ID order. Those in configuration files are listed as handlers."""
         return list(await self._requesting.request("webhook.list", [], **wait))
 
-    async def info(self, webhook: str, **wait: Unpack[Waiting]) -> Facts:
-        """All that is known of one; raises Rejected("unknown_webhook")."""
+    async def info(self, webhook: str, **wait: Unpack[TimeoutOptions]) -> Facts:
+        """Return the details of a webhook. Raises Rejected("unknown_webhook")."""
         return dict(await self._requesting.request("webhook.show", [webhook], **wait))
 
     async def update(
@@ -63,16 +65,16 @@ class Webhooks:
         url: str | None = None,
         events: str | None = None,
         verify: bool | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Facts:
-        """Change what is named; a setting that is None gets its default."""
+        """Change the given settings. A setting of None is reset to its default."""
         named = {"url": url, "pattern": events}
         changes = {**(settings or {}), **{key: text for key, text in named.items() if text}}
         args = [webhook, changes, {"verify": verify}]
         return dict(await self._requesting.request("webhook.update", args, **wait))
 
-    async def delete(self, webhook: str, **wait: Unpack[Waiting]) -> None:
-        """Forget it with its secrets, its place in the log and its history."""
+    async def delete(self, webhook: str, **wait: Unpack[TimeoutOptions]) -> None:
+        """Delete a webhook with its secrets, log position and history."""
         await self._requesting.request("webhook.delete", [webhook], **wait)
 
     async def rotate(
@@ -82,29 +84,31 @@ class Webhooks:
         overlap: str | None = None,
         overlap_ms: int | None = None,
         secret: str | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Facts:
-        """Give it a new secret; the old one signs as well for a day, or as long as `overlap`."""
+        """Generate a new secret. The old one also signs for `overlap`, by default a day."""
         args = [webhook, in_ms("overlap", overlap, overlap_ms), secret]
         return dict(await self._requesting.request("webhook.rotate", args, **wait))
 
     async def enable(
-        self, webhook: str, start: Start | None = None, **wait: Unpack[Waiting]
+        self, webhook: str, start: Start | None = None, **wait: Unpack[TimeoutOptions]
     ) -> Facts:
-        """Let it go on where it stopped, or at `start`."""
+        """Resume delivery where it stopped, or at `start`."""
         return dict(await self._requesting.request("webhook.enable", [webhook, start], **wait))
 
     async def disable(
-        self, webhook: str, reason: str | None = None, **wait: Unpack[Waiting]
+        self, webhook: str, reason: str | None = None, **wait: Unpack[TimeoutOptions]
     ) -> bool:
-        """Send nothing until `enable`; its events wait in the log. False: that was so."""
+        """Stop delivery; events wait in the log. Return False if it was already disabled."""
         return bool(await self._requesting.request("hook.disable", [webhook, reason], **wait))
 
     async def test(
-        self, webhook: str, event: Settings | None = None, **wait: Unpack[Waiting]
+        self, webhook: str, event: Settings | None = None, **wait: Unpack[TimeoutOptions]
     ) -> Facts:
-        """Send one event that is in no log: `event` may have a topic, a key and a payload. Returns
-        what was sent and answered."""
+        """Send a test event with an optional topic, key and payload.
+
+        Return the request and response.
+        """
         args = [webhook, None if event is None else dict(event)]
         return dict(await self._requesting.request("webhook.test", args, **wait))
 
@@ -113,21 +117,21 @@ class Webhooks:
         webhook: str,
         before: int | None = None,
         limit: int | None = None,
-        **wait: Unpack[Waiting],
+        **wait: Unpack[TimeoutOptions],
     ) -> Rows:
-        """Its last attempts, the newest first; `before` a number goes further back."""
+        """Return recent delivery attempts, newest first. `before` pages back from a number."""
         args = [webhook, before, limit]
         return list(await self._requesting.request("webhook.deliveries", args, **wait))
 
-    async def answer(self, webhook: str, number: int, **wait: Unpack[Waiting]) -> bytes:
-        """The beginning of what the receiver said to one of the deliveries."""
+    async def answer(self, webhook: str, number: int, **wait: Unpack[TimeoutOptions]) -> bytes:
+        """Return the start of the receiver's response body for a delivery."""
         return bytes(await self._requesting.request("webhook.answer", [webhook, number], **wait))
 
-    async def resend(self, webhook: str, revision: int, **wait: Unpack[Waiting]) -> Facts:
+    async def resend(self, webhook: str, revision: int, **wait: Unpack[TimeoutOptions]) -> Facts:
         """Send one event again."""
         return dict(await self._requesting.request("webhook.resend", [webhook, revision], **wait))
 
-    async def recover(self, webhook: str, since_ms: int, **wait: Unpack[Waiting]) -> int:
-        """Send everything again that was given up since a time; returns how many events."""
+    async def recover(self, webhook: str, since_ms: int, **wait: Unpack[TimeoutOptions]) -> int:
+        """Resend the events dead-lettered since a time, and return their number."""
         found = await self._requesting.request("webhook.recover", [webhook, since_ms], **wait)
         return int(found["recovered"])
