@@ -47,7 +47,7 @@ def test_no_cluster_is_a_usage_error_that_says_how_to_get_one(tmp_path: Path) ->
         (("kv", "get", "x", "--endpoints", "nowhere"), "expected host:port, like nowhere:7470"),
         (("kv", "put", "x", "--endpoints", "a:1"), "specify either a value"),
         (("kv", "gte", "x"), "Did you mean 'get'"),
-        (("kv", "put", "level", "-1"), "behind --"),
+        (("kv", "put", "level", "-1"), "last, after --"),
         (("kv", "put", "x", "y", "--ttl", "5"), "a duration like 90s"),
         (("certs", "issue", "a"), "a node needs --host"),
         (("certs", "issue", "a", "--client", "--host", "b"), "--host is not allowed"),

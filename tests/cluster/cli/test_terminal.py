@@ -186,7 +186,7 @@ def test_progress_is_neither_markup_nor_escape_sequences(monkeypatch: pytest.Mon
     def progress(terminal: io.TextIOWrapper) -> None:
         with redirect_stderr(terminal):
             protect_streams()
-            with Output(as_json=False).under_way(EVIL) as update:
+            with Output(as_json=False).progress(EVIL) as update:
                 update(EVIL)
 
     text = on_terminal(progress)

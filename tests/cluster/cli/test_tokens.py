@@ -29,7 +29,7 @@ def test_the_secret_stands_alone_on_standard_output(endpoint: str) -> None:
     assert made.code == 0, made.err
     assert take_apart(made.out.removesuffix("\n")) is not None
     assert "cannot be shown again" in made.err
-    assert "say keys.read:app/" in made.err
+    assert "use keys.read:app/" in made.err
     assert "operator-token" in made.err
 
 
