@@ -32,7 +32,6 @@ from cluster.client.facade import (
     DeliveryFacade,
     Facade,
     GroupFacade,
-    JobFacade,
     JobHandleFacade,
     JobsFacade,
     QueueFacade,
@@ -41,14 +40,17 @@ from cluster.client.facade import (
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
+from cluster.client.job_facade import JobFacade
 from cluster.client.job_handle import Job
-from cluster.client.jobs import Function, JobHandle, Queue, Working
+from cluster.client.jobs import JobHandle, Queue
+from cluster.client.proxy import Proxy
 from cluster.client.requesting import TimeoutOptions
 from cluster.client.results import Event
 from cluster.client.schedules import Schedules
 from cluster.client.stop_signals import HEAR_EVERY_S
 from cluster.client.tokens import Tokens
 from cluster.client.webhooks import Webhooks
+from cluster.client.worker_options import Function, Working
 from hooks.callables import in_trio
 from hooks.effects import Effect
 
@@ -59,11 +61,11 @@ T = TypeVar("T")
 
 def _awaited(
     method: Callable[Concatenate[S, P], Awaitable[T]],
-) -> Callable[Concatenate[Facade[S], P], Coroutine[Any, Any, T]]:
+) -> Callable[Concatenate[Proxy[S], P], Coroutine[Any, Any, T]]:
     """Wrap a trio method as an asyncio coroutine."""
 
     @wraps(method)
-    async def call(self: Facade[S], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call(self: Proxy[S], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await asyncio.wrap_future(self._begin(method, *args, **kwargs))
 
     return call

@@ -18,11 +18,13 @@ from cluster.client.delivery import Delivery, Effect
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
+from cluster.client.job_facade import JobFacade
 from cluster.client.job_handle import Job
 from cluster.client.jobs import JobHandle, Queue
 from cluster.client.lifetime import Lifetime
 from cluster.client.options import ClientOptions
 from cluster.client.portal import Arrivals, Portal
+from cluster.client.proxy import Proxy
 from cluster.client.publishing import Meta, trace_of
 from cluster.client.results import Event
 from cluster.client.schedules import Schedules
@@ -35,7 +37,7 @@ T = TypeVar("T")
 S_co = TypeVar("S_co", covariant=True)
 
 
-class Facade(Generic[S_co]):
+class Facade(Proxy[S_co]):
     """A proxy for an object of the trio client, which runs in the portal's thread."""
 
     def __init__(self, lifetime: Lifetime, find: Callable[[Client], S_co]) -> None:
@@ -181,62 +183,6 @@ class GroupFacade(Facade[Group], Generic[C]):
         portal, group = self._reach()
         consumer = group.consume(member, auto_ack=False, **how)
         return self._consumer(self._lifetime, portal, consumer, auto_ack)
-
-
-class JobFacade(Held[Job]):
-    """A job leased to this worker; see `cluster.client.job_handle.Job`."""
-
-    def __repr__(self) -> str:
-        return repr(self._target)
-
-    @property
-    def id(self) -> int:
-        """The job ID, for `client.job(queue, id)`."""
-        return self._target.id
-
-    @property
-    def queue(self) -> str:
-        """The name of its queue."""
-        return self._target.queue
-
-    @property
-    def name(self) -> str:
-        """The job name."""
-        return self._target.name
-
-    @property
-    def attempt(self) -> int:
-        """The attempt number, starting at 1."""
-        return self._target.attempt
-
-    @property
-    def key(self) -> str | None:
-        """Its ordering key."""
-        return self._target.key
-
-    @property
-    def headers(self) -> dict[str, str]:
-        """The headers given at submission."""
-        return self._target.headers
-
-    @property
-    def data(self) -> bytes:
-        """The payload as it was sent."""
-        return self._target.data
-
-    @property
-    def content_type(self) -> str | None:
-        """The content type of the payload."""
-        return self._target.content_type
-
-    @property
-    def cancelled(self) -> bool:
-        """Whether to stop: the job was cancelled, or another worker may have it by now."""
-        return self._target.cancelled
-
-    def payload(self) -> Any:
-        """Return the payload, decoded if it is JSON and as bytes if not."""
-        return self._target.payload()
 
 
 J = TypeVar("J", bound=JobFacade)

@@ -25,12 +25,12 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 import trio
 
-from cluster.client.blocking import BlockingJob
 from cluster.client.job_consumer import Jobs
+from cluster.client.job_facade import BlockingJob
 from cluster.client.job_handle import Job, log
-from cluster.client.jobs import Function, Queueing, Working
-from cluster.client.requesting import in_ms
+from cluster.client.requesting import Requesting, in_ms
 from cluster.client.stop_signals import told_to_stop
+from cluster.client.worker_options import Function, Working
 from cluster.errors import Fenced, Malformed, TremulaError, sole
 from hooks.callables import NotRun, call_blocking, is_async, leaves, resolve, validate_callable
 from hooks.effects import Effect
@@ -351,7 +351,7 @@ class _JobInThread(BlockingJob):
 
 
 async def work(
-    client: Queueing,
+    client: Requesting,
     queue: str,
     functions: Functions,
     stop: trio.Event,
@@ -367,7 +367,7 @@ async def work(
             raise Malformed(f"work: {function!r} {problem}")
     concurrency = how.get("concurrency", 1)
     grace_ms = in_ms("grace", how.get("grace", GRACE), None) or 0
-    jobs = client.jobs(queue, how.get("worker"), concurrency=concurrency)
+    jobs = Jobs(client, queue, how.get("worker"), concurrency=concurrency)
     await Work(jobs, functions, call or in_this_loop, concurrency, grace_ms / 1000).run(stop)
 
 

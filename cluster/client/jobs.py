@@ -10,13 +10,14 @@ runs functions for them.
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 
 import trio
 
 from cluster.client import effects
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
+from cluster.client.worker_options import Function, Working
 from cluster.errors import JobFailed, Malformed
 from cluster.protocol import LINEARIZABLE
 from hooks.effects import Effect, items
@@ -29,7 +30,6 @@ if TYPE_CHECKING:  # most programs and commands do not use jobs
 COMPLETED: Final = "completed"
 SUBMITTED_TOGETHER_MAX: Final = 500
 
-Function = Callable[[Any], Any]
 Facts = dict[str, Any]
 Rows = list[Facts]
 Identities = list[int]  # `list` is a method below
@@ -54,14 +54,6 @@ class Changes(TypedDict, total=False):
     priority: Literal["critical", "high", "normal", "low"]
     delay: str  # from now
     delay_ms: int
-
-
-class Working(TypedDict, total=False):
-    """Options of `work`."""
-
-    concurrency: int  # jobs to run at once; default 1
-    worker: str | None  # a name for this process
-    grace: str  # time to finish after a cancellation or shutdown; default "5s"
 
 
 class JobHandle:

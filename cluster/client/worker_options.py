@@ -1,0 +1,14 @@
+"""The argument types of `Client.work`."""
+
+from collections.abc import Callable
+from typing import Any, TypedDict
+
+Function = Callable[[Any], Any]
+
+
+class Working(TypedDict, total=False):
+    """Options of `work`."""
+
+    concurrency: int  # jobs to run at once; default 1
+    worker: str | None  # a name for this process
+    grace: str  # time to finish after a cancellation or shutdown; default "5s"
