@@ -83,7 +83,11 @@ def _put(endpoint: str, key: str) -> int:
         (("pub", "orders.made", "{}", "--key", "o1", "--wait-for", "note_order"), 0, "handled by"),
         (("pub", "orders.made", "{}", "--key", "bad", "--wait-for", "note_order"), 1, "no such"),
         (("pub", "slow.a", "--wait-for", "stuck", "--timeout", "0.5"), 3, "has not processed it"),
-        (("pub", "slow.a", "--wait-for", "stuck", "--delay", "5ms"), 2, "cannot be used with --delay"),
+        (
+            ("pub", "slow.a", "--wait-for", "stuck", "--delay", "5ms"),
+            2,
+            "cannot be used with --delay",
+        ),
     ],
 )
 def test_a_write_can_wait_for_its_handler(

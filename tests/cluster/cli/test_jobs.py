@@ -60,7 +60,7 @@ def test_the_life_of_a_job(endpoint: str) -> None:
     assert moved.out == "1 moved\n"
     assert _on(endpoint, "job", "cancel", "life", identity).out == "1 cancelled\n"
     stays = _on(endpoint, "job", "move", "life", identity, "--to", "life2")
-    assert (stays.out, "are over" in stays.err) == ("0 moved\n", True)
+    assert (stays.out, "finished" in stays.err) == ("0 moved\n", True)
     waited = _on(endpoint, "job", "wait", "life", identity)
     assert (waited.code, "is cancelled" in waited.err) == (1, True)
 
@@ -70,7 +70,7 @@ def test_many_jobs_after_a_count(endpoint: str) -> None:
     for number in range(3):
         _submit(endpoint, "many", "a" if number else "b")
     asked = _on(endpoint, "job", "cancel", "many", "--name", "a")
-    assert (asked.code, "2 jobs of many: --yes" in asked.err) == (2, True)
+    assert (asked.code, "2 jobs of many; use --yes" in asked.err) == (2, True)
     assert _on(endpoint, "job", "cancel", "many", "--name", "a", "--yes").out == "2 cancelled\n"
     for arguments in ([], ["1", "--all"]):
         assert _on(endpoint, "job", "retry", "many", *arguments).code == 2
@@ -167,7 +167,7 @@ def test_a_worker_of_commands(endpoint: str) -> None:
 def test_a_worker_without_a_command(endpoint: str) -> None:
     """Takes no job."""
     refused = run("job", "work", "none", "--endpoints", endpoint, "--", "no-such-command")
-    assert (refused.code, "no command 'no-such-command'" in refused.err) == (2, True)
+    assert (refused.code, "'no-such-command' not found" in refused.err) == (2, True)
 
 
 def test_dead_jobs_are_dead_letters(endpoint: str) -> None:

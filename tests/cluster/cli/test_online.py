@@ -293,7 +293,7 @@ def test_keys_of_a_prefix_are_deleted_when_somebody_says_yes(endpoint: str) -> N
     for key in ("gone/1", "gone/2", "kept"):
         _on(endpoint, "kv", "put", key, "x")
     refused = _on(endpoint, "kv", "delete", "--prefix", "gone/")
-    assert (refused.code, "2 keys that begin with 'gone/': --yes" in refused.err) == (2, True)
+    assert (refused.code, "2 keys that begin with 'gone/'; use --yes" in refused.err) == (2, True)
     assert _on(endpoint, "kv", "delete", "--prefix", "gone/", "--yes").out == "2 deleted\n"
     assert _on(endpoint, "kv", "list", "gone/", "--count").out == "0\n"
     assert _on(endpoint, "kv", "get", "kept").out == "x\n"
