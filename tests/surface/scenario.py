@@ -18,7 +18,7 @@ def run(r: Recorder) -> None:
         r.wait(lambda name=handler: r.run(f"group describe hook.{name}").exit_code == 0)
     for step in (
         keys, events, handlers, groups, jobs, schedules, webhooks, vetoes, members,
-        python_results, failures, descriptions, access,
+        python_results, failures, matched_phrases, descriptions, access,
     ):  # fmt: skip
         step(r)
 
@@ -278,7 +278,9 @@ def members(r: Recorder) -> None:
     r.table("member list")
     r.cli("doctor")
     r.cli("config check node.toml")
-    r.table("bench --workload put --seconds 0.1 --warm-up 0 --connections 1 --depth 1")
+    bench = "bench --workload put --seconds 0.1 --warm-up 0 --connections 1 --depth 1"
+    while not r.table(bench)["results"][0]["latency_ms"]:
+        pass  # On a busy machine, no request may finish in so short a run.
     for path in ("health", "status", "members"):
         r.http(f"GET /{path}")
     for port, paths in (
@@ -330,6 +332,20 @@ def failures(r: Recorder) -> None:
     r.http("GET /groups/missing")
     r.http("GET /events?limit=x")
     r.http("GET /missing")
+
+
+def matched_phrases(r: Recorder) -> None:
+    """Released clients look for these phrases in a node's errors, so they must not be reworded."""
+    with tremula.open_client(r.endpoint, options=tremula.ClientOptions(timeout="90s")) as client:
+        for request, name, pattern in (
+            ("queue.show", "mial", r'; did you mean "mail"\?$'),
+            ("group.describe", "missing", r'^[^"]*"missing"'),
+        ):
+            try:
+                client.request(request, [name])
+            except tremula.Rejected as error:
+                found = bool(re.search(pattern, error.detail))
+                r.surface.add(f"phrase {request} {pattern}", [f"<found>={found}"])
 
 
 def descriptions(r: Recorder) -> None:
