@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from cluster.config.reference import render_reference
 from cluster.errors import DefiniteError, OutcomeUnknown
 from docs.tools import sections
 from docs.tools.commands import render_commands
@@ -20,6 +21,7 @@ SECTION = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end generated -->)"
 _EVENT_PREFIXES = {topic.rpartition(".")[0] for topic in CATALOGUE}
 RENDERERS: dict[str, Callable[[], str]] = {
     "commands": render_commands,
+    "configuration": render_reference,
     "definite-errors": partial(sections.render_errors, DefiniteError),
     "unknown-outcomes": partial(sections.render_errors, OutcomeUnknown),
     "rejection-reasons": sections.render_rejection_reasons,
