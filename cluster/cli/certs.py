@@ -10,7 +10,7 @@ import typer
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, finish, online
 from cluster.config import parse_address
-from cluster.security.certs import LEAF_DAYS_DEFAULT, Issued, create_authority, issue
+from cluster.security.certs import LEAF_DAYS_DEFAULT, IssuedCertificate, create_authority, issue
 from cluster.security.identity import Kind
 
 Directory = Annotated[Path, typer.Option("--dir", help="Directory of the CA.")]
@@ -116,6 +116,6 @@ def _hosts(given: Iterable[str]) -> Iterator[str]:
                 yield each.strip().removeprefix("[").removesuffix("]")
 
 
-def _show(out: Output, issued: Issued) -> None:
+def _show(out: Output, issued: IssuedCertificate) -> None:
     files = {"certificate": str(issued.certificate), "key": str(issued.key)}
     out.show(files, lambda: out.facts(files.items()))

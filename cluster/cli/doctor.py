@@ -22,8 +22,8 @@ from cluster.errors import TremulaError, UnknownRequest
 from cluster.findings import Finding
 from cluster.node.installation import conflicts
 from cluster.private_files import permission_findings
-from cluster.security.certs import facts
-from cluster.security.credentials import lasting
+from cluster.security.certs import read_info
+from cluster.security.credentials import expiry_finding
 from cluster.security.identity import CertificateError
 
 
@@ -72,7 +72,7 @@ def _certificate(cli: Cli) -> Iterator[Finding]:
     if path is None:
         return
     try:
-        yield lasting(str(path), facts(path).not_after, datetime.now(UTC))
+        yield expiry_finding(str(path), read_info(path).not_after, datetime.now(UTC))
     except CertificateError as error:
         yield Finding("certificate", "problem", str(error))
 

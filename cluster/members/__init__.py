@@ -1,1 +1,1 @@
-"""A node among the others: who belongs to the cluster, where they are, whom they reach."""
+"""Cluster membership: which nodes belong to it, their addresses, and which are reachable."""

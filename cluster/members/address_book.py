@@ -1,10 +1,10 @@
-"""Where nodes say that they can be found, beside the address that the configuration in the log has.
+"""The addresses that nodes advertise, in addition to those in the Raft configuration.
 
-A node is known by its name and the uid of its data directory, never by its address: it may come
-back with another one. What is heard here are hints: whoever follows one finds out by the greeting
-who lives there.
+A node is identified by its name and the uid of its data directory, never by its address, because it
+may restart with another one. The addresses here are only hints: the handshake shows which node
+actually listens there.
 
-May not: touch a socket or a clock. Decisions only.
+Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -15,72 +15,80 @@ from typing import Any
 
 from cluster.config import Address, parse_address
 
-ADDRESSES_MAX = 8  # of one node, the newest
+ADDRESSES_MAX = 8  # per node; the newest are kept
 NODES_MAX = 1024
-PASSED_ON_MAX = 8 * ADDRESSES_MAX * NODES_MAX  # in the life of a process
+PASSED_ON_MAX = 8 * ADDRESSES_MAX * NODES_MAX  # during the lifetime of a process
 
 
 class AddressBook:
-    """One node's. `own` are the addresses at which this node may be reached."""
+    """The addresses that one node knows. `own` are the addresses at which it can be reached."""
 
     def __init__(self, name: str, uid: str, own: Iterable[Address]) -> None:
         self._own = [[name, uid, str(address)] for address in dict.fromkeys(own)]
         self._name = name
-        self._heard: dict[tuple[str, str], list[str]] = {}  # (name, uid) -> the newest first
-        self._passed_on: set[tuple[str, ...]] = set()
+        self._learned: dict[
+            tuple[str, str], list[str]
+        ] = {}  # (name, uid) -> addresses, newest first
+        self._gossiped: set[tuple[str, ...]] = set()
 
-    def hear(self, name: str, uid: str, address: str, source: str = "") -> bool:
-        """True if that is news. `source` is where the node `name` called from, if it was itself:
-        one that listens on all its addresses does not know which of them is seen from here."""
+    def record(self, name: str, uid: str, address: str, source: str = "") -> bool:
+        """Record an address, and return True if it is new.
+
+        `source` is the address that the node connected from, if it advertised the address itself. A
+        node that listens on all interfaces does not know which of them this node sees.
+        """
         try:
-            told = parse_address(address)
-            if told.is_unspecified and source:
-                told = told._replace(host=source.rpartition(":")[0].strip("[]"))
+            parsed = parse_address(address)
+            if parsed.is_unspecified and source:
+                parsed = parsed._replace(host=source.rpartition(":")[0].strip("[]"))
         except ValueError:
             return False
-        if name == self._name or told.is_unspecified:
+        if name == self._name or parsed.is_unspecified:
             return False
-        known = self._heard.get((name, uid), [])
-        if str(told) in known:
+        known = self._learned.get((name, uid), [])
+        if str(parsed) in known:
             return False
-        if len(self._heard) >= NODES_MAX and (name, uid) not in self._heard:
-            self._heard.pop(next(iter(self._heard)))
-        self._heard[name, uid] = [str(told), *known][:ADDRESSES_MAX]
+        if len(self._learned) >= NODES_MAX and (name, uid) not in self._learned:
+            self._learned.pop(next(iter(self._learned)))
+        self._learned[name, uid] = [str(parsed), *known][:ADDRESSES_MAX]
         return True
 
-    def hear_all(self, rows: Sequence[Sequence[str]], source: str) -> bool:
-        """What another node tells of itself and of others (`tell`); True if any of it is news."""
-        news = [self.hear(name, uid, address, source) for name, uid, address in rows]
+    def record_all(self, rows: Sequence[Sequence[str]], source: str) -> bool:
+        """Record the rows of another node's `advertisement`; return True if any is new."""
+        news = [self.record(name, uid, address, source) for name, uid, address in rows]
         return any(news)
 
-    def tell(self) -> dict[str, Any]:
-        """All of it, for another node."""
+    def advertisement(self) -> dict[str, Any]:
+        """Return a message with all known addresses, for another node."""
         return {"type": "whereabouts", "known": self._own + self._rows()}
 
     def has_news(self) -> bool:
-        """Whether others should be told; asked when something was heard.
+        """Return whether there are addresses that this node has not yet gossiped to its peers.
 
-        Nothing is passed on twice: what one node had to forget for want of room is news to it when
-        it comes from another, and the two would tell each other for ever.
+        No address is gossiped twice. Otherwise a node that evicted an address would receive it
+        again as new, and two nodes would exchange it forever.
         """
-        news = {tuple(row) for row in self._rows()} - self._passed_on
-        if len(self._passed_on) + len(news) > PASSED_ON_MAX:
+        news = {tuple(row) for row in self._rows()} - self._gossiped
+        if len(self._gossiped) + len(news) > PASSED_ON_MAX:
             return False
-        self._passed_on |= news
+        self._gossiped |= news
         return bool(news)
 
     def _rows(self) -> list[list[str]]:
-        return [[*who, address] for who, known in self._heard.items() for address in known]
+        return [
+            [*node_id, address] for node_id, known in self._learned.items() for address in known
+        ]
 
     def encode(self) -> str:
-        """What was heard, for the next process: this node may be the one that moves next."""
+        """Serialize the learned addresses for the next start, when this node may have moved
+        itself."""
         return json.dumps(self._rows())
 
-    def recall(self, encoded: str) -> None:
-        """What `encode` gave an earlier process; it wrote the newest first."""
+    def restore(self, encoded: str) -> None:
+        """Load the result of `encode`, which lists the newest addresses first."""
         for name, uid, address in reversed(json.loads(encoded)):
-            self.hear(name, uid, address)
+            self.record(name, uid, address)
 
     def find(self, name: str, uid: str) -> list[str]:
-        """Where this very node was heard of, the newest first."""
-        return self._heard.get((name, uid), [])
+        """Return the known addresses of the node with this name and uid, newest first."""
+        return self._learned.get((name, uid), [])

@@ -1,7 +1,7 @@
-"""Changes of the cluster itself, on any node: members and leadership.
+"""Membership changes and leadership transfers, requested on any node.
 
-Only the leader can make them. Another node asks it over the peer session and passes the answer
-on; when that session breaks first, the outcome is unknown.
+Only the leader can perform them. Any other node forwards the request over its peer session and
+relays the response. If the session breaks first, the outcome is unknown.
 """
 
 from __future__ import annotations
@@ -21,8 +21,11 @@ Request = Literal["add", "promote", "remove", "transfer", "move"]
 
 
 class Administration:
-    """One node's. `known(name)` is what a node said when it last contacted this one;
-    `is_at_home(name)`: whether this node finds a member where the configuration has it."""
+    """Performs or forwards one node's administrative requests.
+
+    `known(name)` returns the last handshake of that node. `is_at_home(name)` returns whether this
+    node reaches the member at its configured address.
+    """
 
     def __init__(
         self,
@@ -40,8 +43,8 @@ class Administration:
         self._send = send
         self._wake = wake
         self._clock = clock
-        self._asked: dict[int, tuple[str, Done]] = {}
-        self._identity = 0
+        self._forwarded: dict[int, tuple[str, Done]] = {}
+        self._last_request_id = 0
 
     def request(
         self,
@@ -51,31 +54,38 @@ class Administration:
         done: Done,
         seen: list[str] | None = None,
     ) -> None:
-        """Do it here or at the leader; `done` gets a result or a TremulaError. With `seen`, the
-        names of the members as the caller knows them, only if they are still these."""
+        """Perform the request here or on the leader; `done` gets a result or a TremulaError.
+
+        If `seen` is given, the request only succeeds while the members have exactly those names.
+        """
         core = self._core
         if core.is_leader:
             self._perform(request, name, address, seen, done)
         elif core.leader is None:
             done(core.no_leader())
         else:
-            self._identity += 1
-            self._asked[self._identity] = (core.leader, done)
-            message = {"type": "admin", "id": self._identity, "request": request, "seen": seen}
+            self._last_request_id += 1
+            self._forwarded[self._last_request_id] = (core.leader, done)
+            message = {
+                "type": "admin",
+                "id": self._last_request_id,
+                "request": request,
+                "seen": seen,
+            }
             self._send(core.leader, {**message, "name": name, "address": address})
 
     def receive(self, sender: str, message: Message) -> bool:
-        """Take a message of ours; False for any other."""
+        """Handle an administrative message; return False for any other type."""
         if message["type"] == "admin":
-            identity = message["id"]
+            request_id = message["id"]
 
-            def answer(result: object) -> None:
-                self._send(sender, {"type": "admin_reply", "id": identity, **_encode(result)})
+            def respond(result: object) -> None:
+                self._send(sender, {"type": "admin_reply", "id": request_id, **_encode(result)})
 
             what = message["request"], message["name"], message["address"], message.get("seen")
-            self._perform(*what, answer)
+            self._perform(*what, respond)
         elif message["type"] == "admin_reply":
-            _, done = self._asked.pop(message["id"], ("", None))
+            _, done = self._forwarded.pop(message["id"], ("", None))
             if done is not None:
                 failed = message["error"] is not None
                 done(from_wire(message["error"]) if failed else message["result"])
@@ -84,19 +94,19 @@ class Administration:
         return True
 
     def link_down(self, peer: str) -> None:
-        """What was asked of `peer` may or may not have happened."""
-        for identity in [i for i, (asked, _) in self._asked.items() if asked == peer]:
-            self._asked.pop(identity)[1](LeaderChanged())
+        """Fail the requests forwarded to `peer` with an unknown outcome."""
+        for request_id in [i for i, (leader, _) in self._forwarded.items() if leader == peer]:
+            self._forwarded.pop(request_id)[1](LeaderChanged())
 
     def _perform(
         self, request: str, name: str | None, address: str, seen: list[str] | None, done: Done
     ) -> None:
         core = self._core
-        done = self._sure(done)
+        done = self._confirming_rejections(done)
         names = [member.name for member in core.members.members]
         if seen is not None and sorted(seen) != names:
             now = ", ".join(names)
-            done(Rejected("members_changed", f"somebody changed them, now they are {now}"))
+            done(Rejected("members_changed", f"the members have changed and are now {now}"))
         elif request == "add":
             self._add(name or "", address, done)
         elif request == "promote":
@@ -111,11 +121,11 @@ class Administration:
             done(Rejected("unknown_operation", f"no such change: {request!r}"))
         self._wake()
 
-    def _sure(self, done: Done) -> Done:
-        """A refusal is definite: who refuses by what it knows of the members must still lead."""
+    def _confirming_rejections(self, done: Done) -> Done:
+        """Wrap `done` to confirm leadership before a rejection, which is a definite error."""
         core, term = self._core, self._core.term
 
-        def answer(result: object) -> None:
+        def respond(result: object) -> None:
             if not isinstance(result, Rejected):
                 done(result)
                 return
@@ -127,18 +137,21 @@ class Administration:
             core.read(confirmed)
             self._wake()
 
-        return answer
+        return respond
 
     def _move(self, name: str, address: str, done: Done) -> None:
-        """Somebody finds the member at `address` and not at home. What the leader sees itself
-        counts more: nodes on two sides of a gateway would move it to and fro."""
+        """Update the address of a member that another node reached only at `address`.
+
+        The leader's own view wins. Otherwise nodes on both sides of a NAT gateway would keep moving
+        the member back and forth.
+        """
         if self._is_at_home(name):
-            done(Rejected("member_exists", f"the leader finds {name} where it was"))
+            done(Rejected("member_exists", f"the leader still reaches {name} at its address"))
         else:
             self._core.change_members("moved", name, "", address, done)
 
     def _add(self, name: str, address: str, done: Done) -> None:
-        """A learner must have contacted the leader: that is how its uid is known."""
+        """Add a learner. It must have contacted the leader, which is how its uid is known."""
         try:
             address = str(parse_address(address)) if address else ""
         except ValueError as error:

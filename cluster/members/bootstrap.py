@@ -1,12 +1,14 @@
-"""How a node comes to belong to a cluster: it forms one with the peers of its file, or joins one.
+"""Bootstrap: a node either forms a cluster with its configured peers or joins an existing one.
 
-The peer list of the file counts once, while no peer knows a cluster yet: when every one of them
-has been met and none has a cluster, they are its founders, and the cluster's id is a digest of
-their names and uids, so that all compute the same. A peer that has a cluster already tells which,
-and with which founders: a node that is one of them (same uid) goes on as a founder, any other
-waits to be added. So a node whose directory was wiped can never found a second cluster.
+The configured peer list is used once, while no peer has a cluster yet. When all peers have
+responded and none has a cluster, they become the initial members. The cluster id is a digest of
+their names and uids, so each of them computes the same id.
 
-May not: touch a file or a socket. Decisions only.
+A peer that already has a cluster reports its id and its initial members. A node that is among them
+(same uid) continues as one; any other node waits to be added. A node whose data directory was wiped
+can therefore never start a second cluster.
+
+Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -18,15 +20,15 @@ from cluster.raft.membership import Member, Membership, cluster_id
 from cluster.raft.peers import Hello
 
 
-class Belonging(NamedTuple):
-    """The cluster that the node belongs to from now on."""
+class ClusterIdentity(NamedTuple):
+    """The cluster that the node belongs to from now on, and its initial members."""
 
     cluster_id: str
     founders: list[list[str]]
 
 
-class Gathering:
-    """What a node without a cluster has learned from its peers so far."""
+class Bootstrap:
+    """The handshakes that a node without a cluster has received so far."""
 
     def __init__(self, name: str, uid: str, address: str, peers: Mapping[str, str]) -> None:
         self._own = Member(name, uid, address, "voter")
@@ -35,22 +37,22 @@ class Gathering:
 
     @property
     def missing(self) -> list[str]:
-        """Peers of the file that have not answered yet."""
+        """The configured peers that have not responded yet."""
         return [peer for peer in self._peers if peer not in self._met]
 
     def meet(self, other: Hello) -> None:
         self._met[other.name] = other
 
-    def decide(self, joins: bool) -> Belonging | None:
-        """The cluster, once it is certain. `joins`: this node may join, never form.
+    def decide(self, joins: bool) -> ClusterIdentity | None:
+        """Return the node's cluster once it is certain. With `joins`, never form a new one.
 
-        With a peer list only its nodes are believed: another cluster's that happens to call does
-        not take this one over.
+        If there is a peer list, only its nodes are trusted, so that a node of another cluster that
+        happens to connect cannot take this node over.
         """
         for other in self._met.values():
-            believed = not self._peers or other.name in self._peers
-            if other.cluster_id is not None and believed:
-                return Belonging(other.cluster_id, other.founders)
+            trusted = not self._peers or other.name in self._peers
+            if other.cluster_id is not None and trusted:
+                return ClusterIdentity(other.cluster_id, other.founders)
         if joins or self.missing:
             return None
         founders = Membership(
@@ -62,4 +64,4 @@ class Gathering:
                 ),
             ]
         )
-        return Belonging(cluster_id(founders), founders.encode())
+        return ClusterIdentity(cluster_id(founders), founders.encode())

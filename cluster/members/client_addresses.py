@@ -1,10 +1,10 @@
-"""At which address clients reach each member: what it says of itself when a session begins.
+"""The client address of each member, which it advertises when a peer session begins.
 
-Hints for people and programs. Where clients reach the nodes through other addresses than the nodes
-know, by a proxy or mapped ports, these lead nowhere; so no client follows them by itself. The
-gateway beside a node does, where its own node does not answer: it stands where the nodes stand.
+The addresses are hints. Behind a proxy or mapped ports they are unreachable for clients, so no
+client follows them automatically. A node's gateway does, when its own node is unavailable, because
+it is in the same network as the nodes.
 
-May not: touch a socket or a clock. Decisions only.
+Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -18,37 +18,39 @@ NODES_MAX = 1024
 
 
 class ClientAddresses:
-    """What one node knows of them; `own` is where it listens itself."""
+    """The client addresses that one node knows. `own` is its own listen address."""
 
     def __init__(self, name: str, uid: str, own: Address) -> None:
         self._own = (name, uid)
-        self._known = {self._own: own}  # by name and uid, the newest last
+        self._known = {self._own: own}  # by name and uid, newest last
 
-    def tell(self) -> list[str]:
-        """What this node says of itself."""
+    def advertisement(self) -> list[str]:
+        """Return this node's name, uid and client address."""
         return [*self._own, str(self._known[self._own])]
 
-    def hear(self, name: str, uid: str, address: str) -> None:
-        """What another one says of itself."""
-        who = (name, uid)
-        if who == self._own:
+    def record(self, name: str, uid: str, address: str) -> None:
+        """Record the address that another node advertised."""
+        node_id = (name, uid)
+        if node_id == self._own:
             return
         try:
             told = parse_address(address)
         except ValueError:
             return
-        self._known.pop(who, None)
+        self._known.pop(node_id, None)
         if len(self._known) > NODES_MAX:
             self._known.pop(next(other for other in self._known if other != self._own))
-        self._known[who] = told
+        self._known[node_id] = told
 
     def find(self, members: Iterable[Member]) -> dict[str, str]:
-        """By the names of the members; who was not heard since this node started is left out."""
+        """Return the addresses by member name, omitting members not seen since this node
+        started."""
         found = {}
         for member in members:
-            told = self._known.get((member.name, member.uid))
-            if told is not None and told.is_unspecified:  # everywhere: so also where its peers are
-                told = told._replace(host=parse_address(member.address).host)
-            if told is not None:
-                found[member.name] = str(told)
+            address = self._known.get((member.name, member.uid))
+            # all interfaces, so its peer host works too
+            if address is not None and address.is_unspecified:
+                address = address._replace(host=parse_address(member.address).host)
+            if address is not None:
+                found[member.name] = str(address)
         return found

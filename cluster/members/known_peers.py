@@ -1,10 +1,10 @@
-"""Whom a node has heard from, by name: who is meant when a name is to be added as a member.
+"""The nodes that have contacted this one, used to resolve the name in `member add`.
 
-A name may have stood for several data directories. Added may only be one that is there: whoever
-holds a session now, or was turned away a moment ago for being another directory than the member's.
-Otherwise `member add` could bring back the uid of a directory that has been wiped since.
+Several data directories may have used one name. Only one that is present may be added: the one that
+has a session now, or one that was just refused because its uid differs from the member's. Otherwise
+`member add` could restore the uid of a directory that has since been wiped.
 
-May not: touch a socket or a clock. Decisions only.
+Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -14,44 +14,48 @@ from typing import TypeVar
 
 from cluster.raft.peers import Hello
 
-TURNED_AWAY_S = 5.0  # whoever is turned away dials again every second or two
+REFUSED_TTL_S = 5.0  # a refused node reconnects every one or two seconds
 NAMES_MAX = 1024
 
 T = TypeVar("T")
 
 
-class Acquaintances:
-    """What others said of themselves when they last contacted this node."""
+class KnownPeers:
+    """The most recent handshake of each node that has contacted this one."""
 
     def __init__(self) -> None:
         self._met: dict[str, Hello] = {}
-        self._turned_away: dict[str, tuple[Hello, float]] = {}
+        self._refused: dict[str, tuple[Hello, float]] = {}
 
     def met(self, other: Hello) -> None:
-        """A session with `other` began."""
-        _keep(self._met, other.name, other)
+        """Record that a session with `other` began."""
+        _put_bounded(self._met, other.name, other)
 
-    def turned_away(self, other: Hello, now: float) -> None:
-        """`other` is not the member of its name; once that one is removed it may be added."""
-        _keep(self._turned_away, other.name, (other, now))
+    def refused(self, other: Hello, now: float) -> None:
+        """Record that `other` was refused because a member has its name.
 
-    def everybody(self) -> Iterable[Hello]:
+        It may replace that member.
+        """
+        _put_bounded(self._refused, other.name, (other, now))
+
+    def handshakes(self) -> Iterable[Hello]:
         return self._met.values()
 
-    def candidate(self, name: str, uid_in_touch: str | None, now: float) -> Hello | None:
-        """Who would be added under `name`; `uid_in_touch` is whose session there is, if any.
+    def candidate(self, name: str, connected_uid: str | None, now: float) -> Hello | None:
+        """Return the node that would be added as `name`. `connected_uid` is that of its session.
 
-        Nobody as long as there are two: after a power cut the session of the old directory stands
-        for a while, and the new one supersedes it as soon as it dials again."""
+        Return None while there are two candidates. After a power failure the old directory's
+        session stays open for a while, until the new directory reconnects and replaces it.
+        """
         met = self._met.get(name)
-        in_touch = met if met is not None and met.uid == uid_in_touch else None
-        other, at = self._turned_away.get(name, (None, 0.0))
-        if other is None or now - at > TURNED_AWAY_S:
-            return in_touch
-        return other if in_touch is None or in_touch.uid == other.uid else None
+        connected = met if met is not None and met.uid == connected_uid else None
+        other, at = self._refused.get(name, (None, 0.0))
+        if other is None or now - at > REFUSED_TTL_S:
+            return connected
+        return other if connected is None or connected.uid == other.uid else None
 
 
-def _keep(known: dict[str, T], name: str, value: T) -> None:
+def _put_bounded(known: dict[str, T], name: str, value: T) -> None:
     if name not in known and len(known) >= NAMES_MAX:
         known.pop(next(iter(known)))
     known[name] = value

@@ -1,7 +1,7 @@
-"""A node among its peers: whom it dials, whom it talks to, what it hears and passes on.
+"""A node's relations with its peers: which it dials, which it accepts, and what it gossips.
 
-Implements what the transport asks of its host (`raft.transport.Host`). Before the node belongs to
-a cluster it gathers what the peers say; from then on it follows the configuration in the log.
+Implements the transport's `Host` protocol. During bootstrap it collects the peers' handshakes;
+afterwards it follows the Raft configuration.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from cluster.findings import Finding
 from cluster.logs import NodeLog
 from cluster.members.address_book import AddressBook
 from cluster.members.administration import Administration
-from cluster.members.bootstrap import Gathering
+from cluster.members.bootstrap import Bootstrap
 from cluster.members.client_addresses import ClientAddresses
-from cluster.members.known_peers import Acquaintances
+from cluster.members.known_peers import KnownPeers
 from cluster.net.network import Network
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.raft import peers
@@ -33,19 +33,22 @@ from cluster.security.tls import Subject
 from cluster.storage.datadir import DataDir, DataDirError
 
 ADDRESSES_NOTE = "addresses"
-"""Where the log keeps what was heard of them for the next process."""
-REFUSAL_LOGGED_EVERY_S = 60.0  # the same from the same machine; the metric counts each
+"""The key under which the Raft log stores the learned addresses for the next start."""
+REFUSAL_LOGGED_EVERY_S = 60.0  # per host and reason; the metric counts every refusal
 REFUSALS_MAX = 1024
-WAIT_SAID_AFTER_S = 2.0
+LOG_WAITING_AFTER_S = 2.0
 _MISSING_REMEDY = (
-    "Start it; if it moved, its file needs the address of one member. If it is gone: remove it"
+    "Start it. If it moved, configure the address of one member on it. If it is gone, remove it"
 )
 
 
 class Peering:
-    """One node's. `engine` and `administration` are set once the node belongs to a cluster;
-    `on_digest(peer, index, digest)` gets what peers say of their state, `on_room(peer, is_short)`
-    what they say of their disks."""
+    """Connects one node to its peers.
+
+    `engine` and `administration` are set once the node belongs to a cluster. `on_digest(peer,
+    index, digest)` receives the peers' state digests, and `on_room(peer, is_short)` their disk
+    space reports.
+    """
 
     def __init__(
         self,
@@ -74,12 +77,12 @@ class Peering:
         self._metrics = metrics
         self._on_digest = on_digest
         self._on_room = on_room
-        self._acquaintances = Acquaintances()
-        self._told_of_members_at = 0  # log index of the newest configuration told that lacks us
-        self._refusals: dict[tuple[str, ...], float] = {}  # when each was logged last
+        self._known_peers = KnownPeers()
+        self._omitted_at_index = 0  # log index of the newest known configuration without us
+        self._refusals: dict[tuple[str, ...], float] = {}  # when each was last logged
         self._dialled: Membership | None = None
-        self._gathering: Gathering | None = None
-        self._belongs = trio.Event()
+        self._bootstrap: Bootstrap | None = None
+        self._has_cluster = trio.Event()
         self.transport = Transport(
             self, network, random, server_tls=server_tls, client_tls=client_tls
         )
@@ -88,74 +91,80 @@ class Peering:
     def core(self) -> Core | None:
         return None if self.engine is None else self.engine.core
 
-    # --- forming or joining ---
+    # --- bootstrap ---
 
     def refuse_hopeless_wait(self) -> None:
-        """An applicant gets its state from peers; a cluster of one has none."""
+        """Raise if the node needs its state from peers but is the only node of its cluster."""
         cluster = self._config.cluster
         alone = not cluster.join and all(peer.name == self._name for peer in cluster.peers)
         if self._directory.identity.applicant and alone:
             raise DataDirError(
                 f"{self._directory.path} lost what the only node of its cluster had acknowledged; "
-                "what is left lies in its forgotten-* folders: restore a backup, or begin anew "
+                "the remaining files are in its forgotten-* folders. Restore a backup, or start "
+                "over "
                 "with an empty directory"
             )
 
     async def find_cluster(self) -> None:
-        """Until it is certain which cluster this node belongs to, and the directory says so."""
+        """Wait until the node's cluster is known and recorded in the data directory."""
         identity = self._directory.identity
         founders = {peer.name: str(peer.address) for peer in self._config.cluster.peers}
-        self._gathering = Gathering(self._name, identity.uid, self._address, founders)
+        self._bootstrap = Bootstrap(self._name, identity.uid, self._address, founders)
         self.transport.dial(self._configured_peers(), self._configured_members())
-        self._consider()
-        with trio.move_on_after(WAIT_SAID_AFTER_S):
-            await self._belongs.wait()
-        if not self._belongs.is_set():
-            waiting = ", ".join(self._gathering.missing) or "a node of the cluster to join"
+        self._finish_bootstrap()
+        with trio.move_on_after(LOG_WAITING_AFTER_S):
+            await self._has_cluster.wait()
+        if not self._has_cluster.is_set():
+            waiting = ", ".join(self._bootstrap.missing) or "a node of the cluster to join"
             self._log.info("waiting to form or join a cluster", missing=waiting)
-            await self._belongs.wait()
+            await self._has_cluster.wait()
 
-    def _consider(self) -> None:
-        if self._gathering is None or self._belongs.is_set():
+    def _finish_bootstrap(self) -> None:
+        if self._bootstrap is None or self._has_cluster.is_set():
             return
         identity = self._directory.identity
         joins = bool(self._config.cluster.join) or identity.applicant
-        belonging = self._gathering.decide(joins)
-        if belonging is None:
+        cluster = self._bootstrap.decide(joins)
+        if cluster is None:
             return
-        self._directory.join(belonging.cluster_id, belonging.founders)
-        founder = any(row[:2] == [self._name, identity.uid] for row in belonging.founders)
+        self._directory.join(cluster.cluster_id, cluster.founders)
+        founder = any(row[:2] == [self._name, identity.uid] for row in cluster.founders)
         self._log.info(
             "belongs to cluster",
-            cluster=belonging.cluster_id,
+            cluster=cluster.cluster_id,
             role="founder" if founder else "joining",
         )
-        self._belongs.set()
+        self._has_cluster.set()
 
     # --- following the configuration ---
 
     @property
     def is_member(self) -> bool:
-        """Whether this node belongs to its cluster, as far as it knows: no newer configuration than
-        its own is known to lack it. What one that was removed has applied becomes no newer."""
+        """Whether the node is a member, and knows of no newer configuration that omits it.
+
+        A removed node receives no more entries, so its applied state stays stale.
+        """
         core = self.core
         if core is None or core.role == "outsider":
             return False
-        return core.leader is not None or self._told_of_members_at <= core.members_index
+        return core.leader is not None or self._omitted_at_index <= core.members_index
 
     def candidate(self, name: str) -> Hello | None:
-        """Who would be added under `name`."""
+        """Return the node that would be added as `name`."""
         in_touch = self.transport.uid_of(name)
-        return self._acquaintances.candidate(name, in_touch, trio.current_time())
+        return self._known_peers.candidate(name, in_touch, trio.current_time())
 
-    def recall(self, noted: object) -> None:
-        """What the log kept of an earlier process, if it did (ADDRESSES_NOTE)."""
+    def restore(self, noted: object) -> None:
+        """Restore the addresses that an earlier process stored under ADDRESSES_NOTE, if any."""
         if isinstance(noted, str):
-            self._addresses.recall(noted)
+            self._addresses.restore(noted)
 
     def is_at_home(self, name: str) -> bool:
-        """Whether the member `name` is where the configuration has it, as far as this node knows.
-        Of itself it knows where it listens, or what its file says if that is everywhere."""
+        """Return whether the member is at its configured address, as far as this node knows.
+
+        For itself, the node compares its listen address, or its entry in the peer list if it
+        listens on all interfaces.
+        """
         if name != self._name:
             return self.transport.dialling.is_at_home(name)
         member, listen = self._members.get(name), self._config.listen.peer
@@ -163,14 +172,14 @@ class Peering:
         return member is not None and member.address == own
 
     def follow_members(self) -> None:
-        """Dial whom the configuration names, if it is a new one. HOT: asked after each tick."""
+        """Dial the members if the configuration has changed. Hot path: called after every tick."""
         core = self.core
         if core is None or core.members is self._dialled:
             return
         if core.is_leader and core.applied_index < core.members_index and self._dialled:
-            return  # a node that is removed may be the one that waits for the answer
+            return  # the node being removed may be the one waiting for the response
         before, self._dialled = self._dialled, core.members
-        if core.role != "outsider":  # whose members may have been replaced long ago
+        if core.role != "outsider":  # an outsider's configuration may be long out of date
             for member in core.members.members:
                 self.transport.insist(member.name, member.uid)
         for member in before.members if before is not None else ():
@@ -179,9 +188,11 @@ class Peering:
         self._dial_members(core)
 
     def _dial_members(self, core: Core) -> None:
-        """Each member at its address in the configuration, and wherever else it was heard of or
-        the file has it. An outsider also dials whomever it has heard of, and a member that lags
-        whom a newer configuration names: its leader may have joined since."""
+        """Dial each member at its Raft address, its advertised addresses and its configured one.
+
+        An outsider also dials every node that it has heard of. A lagging member also dials the
+        nodes in any newer configuration, because its leader may have joined since.
+        """
         configured = self._configured_peers()
         routes = {
             member.name: [
@@ -191,7 +202,7 @@ class Peering:
             ]
             for member in core.members.members
         }
-        for other in self._acquaintances.everybody():
+        for other in self._known_peers.handshakes():
             if core.role == "outsider" or other.members_index > core.members_index:
                 for name, _, address, _ in other.members:
                     routes.setdefault(name, []).append(address)
@@ -205,15 +216,15 @@ class Peering:
         return {peer.name: [str(peer.address)] for peer in peers if peer.name != self._name}
 
     def _configured_members(self) -> list[str]:
-        """Of some member, whoever it is."""
+        """Return the `cluster.join` addresses, each of which belongs to an unknown member."""
         return [str(at) for at in self._config.cluster.join if str(at) != self._address]
 
     def client_addresses(self) -> dict[str, str]:
-        """Where clients reach the members, as far as this node has heard."""
+        """Return the known client address of each member."""
         return self._clients.find(self._members.members)
 
     def findings(self) -> Iterator[Finding]:
-        """For `cluster doctor`: who is where, and who cannot be reached."""
+        """Yield each member's address and reachability for `cluster doctor`."""
         for member in self._members.members:
             if member.name == self._name:
                 continue
@@ -223,12 +234,12 @@ class Peering:
                 text = f"{trouble}; it should be at {member.address}"
                 yield Finding("members", "warning", text, _MISSING_REMEDY)
             elif at != member.address:
-                text = f"{member.name} is at {at}, the configuration has it at {member.address}"
-                yield Finding("members", "ok", f"{text} and will follow")
+                text = f"{member.name} is at {at}, but its configured address is {member.address}"
+                yield Finding("members", "ok", f"{text}, which will be updated")
             else:
                 yield Finding("members", "ok", f"{member.name} is at {at}")
 
-    # --- what the transport asks and tells ---
+    # --- the transport's Host protocol ---
 
     def hello(self) -> Hello:
         identity, core = self._directory.identity, self.core
@@ -245,71 +256,71 @@ class Peering:
     def objection(self, other: Hello, subject: Subject | None) -> Refusal | None:
         refusal = peers.objection(self.hello(), self._members, other, subject)
         if refusal is not None and refusal.code == "forgotten_data":
-            self._acquaintances.turned_away(other, trio.current_time())
+            self._known_peers.refused(other, trio.current_time())
         return refusal
 
     def met(self, other: Hello) -> None:
-        self._acquaintances.met(other)
-        if self._addresses.hear(other.name, other.uid, other.address):
-            self._heard_of_addresses()
+        self._known_peers.met(other)
+        if self._addresses.record(other.name, other.uid, other.address):
+            self._on_new_addresses()
         own = [self._name, self._directory.identity.uid]
         if other.members and own not in [row[:2] for row in other.members]:
-            # a node that was removed gets no entries any more, not even the one that says so
-            self._told_of_members_at = max(self._told_of_members_at, other.members_index)
-        if self._gathering is not None and not self._belongs.is_set():
-            self._gathering.meet(other)
-            self._consider()
+            # A removed node gets no more entries, not even the one that removes it.
+            self._omitted_at_index = max(self._omitted_at_index, other.members_index)
+        if self._bootstrap is not None and not self._has_cluster.is_set():
+            self._bootstrap.meet(other)
+            self._finish_bootstrap()
         elif (core := self.core) is not None and (
             core.role == "outsider" or other.members_index > core.members_index
         ):
             self._dial_members(core)
 
     def whereabouts(self) -> Message:
-        return self._addresses.tell() | {"client": self._clients.tell()}
+        return self._addresses.advertisement() | {"client": self._clients.advertisement()}
 
     def told_whereabouts(self, source: str, message: Message) -> None:
-        if "client" in message:  # not from an earlier release
-            self._clients.hear(*message["client"])
-        if self._addresses.hear_all(message["known"], source):
-            self._heard_of_addresses()
+        if "client" in message:  # earlier releases do not send it
+            self._clients.record(*message["client"])
+        if self._addresses.record_all(message["known"], source):
+            self._on_new_addresses()
 
-    def _heard_of_addresses(self) -> None:
-        """Somebody may be found in another place: look there, and pass it on."""
+    def _on_new_addresses(self) -> None:
+        """Store newly learned addresses, dial them, and gossip them."""
         if self.core is not None:
             self.core.log.note(ADDRESSES_NOTE, self._addresses.encode())
             self._dial_members(self.core)
         if self._addresses.has_news():
-            self.transport.tell(self._addresses.tell())
+            self.transport.advertisement(self._addresses.advertisement())
 
     def misses(self, name: str, trouble: str) -> None:
-        if self._is_news(("missing", name)):
+        if self._should_log(("missing", name)):
             self._log.warning("peer missing", peer=name, reason=trouble)
 
     def found_elsewhere(self, name: str, address: str) -> None:
-        """The members follow a node that has moved."""
+        """Ask the leader to update the address of a member that has moved."""
         member = self._members.get(name)
         if self.administration is not None and member is not None and member.address != address:
             self.administration.request("move", name, address, lambda result: None)
 
     def refused(self, address: str, refusal: Refusal) -> None:
         self._metrics.strangers.labels("peer", refusal.code).inc()
-        host = address.rpartition(":")[0]  # whoever dials has a new port each time
-        if self._is_news((host, *refusal)):
+        host = address.rpartition(":")[0]  # the source port differs for each connection
+        if self._should_log((host, *refusal)):
             self._log.warning(
                 "peer refused", peer=address, code=refusal.code, detail=refusal.detail
             )
 
     def stands_in(self, other: Hello) -> bool:
-        """Whether `other` only has the name of a member, and no cluster: told of ours, let go."""
+        """Return whether `other` has a member's name but no cluster; it only gets our handshake."""
         return peers.stands_in(self._members, other)
 
     def stranger(self, port: str, reason: str) -> None:
         self._metrics.strangers.labels(port, "malformed").inc()
-        if self._is_news((port, reason)):
+        if self._should_log((port, reason)):
             self._log.warning("stranger turned away", port=port, reason=reason)
 
     def received(self, sender: str, messages: Sequence[Message]) -> None:
-        """HOT."""
+        """Route a peer's messages. Hot path."""
         if self.engine is None or self.administration is None:
             return
         rest: list[Message] = []
@@ -335,7 +346,7 @@ class Peering:
             self.engine.link_down(name)
             self.administration.link_down(name)
 
-    def _is_news(self, refusal: tuple[str, ...]) -> bool:
+    def _should_log(self, refusal: tuple[str, ...]) -> bool:
         now = trio.current_time()
         if now - self._refusals.get(refusal, -REFUSAL_LOGGED_EVERY_S) < REFUSAL_LOGGED_EVERY_S:
             return False

@@ -1,7 +1,7 @@
-"""When the leader says that a member cannot be reached any more, or can be again.
+"""Decide when the leader reports a member as unreachable, or as healthy again.
 
-Not every lost connection is news: a node that restarts, or a link that breaks for a moment, is
-back before anybody could do something about it. Deciding code.
+Not every lost connection is reported: a restarting node or a brief link failure recovers before an
+operator could react. Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -12,14 +12,13 @@ from typing import Final, NamedTuple
 from hooks.replicated.reports import HEALTHY, UNREACHABLE
 
 UNREACHABLE_AFTER_S: Final = 2.5
-"""Without an answer for so long, after the half second that it takes to miss one: several
-elections, and more than a restart takes."""
+"""Added to the half second that detection takes. Longer than several elections or a restart."""
 HEALTHY_AFTER_S: Final = 1.0
-"""Back for so long, so that a link that comes and goes is not an entry each time."""
+"""How long a member must stay connected, so that a flapping link does not fill the log."""
 
 
 class Change(NamedTuple):
-    """What the leader should report."""
+    """A change in a member's health that the leader should report."""
 
     node: str
     state: str
@@ -27,7 +26,7 @@ class Change(NamedTuple):
 
 
 class Reachability:
-    """How long each member has answered this leader, or not."""
+    """Tracks how long each member has been connected to this leader, or disconnected."""
 
     def __init__(self) -> None:
         self._since: dict[str, tuple[bool, float]] = {}
@@ -39,8 +38,11 @@ class Reachability:
         connected: Mapping[str, bool],
         unhealthy: Collection[str],
     ) -> list[Change]:
-        """What is not yet known. `connected` has every other member, `unhealthy` those of which
-        the log says so. Call often: what comes and goes between two calls is not seen."""
+        """Return the changes that are not in the log yet.
+
+        `connected` has every other member, and `unhealthy` those that the log marks as unhealthy.
+        Call this often: a change that reverts between two calls is missed.
+        """
         changes: list[Change] = []
         if leader in unhealthy:
             changes.append(Change(leader, HEALTHY, "it leads"))
@@ -59,5 +61,5 @@ class Reachability:
         return changes
 
     def forget(self) -> None:
-        """This node does not lead: what it saw is old when it leads again."""
+        """Reset when the node stops leading; its observations would be stale in a later term."""
         self._since.clear()

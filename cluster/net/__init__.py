@@ -1,1 +1,1 @@
-"""Bytes between machines: connecting, listening, TLS, and noticing that nobody answers."""
+"""Networking: connecting, listening, TLS, and detecting unresponsive hosts."""

@@ -1,12 +1,11 @@
-"""Byte sessions over a socket: plain TCP, and TLS in the same shape.
+"""Byte sessions over a socket: plain TCP, and TLS with the same interface.
 
-A session is driven from one trio thread. `send_nowait` tries the socket at once, so the task that
-decides also sends; only when the socket is full does a writer task exist, and it ends when the rest
-is out. TLS runs through memory BIOs, so that its sends are as immediate (a hand-over to another
-task halves the rate of small requests).
+A session is used from one trio thread. `send_nowait` writes to the socket immediately, in the
+calling task. A writer task exists only while the socket's buffer is full. TLS uses memory BIOs so
+that its sends are immediate too; handing them to another task halves the rate of small requests.
 
-May not: know what the bytes mean; raise for what the network does. A broken connection is `b""`
-from `receive`, and `close_reason` says why.
+Sessions do not interpret the bytes and never raise for network failures. On a broken connection
+`receive` returns `b""`, and `close_reason` has the cause.
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ from typing import NamedTuple
 
 import trio
 
-from cluster.net.keepalive import Watch
+from cluster.net.keepalive import SilenceDetector
 from cluster.security.identity import host_in_certificate
 from cluster.security.tls import Subject, subject_of
-from cluster.security.tls_errors import answer_in_plain, explained
+from cluster.security.tls_errors import explain_error, plaintext_response
 
 RECEIVE_BYTES = 65_536  # Below glibc's mmap threshold: a larger buffer costs page faults per call.
 
@@ -29,7 +28,7 @@ Spawn = Callable[[Callable[[], Awaitable[None]]], None]
 
 
 class PeerIdentity(NamedTuple):
-    """Who is at the other end: the address, and who the verified certificate says it is, if any."""
+    """The remote address, and the subject of the verified certificate if there is one."""
 
     address: str
     subject: Subject | None = None
@@ -60,7 +59,7 @@ class TcpSession:
         self._pending_max = send_buffer_bytes_max
         self._writing = False
         self._drained = trio.lowlevel.ParkingLot()
-        self._watch: Watch | None = None
+        self._watch: SilenceDetector | None = None
 
     @property
     def buffered_bytes(self) -> int:
@@ -83,7 +82,7 @@ class TcpSession:
         return b""
 
     def send_nowait(self, data: bytes) -> None:
-        """Send or buffer `data`; closes the session when the peer takes too little (slow peer)."""
+        """Send or buffer `data`. Close the session if the peer reads too slowly."""
         if self.closed or not data:
             return
         if not self._pending:
@@ -105,7 +104,7 @@ class TcpSession:
             self._spawn(self._write_rest)
 
     def keep_watch(self) -> None:
-        self._watch = Watch(self._socket)
+        self._watch = SilenceDetector(self._socket)
 
     def is_silent(self) -> bool:
         return self._watch is not None and not self.closed and self._watch.is_silent()
@@ -139,12 +138,12 @@ class TcpSession:
         finally:
             self._writing = False
             if self._pending:
-                self.close("the network was shut down")  # Cancelled: nobody would write the rest.
+                self.close("the network was shut down")  # Cancelled: the rest is never sent.
             self._drained.unpark_all()
 
 
 class TlsSession:
-    """A `Session`: TLS over a `TcpSession`, through memory BIOs. `handshake` comes first, once."""
+    """A `Session` with TLS over a `TcpSession`. Call `handshake` once, before anything else."""
 
     __slots__ = ("_incoming", "_outgoing", "_raw", "_tls", "peer")
 
@@ -171,7 +170,7 @@ class TlsSession:
         return self._raw.buffered_bytes
 
     async def handshake(self) -> None:
-        """Shake hands; raises OSError (ssl.SSLError is one) when it fails. The caller bounds it."""
+        """Perform the TLS handshake, or raise OSError. The caller applies the timeout."""
         first = b""
         while True:
             try:
@@ -185,8 +184,8 @@ class TlsSession:
             except ssl.SSLError as error:
                 self._flush()  # The alert tells the other side what was wrong.
                 if self._tls.server_side:
-                    self._raw.send_nowait(answer_in_plain(first))
-                reason = explained(error, self._tls)
+                    self._raw.send_nowait(plaintext_response(first))
+                reason = explain_error(error, self._tls)
                 self._raw.close(f"TLS handshake: {reason}")
                 raise ssl.SSLError(error.errno, f"TLS: {reason}") from error
             else:
@@ -199,7 +198,7 @@ class TlsSession:
             try:
                 data = self._read_available()
             except ssl.SSLError as error:
-                self.close(f"TLS: {explained(error, self._tls)}")
+                self.close(f"TLS: {explain_error(error, self._tls)}")
                 break
             if data:
                 return data
@@ -228,26 +227,26 @@ class TlsSession:
         await self._raw.drain()
 
     def close(self, reason: str = "closed") -> None:
-        """Say goodbye if the socket takes it, and close at once."""
+        """Send close_notify if the socket accepts it, and close immediately."""
         if self._raw.closed:
             return
         try:
             self._tls.unwrap()
         except (ssl.SSLError, ValueError):
-            pass  # Wanting the peer's own goodbye is the normal case; we do not wait for it.
+            pass  # We do not wait for the peer's close_notify.
         self._flush()
         self._raw.close(reason)
 
     def _read_available(self) -> bytes:
-        """Everything that is decrypted so far: one TCP chunk usually holds several records."""
+        """Return all decrypted data. One TCP chunk usually holds several records."""
         parts = []
         try:
             while part := self._tls.read(RECEIVE_BYTES):
                 parts.append(part)
-            self._raw.close("closed by the peer")  # b"" is the peer's goodbye.
+            self._raw.close("closed by the peer")  # b"" means close_notify.
         except ssl.SSLWantReadError:
             if self._outgoing.pending:
-                self._flush()  # A key update asks for an answer.
+                self._flush()  # A key update requires a response.
         except ssl.SSLZeroReturnError:
             self._raw.close("closed by the peer")
         return b"".join(parts)

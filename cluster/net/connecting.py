@@ -1,10 +1,10 @@
-"""A TCP connection to whatever answers first of all that a name stands for (RFC 8305).
+"""Connect to whichever address of a host name responds first (Happy Eyeballs, RFC 8305).
 
-The addresses are tried side by side, each a moment after the one before it, and then all again: an
-address that swallows connections hides none that works, and when a network is there again nobody
-waits for the kernel, which repeats a lost first packet only after one, two and four seconds.
+Attempts run concurrently with staggered starts, and then start over. An address that drops packets
+therefore hides no working one. After an outage there is no wait for the kernel either, which
+retransmits a lost SYN only after one, two and four seconds.
 
-May not: know what the connection is for, or bound the whole: the caller does.
+The caller applies the overall timeout.
 """
 
 from __future__ import annotations
@@ -19,29 +19,32 @@ from typing import Any, Final, NamedTuple
 import trio
 
 ATTEMPT_EVERY_S: Final = 0.25
-"""RFC 8305, section 5: so long an attempt has to itself before the next is made beside it."""
+"""The connection attempt delay of RFC 8305, section 5."""
 
 
 class _Address(NamedTuple):
     family: int
     kind: int
     protocol: int
-    place: Any  # (host, port), for IPv6 with two numbers more
+    sockaddr: Any  # (host, port), plus flow info and scope id for IPv6
 
 
 async def connect(host: str, port: int) -> socket.socket:
-    """A connected non-blocking socket. Raises OSError once every address has refused; where some
-    are silent it goes on until it is cancelled."""
-    addresses = await _look_up(host, port)
+    """Return a connected non-blocking socket.
+
+    Raise OSError once every address has refused. If some do not respond, keep trying until
+    cancelled.
+    """
+    addresses = await _resolve(host, port)
     problems: dict[_Address, OSError] = {}
     connected: list[socket.socket] = []
 
-    async def attempt(address: _Address, over: trio.Event) -> None:
+    async def attempt(address: _Address, failed: trio.Event) -> None:
         try:
             sock = await _connect_one(address)
         except OSError as problem:
             problems[address] = problem
-            over.set()
+            failed.set()
             return
         connected.append(sock)
         nursery.cancel_scope.cancel()
@@ -50,62 +53,62 @@ async def connect(host: str, port: int) -> socket.socket:
         async with trio.open_nursery() as nursery:
             for address in cycle(addresses):
                 if address not in problems:
-                    over = trio.Event()
-                    nursery.start_soon(attempt, address, over)
+                    failed = trio.Event()
+                    nursery.start_soon(attempt, address, failed)
                     with trio.move_on_after(ATTEMPT_EVERY_S):
-                        await over.wait()
+                        await failed.wait()
                 if len(problems) == len(addresses):
                     nursery.cancel_scope.cancel()
                     break
-    except BaseException:  # the caller gave up as it came about
+    except BaseException:  # cancelled just as an attempt succeeded
         for sock in connected:
             sock.close()
         raise
     if connected:
-        for second in connected[1:]:  # that came about in the same moment
-            second.close()
+        for extra in connected[1:]:  # several attempts succeeded at once
+            extra.close()
         return connected[0]
-    raise _joined([problems[address] for address in addresses])
+    raise _combine_errors([problems[address] for address in addresses])
 
 
-async def _look_up(host: str, port: int) -> list[_Address]:
-    """In the order of the system's preference, but families take turns: mostly a family as a whole
-    works or does not."""
-    # For a text Python loads its tables of international names: a twentieth of a short command.
+async def _resolve(host: str, port: int) -> list[_Address]:
+    """Resolve `host` in the system's order, but interleave families, which tend to fail as a
+    whole."""
+    # For a str, Python loads its IDNA tables, which is 5 % of a short command's run time.
     name = host.encode() if host.isascii() else host
     found = await trio.socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
     families: dict[int, list[_Address]] = {}
-    for family, kind, protocol, _, place in found:
-        families.setdefault(family, []).append(_Address(family, kind, protocol, place))
-    turns = chain.from_iterable(zip_longest(*families.values()))
-    return list(dict.fromkeys(address for address in turns if address is not None))
+    for family, kind, protocol, _, sockaddr in found:
+        families.setdefault(family, []).append(_Address(family, kind, protocol, sockaddr))
+    interleaved = chain.from_iterable(zip_longest(*families.values()))
+    return list(dict.fromkeys(address for address in interleaved if address is not None))
 
 
 async def _connect_one(address: _Address) -> socket.socket:
     sock = socket.socket(address.family, address.kind, address.protocol)
     try:
         sock.setblocking(False)
-        code = sock.connect_ex(address.place)
+        code = sock.connect_ex(address.sockaddr)
         if code == errno.EINPROGRESS:
             await trio.lowlevel.wait_writable(sock)
             code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code:
-            raise OSError(code, f"{text_address(address.place)}: {os.strerror(code)}")
+            raise OSError(code, f"{format_address(address.sockaddr)}: {os.strerror(code)}")
     except BaseException:
         sock.close()
         raise
     return sock
 
 
-def _joined(problems: Sequence[OSError]) -> OSError:
-    """The first one's kind, and what all of them say."""
+def _combine_errors(problems: Sequence[OSError]) -> OSError:
+    """Combine the errors into one with the first errno and all messages."""
     first = problems[0]
     if len(problems) == 1:
         return first
     return OSError(first.errno, "; ".join(str(problem.strerror) for problem in problems))
 
 
-def text_address(address: tuple[object, ...]) -> str:
-    """`host:port` of what a socket calls its address."""
+def format_address(address: tuple[object, ...]) -> str:
+    """Format a socket address as `host:port`."""
     host, port = address[:2]
     return f"[{host}]:{port}" if ":" in str(host) else f"{host}:{port}"

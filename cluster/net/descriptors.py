@@ -1,7 +1,7 @@
-"""Files that this process may have open at once, sockets and pipes among them.
+"""The file descriptor limit, and a reserve of descriptors for the node's own needs.
 
-The system gives each new file the lowest free number, so numbers are what is shared out: a client
-never keeps one of the topmost, and these stay free for what a node cannot do without.
+The kernel gives each new file the lowest free number. A client connection that gets one of the
+highest numbers is closed, so that those stay available to the node.
 """
 
 from __future__ import annotations
@@ -14,26 +14,26 @@ from typing import Final
 from cluster.findings import Finding
 
 KEPT_FROM_CLIENTS: Final = 256
-"""For databases, copies of the state, handlers, commands, peers and probes."""
+"""Reserved for databases, snapshots, handlers, commands, peers and probes."""
 KEPT_FROM_OTHERS: Final = 128
-"""For databases and copies alone: commands wait, and probes and peers come again."""
-_SHARED_FROM: Final = 512  # a lower limit is shared out in the same proportions
+"""Reserved for databases and snapshots only. Commands wait; probes and peers reconnect."""
+_SHARED_FROM: Final = 512  # below this limit the reserves shrink proportionally
 
 
 def limit() -> int | None:
-    """How many files may be open now; None: as many as there are."""
+    """Return the soft limit on open files, or None if there is none."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return None if soft == resource.RLIM_INFINITY else soft
 
 
 def raise_limit() -> None:
-    """Allow as many as an unprivileged process may allow itself; raises OSError or ValueError."""
+    """Raise the soft limit to the hard limit. Raises OSError or ValueError."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def is_kept(number: int, kept: int) -> bool:
-    """Whether a new file got one of the `kept` topmost numbers."""
+    """Return whether a descriptor is among the `kept` highest numbers."""
     maximum = limit()
     if maximum is None:
         return False
@@ -41,7 +41,7 @@ def is_kept(number: int, kept: int) -> bool:
 
 
 def are_scarce(kept: int) -> bool:
-    """Whether a file that is opened now would get one of the `kept` topmost numbers, or none."""
+    """Return whether opening a file now would fail or use one of the `kept` highest numbers."""
     try:
         number = os.open(os.devnull, os.O_RDONLY)
     except OSError:
@@ -51,11 +51,11 @@ def are_scarce(kept: int) -> bool:
 
 
 def findings(connections_max: int) -> Iterator[Finding]:
-    """Whether there is a file for each client that the node is to serve."""
+    """Report whether the limit allows a descriptor for each client connection."""
     maximum, needed = limit(), connections_max + KEPT_FROM_CLIENTS
     if maximum is None or maximum >= needed:
         yield Finding("descriptors", "ok", f"{maximum or 'any number of'} open files are allowed")
         return
     detail = f"{maximum} open files are allowed: not enough for {connections_max} clients"
-    remedy = f"Allow {needed} and more: LimitNOFILE in a systemd unit, ulimit -Hn in a shell"
+    remedy = f"Allow at least {needed}: LimitNOFILE in a systemd unit, ulimit -Hn in a shell"
     yield Finding("descriptors", "warning", detail, remedy)

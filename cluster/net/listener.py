@@ -1,7 +1,7 @@
-"""The accepting end of the real network: who gets a place, and who is turned away.
+"""Accept TCP connections up to a limit, and reject the rest.
 
-Places are bounded by a number of connections and by the files that the process may have open
-(`cluster.net.descriptors`). Those without a place are told why, a few at a time.
+The limits are a number of connections and the available file descriptors
+(`cluster.net.descriptors`). Rejected connections get the reason, a few at a time.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from cluster.net import descriptors
 
 OUT_OF_DESCRIPTORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 OUT_OF_DESCRIPTORS_PAUSE_S: Final = 0.1
-TURNED_AWAY_MAX: Final = 16  # at once: meanwhile nobody else is accepted
+REJECTIONS_MAX: Final = 16  # concurrent rejections; at the limit, accepting pauses
 
-Attend = Callable[[socket.socket], Awaitable[None]]
+SocketHandler = Callable[[socket.socket], Awaitable[None]]
 
 
 class TcpListener:
-    """A bound `Listener`. Its connections never take the last `kept` files that may be open."""
+    """A bound `Listener`. Its connections never use the last `kept` file descriptors."""
 
     def __init__(self, sock: socket.socket, connections_max: int, kept: int) -> None:
         name = sock.getsockname()
@@ -36,7 +36,7 @@ class TcpListener:
         self._socket = sock
         self._connections_max = connections_max
         self._kept = kept
-        self._turning_away = trio.Semaphore(TURNED_AWAY_MAX)
+        self._rejections = trio.Semaphore(REJECTIONS_MAX)
 
     def close(self) -> None:
         if self._socket.fileno() >= 0:
@@ -44,51 +44,51 @@ class TcpListener:
             self._socket.close()
 
     async def accept_all(
-        self, nursery: trio.Nursery, attend: Attend, turn_away: Attend | None
+        self, nursery: trio.Nursery, serve: SocketHandler, turn_away: SocketHandler | None
     ) -> None:
-        """Accept until closed; a connection that gets no place is counted."""
+        """Accept connections until closed, and count those rejected for lack of capacity."""
         try:
             while self._socket.fileno() >= 0:
                 await trio.lowlevel.wait_readable(self._socket)
                 try:
                     client, _ = self._socket.accept()
                 except OSError as error:
-                    # What a client did (it went away again) is not our problem; a full descriptor
-                    # table is, and would make this loop spin.
+                    # A client that has already disconnected is harmless. A full descriptor table
+                    # would make this loop spin.
                     if error.errno in OUT_OF_DESCRIPTORS:
                         await trio.sleep(OUT_OF_DESCRIPTORS_PAUSE_S)
                     continue
-                if self._has_place(client):
+                if self._has_capacity(client):
                     self.accepted += 1
                     self.open += 1
-                    nursery.start_soon(self._attend, client, attend)
+                    nursery.start_soon(self._serve, client, serve)
                     continue
                 self.refused_full += 1
                 if turn_away is None:
                     client.close()
                     continue
-                await self._turning_away.acquire()
-                nursery.start_soon(self._turn_away, client, turn_away)
+                await self._rejections.acquire()
+                nursery.start_soon(self._reject, client, turn_away)
         except trio.ClosedResourceError:
             pass
         finally:
             self.close()
 
-    def _has_place(self, client: socket.socket) -> bool:
+    def _has_capacity(self, client: socket.socket) -> bool:
         return self.open < self._connections_max and not descriptors.is_kept(
             client.fileno(), self._kept
         )
 
-    async def _attend(self, client: socket.socket, attend: Attend) -> None:
+    async def _serve(self, client: socket.socket, serve: SocketHandler) -> None:
         try:
             with client:
-                await attend(client)
+                await serve(client)
         finally:
             self.open -= 1
 
-    async def _turn_away(self, client: socket.socket, turn_away: Attend) -> None:
+    async def _reject(self, client: socket.socket, turn_away: SocketHandler) -> None:
         try:
             with client:
                 await turn_away(client)
         finally:
-            self._turning_away.release()
+            self._rejections.release()

@@ -1,11 +1,11 @@
-"""The network as the cluster sees it, for clients and peers alike: sessions of bytes.
+"""The network interface for clients and peers: sessions of bytes.
 
-`Network` and `Session` are what everything above is written against, so that a simulator can stand
-in for both. `TcpNetwork` is the real one: non-blocking sockets under trio, with or without TLS.
-Everything that a stranger can make last or grow is bounded: the TLS handshake in time, connections
-in number, unsent bytes per session.
+All higher layers use the `Network` and `Session` protocols, so that the simulator can replace both.
+`TcpNetwork` is the real implementation: non-blocking sockets under trio, with or without TLS.
+Everything that an unauthenticated peer can consume is bounded: handshake time, the number of
+connections, and unsent bytes per session.
 
-May not: know what the bytes mean, or retry anything.
+This layer does not interpret the bytes and never retries.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ class Session(Protocol):
 
     @property
     def peer(self) -> PeerIdentity:
-        """Who is at the other end."""
+        """The identity of the remote end."""
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes sent that the network has not taken yet: the sign of a slow peer."""
+        """The number of bytes not yet accepted by the socket, which grows for a slow peer."""
 
     @property
     def closed(self) -> bool:
@@ -51,22 +51,23 @@ class Session(Protocol):
 
     @property
     def close_reason(self) -> str | None:
-        """Why it is closed, for people; None while it is open."""
+        """Why the session was closed, as readable text; None while it is open."""
 
     async def receive(self) -> bytes:
-        """The next bytes; `b""` once the session is closed. Never raises for the network."""
+        """Return the next bytes, or `b""` once closed. Never raises for network failures."""
 
     def send_nowait(self, data: bytes) -> None:
         """Send without waiting; nothing happens on a closed session."""
 
     def keep_watch(self) -> None:
-        """For nodes among themselves: have lost bytes repeated soon, and ask the other machine for
-        a sign of life every second, if nothing is sent."""
+        """Enable fast retransmission and a keepalive probe every second. For peer sessions."""
 
     def is_silent(self) -> bool:
-        """Whether the other machine no longer acknowledges what it was sent or asked. Call it every
-        `cluster.net.keepalive.LOOK_EVERY_S`. A process that is slow or stopped is no such case: its
-        machine answers for it."""
+        """Return whether the remote host has stopped acknowledging data and probes.
+
+        Call it every `cluster.net.keepalive.POLL_INTERVAL_S`. A slow or stopped process does not
+        count, because its kernel still acknowledges.
+        """
 
     async def drain(self) -> None:
         """Wait until nothing is buffered, or the session is closed."""
@@ -81,7 +82,7 @@ Handler = Callable[[Session], Awaitable[None]]
 class Listener(Protocol):
     """A bound address whose connections go to a handler, until it is closed."""
 
-    open: int  # connections now; the others were counted since the beginning
+    open: int  # currently open; the other counters are totals
     accepted: int
     refused_full: int
     refused_handshake: int
@@ -92,10 +93,10 @@ class Listener(Protocol):
 
     @property
     def port(self) -> int:
-        """The port that was bound (the real one, if 0 was asked for)."""
+        """The bound port, which the kernel chooses if 0 was requested."""
 
     def close(self) -> None:
-        """Accept no more; sessions that are open stay open."""
+        """Stop accepting. Open sessions stay open."""
 
 
 class Dialer(Protocol):
@@ -108,7 +109,7 @@ class Dialer(Protocol):
         tls: ssl.SSLContext | None = None,
         server_name: str | None = None,
     ) -> Session:
-        """A new session; raises OSError (TimeoutError and ssl.SSLError are such)."""
+        """Open a session. Raises OSError, which includes TimeoutError and ssl.SSLError."""
 
 
 class Network(Dialer, Protocol):
@@ -128,8 +129,9 @@ class Network(Dialer, Protocol):
     ) -> Listener:
         """Bind now (raises OSError) and run `handler(session)` in `nursery` for each connection.
 
-        The session is closed when its handler returns. There is a place for `connections_max`, as
-        long as `kept_files` more files could be opened; `turn_away` may tell others why not.
+        The session is closed when its handler returns. Up to `connections_max` connections are
+        served while `kept_files` descriptors remain free. `turn_away` handles the others, so that
+        it can send them the reason.
         """
 
 
@@ -179,12 +181,12 @@ class TcpNetwork:
         turn_away: Handler | None = None,
     ) -> Listener:
         listener = TcpListener(await listen(host, port), connections_max, kept_files)
-        attend = partial(self._attend, tls=tls, handler=handler, listener=listener)
-        apart = turn_away and partial(self._attend, tls=tls, handler=turn_away, listener=listener)
-        nursery.start_soon(listener.accept_all, nursery, attend, apart)
+        serve = partial(self._serve, tls=tls, handler=handler, listener=listener)
+        reject = turn_away and partial(self._serve, tls=tls, handler=turn_away, listener=listener)
+        nursery.start_soon(listener.accept_all, nursery, serve, reject)
         return listener
 
-    async def _attend(
+    async def _serve(
         self,
         sock: socket.socket,
         tls: ssl.SSLContext | None,
@@ -213,7 +215,7 @@ class TcpNetwork:
         server_name: str | None,
     ) -> Session:
         _configure(sock)
-        peer = PeerIdentity(connecting.text_address(sock.getpeername()))
+        peer = PeerIdentity(connecting.format_address(sock.getpeername()))
         raw = TcpSession(sock, peer, self._nursery.start_soon, self._send_buffer_bytes_max)
         if tls is None:
             return raw
@@ -237,7 +239,7 @@ def _configure(sock: socket.socket) -> None:
 
 
 async def listen(host: str, port: int) -> socket.socket:
-    """A listening socket on the first address of `host`, IPv4 before IPv6 ("localhost" is both)."""
+    """Listen on the first address of `host`, preferring IPv4 ("localhost" has both)."""
     try:
         addresses = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import msgpack
 import trio
 
-from cluster.net.keepalive import LOOK_EVERY_S
+from cluster.net.keepalive import POLL_INTERVAL_S
 from cluster.net.network import Listener, Network, Session
 from cluster.raft import dialer, messages, peers
 from cluster.raft.dialer import Dialling
@@ -141,7 +141,7 @@ class Transport:
         """End sessions whose other machine is silent. A stopped process, or one that waits for its
         disk, is not: what was sent is with its machine, and it finds it there."""
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep(POLL_INTERVAL_S)
             self._watched = [session for session in self._watched if not session.closed]
             for session in self._watched:
                 if session.is_silent():

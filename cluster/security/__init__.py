@@ -1,1 +1,1 @@
-"""Who may talk to whom: the cluster's certificate authority and the TLS contexts made of it."""
+"""The cluster's certificate authority (CA) and the TLS contexts built from its certificates."""

@@ -1,11 +1,10 @@
-"""A small certificate authority for one cluster: `cluster certs init` and `cluster certs issue`.
+"""A small CA for one cluster, behind `cluster certs init` and `cluster certs issue`.
 
-A certificate says who its holder is (common name) and what kind (organizational unit): only a
-certificate of kind `node` may speak on the peer port, so a client whose name happens to be that of
-a node is still only a client. The name of a node is also among its DNS names, so that peers can
-check it whatever address they dialled.
+A certificate has its holder's name as the common name and its kind as the organizational unit. Only
+the kind `node` is accepted on the peer port, so a client that has a node's name is still a client.
+A node's name is also among its DNS names, so that peers can verify it at any address.
 
-Only files are touched here, and none is ever overwritten. Private keys are created with mode 0600.
+Existing files are never overwritten. Private keys are created with mode 0600.
 """
 
 import datetime
@@ -23,25 +22,25 @@ from cluster.private_files import make_private_directory
 from cluster.security.identity import CertificateError, Kind, host_in_certificate
 
 CA_DAYS = 3650
-LEAF_DAYS_DEFAULT = 825  # the longest that Apple's verifier accepts for a private authority
-# What reading a certificate can end with: OpenSSL takes some that this library does not.
+LEAF_DAYS_DEFAULT = 825  # the maximum that Apple's verifier accepts for a private CA
+# Errors from parsing a certificate. OpenSSL accepts some that this library rejects.
 UNREADABLE = (
     ValueError, x509.DuplicateExtension, x509.InvalidVersion, x509.UnsupportedGeneralNameType,
 )  # fmt: skip
-_CLOCK_SLACK = datetime.timedelta(minutes=5)  # a machine whose clock is a little behind may join
+_CLOCK_SLACK = datetime.timedelta(minutes=5)  # lets a machine with a slightly slow clock join
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Issued:
-    """Where a new certificate and its key were written."""
+class IssuedCertificate:
+    """The paths of a new certificate and its key."""
 
     certificate: Path
     key: Path
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Facts:
-    """What an operator wants to know about a certificate file."""
+class CertificateInfo:
+    """The fields of a certificate that matter to an operator."""
 
     name: str
     kind: str
@@ -49,8 +48,8 @@ class Facts:
     not_after: datetime.datetime
 
 
-def create_authority(directory: Path, cluster: str, now: datetime.datetime) -> Issued:
-    """Make `ca.crt` and `ca.key` in `directory` (created when missing)."""
+def create_authority(directory: Path, cluster: str, now: datetime.datetime) -> IssuedCertificate:
+    """Create `ca.crt` and `ca.key` in `directory`, and the directory if it is missing."""
     make_private_directory(directory)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{cluster} certificate authority")])
@@ -71,10 +70,11 @@ def issue(
     hosts: tuple[str, ...],
     days: int,
     now: datetime.datetime,
-) -> Issued:
-    """Make `NAME.crt` and `NAME.key` in `directory`, signed by the authority that is there."""
+) -> IssuedCertificate:
+    """Create `NAME.crt` and `NAME.key` in `directory`, signed by the CA in that directory."""
     if not 1 <= days <= CA_DAYS or not name or len(name.encode()) > 64 or "/" in name:
-        raise CertificateError(directory / name, f"a name of 1 to 64 bytes and 1 to {CA_DAYS} days")
+        expected = f"expected a name of 1 to 64 bytes without '/', and 1 to {CA_DAYS} days"
+        raise CertificateError(directory / name, expected)
     authority, authority_key = _load_authority(directory)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name(
@@ -103,22 +103,22 @@ def issue(
     return _write(directory / f"{name}.crt", directory / f"{name}.key", certificate, key)
 
 
-def facts(path: Path) -> Facts:
-    """Read what a certificate file says about its holder."""
+def read_info(path: Path) -> CertificateInfo:
+    """Read the name, kind, hosts and expiry time from a certificate file."""
     certificate = _load_certificate(path)
     try:
-        return Facts(
+        return CertificateInfo(
             name=_attribute(certificate.subject, NameOID.COMMON_NAME),
             kind=_attribute(certificate.subject, NameOID.ORGANIZATIONAL_UNIT_NAME),
             hosts=hosts_of(certificate),
             not_after=certificate.not_valid_after_utc,
         )
     except UNREADABLE as error:
-        raise CertificateError(path, f"has a part that makes no sense: {error}") from None
+        raise CertificateError(path, f"has a malformed field: {error}") from None
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """The host names and IP addresses that a certificate is for; raises what is `UNREADABLE`."""
+    """Return a certificate's host names and IP addresses. Raises one of `UNREADABLE`."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -167,7 +167,7 @@ def _general_name(path: Path, host: str) -> x509.GeneralName:
     host = host_in_certificate(host)
     if ip := ip_address(host):
         return x509.IPAddress(ip)
-    return x509.DNSName(host.encode("idna").decode())  # TLS looks for what this codec makes of it
+    return x509.DNSName(host.encode("idna").decode())  # TLS compares the IDNA form
 
 
 def _attribute(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
@@ -185,7 +185,7 @@ def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurve
     except (ValueError, TypeError) as error:
         raise CertificateError(path, f"is not an unencrypted private key in PEM: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise CertificateError(path, "is not the key that `cluster certs init` makes")
+        raise CertificateError(path, "is not a key created by `cluster certs init`")
     return certificate, key
 
 
@@ -194,7 +194,7 @@ def _load_certificate(path: Path) -> x509.Certificate:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except FileNotFoundError:
         raise CertificateError(
-            path, f"does not exist; `cluster certs init {path.parent}` makes an authority"
+            path, f"does not exist; `cluster certs init {path.parent}` creates a CA"
         ) from None
     except OSError as error:
         raise CertificateError(path, f"cannot be read: {error.strerror}") from None
@@ -207,7 +207,7 @@ def _write(
     key_path: Path,
     certificate: x509.Certificate,
     key: ec.EllipticCurvePrivateKey,
-) -> Issued:
+) -> IssuedCertificate:
     key_bytes = key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -215,10 +215,10 @@ def _write(
     )
     for path in (key_path, certificate_path):
         if path.exists():
-            raise CertificateError(path, "exists already and is never overwritten; move it away")
+            raise CertificateError(path, "already exists and is never overwritten; move it first")
     _create(key_path, key_bytes, mode=0o600)
     _create(certificate_path, certificate.public_bytes(serialization.Encoding.PEM), mode=0o644)
-    return Issued(certificate=certificate_path, key=key_path)
+    return IssuedCertificate(certificate=certificate_path, key=key_path)
 
 
 def _create(path: Path, data: bytes, mode: int) -> None:

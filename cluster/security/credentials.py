@@ -1,7 +1,7 @@
-"""What a node shows to others and whom it believes: TLS for its ports, from files.
+"""Load a node's TLS contexts from its certificate files, and check those files.
 
-All certificates of a cluster are usually issued on one day, and end on one: so a node says in time
-when its own does.
+The certificates of a cluster are usually issued together and so expire together. Each node
+therefore warns well before its own expires.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from typing import Final
 
 from cluster.config import NodeConfig
 from cluster.findings import Finding, Level
-from cluster.security.certs import facts
+from cluster.security.certs import read_info
 from cluster.security.identity import CertificateError
 from cluster.security.self_check import certificate_problems
 from cluster.security.tls import client_context, server_context
 
-ENDS_SOON: Final = timedelta(days=30)
+EXPIRY_WARNING: Final = timedelta(days=30)
 
 
 class Credentials:
-    """One node's; without certificates all contexts are None, and there is nothing to find."""
+    """One node's TLS contexts. Without certificates they are None, and there are no findings."""
 
     def __init__(self, config: NodeConfig, wall_ms: Callable[[], int]) -> None:
         tls = config.tls
@@ -38,21 +38,21 @@ class Credentials:
             self.server = server_context(*files)
             self.probes = server_context(*files, for_probes=True)
             self.client = client_context(*files)
-            self.ends_at = _end(tls.certificate)
+            self.ends_at = _expiry(tls.certificate)
 
     def findings(self) -> Iterator[Finding]:
-        """How long the certificate lasts, and what others have against the files as they are."""
+        """Report when the certificate expires, and why peers or clients would reject the files."""
         path = self._config.tls.certificate
         if path is None:
             return
         if self.ends_at is not None:
             now = datetime.fromtimestamp(self._wall_ms() / 1000, UTC)
-            is_renewed = (_end(path) or self.ends_at) > self.ends_at
+            is_renewed = (_expiry(path) or self.ends_at) > self.ends_at
             remedy = "Restart the node: the file has a newer one." if is_renewed else ""
-            yield lasting(str(path), self.ends_at, now, remedy)
+            yield expiry_finding(str(path), self.ends_at, now, remedy)
         try:
             for problem in credential_problems(self._config):
-                # only a warning: others may know more authorities than this node does
+                # Only a warning: peers may trust more CAs than this node does.
                 yield Finding(
                     "certificate", "warning", problem, "See docs/guides/operations.md, TLS."
                 )
@@ -61,8 +61,10 @@ class Credentials:
 
 
 def credential_problems(config: NodeConfig) -> Iterator[str]:
-    """What others would have against the certificate that a configuration names, if it does;
-    a CertificateError when its files cannot be used at all."""
+    """Yield the reasons why others would reject the configured certificate, if there is one.
+
+    Raises CertificateError if the files are unusable.
+    """
     tls, cluster = config.tls, config.cluster
     if tls.ca and tls.certificate and tls.key:
         has_peers = len(cluster.peers) > 1 or bool(cluster.join)
@@ -70,18 +72,19 @@ def credential_problems(config: NodeConfig) -> Iterator[str]:
         yield from certificate_problems(*files, node=config.node.name, has_peers=has_peers)
 
 
-def _end(certificate: Path) -> datetime | None:
-    """None where only OpenSSL can read it, which is enough for serving."""
+def _expiry(certificate: Path) -> datetime | None:
+    """Return the expiry time, or None if only OpenSSL can parse the file, which suffices to
+    serve."""
     try:
-        return facts(certificate).not_after
+        return read_info(certificate).not_after
     except CertificateError:
         return None
 
 
-def lasting(what: str, ends_at: datetime, now: datetime, remedy: str = "") -> Finding:
-    """How long a certificate is good for."""
+def expiry_finding(what: str, ends_at: datetime, now: datetime, remedy: str = "") -> Finding:
+    """Return a finding about a certificate's remaining lifetime."""
     left = ends_at - now
-    level: Level = "ok" if left > ENDS_SOON else "warning" if left > timedelta() else "problem"
-    detail = f"{what} ends in {left.days} days" if left > timedelta() else f"{what} has expired"
+    level: Level = "ok" if left > EXPIRY_WARNING else "warning" if left > timedelta() else "problem"
+    detail = f"{what} expires in {left.days} days" if left > timedelta() else f"{what} has expired"
     remedy = remedy or "Issue a new one: cluster certs issue"
     return Finding("certificate", level, detail, "" if level == "ok" else remedy)

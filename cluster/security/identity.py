@@ -1,7 +1,6 @@
-"""Who holds a certificate, and the error of a file that is none.
+"""Certificate kinds and the error for unusable certificate files.
 
-Apart from `cluster.security.certs`, which makes and reads certificates with a large library: every
-client needs what is here, and few need that.
+Separate from `cluster.security.certs`, which imports a large library that most clients do not need.
 """
 
 from enum import StrEnum
@@ -9,14 +8,14 @@ from pathlib import Path
 
 
 class Kind(StrEnum):
-    """What the holder of a certificate may be."""
+    """The kind of a certificate's holder."""
 
     NODE = "node"
     CLIENT = "client"
 
 
 class CertificateError(Exception):
-    """A certificate or key file cannot be made or used; the text names the file and the remedy."""
+    """A certificate or key file cannot be created or used. The message names file and remedy."""
 
     def __init__(self, path: Path, detail: str) -> None:
         super().__init__(path, detail)
@@ -28,5 +27,5 @@ class CertificateError(Exception):
 
 
 def host_in_certificate(host: str) -> str:
-    """A host as certificates have it: a name without the last dot, IPv6 without the zone."""
+    """Return `host` as certificates spell it: without a trailing dot or an IPv6 zone."""
     return host.partition("%")[0].removesuffix(".")

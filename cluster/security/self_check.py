@@ -1,57 +1,61 @@
-"""Whether others who know the same authority would take the certificate of a node.
+"""Check whether peers and clients that trust the same CA would accept a node's certificate.
 
-The node's files shake hands with themselves, in memory and by the very contexts that serve and
-dial: what OpenSSL would tell a client or a peer is told before there is one.
+The node performs a TLS handshake with itself, in memory and with its real server and client
+contexts. This reveals OpenSSL's errors before any client or peer connects.
 """
 
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.security.certs import facts
+from cluster.security.certs import read_info
 from cluster.security.identity import Kind
 from cluster.security.tls import client_context, server_context
-from cluster.security.tls_errors import explained
+from cluster.security.tls_errors import explain_error
 
-FLIGHTS = 2  # of each side: more than TLS 1.3 needs
+FLIGHTS = 2  # per side; more than TLS 1.3 needs
 
 
 def certificate_problems(
     ca: Path, certificate: Path, key: Path, *, node: str, has_peers: bool
 ) -> Iterator[str]:
-    """What is wrong with the certificate of `node`; a CertificateError if a file is unusable."""
-    calling, called = client_context(ca, certificate, key), server_context(ca, certificate, key)
-    calling.check_hostname = False  # which names are dialled, nobody knows here
-    called.verify_mode = ssl.CERT_NONE
-    as_server = _refusal(calling, called)
-    calling.verify_mode, called.verify_mode = ssl.CERT_NONE, ssl.CERT_REQUIRED
-    as_client = _refusal(calling, called)
+    """Yield the problems with a node's certificate. Raises CertificateError for unusable files."""
+    client_tls, server_tls = (
+        client_context(ca, certificate, key),
+        server_context(ca, certificate, key),
+    )
+    client_tls.check_hostname = False  # the names that others will dial are unknown here
+    server_tls.verify_mode = ssl.CERT_NONE
+    as_server = _handshake_error(client_tls, server_tls)
+    client_tls.verify_mode, server_tls.verify_mode = ssl.CERT_NONE, ssl.CERT_REQUIRED
+    as_client = _handshake_error(client_tls, server_tls)
     if as_server:
-        yield f"{certificate}: whoever calls the node would refuse it: {as_server}"
+        yield f"{certificate}: clients of the node would refuse it: {as_server}"
     elif as_client and has_peers:
-        yield f"{certificate}: whoever is called with it would refuse it: {as_client}"
+        yield f"{certificate}: peers that the node dials would refuse it: {as_client}"
     if not has_peers:
         return
-    seen = facts(certificate)
-    if (seen.name, seen.kind) != (node, Kind.NODE):
+    info = read_info(certificate)
+    if (info.name, info.kind) != (node, Kind.NODE):
         yield (
-            f"{certificate}: other nodes want the common name {node!r} and the organizational unit "
-            f"{Kind.NODE.value!r}, it has {seen.name!r} and {seen.kind!r}"
+            f"{certificate}: other nodes expect the common name {node!r} and the organizational "
+            "unit "
+            f"{Kind.NODE.value!r}, it has {info.name!r} and {info.kind!r}"
         )
-    if node not in seen.hosts:
+    if node not in info.hosts:
         yield f"{certificate}: {node!r} is not among its DNS names, where other nodes look for it"
 
 
-def _refusal(calling: ssl.SSLContext, called: ssl.SSLContext) -> str | None:
-    """What one of the two has against the other's certificate."""
-    to_called, to_calling = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = calling.wrap_bio(to_calling, to_called)
-    server = called.wrap_bio(to_called, to_calling, server_side=True)
+def _handshake_error(client_tls: ssl.SSLContext, server_tls: ssl.SSLContext) -> str | None:
+    """Perform a handshake in memory, and return the reason if it fails."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = client_tls.wrap_bio(to_client, to_server)
+    server = server_tls.wrap_bio(to_server, to_client, server_side=True)
     for side in (client, server) * FLIGHTS:
         try:
             side.do_handshake()
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            return explained(error, side)
+            return explain_error(error, side)
     return None

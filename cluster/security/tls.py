@@ -1,6 +1,6 @@
-"""TLS contexts for the ports of a node and for clients: version 1.3, both sides present proof.
+"""TLS contexts for a node's ports and for clients: TLS 1.3 with mutual authentication.
 
-The ciphers are the library's own for TLS 1.3; there is nothing to choose and nothing to get wrong.
+The cipher suites are OpenSSL's defaults for TLS 1.3 and are not configurable.
 """
 
 import ssl
@@ -10,14 +10,14 @@ from typing import Any, Final, NoReturn
 
 from cluster.security.identity import CertificateError, Kind
 
-# A port with TLS answers what is none with an alert in plain bytes: this is the first of them.
+# A TLS port responds to plaintext with an unencrypted alert, which starts with this byte.
 ALERT: Final = 0x15  # RFC 8446, section 5.1
 SPEAKS_TLS: Final = "this port speaks TLS, and was called without"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subject:
-    """Who the other side of a session is, according to its verified certificate."""
+    """The identity of a session's remote end, from its verified certificate."""
 
     name: str
     kind: str
@@ -30,29 +30,29 @@ class Subject:
 def server_context(
     ca: Path, certificate: Path, key: Path, *, for_probes: bool = False
 ) -> ssl.SSLContext:
-    """For the ports of a node: a caller without a certificate of `ca` is turned away.
+    """Create a server context that requires a client certificate signed by `ca`.
 
-    Probes have none: `for_probes` lets them in, as callers that nobody has vouched for.
+    Health probes have no certificate; `for_probes` admits them as unauthenticated clients.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.verify_mode = ssl.CERT_OPTIONAL if for_probes else ssl.CERT_REQUIRED
-    context.num_tickets = 0  # no resumption: a certificate is looked at on every connection
+    context.num_tickets = 0  # no resumption, so every connection has its certificate verified
     return _load(context, ca, certificate, key)
 
 
 def client_context(
     ca: Path, certificate: Path | None = None, key: Path | None = None
 ) -> ssl.SSLContext:
-    """For whoever dials: the server's certificate must be of `ca` and name the host dialled.
+    """Create a client context that verifies the server's certificate against `ca` and the host.
 
-    Nodes dial each other with the peer's node name as the server's host name, which is among the
-    DNS names of every node certificate.
+    Nodes dial each other with the peer's node name as the host name, which is among the DNS names
+    of every node certificate.
     """
     return _load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ca, certificate, key)
 
 
 def subject_of(peer_certificate: dict[str, Any] | None) -> Subject | None:
-    """The holder of a certificate as `SSLObject.getpeercert()` presents it; None without one."""
+    """Return the subject from `SSLObject.getpeercert()`, or None without a certificate."""
     if not peer_certificate:
         return None
     fields = {name: value for part in peer_certificate["subject"] for name, value in part}
@@ -63,8 +63,8 @@ def _load(
     context: ssl.SSLContext, ca: Path, certificate: Path | None, key: Path | None
 ) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # A company gives its services a CA of its own under the root that it keeps, and a CA may be
-    # older than today's rules for its extensions: whatever is in the file counts, as it stands.
+    # Trust every certificate in the file as it is. Companies often use an intermediate CA without
+    # its root, and a CA may predate the current rules for extensions.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     _readable(ca)
     try:
@@ -82,7 +82,7 @@ def _load(
     except ssl.SSLError as error:
         raise CertificateError(certificate, f"cannot be used with {key} ({error.reason})") from None
     except _EncryptedKeyError:
-        raise CertificateError(key, "is encrypted; a node starts without anyone to ask") from None
+        raise CertificateError(key, "is encrypted; use a key without a passphrase") from None
     return context
 
 
@@ -98,5 +98,5 @@ class _EncryptedKeyError(Exception):
 
 
 def _refuse_password() -> NoReturn:
-    # Without this OpenSSL asks on the terminal and waits for ever.
+    # Without this, OpenSSL prompts on the terminal and waits forever.
     raise _EncryptedKeyError

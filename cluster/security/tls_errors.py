@@ -1,7 +1,7 @@
-"""What it means when TLS does not come about: OpenSSL says what it saw, people want to know why.
+"""Translate OpenSSL's handshake errors into their likely causes.
 
-A caller without TLS at a port that wants it cannot read an alert in TLS. It gets one in plain
-bytes, which clients of the cluster and peers know (`tls.ALERT`), or a page if it speaks HTTP.
+A plaintext client on a TLS port cannot read an encrypted alert. It gets an unencrypted one, which
+our clients and peers recognize (`tls.ALERT`), or an error page if it speaks HTTP.
 """
 
 import ssl
@@ -19,47 +19,44 @@ _PAGE: Final = (
 )
 
 _MISMATCHES: Final = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
-_UNKNOWN_ISSUER: Final = (2, 18, 19, 20, 21)  # the several ways in which a chain ends nowhere
+_UNKNOWN_ISSUER: Final = (2, 18, 19, 20, 21)  # the codes for a chain that reaches no trusted CA
 _REASONS: Final = {
     "WRONG_VERSION_NUMBER": "the other side speaks no TLS",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other side wants a certificate of whoever calls",
-    "TLSV1_ALERT_UNKNOWN_CA": "the other side does not know the authority of our certificate",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "our certificate has expired, says the other side",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other side requires a client certificate",
+    "TLSV1_ALERT_UNKNOWN_CA": "the other side does not trust the CA of our certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the other side reports that our certificate has expired",
     "SSLV3_ALERT_BAD_CERTIFICATE": "the other side does not accept our certificate",
-    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "our certificate may not be used for calling others",
+    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "our certificate is not valid for client authentication",
 }
 
 
-def explained(error: ssl.SSLError, tls: ssl.SSLObject) -> str:
-    """Why there is no session, for whoever wanted one; then the words of OpenSSL."""
+def explain_error(error: ssl.SSLError, tls: ssl.SSLObject) -> str:
+    """Return the likely cause of a failed handshake, followed by OpenSSL's own reason."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _MISMATCHES and (hosts := _presented_hosts(tls)):
             return f"its certificate is for {hosts}, not for {tls.server_hostname!r}"
         if error.verify_code in _UNKNOWN_ISSUER:
-            return (
-                f"an authority that we do not know signed its certificate ({error.verify_message})"
-            )
-        return f"its certificate does not count: {error.verify_message}"
+            return f"its certificate is signed by an unknown CA ({error.verify_message})"
+        return f"its certificate is invalid: {error.verify_message}"
     reason = _REASONS.get(error.reason or "")
     return f"{reason} ({error.reason})" if reason else str(error)
 
 
-def answer_in_plain(first: bytes) -> bytes:
-    """What to tell a caller whose first bytes are no TLS; nothing if they are."""
+def plaintext_response(first: bytes) -> bytes:
+    """Return the response for a client whose first bytes are not TLS; empty if they are."""
     if first[:1] == bytes((_HANDSHAKE,)):
         return b""
     return _PAGE if first.startswith((b"GET ", b"HEAD ")) else _ALERT
 
 
 def _presented_hosts(tls: ssl.SSLObject) -> str:
-    """The names in a certificate that was refused, as far as they can be read; nobody has vouched
-    for them."""
-    # Imported here: the library is large, and whoever connects would wait for it.
+    """Return the unverified host names in a rejected certificate, if they can be parsed."""
+    # Imported here because the library is large and would slow down every connection.
     from cryptography import x509
 
     from cluster.security.certs import UNREADABLE, hosts_of
 
-    # Python has a public way to them from 3.13 on; 3.11 and 3.12 have what it is made of.
+    # The public method exists from Python 3.13; 3.11 and 3.12 have only the private one.
     source: Any = tls if hasattr(tls, "get_unverified_chain") else getattr(tls, "_sslobj", None)
     chain = source.get_unverified_chain() or ()
     if not chain:

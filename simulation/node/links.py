@@ -22,7 +22,7 @@ import trio
 from cluster.net import descriptors
 from cluster.net.byte_session import PeerIdentity
 from cluster.net.connecting import ATTEMPT_EVERY_S
-from cluster.net.keepalive import LOOK_EVERY_S, LOOKS, PROBE_EVERY_S, PROBES
+from cluster.net.keepalive import POLL_INTERVAL_S, PROBE_EVERY_S, PROBES, SILENT_POLLS
 from cluster.net.network import (
     CONNECT_S,
     CONNECTIONS_MAX,
@@ -155,9 +155,9 @@ class SimulatedSession:
         silent_since_s = self._silent_since()
         if silent_since_s < inf:
             asked_s = silent_since_s + PROBES * PROBE_EVERY_S
-            return bool(now >= min(asked_s, self._sent_in_vain_at + LOOKS * LOOK_EVERY_S))
+            return bool(now >= min(asked_s, self._sent_in_vain_at + SILENT_POLLS * POLL_INTERVAL_S))
         lost_at_s, repeated_at_s = self.other._lost
-        return lost_at_s + LOOKS * LOOK_EVERY_S <= now < repeated_at_s
+        return lost_at_s + SILENT_POLLS * POLL_INTERVAL_S <= now < repeated_at_s
 
     async def receive(self) -> bytes:
         while not self.closed:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cluster import protocol
 from cluster.errors import Malformed, Stopping, Unauthorized, VersionMismatch
 from cluster.protocol import ProtocolViolation, Reader
-from cluster.security.tls_errors import answer_in_plain
+from cluster.security.tls_errors import plaintext_response
 
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 VALUES = st.recursive(
@@ -123,7 +123,7 @@ def test_a_node_can_refuse_in_its_greeting() -> None:
 
 def test_a_node_with_tls_is_known_by_its_alert() -> None:
     """A client without TLS hears what it lacks, not that this is no node."""
-    alert = answer_in_plain(protocol.client_greeting({}))
+    alert = plaintext_response(protocol.client_greeting({}))
     with pytest.raises(Unauthorized, match="speaks TLS"):
         protocol.accepted_greeting(msgpack.Unpacker(BytesIO(alert)).unpack())
 

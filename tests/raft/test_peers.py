@@ -14,7 +14,7 @@ from cluster.raft.membership import Membership
 from cluster.raft.peers import MAGIC, VERSION, Hello, Refusal, decode, objection, stands_in
 from cluster.security.identity import Kind
 from cluster.security.tls import SPEAKS_TLS, Subject
-from cluster.security.tls_errors import answer_in_plain
+from cluster.security.tls_errors import plaintext_response
 from tests.raft.ensemble import member
 
 CLUSTER = "c1"
@@ -85,7 +85,7 @@ def test_another_version_or_magic_is_no_greeting() -> None:
 
 def test_a_node_without_tls_is_told_that_others_have_it() -> None:
     """The alert of a port with TLS is a refusal with a reason."""
-    (first, *_) = msgpack.Unpacker(BytesIO(answer_in_plain(b"\x93")))
+    (first, *_) = msgpack.Unpacker(BytesIO(plaintext_response(b"\x93")))
     assert decode(first) == Refusal("tls", SPEAKS_TLS)
 
 

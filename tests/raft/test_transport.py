@@ -11,7 +11,7 @@ import msgpack
 import trio
 from trio.testing import MockClock
 
-from cluster.net.keepalive import LOOK_EVERY_S
+from cluster.net.keepalive import POLL_INTERVAL_S
 from cluster.raft import peers
 from cluster.raft.dialer import HALF_LINK_S, REDIAL_MAX_S
 from cluster.raft.membership import Membership
@@ -165,7 +165,7 @@ async def test_a_session_whose_other_machine_is_silent_is_replaced(
         await linked(a, b)
         silent = network.dialled("b:1")[0]
         silent.silent = True
-        with trio.fail_after(2 * LOOK_EVERY_S):
+        with trio.fail_after(2 * POLL_INTERVAL_S):
             await until(lambda: silent.closed)
         await until(lambda: a.links() == [("up", "b"), ("down", "b"), ("up", "b")])
     assert silent.close_reason == "the other machine does not answer"

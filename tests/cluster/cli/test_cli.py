@@ -21,7 +21,7 @@ from cluster.errors import (
     TremulaError,
     field_names,
 )
-from cluster.security.certs import facts
+from cluster.security.certs import read_info
 from tests.cluster.cli_node import every_command, run
 
 
@@ -95,7 +95,7 @@ def test_certs_issue_takes_hosts_as_people_write_them(tmp_path: Path) -> None:
     run("certs", "init", str(tmp_path))
     hosts = ("--host", "10.0.0.1:7471, [::1]:7471", "--host", "a.example")
     assert run("certs", "issue", "a", *hosts, "--dir", str(tmp_path)).code == 0
-    assert facts(tmp_path / "a.crt").hosts == ("a", "10.0.0.1", "::1", "a.example")
+    assert read_info(tmp_path / "a.crt").hosts == ("a", "10.0.0.1", "::1", "a.example")
     for host in ("https://b.example", " ", ""):
         refused = run("certs", "issue", "b", "--host", host, "--dir", str(tmp_path))
         assert (refused.code, "host name" in refused.err) == (2, True)
@@ -113,7 +113,7 @@ def test_config_check_tries_the_certificate(tmp_path: Path) -> None:
     )
     problems = run("config", "check", str(file), "--files", "--json").json["problems"]
     assert len(problems) == 2
-    assert "other nodes want the common name 'a'" in problems[0]
+    assert "other nodes expect the common name 'a'" in problems[0]
 
 
 def test_config_check_lists_all_problems(tmp_path: Path) -> None:

@@ -369,7 +369,7 @@ async def test_a_foreign_authority_is_named(tmp_path: Path) -> None:
         async with open_client(
             [("127.0.0.1", listener.port)], tls=theirs.client_context("x"), options=QUICK
         ) as client:
-            with pytest.raises(Unreachable, match="an authority that we do not know"):
+            with pytest.raises(Unreachable, match="signed by an unknown CA"):
                 await client.get("k", timeout_ms=100)
         nursery.cancel_scope.cancel()
 

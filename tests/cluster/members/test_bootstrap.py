@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from cluster.members.bootstrap import Belonging, Gathering
+from cluster.members.bootstrap import Bootstrap, ClusterIdentity
 from cluster.raft.peers import Hello
 
 PEERS = {name: f"{name}:1" for name in "abc"}
 
 
-def hello(name: str, uid: str | None = None, belongs: Belonging | None = None) -> Hello:
+def hello(name: str, uid: str | None = None, belongs: ClusterIdentity | None = None) -> Hello:
     cluster_id, founders = (None, []) if belongs is None else belongs
     return Hello(name, uid or f"uid-{name}", f"{name}:1", cluster_id, founders, [], 0)
 
 
-def gathering(name: str, *met: Hello, peers: dict[str, str] | None = None) -> Gathering:
-    gathered = Gathering(name, f"uid-{name}", f"{name}:1", PEERS if peers is None else peers)
+def gathering(name: str, *met: Hello, peers: dict[str, str] | None = None) -> Bootstrap:
+    gathered = Bootstrap(name, f"uid-{name}", f"{name}:1", PEERS if peers is None else peers)
     for other in met:
         gathered.meet(other)
     return gathered
 
 
-def formed(peers: dict[str, str] | None = None) -> Belonging:
+def formed(peers: dict[str, str] | None = None) -> ClusterIdentity:
     belonging = gathering("a", hello("b"), hello("c"), peers=peers).decide(joins=False)
     assert belonging is not None
     return belonging
@@ -66,7 +66,7 @@ def test_a_peer_that_has_a_cluster_decides() -> None:
     found = formed()
     late = gathering("c", hello("b", belongs=found))
     assert late.decide(joins=False) == found
-    wiped = Gathering("c", "wiped", "c:1", PEERS)
+    wiped = Bootstrap("c", "wiped", "c:1", PEERS)
     wiped.meet(hello("a"))
     wiped.meet(hello("b", belongs=found))
     assert wiped.decide(joins=False) == found
@@ -82,7 +82,7 @@ def test_who_joins_never_forms() -> None:
 
 def test_with_a_peer_list_only_its_nodes_are_believed() -> None:
     """Another cluster's node that happens to call does not take this one over."""
-    other = Belonging("other", [["z", "uid-z", "z:1", "voter"]])
+    other = ClusterIdentity("other", [["z", "uid-z", "z:1", "voter"]])
     called = gathering("a", hello("z", belongs=other))
     assert called.decide(joins=False) is None
     called.meet(hello("b"))

@@ -16,19 +16,19 @@ def book() -> ClientAddresses:
 def test_each_says_it_of_itself() -> None:
     """The newest counts, and of a name only the directory that is the member."""
     known = book()
-    known.hear("b", "uid-b", "10.0.0.2:7470")
-    known.hear("b", "uid-b", "10.0.0.22:7470")
-    known.hear("c", "another", "10.0.0.3:7470")
-    known.hear("c", "uid-c", "no address")
-    known.hear("a", "uid-a", "10.0.0.9:7470")
+    known.record("b", "uid-b", "10.0.0.2:7470")
+    known.record("b", "uid-b", "10.0.0.22:7470")
+    known.record("c", "another", "10.0.0.3:7470")
+    known.record("c", "uid-c", "no address")
+    known.record("a", "uid-a", "10.0.0.9:7470")
     assert known.find(MEMBERS) == {"a": "10.0.0.1:7470", "b": "10.0.0.22:7470"}
-    assert known.tell() == ["a", "uid-a", "10.0.0.1:7470"]
+    assert known.advertisement() == ["a", "uid-a", "10.0.0.1:7470"]
 
 
 def test_who_listens_everywhere_is_where_its_peers_reach_it() -> None:
     """Nobody can dial 0.0.0.0."""
     known = ClientAddresses("a", "uid-a", parse_address("0.0.0.0:7470"))
-    known.hear("b", "uid-b", "[::]:7480")
+    known.record("b", "uid-b", "[::]:7480")
     assert known.find(MEMBERS) == {"a": "a.example:7470", "b": "b.example:7480"}
 
 
@@ -36,8 +36,8 @@ def test_nodes_that_come_and_go_fill_no_memory() -> None:
     """The oldest are forgotten, this node never."""
     known = book()
     for number in range(NODES_MAX + 5):
-        known.hear("b", f"uid-{number}", "10.0.0.2:7470")
-    known.hear("b", "uid-b", "10.0.0.2:7470")
+        known.record("b", f"uid-{number}", "10.0.0.2:7470")
+    known.record("b", "uid-b", "10.0.0.2:7470")
     assert len(known._known) <= NODES_MAX + 1
     assert known.find(MEMBERS) == {"a": "10.0.0.1:7470", "b": "10.0.0.2:7470"}
 

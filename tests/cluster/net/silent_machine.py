@@ -9,7 +9,7 @@ import subprocess
 
 import trio
 
-from cluster.net.keepalive import LOOK_EVERY_S
+from cluster.net.keepalive import POLL_INTERVAL_S
 from cluster.net.network import Session, TcpNetwork
 
 HOST, PORT = "127.0.0.1", 7000
@@ -30,7 +30,7 @@ async def main() -> None:
         while not busy.buffered_bytes:  # until no buffer takes any more
             busy.send_nowait(bytes(1 << 20))
         for _ in range(30):
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep(POLL_INTERVAL_S)
             if busy.is_silent() or idle.is_silent():
                 print("impatient")
         print("patient")
@@ -38,7 +38,7 @@ async def main() -> None:
         idle.send_nowait(b"hello")
         with trio.move_on_after(1.0):
             while not idle.is_silent():  # noqa: ASYNC110 - the kernel tells nobody
-                await trio.sleep(LOOK_EVERY_S)
+                await trio.sleep(POLL_INTERVAL_S)
             print("silent")
         nursery.cancel_scope.cancel()
 

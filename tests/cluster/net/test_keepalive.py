@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.net.keepalive import Watch
+from cluster.net.keepalive import SilenceDetector
 
 TCP_THIN_LINEAR_TIMEOUTS, TCP_RTO_MIN_US = 16, 45
 
@@ -30,7 +30,7 @@ def test_what_is_lost_is_repeated_soon_and_without_longer_and_longer_pauses(
         before = connection.getsockopt(socket.IPPROTO_TCP, TCP_RTO_MIN_US)
     except OSError:
         pytest.skip("the kernel has no TCP_RTO_MIN_US (Linux 6.15)")
-    Watch(connection)
+    SilenceDetector(connection)
     assert connection.getsockopt(socket.IPPROTO_TCP, TCP_RTO_MIN_US) <= 20_000 < before
     assert connection.getsockopt(socket.IPPROTO_TCP, TCP_THIN_LINEAR_TIMEOUTS) == 1
 
@@ -45,5 +45,5 @@ def test_a_kernel_that_refuses_or_does_not_tell_is_no_silence(connection: socket
         def getsockopt(self, level: int, option: int, size: int) -> bytes:
             return connection.getsockopt(level, option, 104)
 
-    watch = Watch(Old())  # type: ignore[arg-type]
+    watch = SilenceDetector(Old())  # type: ignore[arg-type]
     assert not any(watch.is_silent() for _ in range(10))

@@ -110,7 +110,7 @@ async def test_a_foreign_authority_is_refused_by_the_client(
     listener = await network.serve(LOOPBACK, 0, server.server_context("node"), echo, nursery)
     with (
         trio.fail_after(TIMEOUT_S),
-        pytest.raises(ssl.SSLError, match="an authority that we do not know"),
+        pytest.raises(ssl.SSLError, match="signed by an unknown CA"),
     ):
         await network.connect(LOOPBACK, listener.port, client.client_context("alice"))
     await until(lambda: listener.refused_handshake == 1)

@@ -123,7 +123,7 @@ def test_keys_are_private_and_nothing_is_overwritten(tmp_path: Path) -> None:
 def test_facts_name_holder_hosts_and_last_day(tmp_path: Path) -> None:
     """What `doctor` shows of a certificate is what was issued."""
     _authority(tmp_path, "a")
-    seen = certs.facts(tmp_path / "a.crt")
+    seen = certs.read_info(tmp_path / "a.crt")
     assert (seen.name, seen.kind, seen.hosts) == ("a", "node", ("a", "127.0.0.1"))
     assert seen.not_after == (NOW + datetime.timedelta(days=1)).replace(microsecond=0)
 
@@ -165,7 +165,7 @@ def test_hosts_are_written_as_tls_looks_for_them(tmp_path: Path) -> None:
     _authority(tmp_path)
     given = ("a.example.", "fe80::1%eth0", "bücher.example", "*.b.example")
     certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=given, days=1, now=NOW)
-    hosts = certs.facts(tmp_path / "a.crt").hosts
+    hosts = certs.read_info(tmp_path / "a.crt").hosts
     assert hosts == ("a", "a.example", "fe80::1", "xn--bcher-kva.example", "*.b.example")
     for host in ("a.example", "fe80::1", "bücher.example", "c.b.example"):
         _handshake(_server(tmp_path, "a"), _client(tmp_path, "a"), host)
@@ -191,11 +191,11 @@ def test_a_certificate_is_tried_before_others_do(tmp_path: Path) -> None:
     ca, key = tmp_path / "ca.crt", tmp_path / "a.key"
     assert _problems(ca, tmp_path / "a.crt", key) == []
     other = _problems(ca, tmp_path / "b.crt", tmp_path / "b.key")
-    assert [problem[:20] for problem in other] == ["other nodes want the", "'a' is not among its"]
+    assert [problem[:20] for problem in other] == ["other nodes expect t", "'a' is not among its"]
     assert _problems(ca, tmp_path / "b.crt", tmp_path / "b.key", has_peers=False) == []
     (client,) = _problems(ca, tmp_path / "alice.crt", tmp_path / "alice.key", has_peers=False)
-    assert client.startswith("whoever calls the node would refuse it: ")
+    assert client.startswith("clients of the node would refuse it: ")
     assert client.endswith("unsuitable certificate purpose")
     foreign = Authority(tmp_path, "foreign")
     (problem,) = _problems(foreign.path, tmp_path / "a.crt", key)
-    assert "an authority that we do not know" in problem
+    assert "signed by an unknown CA" in problem

@@ -56,7 +56,7 @@ def test_a_node_says_in_time_when_its_certificate_ends(node: Node) -> None:
     """A month before it warns, and afterwards it is a problem."""
     found = [node.found(day)[0] for day in (1, 80, 101)]
     assert [finding.level for finding in found] == ["ok", "warning", "problem"]
-    assert "a.crt ends in 19 days" in found[1].detail
+    assert "a.crt expires in 19 days" in found[1].detail
     assert "certs issue" in found[1].remedy
 
 
