@@ -103,6 +103,7 @@ class Engine:
             self._tick(now)
         else:
             self._next_at = min(self._next_at, self.core.deadline())
+            self._mark_if_due(now)  # an idle follower gets only heartbeats and never ticks
 
     def _guard(self, work: Callable[..., None], *arguments: Any) -> None:
         """Work in the task of somebody else: what it raises stops the node, and not that task."""
@@ -176,6 +177,9 @@ class Engine:
         self._busy_s = ended - now
         self._next_at = ended if self._due else max(core.deadline(), ended)
         self._observe_tick(self._busy_s)
+        self._mark_if_due(now)
+
+    def _mark_if_due(self, now: float) -> None:
         if now - self._marked_at >= MARK_EVERY_S:
             self._marked_at = now
-            self._mark(core.term, core.log.persisted_index)
+            self._mark(self.core.term, self.core.log.persisted_index)

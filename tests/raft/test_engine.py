@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.raft.engine import Engine
+from cluster.raft.engine import MARK_EVERY_S, Engine
 from cluster.raft.log import StorageFailed
 from cluster.raft.proposals import Proposals
 from cluster.raft.stock import Message
@@ -117,6 +117,15 @@ async def test_a_mere_echo_needs_no_step_unless_it_comes_late(mock_clock: MockCl
         engine.received("c", [{"type": "echo"}])
         assert len(steps.noted) == 2
         assert steps.noted[1][2] == pytest.approx(1.0)
+
+
+async def test_an_idle_follower_updates_its_log_mark(mock_clock: MockClock) -> None:
+    """Heartbeats need no tick, but the mark must still reach the last entry."""
+    steps, marks = Steps(mock_clock), []
+    async with running(steps, lambda *mark: marks.append(mark)) as engine:
+        mock_clock.jump(MARK_EVERY_S)
+        engine.received("b", [{"type": "echo"}])
+    assert (steps.noted, marks) == ([], [(3, 7)])
 
 
 async def test_an_earlier_deadline_after_a_message_is_kept(autojump_clock: MockClock) -> None:
