@@ -10,6 +10,8 @@ This module must not depend on sockets or trio.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from traceback import format_exception_only
 from typing import Any, ClassVar, cast
@@ -403,6 +405,29 @@ class RetryRefused(OutcomeUnknown):
 
 
 @dataclass(eq=False)
+class PartlyApplied(OutcomeUnknown):
+    """A request that takes several steps failed after it had changed something."""
+
+    kind = "partly_applied"
+    reason: str
+    detail: str = ""
+
+    def message(self) -> str:
+        return f"the request was applied only in part ({self.reason}: {self.detail}); send it again"
+
+
+@contextmanager
+def partly_applied_if(has_committed: bool) -> Iterator[None]:
+    """Turn a definite error into `PartlyApplied` if an earlier step of the request is committed."""
+    try:
+        yield
+    except DefiniteError as error:
+        if not has_committed:
+            raise
+        raise PartlyApplied(error.code, error.message()) from error
+
+
+@dataclass(eq=False)
 class OtherDefinite(DefiniteError):
     """A definite error of a kind that this version does not know."""
 
@@ -432,7 +457,7 @@ REGISTRY: dict[str, type[TremulaError]] = {
         NotLeader, NoLeader, NoMajority, Overloaded, DiskFull, Rejected, Vetoed, LimitExceeded,
         Malformed, UnknownRequest, Compacted, Unauthorized, Forbidden, Stopping, VersionMismatch,
         Unreachable, Closed, Fenced, JobFailed, NodeFault, Timeout, LeaderChanged, ConnectionLost,
-        RetryRefused, ActionFault, OtherDefinite, OtherUnknown,
+        RetryRefused, ActionFault, PartlyApplied, OtherDefinite, OtherUnknown,
     )
 }  # fmt: skip
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from cluster.callback_result import answer_of
-from cluster.errors import Malformed, Rejected, TremulaError
+from cluster.errors import DefiniteError, Malformed, Rejected, TremulaError, partly_applied_if
 from cluster.vetoes.proposed_changes import NotYetHere, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
@@ -103,6 +103,9 @@ async def run(
             done += await node.client.deed(principal, "schedule.act", [name, batch, *digest])
         except Rejected as error:
             refusal = error
+        except DefiniteError:
+            with partly_applied_if(done > 0):
+                raise
     if refusal is not None and not done:  # after a run, an error would say that nothing happened
         raise refusal
     return done

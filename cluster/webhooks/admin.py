@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.errors import Malformed, Rejected
+from cluster.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 from cluster.node.hooks.requests import service_of
 from cluster.webhooks import queries as webhook_queries
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
@@ -65,7 +65,7 @@ async def create(
     is_verified = False if options.get("verify") else None
     new = Endpoint(endpoint_id, 1, given, contents, is_verified, 0, None)
     await _define(node, principal, "webhook.add", new)
-    return {**await _verified(node, principal, endpoint_id), **await _told(node, contents)}
+    return {**await _verified(node, principal, new), **await _told(node, contents)}
 
 
 async def update(
@@ -99,7 +99,7 @@ async def update(
         detail = "order_by and partitions hold for the life of a webhook: create another one"
         raise Rejected("definition_conflict", detail)
     await _define(node, principal, "webhook.change", new)
-    return await _verified(node, principal, webhook)
+    return await _verified(node, principal, new)
 
 
 async def rotate(
@@ -126,14 +126,18 @@ async def enable(node: Node, principal: str, webhook: str, start: object) -> dic
     """`webhook.enable [id, start]` -> the map of `webhook.show`; a receiver that has to show first
     that it knows the secret is asked."""
     known = _known(node, webhook)
+    steps: list[tuple[str, list[object]]] = []
     if known.is_verified is False:
         if problem := await _challenge(node, known):
             raise Rejected("webhook_unverified", problem)
         if start is not None:  # the proof enables the webhook, and `hook.enable` then moves nothing
-            for group in handler_groups.by_handler(node.machine.connection).get(webhook, []):
-                await node.client.deed(principal, "group.seek", [group, start])
-        await node.client.deed(principal, "webhook.verified", [webhook, known.version])
-    await node.client.deed(principal, "hook.enable", [webhook, start])
+            groups = handler_groups.by_handler(node.machine.connection).get(webhook, [])
+            steps += [("group.seek", [group, start]) for group in groups]
+        steps.append(("webhook.verified", [webhook, known.version]))
+    steps.append(("hook.enable", [webhook, start]))
+    for committed, step in enumerate(steps):
+        with partly_applied_if(committed > 0):
+            await node.client.deed(principal, *step)
     return _facts(node, webhook_state.find(node.machine.connection, webhook) or known)
 
 
@@ -192,13 +196,15 @@ async def recover(node: Node, principal: str, webhook: str, since_ms: int) -> di
     while True:
         page = dead_letters.listing(node.machine.connection, group, after, READ_ROWS_MAX)
         if page is None:
-            raise Rejected.of(webhook_state.unknown(node.machine.connection, webhook))
+            with partly_applied_if(recovered > 0):
+                raise Rejected.of(webhook_state.unknown(node.machine.connection, webhook))
         if not page:
             return {"webhook": webhook, "recovered": recovered}
         after = page[-1]["revision"]
         waiting = [each["revision"] for each in page if each["wall_ms"] >= since_ms]
         while waiting:
-            done = await node.client.deed(principal, "dlq.redrive", [group, waiting])
+            with partly_applied_if(recovered > 0):
+                done = await node.client.deed(principal, "dlq.redrive", [group, waiting])
             if not done:
                 break  # their events are gone
             recovered += len(done)
@@ -314,19 +320,17 @@ async def _define(node: Node, principal: str, operation: str, endpoint: Endpoint
     await node.client.deed(principal, operation, [*arguments, endpoint.is_verified])
 
 
-async def _verified(node: Node, principal: str, webhook: str) -> dict[str, Any]:
-    """Ask the receiver for its proof if that is wanted: what is known of the webhook after it, and
-    why it still waits."""
-    connection = node.machine.connection
-    known, problem = webhook_state.find(connection, webhook), None
-    if known is None:
-        raise Rejected.of(webhook_state.unknown(connection, webhook))
+async def _verified(node: Node, principal: str, committed: Endpoint) -> dict[str, Any]:
+    """Verify the receiver if the webhook requires it. Return the webhook's details, and why it is
+    still unverified. The definition is committed, so a failure here must not fail the request."""
+    known, problem = webhook_state.find(node.machine.connection, committed.id) or committed, None
     if known.is_verified is False:
-        problem = await _challenge(node, known)
-        if problem is None:
-            await node.client.deed(principal, "webhook.verified", [webhook, known.version])
-            # a snapshot may have replaced the connection during the challenge
-            known = webhook_state.find(node.machine.connection, webhook) or known
+        try:
+            if (problem := await _challenge(node, known)) is None:
+                await node.client.deed(principal, "webhook.verified", [known.id, known.version])
+        except DefiniteError as error:
+            problem = error.message()
+        known = webhook_state.find(node.machine.connection, known.id) or known
     return {**_facts(node, known), "problem": problem}
 
 
