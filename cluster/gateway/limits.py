@@ -9,37 +9,32 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from cluster.limits import REQUEST_BYTES_MAX
+from hooks.limits import limit
 
 MIB = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayLimits:
-    """Bounds of one gateway."""
+    """The limits of one gateway."""
 
-    # Connections at once, and those of one address. nginx: 512 for each worker.
-    connections_max: int = 1_024
-    address_connections_max: int = 512
-    # Requests of one caller in a second; 0: as many as the gateway can do, which is some thousands.
-    requests_per_s_max: int = 0
-    # Requests of one caller under way, those that wait for something among them.
-    caller_requests_max: int = 256
-    # Streams and WebSockets of one caller.
-    caller_streams_max: int = 256
-    # Callers with a connection to the nodes. Whoever asked last keeps his.
-    callers_max: int = 128
-    # Wrong tokens of one address in a second. Who guesses waits, and who has a right one does not.
-    refusals_per_s_max: int = 10
-    # Bytes of the first line and the headers together. Apache: 8 KiB for each; nginx: 32 KiB.
-    head_bytes_max: int = 32 * 1024
-    # Bytes of one body, and of all that are being received.
-    body_bytes_max: int = REQUEST_BYTES_MAX
-    bodies_bytes_max: int = 64 * MIB
-    # Milliseconds until the head of a request must be there, and its body. nginx: 60 s for each.
-    head_ms_max: int = 10_000
-    body_ms_max: int = 60_000
-    # Milliseconds that a connection stays open without a request. nginx: 75 s.
-    idle_ms_max: int = 60_000
+    # nginx allows 512 per worker.
+    connections_max: int = limit(1_024, "Open connections.")
+    address_connections_max: int = limit(512, "Open connections from one IP address.")
+    requests_per_s_max: int = limit(0, "Requests per second per caller. 0 means no limit.")
+    caller_requests_max: int = limit(256, "Concurrent requests per caller, even waiting ones.")
+    caller_streams_max: int = limit(256, "Streams and WebSockets per caller.")
+    callers_max: int = limit(128, "Most recent callers that keep a connection to the nodes.")
+    # Guessing is slowed down; a valid token is not affected.
+    refusals_per_s_max: int = limit(10, "Invalid tokens per second from one IP address.")
+    # Apache allows 8 KiB for each line, nginx 32 KiB in total.
+    head_bytes_max: int = limit(32 * 1024, "Size of the request line and headers.")
+    body_bytes_max: int = limit(REQUEST_BYTES_MAX, "Size of one request body.")
+    bodies_bytes_max: int = limit(64 * MIB, "Total size of the bodies being received.")
+    # nginx allows 60 s for each, and 75 s for an idle connection.
+    head_ms_max: int = limit(10_000, "Time to receive the request line and headers.")
+    body_ms_max: int = limit(60_000, "Time to receive the body.")
+    idle_ms_max: int = limit(60_000, "Time that an idle connection stays open.")
 
     def __post_init__(self) -> None:
         """The relations without which a gateway could not work."""

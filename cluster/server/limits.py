@@ -15,47 +15,38 @@ from cluster.limits import (
     REQUEST_BYTES_MAX,
 )
 from cluster.protocol import CHUNK_BYTES_MAX, REQUEST_VALUES_PER_OPERATION
+from hooks.limits import limit
 
 MIB = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerLimits:
-    """Bounds of one node's client port."""
+    """The limits of one node's client port."""
 
-    # Connections at once, as far as files may be opened for them. etcd has no bound; NATS: 65536.
-    connections_max: int = 1_024
-    # Seconds that a stranger may take for its greeting. NATS' auth_timeout is 2 s.
-    greeting_s: float = 5.0
-    # Bytes of one request: some values of 1 MiB in one batch. etcd's max-request-bytes is 1.5 MiB.
-    request_bytes_max: int = 4 * MIB
-    # Requests under way per connection; above it, the connection is not read. HTTP/2 servers: 100.
-    pipelined_requests_max: int = 1_024
-    # Bytes of mutations under way per connection, with the same effect.
-    pipelined_bytes_max: int = 16 * MIB
-    # Bytes of mutations under way on the node: memory. Above it, requests are `overloaded`.
-    inflight_bytes_max: int = 256 * MIB
-    # Bytes of large mutations (above 64 KiB) that the cluster works on for this node at a time, or
-    # a larger one alone: what is replicated delays everything after it.
-    large_bytes_max: int = 1 * MIB
-    # Answers that a client has not taken; above it, it is not read and gets no events.
-    unsent_bytes_max: int = 4 * MIB
-    # Milliseconds that a request may wait when it does not say so itself, and at most.
-    timeout_ms_default: int = 10_000
-    timeout_ms_max: int = 600_000
-    # Rows and bytes of one page of `range`, events and bytes of one of `events.read`: a page is
-    # read without letting go of the loop, so it must stay well below a heartbeat.
-    page_rows_max: int = 1_000
-    page_bytes_max: int = 2 * MIB
-    # Subscriptions of one connection, and how many events one may be sent before others are served.
-    subscriptions_max: int = 256
-    events_per_turn: int = 256
-    # Seconds of silence after which a subscriber gets a bookmark: still here, nothing happened.
-    bookmark_s: float = 2.0
-
-    # Operations of one batch, compares or branches of a transaction, events of one batch publish:
-    # applied without a pause. etcd: 128, Consul: 128 (64 once, and years of complaints).
-    batch_operations_max: int = 1_000
+    # etcd has no limit; NATS allows 65536.
+    connections_max: int = limit(1_024, "Open connections, if enough descriptors are free.")
+    # NATS' auth_timeout is 2 s.
+    greeting_s: float = limit(5.0, "Seconds for a new connection to send its greeting.")
+    # Fits several values of 1 MiB in one batch. etcd's max-request-bytes is 1.5 MiB.
+    request_bytes_max: int = limit(4 * MIB, "Size of one request.")
+    # HTTP/2 servers allow 100.
+    pipelined_requests_max: int = limit(1_024, "Pending requests before a connection is not read.")
+    pipelined_bytes_max: int = limit(16 * MIB, "The same for bytes of pending writes.")
+    inflight_bytes_max: int = limit(256 * MIB, "Pending writes on the node before `overloaded`.")
+    # A large entry delays everything after it. A write above this limit is replicated alone.
+    large_bytes_max: int = limit(1 * MIB, "Writes above 64 KiB that are replicated at once.")
+    unsent_bytes_max: int = limit(4 * MIB, "Unsent responses before reads and events pause.")
+    timeout_ms_default: int = limit(10_000, "Timeout of a request that sets none.")
+    timeout_ms_max: int = limit(600_000, "Longest timeout of a request.")
+    # Reading a page holds the event loop, so it must take much less than a heartbeat.
+    page_rows_max: int = limit(1_000, "Rows in one page of `range` or `events.read`.")
+    page_bytes_max: int = limit(2 * MIB, "Size of one such page.")
+    subscriptions_max: int = limit(256, "Subscriptions per connection.")
+    events_per_turn: int = limit(256, "Events sent to a subscription before the next is served.")
+    bookmark_s: float = limit(2.0, "Idle seconds after which a subscriber gets a bookmark.")
+    # A batch is applied without a pause. etcd and Consul allow 128; Consul's former 64 was too low.
+    batch_operations_max: int = limit(1_000, "Items in a batch, or in a part of a transaction.")
 
     @property
     def request_values_max(self) -> int:

@@ -329,8 +329,8 @@ class Machine:
         """A log is cut far sooner here than any file may ask for."""
         if self.options is None or not self.options.compact_entries:
             return config
-        entries_max = {"log_entries_max": self.options.compact_entries}
-        return replace(config, raft=config.raft.model_copy(update=entries_max))
+        raft = replace(config.raft, log_entries_max=self.options.compact_entries)
+        return replace(config, raft=raft)
 
     def _write_file(self) -> Path:
         file = self._folder / "node.toml"

@@ -96,7 +96,7 @@ def test_an_invalid_hooks_file_changes_nothing(tmp_path: Path) -> None:
     arguments = ("dev", "--data", str(data), "--hooks", str(bad))
     done = _run(tmp_path, *arguments)
     assert done.returncode == 2
-    assert f"{bad}:3: hooks.handlers[0].patern: no such key" in done.stderr
+    assert f"{bad}:3: hooks.handlers[0].patern: unknown key" in done.stderr
     assert not data.exists()
     data.mkdir()
     for name in "abc":

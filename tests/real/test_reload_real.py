@@ -134,7 +134,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
         node.file.write_text(good + '\n[[hooks.handlers]]\nname = "bad"\npatern = "x"\n')
         node.send(signal.SIGHUP)
         await logged(cluster, "a", "reload refused")
-        assert "patern: no such key; did you mean" in node.log()
+        assert "patern: unknown key; did you mean" in node.log()
 
         async def refused() -> list[dict[str, str]]:
             async with cluster.client("b") as other:
@@ -143,7 +143,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
 
         (problem,) = await until(refused, "another node tells of it")
         assert (problem["node"], problem["name"]) == (node.name, str(node.file))
-        assert "patern: no such key; did you mean" in problem["problem"]
+        assert "patern: unknown key; did you mean" in problem["problem"]
         (tmp_path / "mine.py").write_text("this is no Python")
         node.file.write_text(good)
         node.send(signal.SIGHUP)

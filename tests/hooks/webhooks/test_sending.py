@@ -371,14 +371,14 @@ async def test_what_somebody_can_mend_is_waited_for(
     ("keys", "reason"),
     [
         ({"url": "example.com/hook"}, "https://example.com/hook"),
-        ({"url": "https://ann:pw@example.com/"}, "no name and password"),
+        ({"url": "https://ann:pw@example.com/"}, "must not contain a user name"),
         ({"url": "https://example.com/a b"}, "no spaces"),
         ({"headers": {"Webhook-Id": "a"}}, "set by the node"),
         ({"headers": {"X-A": "a\r\nX-B: b"}}, "printable ASCII"),
-        ({"headers": {"X A": "a"}}, "no name of a header"),
-        ({"retry_pauses": "5s"}, "a list of durations"),
+        ({"headers": {"X A": "a"}}, "not a valid header name"),
+        ({"retry_pauses": "5s"}, "an array of durations"),
         ({"final_statuses": [200]}, "from 300 to 599"),
-        ({"command": "true"}, 'only a handler of type "shell"'),
+        ({"command": "true"}, 'requires type = "shell"'),
     ],
 )
 def test_a_definition_that_makes_no_sense_is_refused(keys: dict[str, object], reason: str) -> None:
