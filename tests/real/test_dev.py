@@ -81,7 +81,7 @@ def test_a_missing_hooks_file_is_a_usage_error(tmp_path: Path) -> None:
 def test_a_missing_program_or_unusable_directory_is_a_usage_error(tmp_path: Path) -> None:
     """Both errors are reported in one line before any node starts."""
     done = _run(tmp_path, "dev", "--", "no-such-program")
-    assert (done.returncode, done.stderr) == (2, "error: there is no program 'no-such-program'\n")
+    assert (done.returncode, done.stderr) == (2, "error: program 'no-such-program' not found\n")
     done = _run(tmp_path, "dev", "--data", "/proc/mine")
     assert (done.returncode, done.stderr) == (2, "error: /proc/mine: No such file or directory\n")
 
@@ -166,7 +166,7 @@ async def test_dev_is_found_follows_events_and_stops_on_sigint(tmp_path: Path) -
         page = await until(partial(_page, dashboard), "the dashboard")
         assert "<title>Tremula</title>" in page
         second = await trio.to_thread.run_sync(_run, tmp_path, "dev")
-        assert (second.returncode, "runs already" in second.stderr) == (1, True)
+        assert (second.returncode, "is already running" in second.stderr) == (1, True)
         process.send_signal(signal.SIGINT)
         with trio.fail_after(STOP_S):
             assert await process.wait() == 0
