@@ -13,7 +13,13 @@ from typing import Annotated
 import trio
 import typer
 
-from cluster.cli.dev_file import DevCluster, note_path, read_note, remove_dev_file, write_note
+from cluster.cli.dev_file import (
+    DevCluster,
+    dev_file_path,
+    read_dev_file,
+    remove_dev_file,
+    write_dev_file,
+)
 from cluster.cli.dev_nodes import CLIENT, DevNode, prepare, program
 from cluster.cli.events import show_event
 from cluster.cli.outcome import Exit, Failure
@@ -76,8 +82,8 @@ def _dev(
     def run() -> None:
         if command and shutil.which(command[0]) is None:
             raise Failure(f"program {command[0]!r} not found", code=Exit.USAGE)
-        note = note_path(os.environ)
-        if not command and (running := read_note(note)):
+        note = dev_file_path(os.environ)
+        if not command and (running := read_dev_file(note)):
             raise Failure(
                 f"`cluster dev` is already running (process {running.pid}, data in {running.data})",
                 hint=f"Use it, or stop it: kill {running.pid}",
@@ -113,7 +119,7 @@ async def _run(
 
 def _leave_note(out: Output, note: Path, cluster: DevCluster) -> None:
     try:
-        write_note(note, cluster)
+        write_dev_file(note, cluster)
     except OSError as error:
         endpoints = ",".join(cluster.endpoints)
         out.note(

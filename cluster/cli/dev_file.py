@@ -32,7 +32,7 @@ class DevCluster(NamedTuple):
         return next(filter(None, map(token_of, Path(self.data).glob("*/"))), None)
 
 
-def note_path(environment: Mapping[str, str]) -> Path:
+def dev_file_path(environment: Mapping[str, str]) -> Path:
     """Return `$XDG_STATE_HOME/tremula/dev.json`."""
     base = environment.get("XDG_STATE_HOME")
     if not base:
@@ -43,7 +43,7 @@ def note_path(environment: Mapping[str, str]) -> Path:
     return Path(base) / "tremula" / "dev.json"
 
 
-def write_note(path: Path, cluster: DevCluster) -> None:
+def write_dev_file(path: Path, cluster: DevCluster) -> None:
     """Replace the file atomically. Raises OSError."""
     make_private_directory(path.parent)
     new = path.with_suffix(f".{cluster.pid}")
@@ -51,7 +51,7 @@ def write_note(path: Path, cluster: DevCluster) -> None:
     new.replace(path)
 
 
-def read_note(path: Path) -> DevCluster | None:
+def read_dev_file(path: Path) -> DevCluster | None:
     """Return the running cluster, or None."""
     try:
         cluster = DevCluster(**json.loads(path.read_text()))
@@ -65,6 +65,6 @@ def read_note(path: Path) -> DevCluster | None:
 
 def remove_dev_file(path: Path, pid: int) -> None:
     """Delete the file, unless another cluster has replaced it."""
-    cluster = read_note(path)
+    cluster = read_dev_file(path)
     if cluster is not None and cluster.pid == pid:
         path.unlink(missing_ok=True)

@@ -16,7 +16,7 @@ from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
 
-class Late(TyperCommand):
+class LazyCommand(TyperCommand):
     """A placeholder for a command or group that has not been imported yet."""
 
     def __init__(self, name: str, module: str, summary: str) -> None:
@@ -48,7 +48,7 @@ class Group(TyperGroup):
 
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
-        self.commands.update({name: Late(name, *rest) for name, rest in self.late.items()})
+        self.commands.update({name: LazyCommand(name, *rest) for name, rest in self.late.items()})
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, and add a hint if a negative number was taken for an option."""
@@ -63,4 +63,4 @@ class Group(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Resolve the command name, and load the command if it is lazy."""
         name, command, rest = super().resolve_command(ctx, args)
-        return name, command.load(*rest[:1]) if isinstance(command, Late) else command, rest
+        return name, command.load(*rest[:1]) if isinstance(command, LazyCommand) else command, rest

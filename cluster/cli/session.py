@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import trio
 import typer
 
-from cluster.cli.dev_file import note_path, read_note
+from cluster.cli.dev_file import dev_file_path, read_dev_file
 from cluster.cli.outcome import FULL, Exit, Failure, failure_of, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
@@ -190,7 +190,7 @@ def _connect_options(
     if endpoints:
         found = [text.strip() for text in endpoints.split(",") if text.strip()]
     else:
-        dev = read_note(note_path(os.environ))
+        dev = read_dev_file(dev_file_path(os.environ))
         found = dev.endpoints if dev else []
         if dev and dev.ca and dev.certificate and dev.key:
             tls_ca = tls_ca or Path(dev.ca)

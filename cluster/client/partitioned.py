@@ -22,7 +22,7 @@ from cluster.client.delivery import CLOSED, Delivery, Waiter
 from cluster.client.dispatcher import Dispatcher
 from cluster.client.intake import Host
 from cluster.client.link import Link
-from cluster.client.redelivery_queue import SentBack
+from cluster.client.redelivery_queue import RedeliveryQueue
 from cluster.client.results import event_from_wire
 from cluster.errors import (
     Closed,
@@ -82,7 +82,7 @@ class PartitionedIntake:
         self._floors_at = trio.current_time() + FLOORS_EVERY_S
         self._ahead = True
         self._released: dict[Cursor, None] = {}  # given up, as far as this member is concerned
-        self._sent_back = SentBack()
+        self._sent_back = RedeliveryQueue()
         self._is_subscribed = False
         self._draining = False
         self._work = trio.Event()

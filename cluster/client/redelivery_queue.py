@@ -35,7 +35,7 @@ class _Key:
         insort(self.pausing, (delivery.revision, until, delivery), key=itemgetter(0))
 
 
-class SentBack:
+class RedeliveryQueue:
     """What of one member's deliveries was sent back. False as long as nothing was."""
 
     def __init__(self) -> None:

@@ -56,7 +56,7 @@ from cluster.security.credentials import Credentials
 from cluster.server import Server
 from cluster.server.admission import Admission
 from cluster.storage.datadir import DataDir
-from cluster.storage.disk_space import Disk, Room
+from cluster.storage.disk_space import Disk, DiskSpace
 from cluster.storage.divergence import Divergence
 from cluster.storage.housekeeping import Housekeeping
 from cluster.storage.indexing import EventIndex, FollowedState, Parts
@@ -118,7 +118,7 @@ class Node:
         self.directory = DataDir.open(
             config.node.data_dir, self.name, lambda: f"{ports.random.getrandbits(64):016x}"
         )
-        self.room = Room(
+        self.room = DiskSpace(
             self.name, config.node.data_dir, ports.disk, config.node.disk_reserve_bytes, log
         )
         self.checks.append(self.room.findings)

@@ -36,7 +36,7 @@ LOOKS_EVERY_S: Final = 1.0
 LOOKS_EVERY_MIN_S: Final = 0.02
 FILLS_BYTES_PER_S: Final = 256 << 20
 """No node fills its disk faster: the nearer the reserve, the sooner it looks again."""
-COUNTS_S: Final = 5.0  # a node that is short says so every second
+REPORT_TTL_S: Final = 5.0  # a node that is short says so every second
 WARNED_TIMES: Final = 4  # the reserve: below that `doctor` warns
 
 LOG_SHARE: Final = 32
@@ -54,7 +54,7 @@ class Disk(NamedTuple):
     size_bytes: int
 
 
-class Room:
+class DiskSpace:
     """What one node knows of the disks. `full` names the nodes for which writes are refused."""
 
     def __init__(
@@ -110,7 +110,7 @@ class Room:
 
     def heard(self, name: str, is_short: bool) -> None:
         """Another node says whether its disk is short."""
-        self._short_until[name] = trio.current_time() + COUNTS_S if is_short else -inf
+        self._short_until[name] = trio.current_time() + REPORT_TTL_S if is_short else -inf
 
     async def run(
         self,

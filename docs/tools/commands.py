@@ -8,7 +8,7 @@ import typer
 from typer.core import TyperArgument, TyperGroup
 
 from cluster.cli.app import app
-from cluster.cli.lazy_commands import Late
+from cluster.cli.lazy_commands import LazyCommand
 from docs.tools.tables import code_list, escape, table
 
 # Most commands have these options, so the page describes them once.
@@ -53,7 +53,7 @@ def render_commands() -> str:
 def _walk(group: TyperGroup, path: str) -> Iterator[tuple[str, Any]]:
     """Yield every command and group under its full name, in alphabetical order."""
     for name, listed in sorted(group.commands.items()):
-        command = listed.load() if isinstance(listed, Late) else listed
+        command = listed.load() if isinstance(listed, LazyCommand) else listed
         if not command.hidden:
             yield f"{path} {name}", command
             if isinstance(command, TyperGroup):

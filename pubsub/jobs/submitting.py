@@ -41,9 +41,11 @@ def submit(
     delay_ms = _delay_ms(apply, options)
     if delay_ms > DELAY_MS_MAX:
         return malformed(f"job.submit: at_ms: at most {DELAY_MS_MAX} ms from now")
-    known = _known(apply, group_id, options)
+    known = _find_duplicate(apply, group_id, options)
     if known is not None:
-        answer = _meet(apply, group_id, known, delay_ms, options.get("if_exists") or RETURN)
+        answer = _resolve_duplicate(
+            apply, group_id, known, delay_ms, options.get("if_exists") or RETURN
+        )
         if answer is not None:
             return answer
     policy = {each: options[each] for each in POLICY if options.get(each) is not None}
@@ -95,7 +97,7 @@ def _insert(
     return [identity, True]
 
 
-def _known(apply: Apply, group_id: int, options: dict[str, Any]) -> Job | None:
+def _find_duplicate(apply: Apply, group_id: int, options: dict[str, Any]) -> Job | None:
     """The job that has the unique key now: one that is not over or, with a window, was submitted in
     it. Nobody has to give the key back: whether it is free follows from the job."""
     unique_key, unique_ms = options.get("unique_key"), options.get("unique_ms")
@@ -112,7 +114,7 @@ def _known(apply: Apply, group_id: int, options: dict[str, Any]) -> Job | None:
     return None if row is None else Job(*row)
 
 
-def _meet(
+def _resolve_duplicate(
     apply: Apply, group_id: int, known: Job, delay_ms: int, if_exists: str
 ) -> list[Any] | Rejection | None:
     """The answer of a second submission; None: it is a job of its own. What has begun is neither

@@ -17,7 +17,7 @@ from typer.core import TyperCommand, TyperGroup
 from typer.testing import CliRunner
 
 from cluster.cli.app import app
-from cluster.cli.lazy_commands import Late
+from cluster.cli.lazy_commands import LazyCommand
 from cluster.config import NodeConfig, load
 from cluster.logs import NodeLog
 from cluster.node.daemon import RealPorts
@@ -58,7 +58,7 @@ def every_command() -> dict[str, TyperCommand]:
 
 def _commands(group: TyperGroup, path: str) -> Iterator[tuple[str, TyperCommand]]:
     for name, listed in group.commands.items():
-        command = listed.load() if isinstance(listed, Late) else listed
+        command = listed.load() if isinstance(listed, LazyCommand) else listed
         if isinstance(command, TyperGroup):
             yield from _commands(command, f"{path} {name}")
         else:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from cluster.cli.dev_file import DevCluster, write_note
+from cluster.cli.dev_file import DevCluster, write_dev_file
 from cluster.cli.dev_nodes import prepare
 from cluster.machine import state
 from cluster.storage.datadir import DataDir
@@ -95,7 +95,7 @@ def test_snapshots_are_private_while_they_are_written(tmp_path: Path) -> None:
 def test_the_files_of_cluster_dev_are_private_except_for_certificates(tmp_path: Path) -> None:
     """Certificates are public, and lie in a private directory."""
     prepare(tmp_path / ".tremula" / "dev", tls=True, hooks=None)
-    write_note(tmp_path / "state" / "dev.json", DevCluster(1, "", [], []))
+    write_dev_file(tmp_path / "state" / "dev.json", DevCluster(1, "", [], []))
     assert exposed(tmp_path) == ["a.crt", "b.crt", "c.crt", "ca.crt", "dev.crt"]
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.cli.dev_file import DevCluster, note_path, read_note
+from cluster.cli.dev_file import DevCluster, dev_file_path, read_dev_file
 from cluster.cli.dev_nodes import prepare
 from tests.waiting import until
 
@@ -43,7 +43,7 @@ def _run(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 async def _noted(process: trio.Process, note: Path) -> DevCluster | None:
     assert process.poll() is None, "it ended"
-    return read_note(note)
+    return read_dev_file(note)
 
 
 async def _shows(output: Path, text: str) -> bool:
@@ -148,7 +148,7 @@ def test_a_command_runs_against_a_temporary_tls_cluster(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("only_dev_cluster")
 async def test_dev_is_found_follows_events_and_stops_on_sigint(tmp_path: Path) -> None:
     """Other commands find the cluster, its output shows events, and SIGINT stops everything."""
-    note = note_path(_environment(tmp_path))
+    note = dev_file_path(_environment(tmp_path))
     output = tmp_path / "output"
     with output.open("w") as stream:
         process = await trio.lowlevel.open_process(
@@ -194,7 +194,7 @@ IN_A_TERMINAL = (sys.executable, "-c", SPAWN)
 @pytest.mark.parametrize("terminal", [(), IN_A_TERMINAL], ids=["itself", "its terminal"])
 async def test_nodes_stop_when_dev_is_killed(tmp_path: Path, terminal: tuple[str, ...]) -> None:
     """The nodes stop cleanly when `cluster dev` or its terminal is killed."""
-    note = note_path(_environment(tmp_path))
+    note = dev_file_path(_environment(tmp_path))
     process = await trio.lowlevel.open_process(
         [*terminal, *CLUSTER, "dev", "--data", str(tmp_path / "data")],
         env=_environment(tmp_path),

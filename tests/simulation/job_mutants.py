@@ -39,13 +39,13 @@ def any_worker_ends_a_job(patch: pytest.MonkeyPatch) -> None:
 
 def a_unique_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
     """Its job is over, and is still what a second submission gets."""
-    known = submitting._known
+    known = submitting._find_duplicate
 
     def remember(apply: Apply, group_id: int, options: dict[str, Any]) -> Any:
         window = {"unique_ms": 1 << 40} if options.get("unique_key") else {}
         return known(apply, group_id, {**options, **window})
 
-    patch.setattr(submitting, "_known", remember)
+    patch.setattr(submitting, "_find_duplicate", remember)
 
 
 def a_key_is_never_free(patch: pytest.MonkeyPatch) -> None:
@@ -152,7 +152,7 @@ JOB_MUTANTS = [
         "the timer of job.due", pinned=QUEUES,
     ),
     Mutant(
-        edit("a_running_job_is_replaced", submitting._meet,
+        edit("a_running_job_is_replaced", submitting._resolve_duplicate,
              "known.state not in (SCHEDULED, READY, HELD)", "known.ended_ms"),
         "a submission with|job states|run, and|ended early", pinned=QUEUES,
     ),

@@ -11,7 +11,7 @@ from cluster.client import Client
 from cluster.errors import DiskFull, Rejected, Timeout
 from cluster.limits import INTEGER_MAX
 from cluster.machine import transactions
-from cluster.storage.disk_space import Room
+from cluster.storage.disk_space import DiskSpace
 from simulation.node.machine import RESERVE_BYTES
 from simulation.node.workloads.operator import Operator
 from simulation.node.world import World
@@ -205,7 +205,7 @@ def test_disks_of_one_size_that_fill_up_end_no_node() -> None:
 
 def test_without_the_reserve_full_disks_end_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The planted bug: nothing is refused, until nobody is left to answer."""
-    monkeypatch.setattr(Room, "refusal", lambda room, operation: None)
+    monkeypatch.setattr(DiskSpace, "refusal", lambda room, operation: None)
     world = Scripted(fill_up)
     with pytest.RaisesGroup(Timeout, flatten_subgroups=True):
         world.run()

@@ -162,28 +162,28 @@ def test_a_user_without_a_home_has_no_note(monkeypatch: pytest.MonkeyPatch) -> N
         raise RuntimeError("Could not determine home directory.")
 
     monkeypatch.setattr(Path, "home", homeless)
-    path = dev_file.note_path({})
-    assert dev_file.read_note(path) is None
+    path = dev_file.dev_file_path({})
+    assert dev_file.read_dev_file(path) is None
     cluster = DevCluster(pid=1, data="", endpoints=[], http=[])
     with pytest.raises(OSError, match="dev"):
-        dev_file.write_note(path, cluster)
+        dev_file.write_dev_file(path, cluster)
 
 
 def test_dev_note_counts_only_while_its_process_lives(tmp_path: Path) -> None:
     """Commands find a running dev cluster, and forget one whose process is gone."""
-    path = dev_file.note_path({"XDG_STATE_HOME": str(tmp_path)})
+    path = dev_file.dev_file_path({"XDG_STATE_HOME": str(tmp_path)})
     own = DevCluster(pid=os.getpid(), data="d", endpoints=["127.0.0.1:1"], http=[])
-    assert dev_file.read_note(path) is None
-    dev_file.write_note(path, own)
-    assert dev_file.read_note(path) == own
+    assert dev_file.read_dev_file(path) is None
+    dev_file.write_dev_file(path, own)
+    assert dev_file.read_dev_file(path) == own
     dev_file.remove_dev_file(path, own.pid + 1)
     assert path.exists()
     dev_file.remove_dev_file(path, own.pid)
     assert not path.exists()
     path.write_text(json.dumps({"pid": 2**22 + 1, "data": "d", "endpoints": [], "http": []}))
-    assert dev_file.read_note(path) is None
+    assert dev_file.read_dev_file(path) is None
     path.write_text("not json")
-    assert dev_file.read_note(path) is None
+    assert dev_file.read_dev_file(path) is None
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.client.delivery import Delivery, Holder
-from cluster.client.redelivery_queue import SentBack
+from cluster.client.redelivery_queue import RedeliveryQueue
 from pubsub.events import Event
 
 KEYS = ("a", "b")
@@ -17,7 +17,7 @@ KEYS = ("a", "b")
 
 def test_a_batch_that_is_sent_back_comes_again_in_its_order() -> None:
     """Whatever the order in which its events were sent back, and before what follows."""
-    parked = SentBack()
+    parked = RedeliveryQueue()
     for revision in (3, 1, 2):
         parked.add(_delivery(revision), 1.0)
     follower = _delivery(4, attempt=1)
@@ -32,7 +32,7 @@ def test_a_batch_that_is_sent_back_comes_again_in_its_order() -> None:
 
 def test_a_longer_pause_of_an_earlier_event_holds_a_later_one() -> None:
     """As long as the first of a key pauses, nothing else of it comes; another key does."""
-    parked = SentBack()
+    parked = RedeliveryQueue()
     parked.add(_delivery(1), 5.0)
     parked.add(_delivery(2), 1.0)
     parked.add(_delivery(3, "b"), 1.0)
@@ -43,7 +43,7 @@ def test_a_longer_pause_of_an_earlier_event_holds_a_later_one() -> None:
 
 def test_an_event_that_came_again_waits_for_an_earlier_one_sent_back_since() -> None:
     """It was not handed out yet, so it can still be kept."""
-    parked = SentBack()
+    parked = RedeliveryQueue()
     first, second = _delivery(1), _delivery(2)
     parked.add(first, 0.0)
     parked.add(second, 0.0)
@@ -57,7 +57,7 @@ def test_an_event_that_came_again_waits_for_an_earlier_one_sent_back_since() -> 
 
 def test_a_later_event_does_not_overtake_those_that_came_again() -> None:
     """Its pause ends while an earlier one has come again and is not settled."""
-    parked = SentBack()
+    parked = RedeliveryQueue()
     parked.add(_delivery(1), 0.0)
     parked.add(_delivery(2), 1.0)
     (first,) = parked.due(0.0)
@@ -71,7 +71,7 @@ def test_a_later_event_does_not_overtake_those_that_came_again() -> None:
 
 def test_a_partition_that_is_gone_leaves_nothing() -> None:
     """Not those that pause, and not those behind them."""
-    parked = SentBack()
+    parked = RedeliveryQueue()
     parked.add(_delivery(1), 1.0)
     parked.holds(_delivery(2, attempt=1))
 
@@ -85,7 +85,7 @@ def test_a_partition_that_is_gone_leaves_nothing() -> None:
 def test_a_key_stays_in_order(data: st.DataObject) -> None:
     """A program takes as much as there is, settles some of it and sends the rest back: in each
     round each key comes in its order, nothing is skipped, and in the end nothing is missing."""
-    parked = SentBack()
+    parked = RedeliveryQueue()
     stream = [_delivery(n, data.draw(st.sampled_from(KEYS)), attempt=1) for n in range(1, 13)]
     ready, now = list(stream), 0.0
     done: list[Delivery] = []

@@ -14,7 +14,7 @@ from cluster.errors import DiskFull, Overloaded
 from cluster.logs import NodeLog
 from cluster.machine.operations import pack
 from cluster.raft.membership import Membership
-from cluster.storage.disk_space import COUNTS_S, Disk, Room, grows
+from cluster.storage.disk_space import REPORT_TTL_S, Disk, DiskSpace, grows
 
 MEMBERS = Membership.decode([[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"])
 RESERVE = 1_000
@@ -32,7 +32,7 @@ class Fixture:
     def __init__(self, reserve: int = RESERVE) -> None:
         self.free = SIZE
         log = NodeLog(io.StringIO(), node="a", level="info", format="text", wall_ms=lambda: 0)
-        self.room = Room("a", Path("data"), lambda path: Disk(self.free, SIZE), reserve, log)
+        self.room = DiskSpace("a", Path("data"), lambda path: Disk(self.free, SIZE), reserve, log)
 
     def judged(self, free: int, is_up: Callable[[str], bool] = up) -> list[str]:
         self.free = free
@@ -88,7 +88,7 @@ async def test_a_node_that_says_nothing_more_counts_as_others(autojump_clock: Mo
     fixture.room.heard("c", True)
     assert fixture.judged(SIZE) == ["b", "c"]
     assert fixture.judged(SIZE, lambda name: False) == [], "nobody knows what is left there"
-    autojump_clock.jump(COUNTS_S)
+    autojump_clock.jump(REPORT_TTL_S)
     assert fixture.judged(SIZE) == []
 
 
