@@ -154,7 +154,7 @@ class Peering:
         in_touch = self.transport.uid_of(name)
         return self._known_peers.candidate(name, in_touch, trio.current_time())
 
-    def restore(self, noted: object) -> None:
+    def recall(self, noted: object) -> None:
         """Restore the addresses that an earlier process stored under ADDRESSES_NOTE, if any."""
         if isinstance(noted, str):
             self._addresses.restore(noted)
@@ -290,7 +290,7 @@ class Peering:
             self.core.log.note(ADDRESSES_NOTE, self._addresses.encode())
             self._dial_members(self.core)
         if self._addresses.has_news():
-            self.transport.advertisement(self._addresses.advertisement())
+            self.transport.tell(self._addresses.advertisement())
 
     def misses(self, name: str, trouble: str) -> None:
         if self._should_log(("missing", name)):
