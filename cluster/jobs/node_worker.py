@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final
 
 import trio
 
@@ -17,15 +18,14 @@ from cluster.client.job_consumer import Jobs
 from cluster.client.job_handle import Job
 from cluster.client.requesting import Requesting
 from cluster.errors import LimitExceeded, Malformed, Rejected, Timeout, TremulaError
-from cluster.node.local_client import PATIENCE_S
+from cluster.node.local_client import PATIENCE_S, OwnClient
+from cluster.node.replica import Replica
 from cluster.server import consumption
+from cluster.server.fetching import Fetches
 from hooks.effects import Effect
 from hooks.ports import JobLost, JobRefused, Unavailable
 from pubsub.events import Event
 from pubsub.rejection import Rejection
-
-if TYPE_CHECKING:
-    from cluster.node.node import Node
 
 FETCH: Final = "group.fetch"
 
@@ -33,9 +33,9 @@ FETCH: Final = "group.fetch"
 class JobsOfNode:
     """The jobs of one queue. Implements `hooks.ports.JobsOfQueue`."""
 
-    def __init__(self, node: Node, nursery: trio.Nursery, queue: str, places: int) -> None:
-        worker = f"{node.name}/{node.random.getrandbits(48):012x}"
-        self._jobs = Jobs(_Requests(node, nursery), queue, worker, concurrency=places)
+    def __init__(self, requests: LocalRequests, node: str, queue: str, places: int) -> None:
+        worker = f"{node}/{requests.random.getrandbits(48):012x}"
+        self._jobs = Jobs(requests, queue, worker, concurrency=places)
 
     async def __aenter__(self) -> JobsOfNode:
         await self._jobs.__aenter__()
@@ -95,17 +95,24 @@ class JobOfNode:
             await self._job.snooze(delay_ms=delay_ms)
 
 
-class _Requests(Requesting):
+class LocalRequests(Requesting):
     """What the loop asks, answered in the process."""
 
-    def __init__(self, node: Node, nursery: trio.Nursery) -> None:
-        assert node.server is not None, "handlers run once it is there"
+    def __init__(
+        self,
+        replica: Replica,
+        client: OwnClient,
+        fetches: Fetches,
+        random: Random,
+        nursery: trio.Nursery,
+    ) -> None:
         self.dispatcher: Any = _NoConnection()
-        self.random = node.random
+        self.random = random
         self.nursery = nursery
         self.consumers = {}
-        self._node = node
-        self._server = node.server
+        self._replica = replica
+        self._client = client
+        self._fetches = fetches
 
     async def request(
         self,
@@ -118,17 +125,18 @@ class _Requests(Requesting):
         identity: tuple[int, int] | None = None,
     ) -> Any:
         """See `Requesting`; the node has patience enough for any of these."""
-        node = self._node
         if name == "group.describe":
-            return consumption.describe(self._server, *args)
+            return consumption.describe_group(
+                self._replica.machine, self._replica.open_index, *args
+            )
         try:
             if name == "session.open":
-                return await node.client.open_session()
+                return await self._client.open_session()
             if name == FETCH:
                 assert identity is not None, "a fetch has its own"
                 result: Any = await self._fetch(list(args), identity)
             else:
-                result = await node.client.submit(name, args)
+                result = await self._client.submit(name, args)
         except Unavailable:
             raise Timeout(int(PATIENCE_S * 1000)) from None
         if isinstance(result, Rejection):
@@ -138,7 +146,7 @@ class _Requests(Requesting):
         return result
 
     async def _fetch(self, args: list[Any], identity: tuple[int, int]) -> object:
-        fetches, principal = self._server.fetches, self._node.client.principal
+        fetches, principal = self._fetches, self._client.principal
 
         def start(done: Callable[[object], None]) -> None:
             fetches.start(_Fetching(principal, done), 0, args, identity, None)
@@ -153,7 +161,7 @@ class _Fetching:
         self.principal = principal
         self._done = done
 
-    def answer(self, request_id: int, result: object) -> None:
+    def respond(self, request_id: int, result: object) -> None:
         """See `Fetching`."""
         self._done(result)
 

@@ -1,45 +1,44 @@
-"""One node: everything composed, started in order, and stopped in order.
+"""One node: creates all components, starts them in order, and stops them in order.
 
-Directory -> code of hooks -> peers (form or join a cluster) -> log, state, engine -> client port
-and hooks.
-A node offers to its client port and to the hook service: `submit`, `read_index`, `read_events`,
-`status` and the membership calls. All are synchronous, from the trio thread.
+The order is: data directory, code of the hooks, peers (form or join a cluster), Raft log, state and
+engine, then the hook service and the client port. `Node` implements `ServedNode` for the client
+port, and is the first argument of the functions of administrative requests.
 """
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-import apsw
 import trio
 
 from cluster import findings
 from cluster.access import operator_token, secrets
 from cluster.access.token_findings import TokenFindings
-from cluster.blocking import Blocking
 from cluster.callback_result import Done, answer_of
 from cluster.config import NodeConfig
 from cluster.errors import Stopping, TremulaError
 from cluster.jobs.findings import JobFindings
 from cluster.logs import NodeLog
-from cluster.machine.machine import Applied, Each, Machine
+from cluster.machine.machine import Machine
 from cluster.members.administration import Administration, Request
 from cluster.members.peering import ADDRESSES_NOTE, Peering
 from cluster.net import descriptors
-from cluster.net.network import Listener, Network
+from cluster.net.network import Listener
 from cluster.node.clocks import Clocks
 from cluster.node.gateway import Gateway
 from cluster.node.group_findings import GroupFindings
-from cluster.node.hooks.port import HookPort
+from cluster.node.hooks.port import HookPort, Host
 from cluster.node.http import HttpPages
 from cluster.node.local_client import OwnClient
-from cluster.node.metrics.node import publish_metrics, publish_strangers
+from cluster.node.metrics import node as node_metrics
+from cluster.node.metrics.groups import publish_group_metrics
+from cluster.node.metrics.handlers import publish_handler_metrics
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.node.readiness import Readiness
+from cluster.node.replica import Replica
 from cluster.node.reporting import Reporting
 from cluster.node.shutdown import finish
 from cluster.node.startup_errors import named_by
@@ -47,7 +46,6 @@ from cluster.node.timers import Timekeeper
 from cluster.raft.clock import ClusterClock
 from cluster.raft.consensus import Timing
 from cluster.raft.core import CLOCK_NOTE, Bounds, Core
-from cluster.raft.driver import Driver
 from cluster.raft.engine import Engine
 from cluster.raft.membership import Membership
 from cluster.raft.sqlite_log import SqliteLog
@@ -57,31 +55,20 @@ from cluster.server import Server
 from cluster.server.admission import Admission
 from cluster.storage.datadir import DataDir
 from cluster.storage.disk_space import Disk, DiskSpace
-from cluster.storage.divergence import Divergence
 from cluster.storage.housekeeping import Housekeeping
-from cluster.storage.indexing import EventIndex, FollowedState, Parts
+from cluster.storage.indexing import EventIndex
 from cluster.storage.storage import Storage
 from cluster.version import VERSION
 from cluster.vetoes.node_rules import Vetoes
-from hooks.ports import Spawn
-from hooks.registry import Registry
+from cluster.vetoes.proposed_changes import Item
 from hooks.schedules import zone_data
 from pubsub import retention
-from pubsub.events import Event
-from pubsub.log import Compacted, read_events
+from pubsub.log import Compacted
 
 
-class Ports(Protocol):
-    """What a node takes from its surroundings, so that a simulator can give it another world."""
+class Ports(Host, Protocol):
+    """What a node needs from its machine. The simulator provides its own."""
 
-    network: Network
-    random: random.Random
-    environment: Mapping[str, str]
-    spawn: Spawn
-    blocking: Blocking
-    registry: Registry | None  # of Python handlers that run in this very process
-
-    def wall_ms(self) -> int: ...
     def asleep_ms(self) -> float:
         """For how long this machine has slept, which its monotonic clock does not count."""
 
@@ -96,25 +83,14 @@ class Node:
         self.name: str = config.node.name
         self.log = log
         self.metrics = NodeMetrics()
-        self.on_applied: list[Callable[[], None]] = []
-        self.on_leader: list[Callable[[], None]] = []  # another one, or none any more
-        self.on_flush: list[Callable[[], None]] = []
         # each part's own, for `cluster doctor`
         clients_max = config.limits.client.connections_max
         self.checks: list[findings.Check] = [partial(descriptors.findings, clients_max)]
-        self.leader_changes = 0
-        self.divergence = Divergence()
         self._ports = ports
         self.random = ports.random
-        self.environment = ports.environment
-        self.spawn = ports.spawn
         self.blocking = ports.blocking
         self.wall_ms = ports.wall_ms
-        self.registry = ports.registry
-        self.network = ports.network
-        self._last_leader: str | None = None
         self._stopping = False
-        self._persisted = 0  # of the log, when the last tick was over
         self.directory = DataDir.open(
             config.node.data_dir, self.name, lambda: f"{ports.random.getrandbits(64):016x}"
         )
@@ -123,25 +99,30 @@ class Node:
         )
         self.checks.append(self.room.findings)
         self.disk_refusal = self.room.growth_refusal
-        self.storage: Storage | None = None
-        self.engine: Engine | None = None
+        self.replica = replica = Replica(
+            self.name, self.directory, self.room, ports.blocking, log, self.metrics
+        )
+        self.on_applied, self.on_flush = replica.on_applied, replica.on_flush
+        self.open_reader, self.open_index = replica.open_reader, replica.open_index
+        self.read_events = replica.read_events
         self.server: Server | None = None
-        self.index: EventIndex | None = None
-        self.client = OwnClient(self.name, self._ask, ports.random)
-        self.is_scanning = False  # its files, for `cluster doctor --deep`
-        self.own_token = secrets.make(ports.random.randbytes)  # of its handlers' clients
-        self.hooks = HookPort(self)
-        self.checks.append(self.hooks.findings)
         self.reporting: Reporting | None = None
+        self.client = OwnClient(self.name, replica.propose, ports.random)
+        self.is_scanning = False  # `cluster doctor --deep` is checking its files
+        self.own_token = secrets.make(ports.random.randbytes)  # for the clients of its handlers
+        self.hooks = HookPort(config, ports, replica, self.client, self.own_token, log)
+        self.checks.append(self.hooks.findings)
         self.gateway = Gateway(
             config, ports.environment, log, ports.spawn, lambda: self.peering.client_addresses()
         )
         self.checks.append(self.gateway.findings)
-        self.declaring = Declaring(self)
-        self.checks.append(self.declaring.findings)
-        self.vetoes = Vetoes(self)
-        self.judge = self.vetoes.judge
+        runtime = self.hooks.runtime
+        self.schedule_sync = Declaring(replica, runtime, self.client, ports.wall_ms, log)
+        self.checks.append(self.schedule_sync.findings)
+        self.vetoes = Vetoes(replica, runtime, self.hooks.evaluator, self.client, log)
         self.checks.append(self.vetoes.findings)
+        self.hooks.on_replaced.append(self.schedule_sync.look)
+        self.hooks.reload.on_reloaded += [self.schedule_sync.look, self.vetoes.look]
         self.credentials = Credentials(config, ports.wall_ms)
         self.checks.append(self.credentials.findings)
         self.readiness: Readiness | None = None  # once the client port is open
@@ -154,7 +135,7 @@ class Node:
             metrics=self.metrics,
             server_tls=self.credentials.server,
             client_tls=self.credentials.client,
-            on_digest=self.divergence.report,
+            on_digest=replica.divergence.report,
             on_room=self.room.heard,
         )
         self.transport = self.peering.transport
@@ -203,52 +184,47 @@ class Node:
         listen = self.config.listen.peer
         with named_by("listen", "peer"):
             peer = await self.transport.serve((listen.host, listen.port), nursery)
-        publish_strangers(self.metrics, {"http": http, "peer": peer})
+        node_metrics.publish_strangers(self.metrics, {"http": http, "peer": peer})
         await self._serve(stop)
         nursery.cancel_scope.cancel()
 
     async def _serve(self, stop: trio.Event) -> None:
         if self.cluster_id is None:
             await self.peering.find_cluster()
-        raft_log = SqliteLog.open(self.directory.log_path)
-        self.directory.finish_installation(raft_log)
-        first = raft_log.first.index
-        self.storage = self._open_storage(first)
-        marker = self.directory.marker()
-        raft_log.on_shorter = marker.lower
-        self.engine = self._make_engine(raft_log, self.storage, marker.write)
-        self.peering.engine = self.engine
+        raft_log, storage, engine = self.replica.open(self.transport, self._make_core)
+        self.replica.on_tick.append(self.peering.follow_members)
+        self.peering.engine = engine
         self.peering.recall(raft_log.noted(ADDRESSES_NOTE))
         self.peering.administration = Administration(
-            self.engine.core,
+            engine.core,
             known=self.peering.candidate,
             is_at_home=self.peering.is_at_home,
             send=self.transport.send,
-            wake=self.engine.wake,
+            wake=engine.wake,
             clock=trio.current_time,
         )
         self.server = self._make_server()
         self._trust_its_own(self.server.admission)
-        self.index = self._make_index(self.storage)
-        self.reporting = self._make_reporting(self.engine.core, self.storage, self.index)
-        publish_metrics(self, self.hooks.runtime)
-        housekeeping = self._make_housekeeping(self.storage, raft_log, self.engine)
-        timekeeper = self._make_timekeeper(self.engine.core)
+        index = self.replica.start_index()
+        self.reporting = self._make_reporting(engine.core, storage, index)
+        self._publish_metrics(self.server)
+        housekeeping = self._make_housekeeping(storage, raft_log, engine)
+        timekeeper = self._make_timekeeper(engine.core)
         async with trio.open_nursery() as nursery:
-            self.storage.run_in(nursery)
-            nursery.start_soon(self.engine.run)
+            storage.run_in(nursery)
+            nursery.start_soon(engine.run)
             nursery.start_soon(housekeeping.run)
             nursery.start_soon(timekeeper.run)
-            nursery.start_soon(self.room.run, self.storage.sizes, self.engine.core, self.transport)
-            nursery.start_soon(self.index.run)
+            nursery.start_soon(self.room.run, storage.sizes, engine.core, self.transport)
+            nursery.start_soon(index.run)
             self.reporting.seed_capture(self.config.hooks.capture)
             nursery.start_soon(self.reporting.run)
             self.peering.follow_members()
             self.transport.redial()
             # before the port opens: its requests are known from the first connection on
-            await self.hooks.serve()
-            nursery.start_soon(self.declaring.run)
-            await nursery.start(self.vetoes.run)
+            await self.hooks.serve(self.reporting, self.server.fetches)
+            nursery.start_soon(self.schedule_sync.run)
+            await nursery.start(self.vetoes.run, self.server.gate, self.server.replies)
             client = self.config.listen.client
             listener: Listener = await nursery.start(
                 self.server.run,
@@ -257,21 +233,41 @@ class Node:
                 client.port,
                 self.credentials.server,
             )
-            publish_strangers(self.metrics, {"client": listener})
-            nursery.start_soon(self._make_readiness(self.engine.core).run)
+            node_metrics.publish_strangers(self.metrics, {"client": listener})
+            nursery.start_soon(self._make_readiness(engine.core).run)
             nursery.start_soon(self.gateway.run)
             self.log.info("serving", cluster=self.cluster_id, client=str(client))
             self.reporting.node_started(VERSION, self.uid)
             await stop.wait()
             self._stopping = True
             self.gateway.stop()
-            await finish(self, self.server, self.reporting)
+            await finish(
+                self.config.limits.hooks,
+                self.hooks,
+                self.server,
+                self.reporting,
+                self._hand_over,
+                self.log,
+            )
             nursery.cancel_scope.cancel()
-        marker.write(raft_log.term, raft_log.persisted_index)
-        self.index.close()
-        self.storage.close()
-        raft_log.close()
+        self.replica.close(raft_log)
         self.log.info("stopped")
+
+    async def _hand_over(self) -> None:
+        """If this node is the leader, transfer the leadership (Raft thesis, section 3.10)."""
+        core = self.core
+        if core is not None and core.is_leader and len(core.members.voters) > 1:
+            await self.administer("transfer", None)
+
+    def _publish_metrics(self, server: Server) -> None:
+        metrics, replica = self.metrics, self.replica
+        node_metrics.publish_raft(metrics, replica, self.transport)
+        node_metrics.publish_state(metrics, replica, self.room)
+        node_metrics.publish_client_port(metrics, server)
+        node_metrics.publish_gateway(metrics, None if self.config.gateway is None else self.gateway)
+        node_metrics.publish_identity(metrics, self.credentials.ends_at)
+        publish_handler_metrics(metrics, replica, self.hooks.runtime)
+        publish_group_metrics(metrics, replica)
 
     def _make_server(self) -> Server:
         config = self.config
@@ -281,22 +277,10 @@ class Node:
             own_rules=self.vetoes,
         )  # fmt: skip
 
-    def _open_storage(self, first: int) -> Storage:
-        has_room_for = self.room.has_room_for
-        return Storage(self.directory, self._applied, first, self.blocking, has_room_for)
-
     def _make_readiness(self, core: Core) -> Readiness:
         self.readiness = Readiness(self.name, core, self.transport, self.read_index)
-        self.on_leader.append(self.readiness.leader_changed)
+        self.replica.on_leader.append(self.readiness.leader_changed)
         return self.readiness
-
-    def _make_index(self, storage: Storage) -> EventIndex:
-        assert self.cluster_id is not None, "it belongs to one by now"
-        followed, path = FollowedState(storage), self.directory.index_path
-        index = EventIndex(path, self.cluster_id, followed, self.blocking, self.log)
-        index.may_grow = lambda: not self.room.is_short
-        self.on_applied.append(index.applied)
-        return index
 
     def _make_housekeeping(
         self, storage: Storage, raft_log: SqliteLog, engine: Engine
@@ -330,7 +314,12 @@ class Node:
             at = machine.applied_index, machine.applied_term
             reporting.snapshot_installed(*at, size, self.leader)
 
+        def leader_changed() -> None:
+            if core.leader is not None:
+                reporting.leader_changed()
+
         storage.on_installed = installed
+        self.replica.on_leader.append(leader_changed)
         return reporting
 
     def _make_timekeeper(self, core: Core) -> Timekeeper:
@@ -340,18 +329,16 @@ class Node:
         self.checks += [clocks.findings, of_groups, JobFindings(*known), TokenFindings(*known)]
         return Timekeeper(lambda: self.machine, clocks, self.client, self._tell_lost)
 
-    def _make_engine(
-        self, raft_log: SqliteLog, storage: Storage, mark: Callable[[int, int], None]
-    ) -> Engine:
+    def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:
         raft = self.config.raft
         noted = raft_log.noted(CLOCK_NOTE)
         remembered_ms = noted if isinstance(noted, int) else None
-        core = Core(
+        return Core(
             name=self.name,
             uid=self.directory.identity.uid,
             log=raft_log,
-            applied_index=storage.machine.applied_index,
-            members=Membership.decode(storage.machine.members),
+            applied_index=machine.applied_index,
+            members=Membership.decode(machine.members),
             clock=ClusterClock(
                 self.name, self._ports.wall_ms, remembered_ms, self._ports.asleep_ms
             ),
@@ -365,22 +352,6 @@ class Node:
                 raft.entry_operations_max, raft.entry_bytes_max, raft.snapshot_chunk_bytes
             ),
             now=trio.current_time(),
-        )
-        metrics = self.metrics
-        driver = Driver(
-            core,
-            storage,
-            self.transport.send,
-            trio.current_time,
-            metrics.raft_fsync_seconds.observe,
-            metrics.apply_seconds.observe,
-            self._flush,
-        )
-        return Engine(
-            driver,
-            after_step=self._stepped,
-            mark=mark,
-            observe_tick=metrics.raft_tick_seconds.observe,
         )
 
     def reload(self) -> None:
@@ -399,25 +370,23 @@ class Node:
 
     @property
     def core(self) -> Core | None:
-        return None if self.engine is None else self.engine.core
+        return self.replica.core
+
+    @property
+    def engine(self) -> Engine | None:
+        return self.replica.engine
+
+    @property
+    def storage(self) -> Storage | None:
+        return self.replica.storage
 
     @property
     def machine(self) -> Machine:
-        assert self.storage is not None, "only a node that belongs to a cluster is served"
-        return self.storage.machine
+        return self.replica.machine
 
     @property
     def leader(self) -> str | None:
         return None if self.core is None else self.core.leader
-
-    def open_reader(self) -> apsw.Connection:
-        """Another connection to the applied state, for a long read in a thread."""
-        assert self.storage is not None, "only a node that belongs to a cluster is served"
-        return self.storage.open_reader()
-
-    def open_index(self) -> Parts:
-        """The event index as it is now, for one query in a thread; the caller closes it."""
-        return Parts([], None) if self.index is None else self.index.parts()
 
     def submit(self, operation: bytes, done: Done) -> None:
         """Replicate a packed operation; `done` is called once with its result, a Rejection or a
@@ -425,24 +394,19 @@ class Node:
         if self._stopping:
             done(Stopping())
         else:
-            self._ask(operation, done)
+            self.replica.propose(operation, done)
 
     def read_index(self, done: Callable[[TremulaError | None], None]) -> None:
         """`done(None)` once the applied state is at least as fresh as the cluster was now."""
-        assert self.engine is not None, "only a node that belongs to a cluster is served"
-        self.engine.core.read(done)  # type: ignore[arg-type]
-        self.engine.wake()
+        engine = self.replica.engine
+        assert engine is not None, "only a node that belongs to a cluster is served"
+        engine.core.read(done)  # type: ignore[arg-type]
+        engine.wake()
 
     def hasten(self, is_alone: bool) -> None:
         """Work now on what was submitted and asked, if there is nobody to wait for."""
-        if self.engine is not None:
-            self.engine.hasten(is_alone)
-
-    def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
-        """The applied log from a revision on, in order; empty at its end."""
-        assert self.storage is not None, "only a node that belongs to a cluster is served"
-        connect = self.storage.connect
-        return read_events(self.storage.tail, connect, from_revision, events_max, bytes_max)
+        if (engine := self.replica.engine) is not None:
+            engine.hasten(is_alone)
 
     def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
         """Whether retention took what a reader of `pattern` needs, and where it may go on."""
@@ -500,6 +464,11 @@ class Node:
         """See `ServedNode`."""
         self.log.error("a request met a fault", mistake, request=request)
 
+    async def judge(self, items: Sequence[Item], principal: str) -> None:
+        """See `ServedNode`."""
+        assert self.server is not None, "only a node that belongs to a cluster is served"
+        await self.server.gate.judge_deed(items, principal)
+
     async def administer(
         self, request: Request, name: str | None, address: str = "", seen: list[str] | None = None
     ) -> object:
@@ -524,16 +493,6 @@ class Node:
 
     # --- between the parts ---
 
-    def _ask(self, operation: bytes, done: Done) -> None:
-        """What the node's own client asks: also while it stops, but not for room that is not
-        there."""
-        assert self.engine is not None, "only a node that belongs to a cluster is served"
-        refusal = self.room.refusal(operation)
-        if refusal is None:
-            self.engine.propose(operation, done)
-        else:
-            done(refusal)
-
     def _log_cut(self, index: int, term: int) -> None:
         """The state alone has the entries up to there from now on."""
         if self.reporting is not None:
@@ -542,59 +501,3 @@ class Node:
 
     def _tell_lost(self, groups: list[str]) -> None:
         self.log.error("the cap of the log took events that groups had not read", groups=groups)
-
-    def _applied(self, applied: Applied) -> None:
-        # the results of each of those that came together count
-        count = sum(len(one) if isinstance(one, Each) else 1 for one in applied.results)
-        self.metrics.entry_operations.observe(count)
-        batch = applied.batch
-        if batch is not None and applied.alike is not None and self.index is not None:
-            self.index.note(batch.first_revision, batch.count, applied.alike)
-
-    def _stepped(self, applied: bool) -> None:
-        """After each tick: answer, tell who waits for applied entries, and then do the rest."""
-        core = self.core
-        if core is None or self.storage is None:
-            return
-        if core.leader != self._last_leader:
-            self._leader_changed(core)
-        self.peering.follow_members()
-        self._flush()
-        if applied:
-            for callback in self.on_applied:
-                callback()
-            self._flush()
-        persisted, self._persisted = self._persisted, core.log.persisted_index
-        # Who was answered may be back soon. The good time for a leader is that in which followers
-        # write what it sent them: it has then just written the same itself.
-        if not (applied and core.is_leader and core.log.persisted_index == persisted):
-            self.storage.write()
-            self._compare_digests(core)
-
-    def _flush(self) -> None:
-        for callback in self.on_flush:
-            callback()
-
-    def _compare_digests(self, core: Core) -> None:
-        digests = self.machine.digests
-        told = self.divergence.due(self.machine.applied_index, digests)
-        if told is not None:
-            index, digest = told
-            message = {"type": "digest", "index": index, "digest": digest}
-            for member in core.members.members:
-                if member.name != self.name:
-                    self.transport.send(member.name, message)
-            self.divergence.check(digests, core.members.voters, core.members.quorum)
-
-    def _leader_changed(self, core: Core) -> None:
-        self.log.term = core.term
-        if core.leader is not None:
-            if self.reporting is not None:
-                self.reporting.leader_changed()
-            self.leader_changes += 1
-            self.log.info("leader", leader=core.leader, term=core.term)
-        else:
-            self.log.info("no leader", last=self._last_leader)
-        self._last_leader = core.leader
-        for callback in self.on_leader:
-            callback()

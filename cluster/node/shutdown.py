@@ -1,41 +1,43 @@
-"""The end of a node that was asked to stop: what others wait for comes first, since whoever stops
-a node may soon kill it."""
+"""Graceful shutdown of a node. What other nodes wait for comes first, because the process manager
+may soon kill this one."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import trio
 
+from cluster.logs import NodeLog
+from cluster.node.hooks.port import HookPort
 from cluster.node.reporting import Reporting
 from cluster.server import Server
-
-if TYPE_CHECKING:
-    from cluster.node.node import Node
+from hooks.limits import HookLimits
 
 HAND_OVER_S: Final = 3.0
 DRAIN_S: Final = 5.0
 
 
-async def finish(node: Node, server: Server, reporting: Reporting) -> None:
-    """Hand over the leadership, finish the handlers' attempts, and answer what is under way."""
-    limits, attempts = node.config.limits.hooks, node.hooks.in_flight
+async def finish(
+    limits: HookLimits,
+    hooks: HookPort,
+    server: Server,
+    reporting: Reporting,
+    hand_over: Callable[[], Awaitable[None]],
+    log: NodeLog,
+) -> None:
+    """Transfer the leadership, finish running attempts, and respond to pending requests."""
+    attempts = hooks.in_flight
     bound_ms = limits.settle_ms_max + (limits.drain_ms_max if attempts else 0)
     seconds_max = round(HAND_OVER_S + bound_ms / 1000 + DRAIN_S)
-    node.log.info("stopping", attempts=attempts, seconds_max=seconds_max)
+    log.info("stopping", attempts=attempts, seconds_max=seconds_max)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(node.hooks.stop)
+        nursery.start_soon(hooks.stop)
         with trio.move_on_after(limits.drain_ms_max / 1000):
-            await node.hooks.wait_free_to_follow()  # the next leader would run it again
-        await _hand_over(node)
-        await reporting.node_stopped("asked to stop")
-    await _hand_over(node)  # the others may have elected it again meanwhile
-    await server.drain(DRAIN_S)
-
-
-async def _hand_over(node: Node) -> None:
-    """A leader that stops lets another take over first (thesis §3.10)."""
-    core = node.core
-    if core is not None and core.is_leader and len(core.members.voters) > 1:
+            await hooks.wait_free_to_follow()  # or the next leader would run the attempt again
         with trio.move_on_after(HAND_OVER_S):
-            await node.administer("transfer", None)
+            await hand_over()
+        await reporting.node_stopped("asked to stop")
+    with trio.move_on_after(HAND_OVER_S):
+        await hand_over()  # it may have been elected again in the meantime
+    await server.drain(DRAIN_S)

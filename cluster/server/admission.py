@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
 from cluster.access import secrets
 from cluster.access import state as access_state
@@ -20,12 +20,11 @@ from cluster.access.grants import ADMIN, Grant, Need, missing
 from cluster.access.permissions import needs_of
 from cluster.errors import Forbidden, Unauthorized
 from cluster.requests import REQUESTS
+from cluster.server.context import ReadContext
+from cluster.server.node import ServedNode
 
 if TYPE_CHECKING:
     from cluster.access.jwt_tokens import Provider
-    from cluster.server.connection import Connection
-    from cluster.server.node import ServedNode
-    from cluster.server.server import Server
 
 ANONYMOUS: Final = "anonymous"
 _OURS: Final = "token:"
@@ -56,18 +55,28 @@ class Credentials(NamedTuple):
         return cls(certificate, token if is_text else None, bool(facts.get("for_others")))
 
 
-def whoami(connection: Connection) -> dict[str, Any]:
+class Client(Protocol):
+    """A connected client."""
+
+    shown: Credentials
+    rights: Rights | None  # None until the handshake is complete
+
+
+C = TypeVar("C", bound=Client)
+
+
+def whoami(client: Client) -> dict[str, Any]:
     """`whoami`: who a client is for this node, and all that it may do, its roles taken apart."""
-    rights = connection.rights
+    rights = client.rights
     assert rights is not None, "it has greeted"
     held = (Grant(ADMIN),) if rights.grants is None else rights.grants
     grants = dict.fromkeys(str(each) for grant in held for each in grant.all)
     return {"principal": rights.principal, "grants": [*grants]}
 
 
-def certificate_role(server: Server) -> dict[str, Any]:
+def certificate_role(context: ReadContext) -> dict[str, Any]:
     """`certificate_role.show`: return the role of certificates without an entry of their own."""
-    return access_state.describe_certificate_role(server.node.machine.connection)
+    return access_state.describe_certificate_role(context.machine.connection)
 
 
 class Admission:
@@ -155,7 +164,7 @@ class Admission:
             return None  # an unknown request is refused when it is started
         return missing(rights.grants, needs_of(row, args, self._node.machine.connection))
 
-    def changed(self, connections: Iterable[Connection]) -> list[Connection]:
+    def changed(self, connections: Iterable[C]) -> list[C]:
         """Entries were applied: those whose rights they changed. Who has not greeted has none."""
         reviewed, self._reviewed = self._reviewed, self._node.machine.fingerprints
         if reviewed is self._reviewed:

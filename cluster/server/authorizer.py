@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cluster.access.event_permissions import of_event
 from cluster.access.fingerprints import FINGERPRINTS_SINCE
@@ -11,13 +11,12 @@ from cluster.access.grants import concealed, missing
 from cluster.access.redaction import redact, restricted
 from cluster.errors import Forbidden, TremulaError
 from cluster.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
-from cluster.server.admission import Credentials, Rights
+from cluster.server.admission import Admission, Credentials, Rights
 from cluster.server.arguments import is_linearizable
+from cluster.server.faults import Contain
+from cluster.server.node import ServedNode
 from pubsub.events import Event
 from pubsub.rejection import Rejection
-
-if TYPE_CHECKING:
-    from cluster.server.server import Server
 
 LoggedMeta = list[Any] | int | None
 """The meta of an operation: its trace, the fingerprint of the caller's rights, or both."""
@@ -27,26 +26,35 @@ class Authorizer:
     """`admitted` are the rights from the greeting. If they change, the connection is closed, but
     requests that are under way by then are checked against the new ones."""
 
-    def __init__(self, server: Server, shown: Credentials, admitted: Rights) -> None:
+    def __init__(
+        self,
+        node: ServedNode,
+        admission: Admission,
+        contain: Contain,
+        shown: Credentials,
+        admitted: Rights,
+    ) -> None:
         self.shown = shown
         self.admitted = admitted
         self.restricted_grants = restricted(admitted.grants)  # None: it may read all data
-        self._server = server
+        self._node = node
+        self._admission = admission
+        self._contain = contain
         self._rights: Rights | None = admitted
-        self._fingerprint = server.node.machine.fingerprints[admitted.principal]
+        self._fingerprint = node.machine.fingerprints[admitted.principal]
 
     def current_rights(self) -> Rights | None:
         """Return `admitted` itself if nothing has changed, and None if access was revoked."""
-        fingerprint = self._server.node.machine.fingerprints[self.admitted.principal]
+        fingerprint = self._node.machine.fingerprints[self.admitted.principal]
         if fingerprint != self._fingerprint:
-            rights = self._server.admission.rights(self.shown)
+            rights = self._admission.rights(self.shown)
             self._fingerprint = fingerprint
             self._rights = self.admitted if rights == self.admitted else rights
         return self._rights
 
     def check(self, name: str, args: list[Any]) -> Rights:
         """Return the current rights if they allow a request; raises Unauthorized or Forbidden."""
-        admission, rights = self._server.admission, self.current_rights()
+        admission, rights = self._admission, self.current_rights()
         if rights is None:
             raise admission.refusal(self.shown)
         admission.check(rights, name, args)
@@ -57,7 +65,7 @@ class Authorizer:
         try:
             self.check(name, args)
         except Exception as error:
-            return self._server.contain(name, error)
+            return self._contain(name, error)
         return None
 
     def refusal_of_events(self, events: Iterable[Event]) -> TremulaError | None:
@@ -67,7 +75,7 @@ class Authorizer:
         need = missing(grants, concealed(need for event in events for need in of_event(event)))
         if need is None:
             return None
-        self._server.node.tell_refused(self.admitted.principal, str(need))
+        self._node.tell_refused(self.admitted.principal, str(need))
         return Forbidden(self.admitted.principal, str(need))
 
     def redacted(self, row: Request, args: list[Any], result: object) -> object:
@@ -79,14 +87,14 @@ class Authorizer:
         if grants is None or not row.redact or isinstance(result, Rejection | TremulaError):
             return result
         try:
-            return redact(row, args, result, grants, self._server.node.machine.connection)
+            return redact(row, args, result, grants, self._node.machine.connection)
         except Exception as error:
-            return self._server.contain(row.name, error)
+            return self._contain(row.name, error)
 
     def may_start(self, name: str, args: list[Any]) -> bool:
         """Check a request that has just arrived. False: the node must catch up to decide, since it
         may have missed a new grant, or a change of what the request is about. HOT."""
-        if self._server.admission.allows(self.admitted, name, args):
+        if self._admission.allows(self.admitted, name, args):
             return name not in CHECKED_ON_CURRENT_STATE
         if _is_local(name, args):
             self.check(name, args)
@@ -94,7 +102,7 @@ class Authorizer:
 
     def meta_of(self, trace: list[Any] | None) -> LoggedMeta:
         """Add the fingerprint by which apply verifies that the rights are still the same."""
-        machine = self._server.node.machine
+        machine = self._node.machine
         if machine.entry_version < FINGERPRINTS_SINCE:
             return trace
         fingerprint = machine.fingerprints[self.admitted.principal]

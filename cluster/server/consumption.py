@@ -10,25 +10,24 @@ May not: decide what a member gets (pubsub/consumer_groups/consumption.py does).
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import apsw
 
 from cluster.errors import Rejected, TremulaError
+from cluster.machine.machine import Machine
 from cluster.protocol import BOOKMARK, CHANGE, EVENTS, EncodedList, encode
 from cluster.server.caller import Caller
+from cluster.server.context import ReadContext
 from cluster.server.listings import no_group, rows
 from cluster.server.node import ServedNode
 from cluster.server.streams import Stream, Streams
-from cluster.storage.backlogs import with_lag
+from cluster.storage.backlogs import OpenIndex, with_lag
 from pubsub import groups
 from pubsub.consumer_groups.consumption import Consumption
 from pubsub.consumer_groups.failures import TOLD_SINCE
 from pubsub.limits import CREDITS_MAX
 from pubsub.rejection import Rejection
-
-if TYPE_CHECKING:
-    from cluster.server.server import Server
 
 COMPETING = "competing"
 
@@ -87,38 +86,41 @@ class GroupStream(Stream):
 
 
 def consume(
-    server: Server, caller: Caller, request_id: int, group: str, member: str, credits: int
+    streams: Streams, caller: Caller, request_id: int, group: str, member: str, credits: int
 ) -> None:
     """`group.consume`: what the member owns, until it is none any more."""
-    server.streams.check_room(caller)
+    streams.check_room(caller)
     consumption = Consumption(group, member, min(credits, CREDITS_MAX))
-    server.node.read_index(partial(_begin, server, caller, request_id, consumption))
+    streams.node.read_index(partial(_begin, streams, caller, request_id, consumption))
 
 
-def describe(server: Server, group: str) -> dict[str, Any]:
+def describe(context: ReadContext, group: str) -> dict[str, Any]:
     """`group.describe`: everything about one group."""
-    node = server.node
-    connection = node.machine.connection
+    return describe_group(context.machine, context.node.open_index, group)
+
+
+def describe_group(machine: Machine, open_index: OpenIndex, group: str) -> dict[str, Any]:
+    connection = machine.connection
     described = groups.describe(connection, group)
     if described is None:
         raise no_group(connection, group)
-    (found,) = with_lag(connection, node.open_index, [described])
-    tells_failures = node.machine.entry_version >= TOLD_SINCE  # for members that know them
-    return found | {"revision": node.machine.revision, "tells_failures": tells_failures}
+    (found,) = with_lag(connection, open_index, [described])
+    tells_failures = machine.entry_version >= TOLD_SINCE  # for members that know them
+    return found | {"revision": machine.revision, "tells_failures": tells_failures}
 
 
 def list_groups(
-    server: Server, after: str | None, limit: int | None, connection: apsw.Connection
+    context: ReadContext, after: str | None, limit: int | None, connection: apsw.Connection
 ) -> object:
     """`group.list`: a page of the groups, by name. Reading and encoding a thousand groups takes
     longer than a heartbeat, so both happen in a thread."""
     names = [name for name in groups.names(connection) if name > (after or "")]
     described = [groups.describe(connection, name) for name in names[: rows(limit)]]
-    return EncodedList(map(encode, with_lag(connection, server.node.open_index, described)))
+    return EncodedList(map(encode, with_lag(connection, context.node.open_index, described)))
 
 
 def _begin(
-    server: Server,
+    streams: Streams,
     caller: Caller,
     request_id: int,
     consumption: Consumption,
@@ -127,12 +129,12 @@ def _begin(
     """The barrier was passed."""
     if not caller.is_pending(request_id):  # It took too long, or the client is gone.
         return
-    described = groups.describe(server.node.machine.connection, consumption.group)
+    described = groups.describe(streams.node.machine.connection, consumption.group)
     if error is None and described is not None and described.get("mode") == COMPETING:
         detail = f'group "{consumption.group}" is competing: its members fetch'
         error = Rejected.of(Rejection("wrong_mode", detail))
     if error is not None:
-        caller.answer(request_id, error)
+        caller.respond(request_id, error)
         return
     caller.detach(request_id)
-    server.streams.add(GroupStream(server.streams, caller, request_id, consumption))
+    streams.add(GroupStream(streams, caller, request_id, consumption))

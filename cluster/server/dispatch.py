@@ -1,8 +1,6 @@
-"""The one door for what is asked of a node: the table says what each request is.
+"""Start the requests that are not plain mutations, each as its row in the request table says.
 
-Most mutations pass by without a look (connection.py): the state machine judges them.
-
-May not: know what a request means, or how its caller is reached.
+This module knows the kinds of requests, but not what any one request means.
 """
 
 from __future__ import annotations
@@ -10,29 +8,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache, partial
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
-from cluster.errors import (
-    Malformed,
-    Rejected,
-    UnknownRequest,
-)
+from cluster.errors import Malformed, UnknownRequest
 from cluster.protocol import Meta
 from cluster.requests import REQUESTS, Growth, Kind, Request
 from cluster.server.arguments import checked, is_linearizable
-from cluster.server.caller import Caller, Read
-from cluster.server.cost import check_replaced_bytes
-from hooks.configuration.definition import GROUP_PREFIX
-from pubsub.consumer_groups import membership
+from cluster.server.caller import Caller, Callers
+from cluster.server.context import ReadContext
+from cluster.server.fetching import Fetches
+from cluster.server.reads import Read, ReadScheduler
+from cluster.server.replies import Replies
+from cluster.server.streams import Streams
 from pubsub.limits import NAME_BYTES_MAX
 from pubsub.topics import closest
 
-if TYPE_CHECKING:
-    from cluster.server.server import Server
 
-
-class Asked(NamedTuple):
-    """A request on its way to its function."""
+class _Call(NamedTuple):
+    """A request on the way to its function."""
 
     caller: Caller
     id: int
@@ -41,127 +34,125 @@ class Asked(NamedTuple):
     meta: Meta
 
     def checked(self) -> list[Any]:
-        """Its arguments, if they are what the row says."""
+        """Return the arguments, validated against the row."""
         return checked(self.row.arguments, self.args)
 
 
-def start(
-    server: Server, caller: Caller, request_id: int, name: str, args: list[Any], meta: Meta
-) -> None:
-    """Start a request that is not proposed at once; raises a DefiniteError if it is refused."""
-    row = REQUESTS.get(name)
-    begin = None if row is None else _BEGIN.get(row.kind)
-    if row is None or begin is None:
-        raise UnknownRequest(name[:NAME_BYTES_MAX], closest(name[:NAME_BYTES_MAX], offered()))
-    begin(server, Asked(caller, request_id, row, args, meta))
+class Dispatcher:
+    """Calls the function of a request with the arguments that its kind gets (`Kind`)."""
+
+    def __init__(
+        self,
+        context: ReadContext,
+        callers: Callers,
+        *,
+        reads: ReadScheduler,
+        streams: Streams,
+        fetches: Fetches,
+        replies: Replies,
+        start_task: Callable[..., None],
+    ) -> None:
+        self.is_stopping = False  # the node shuts down: connections start no more requests
+        self._context = context
+        self._node = context.node
+        self._callers = callers
+        self._reads = reads
+        self._fetches = fetches
+        self._start_task = start_task
+        self._starters: dict[Kind, Callable[[_Call], Read | None]] = {
+            Kind.PARKED: self._start_fetch,
+            Kind.FACT: self._serve_about_node,
+            Kind.SELF: self._serve_about_caller,
+            Kind.READ: self._start_read,
+            Kind.PAGE: self._start_read,
+            Kind.SEARCH: self._start_read,
+            Kind.STREAM: partial(_delegate, streams),
+            Kind.AWAITED: partial(_delegate, replies),
+            Kind.QUESTION: self._start_in_task,
+            Kind.DEED: self._start_in_task,
+        }
+        for row in REQUESTS.values():
+            function_of(row)  # import it now: a node that is out of file descriptors cannot
+
+    def start(
+        self, caller: Caller, request_id: int, name: str, args: list[Any], meta: Meta
+    ) -> Read | None:
+        """Start a request, or raise a DefiniteError. A linearizable read is returned instead, to be
+        started after a read barrier."""
+        row = REQUESTS.get(name)
+        starter = None if row is None else self._starters.get(row.kind)
+        if row is None or starter is None:
+            raise UnknownRequest(name[:NAME_BYTES_MAX], closest(name[:NAME_BYTES_MAX], offered()))
+        return starter(_Call(caller, request_id, row, args, meta))
+
+    def _serve_about_node(self, call: _Call) -> None:
+        call.caller.respond(call.id, function_of(call.row)(self._node, *call.checked()))
+
+    def _serve_about_caller(self, call: _Call) -> None:
+        call.caller.respond(call.id, function_of(call.row)(call.caller, *call.checked()))
+
+    def _start_read(self, call: _Call) -> Read | None:
+        row = call.row
+        read = Read(call.id, partial(function_of(row), self._context, *call.checked()), row)
+        if is_linearizable(call.args, len(row.arguments)):
+            self._callers.counters.add("reads_linearizable")
+            return read
+        self._callers.counters.add("reads_local")
+        self._reads.start(call.caller, read)
+        return None
+
+    def _start_fetch(self, call: _Call) -> None:
+        client_id, seq, timeout_ms, trace = call.meta
+        *args, wait_ms, reports_lease = call.checked()
+        if timeout_ms is None:
+            timeout_ms = self._context.limits.timeout_ms_default
+        # The empty response must arrive before the client's timeout.
+        wait_ms = min(wait_ms or 0, timeout_ms * 9 // 10)
+        meta = call.caller.authorizer.meta_of(trace)
+        self._fetches.start(
+            call.caller, call.id, [*args, wait_ms, reports_lease], (client_id, seq), meta
+        )
+
+    def _start_in_task(self, call: _Call) -> None:
+        args = call.checked()
+        if call.row.kind is Kind.DEED:
+            args.insert(0, call.caller.principal)
+        if call.row.growth is Growth.GROWS and (refusal := self._node.disk_refusal()):
+            raise refusal
+        self._start_task(self._serve_in_task, call, args)
+
+    async def _serve_in_task(self, call: _Call, args: list[Any]) -> None:
+        try:
+            if call.row.also and call.row.kind is Kind.DEED:
+                # Authorize in the turn of the event loop in which the function reads the state.
+                call.caller.authorizer.check(call.row.name, call.args)
+            result = await function_of(call.row)(self._node, *args)
+        except Exception as error:
+            result = self._callers.contain(call.row.name, error)
+        call.caller.respond(call.id, result)
+        self._callers.flush()
 
 
-def start_one_way(caller: Caller, name: str, args: list[Any]) -> None:
-    """Do what a message without an id asks for."""
+def _delegate(owner: Streams | Replies, call: _Call) -> None:
+    """Start a request whose function arranges the responses itself."""
+    function_of(call.row)(owner, call.caller, call.id, *call.checked())
+
+
+def serve_one_way(caller: Caller, name: str, args: list[Any]) -> None:
+    """Handle a message that has no request id and gets no response."""
     row = REQUESTS.get(name)
     if row is None or row.kind is not Kind.ONE_WAY:
         raise Malformed("id 0 is for credit and cancel only")
     function_of(row)(caller, *checked(row.arguments, args))
 
 
-def guard(server: Server, name: str, args: list[Any]) -> None:
-    """Refuse a mutation that costs too much, and what would take events away from a handler: its
-    group and the members of that are the nodes' own. What an operator may do to its place (pause,
-    seek, skip ...) is open."""
-    row = REQUESTS[name]
-    what = row.guard
-    if row.nests:
-        check_replaced_bytes(server.node.machine.connection, name, args)
-    if what and args and type(args[0]) is str:
-        groups = [args[0]]
-        if what == "member":
-            found = membership.groups_of(server.node.machine.connection, args[0])
-            groups = [group.name for group in found]
-        for group in groups:
-            if group.startswith(GROUP_PREFIX):
-                detail = f'"{group}" belongs to a handler: `cluster hook` changes or forgets it'
-                raise Rejected("reserved_group", detail)
-
-
 def offered() -> list[str]:
-    """The names of all requests that a client may make."""
+    """Return the names of all requests that a client may send."""
     return [name for name, row in REQUESTS.items() if row.kind not in (Kind.OWN, Kind.ONE_WAY)]
-
-
-def load_functions() -> None:
-    """Import whatever the rows name: a node that is out of open files later could not."""
-    for row in REQUESTS.values():
-        function_of(row)
 
 
 @cache
 def function_of(row: Request) -> Callable[..., Any]:
-    """The function that a row names."""
+    """Import the function that a row names."""
     function: Callable[..., Any] = resolve_name(row.function)
     return function
-
-
-def _fact(server: Server, asked: Asked) -> None:
-    asked.caller.answer(asked.id, function_of(asked.row)(server.node, *asked.checked()))
-
-
-def _self(server: Server, asked: Asked) -> None:
-    asked.caller.answer(asked.id, function_of(asked.row)(asked.caller, *asked.checked()))
-
-
-def _read(server: Server, asked: Asked) -> None:
-    row = asked.row
-    run = partial(function_of(row), server, *asked.checked())
-    linearizable = is_linearizable(asked.args, len(row.arguments))
-    asked.caller.read(Read(asked.id, run, row), linearizable)
-
-
-def _stream(server: Server, asked: Asked) -> None:
-    function_of(asked.row)(server, asked.caller, asked.id, *asked.checked())
-
-
-def _park(server: Server, asked: Asked) -> None:
-    client_id, seq, timeout_ms, trace = asked.meta
-    *args, wait_ms, tells_lease = asked.checked()
-    if timeout_ms is None:
-        timeout_ms = server.limits.timeout_ms_default
-    # answered with nothing while the caller still listens
-    wait_ms = min(wait_ms or 0, timeout_ms * 9 // 10)
-    meta = asked.caller.authorizer.meta_of(trace)
-    server.fetches.start(
-        asked.caller, asked.id, [*args, wait_ms, tells_lease], (client_id, seq), meta
-    )
-
-
-def _task(server: Server, asked: Asked) -> None:
-    found = asked.checked()
-    if asked.row.kind is Kind.DEED:
-        found.insert(0, asked.caller.principal)
-    if asked.row.growth is Growth.GROWS and (refusal := server.node.disk_refusal()):
-        raise refusal
-    server.begin_task(_answer, server, asked, found)
-
-
-async def _answer(server: Server, asked: Asked, found: list[Any]) -> None:
-    try:
-        if asked.row.also and asked.row.kind is Kind.DEED:  # in the same turn as it reads the state
-            asked.caller.authorizer.check(asked.row.name, asked.args)
-        result = await function_of(asked.row)(server.node, *found)
-    except Exception as error:
-        result = server.contain(asked.row.name, error)
-    asked.caller.answer(asked.id, result)
-    server.flush()
-
-
-_BEGIN: Final[dict[Kind, Callable[[Server, Asked], None]]] = {
-    Kind.PARKED: _park,
-    Kind.FACT: _fact,
-    Kind.SELF: _self,
-    Kind.READ: _read,
-    Kind.PAGE: _read,
-    Kind.SEARCH: _read,
-    Kind.STREAM: _stream,
-    Kind.AWAITED: _stream,
-    Kind.QUESTION: _task,
-    Kind.DEED: _task,
-}

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import apsw
 
 from cluster.errors import Compacted
+from cluster.server.context import ReadContext
 from cluster.server.node import ServedNode
 from pubsub import log
 from pubsub.events import Event
@@ -28,21 +29,18 @@ from pubsub.limits import (
 )
 from pubsub.topics import Pattern
 
-if TYPE_CHECKING:
-    from cluster.server.server import Server
-
 T = TypeVar("T")
 
 _HIGHEST = 2**63 - 1
 
 
 def read(
-    server: Server, from_revision: int, pattern: str | None, limit: int | None
+    context: ReadContext, from_revision: int, pattern: str | None, limit: int | None
 ) -> tuple[list[Event], int, int]:
     """`events.read` -> [events, next revision, newest revision]; a page may be empty and still not
     be the last."""
-    node = server.node
-    found = node.read_events(from_revision, server.rows(limit), server.limits.page_bytes_max)
+    node = context.node
+    found = node.read_events(from_revision, context.page_rows(limit), context.limits.page_bytes_max)
     if log.has_gap(found, from_revision):
         lost = node.compacted(pattern or ">", from_revision)
         if lost is not None:
@@ -54,21 +52,21 @@ def read(
     return found, next_revision, node.machine.revision
 
 
-def get(server: Server, revision: int) -> Event | None:
+def get(context: ReadContext, revision: int) -> Event | None:
     """`events.get` -> event, or nil if it is not there, yet or any more."""
-    found = server.node.read_events(revision, 1, READ_BYTES_MAX)
+    found = context.node.read_events(revision, 1, READ_BYTES_MAX)
     return found[0] if found and found[0].revision == revision else None
 
 
-def kept_from(server: Server, first: int, pattern: str | None) -> int:
+def kept_from(context: ReadContext, first: int, pattern: str | None) -> int:
     """`events.kept` -> the first revision from which on retention has taken nothing that
     matches."""
-    lost = server.node.compacted(pattern or ">", first)
+    lost = context.node.compacted(pattern or ">", first)
     return first if lost is None else lost.first_revision
 
 
 def query(
-    server: Server,
+    context: ReadContext,
     fields: dict[str, Any] | None,
     cursor: int | None,
     limit: int | None,
@@ -80,25 +78,25 @@ def query(
         _query,
         fields=fields or {},
         cursor=cursor,
-        limit=server.rows(limit),
-        bytes_max=server.limits.page_bytes_max,
+        limit=context.page_rows(limit),
+        bytes_max=context.limits.page_bytes_max,
         descending=bool(descending),
     )
-    return _find(server.node, find, state)
+    return _find(context.node, find, state)
 
 
 def trace(
-    server: Server, correlation_id: str | int, limit: int | None, state: apsw.Connection
+    context: ReadContext, correlation_id: str | int, limit: int | None, state: apsw.Connection
 ) -> tuple[list[Event], bool]:
     """`events.trace` -> [events, whether there may be more]."""
     find = partial(
         event_query.trace,
         correlation_id=correlation_id,
         limit=min(limit or TRACE_EVENTS_MAX, TRACE_EVENTS_MAX),
-        bytes_max=server.limits.page_bytes_max,
+        bytes_max=context.limits.page_bytes_max,
         examined_max=TRACE_EXAMINED_MAX,
     )
-    return _find(server.node, find, state)
+    return _find(context.node, find, state)
 
 
 def find_events(

@@ -56,7 +56,7 @@ class Fetching(Protocol):
     def principal(self) -> str:
         """In whose name."""
 
-    def answer(self, request_id: int, result: object) -> None:
+    def respond(self, request_id: int, result: object) -> None:
         """Answer with a result, a Rejection or a TremulaError."""
 
     def is_pending(self, request_id: int) -> bool:
@@ -212,7 +212,7 @@ class Fetches:
     def _refuse(self, error: TremulaError) -> None:
         for group in self._groups.values():
             for fetch in group.parked:
-                fetch.caller.answer(fetch.request_id, error)
+                fetch.caller.respond(fetch.request_id, error)
             group.parked.clear()
         self._flush()
 
@@ -223,7 +223,7 @@ class Fetches:
                 del group.parked[fetch]
             elif now >= fetch.until:
                 del group.parked[fetch]
-                fetch.caller.answer(fetch.request_id, [0, 0, [], 0])
+                fetch.caller.respond(fetch.request_id, [0, 0, [], 0])
 
     def _look(self, group: _Group) -> None:
         """Propose the first of those that wait if there may be something for them."""
@@ -288,7 +288,7 @@ class Fetches:
                 result = self._response(group, fetch, waited_ms, result)
             except Exception as error:
                 result = self._contain(FETCH, error)
-        fetch.caller.answer(fetch.request_id, result)
+        fetch.caller.respond(fetch.request_id, result)
 
     def _response(self, group: _Group, fetch: _Fetch, waited_ms: int, result: Any) -> list[Any]:
         token, deadline_ms, leased = result

@@ -2,75 +2,117 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from cluster import protocol
 from cluster.access import secrets
 from cluster.callback_result import answer_of
-from cluster.errors import Malformed, NoLeader
+from cluster.errors import Malformed, NoLeader, TremulaError
 from cluster.net.network import Session
-from cluster.protocol import ProtocolViolation, Reader
-from cluster.server.admission import Credentials, Rights
+from cluster.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES, ProtocolViolation, Reader
+from cluster.server.admission import Admission, Credentials, Rights
+from cluster.server.authorizer import Authorizer
+from cluster.server.counters import Counters
+from cluster.server.faults import Contain
+from cluster.server.limits import ServerLimits
+from cluster.server.node import ServedNode
 
-if TYPE_CHECKING:
-    from cluster.server.server import Server
-
-# A peer that is dismissed may send this long, and is closed when it says nothing for so long.
-DISMISS_S: Final = 1.0
-DISMISS_QUIET_S: Final = 0.05
-
-
-async def greet(server: Server, session: Session, reader: Reader) -> tuple[Credentials, Rights]:
-    """Exchange greetings. Raises a TremulaError that says why the client is not served."""
-    greetings: list[Any] = []
-    with trio.move_on_after(server.limits.greeting_s):
-        while not greetings and (chunk := await session.receive()):
-            try:
-                reader.feed(chunk)
-                greetings = reader.take(1)
-            except ProtocolViolation as violation:
-                server.count("stranger_bytes")
-                raise violation.error from None
-    if not greetings:
-        server.count("stranger_silent")
-        raise Malformed("no greeting")
-    try:
-        version = protocol.choose_version(greetings[0])
-    except ProtocolViolation as violation:
-        server.count("stranger_greeting")
-        raise violation.error from None
-    shown = Credentials.of(session.peer.name, protocol.facts_of(greetings[0]))
-    rights = server.admission.rights(shown) or await _authenticate_again(server, shown)
-    if rights is None:
-        server.count("stranger_certificate" if shown.token is None else "stranger_token")
-        raise server.admission.refusal(shown)
-    session.send_nowait(protocol.server_greeting(version, server.facts()))
-    return shown, rights
+DISMISS_S: Final = 1.0  # how long a refused client may keep sending
+DISMISS_QUIET_S: Final = 0.05  # its connection is closed after this much silence
 
 
-async def _authenticate_again(server: Server, shown: Credentials) -> Rights | None:
-    """Catch up before refusing a client: this node may not have heard of its token yet."""
-    if shown.token is None:
-        may_be_new = shown.certificate is not None and not shown.for_others
-    else:
-        may_be_new = secrets.take_apart(shown.token) is not None
-    if not may_be_new:
-        return None
-    error: object = NoLeader()
-    with trio.move_on_after(server.limits.greeting_s):
-        error = await answer_of(server.node.read_index)
-    rights = server.admission.rights(shown)
-    if rights is None and error is not None:
-        raise NoLeader
-    return rights
+class Handshake:
+    """Greets new clients."""
+
+    def __init__(
+        self,
+        node: ServedNode,
+        admission: Admission,
+        limits: ServerLimits,
+        counters: Counters,
+        contain: Contain,
+    ) -> None:
+        self._node = node
+        self._admission = admission
+        self._limits = limits
+        self._counters = counters
+        self._contain = contain
+
+    async def greet(self, session: Session, reader: Reader) -> Authorizer:
+        """Exchange greetings, or raise a TremulaError that says why the client is refused."""
+        greeting = await self._receive_greeting(session, reader)
+        try:
+            version = protocol.choose_version(greeting)
+        except ProtocolViolation as violation:
+            self._counters.add("stranger_greeting")
+            raise violation.error from None
+        shown = Credentials.of(session.peer.name, protocol.facts_of(greeting))
+        rights = self._admission.rights(shown) or await self._authenticate_again(shown)
+        if rights is None:
+            self._counters.add("stranger_certificate" if shown.token is None else "stranger_token")
+            raise self._admission.refusal(shown)
+        authorizer = Authorizer(self._node, self._admission, self._contain, shown, rights)
+        session.send_nowait(protocol.server_greeting(version, self._greeting_fields()))
+        return authorizer
+
+    async def refuse(self, session: Session, reason: TremulaError) -> None:
+        """Respond to a client's greeting with an error, without authenticating it."""
+        self._counters.add_limit_hit(reason)
+        with trio.move_on_after(DISMISS_S):
+            await session.receive()
+        await dismiss(session, protocol.server_refusal(reason))
+
+    async def _receive_greeting(self, session: Session, reader: Reader) -> Any:
+        greetings: list[Any] = []
+        with trio.move_on_after(self._limits.greeting_s):
+            while not greetings and (chunk := await session.receive()):
+                try:
+                    reader.feed(chunk)
+                    greetings = reader.take(1)
+                except ProtocolViolation as violation:
+                    self._counters.add("stranger_bytes")
+                    raise violation.error from None
+        if not greetings:
+            self._counters.add("stranger_silent")
+            raise Malformed("no greeting")
+        return greetings[0]
+
+    async def _authenticate_again(self, shown: Credentials) -> Rights | None:
+        """Catch up before refusing a client: this node may not have applied its token yet."""
+        if shown.token is None:
+            may_be_new = shown.certificate is not None and not shown.for_others
+        else:
+            may_be_new = secrets.take_apart(shown.token) is not None
+        if not may_be_new:
+            return None
+        error: object = NoLeader()
+        with trio.move_on_after(self._limits.greeting_s):
+            error = await answer_of(self._node.read_index)
+        rights = self._admission.rights(shown)
+        if rights is None and error is not None:
+            raise NoLeader
+        return rights
+
+    def _greeting_fields(self) -> dict[str, object]:
+        return {
+            "node": self._node.name,
+            "cluster_id": self._node.cluster_id,
+            "leader": self._node.leader,
+            "request_bytes_max": self._limits.request_bytes_max,
+            "pipelined_requests_max": self._limits.pipelined_requests_max,
+            "response_bytes_max": RESPONSE_BYTES_MAX,
+            "series": SERIES_NAMES,
+            "watches_prefixes": True,
+            "request_values_max": self._limits.request_values_max,
+        }
 
 
-async def dismiss(session: Session, last_words: bytes) -> None:
-    """Say why, and close once the peer is quiet: closing with its bytes unread would reset the
-    connection, and the reset can overtake the reason."""
-    session.send_nowait(last_words)
+async def dismiss(session: Session, message: bytes) -> None:
+    """Send a last message and wait until the peer is quiet. Closing with unread bytes would reset
+    the connection, and the reset can overtake the message."""
+    session.send_nowait(message)
     with trio.move_on_after(DISMISS_S):
         chunk = b"."
         while chunk:

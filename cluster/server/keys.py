@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import apsw
 
 from cluster.machine import kv, state
 from cluster.machine.kv import Row
+from cluster.server.context import ReadContext
 from cluster.server.node import ServedNode
 
-if TYPE_CHECKING:
-    from cluster.server.server import Server
 
-
-def get(server: Server, key: str) -> Row | None:
+def get(context: ReadContext, key: str) -> Row | None:
     """`get [key, level]` -> row, or nil."""
-    return server.node.machine.get(key)
+    return context.machine.get(key)
 
 
 def range_(
-    server: Server,
+    context: ReadContext,
     start: str,
     end: str | None,
     limit: int | None,
@@ -29,12 +27,12 @@ def range_(
 ) -> object:
     """`range` -> [rows, more, revision]; a subscription from `revision` + 1 sees every later
     change."""
-    machine, limits = server.node.machine, server.limits
+    machine, limits = context.machine, context.limits
     rows, more = kv.range_(
         machine.connection,
         start,
         end,
-        server.rows(limit),
+        context.page_rows(limit),
         after,
         bool(keys_only),
         limits.page_bytes_max,
@@ -43,7 +41,7 @@ def range_(
     return rows, more, machine.revision
 
 
-def count(server: Server, start: str, end: str | None, connection: apsw.Connection) -> int:
+def count(context: ReadContext, start: str, end: str | None, connection: apsw.Connection) -> int:
     """`count [start, end, level]` -> number of keys."""
     return kv.count(connection, start, end, state.over_ms(connection))
 
@@ -57,6 +55,6 @@ def status(node: ServedNode) -> dict[str, Any]:
     return node.status()
 
 
-def members(server: Server) -> list[Any]:
+def members(context: ReadContext) -> list[Any]:
     """`members [level]` -> the configuration."""
-    return server.node.machine.members
+    return context.machine.members

@@ -4,12 +4,13 @@ tokens."""
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import apsw
 
 from cluster.access import state as access_state
 from cluster.errors import Rejected
+from cluster.server.context import ReadContext
 from hooks.replicated import capture
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
@@ -22,18 +23,15 @@ from pubsub.publishing import delayed
 from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean
 
-if TYPE_CHECKING:
-    from cluster.server.server import Server
 
-
-def topics(server: Server, after: str | None, limit: int | None) -> object:
+def topics(context: ReadContext, after: str | None, limit: int | None) -> object:
     """`topics.list` -> [[[topic, newest revision], ...], more]."""
-    return server.node.machine.topics(after or "", rows(limit))
+    return context.machine.topics(after or "", rows(limit))
 
 
-def delayed_events(server: Server, after_id: int | None, limit: int | None) -> object:
+def delayed_events(context: ReadContext, after_id: int | None, limit: int | None) -> object:
     """`delayed.list` -> [[[id, due_ms, topic, key, bytes], ...], more]."""
-    return delayed.page(server.node.machine.connection, after_id or 0, rows(limit))
+    return delayed.page(context.machine.connection, after_id or 0, rows(limit))
 
 
 def no_group(connection: apsw.Connection, name: str) -> Rejected:
@@ -42,51 +40,51 @@ def no_group(connection: apsw.Connection, name: str) -> Rejected:
     return Rejected("unknown_group", f'there is no consumer group "{name}"{hint}')
 
 
-def letters(server: Server, group: str, after: int | None, limit: int | None) -> object:
+def letters(context: ReadContext, group: str, after: int | None, limit: int | None) -> object:
     """`dlq.list` -> maps, by revision."""
-    connection = server.node.machine.connection
+    connection = context.machine.connection
     found = dead_letters.listing(connection, group, after or 0, rows(limit))
     if found is None:
         raise no_group(connection, group)
     return found
 
 
-def letter(server: Server, group: str, revision: int) -> object:
+def letter(context: ReadContext, group: str, revision: int) -> object:
     """`dlq.show` -> a map with the letter's event."""
-    found = dead_letters.show(server.node.machine.connection, group, revision)
+    found = dead_letters.show(context.machine.connection, group, revision)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
     return found
 
 
-def replays_(server: Server) -> object:
+def replays_(context: ReadContext) -> object:
     """`replay.list` -> maps, by id."""
-    return replays.listing(server.node.machine.connection)
+    return replays.listing(context.machine.connection)
 
 
-def queues(server: Server, after: str | None) -> object:
+def queues(context: ReadContext, after: str | None) -> object:
     """`queue.list` -> maps, by name."""
-    return job_queues.listing(server.node.machine.connection, after or "")
+    return job_queues.listing(context.machine.connection, after or "")
 
 
-def queue(server: Server, name: str) -> object:
+def queue(context: ReadContext, name: str) -> object:
     """`queue.show` -> a map, as `queue.list` has it."""
-    found = job_queues.show(server.node.machine.connection, name)
+    found = job_queues.show(context.machine.connection, name)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
     return found
 
 
-def job(server: Server, queue: str, identity: int) -> object:
+def job(context: ReadContext, queue: str, identity: int) -> object:
     """`job.show` -> a map with everything about a job."""
-    found = listing.show(server.node.machine.connection, queue, identity)
+    found = listing.show(context.machine.connection, queue, identity)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
     return found
 
 
 def jobs(
-    server: Server,
+    context: ReadContext,
     queue: str,
     filters: dict[str, Any] | None,
     after: int | None,
@@ -101,7 +99,7 @@ def jobs(
 
 
 def job_ids(
-    server: Server,
+    context: ReadContext,
     queue: str,
     filters: dict[str, Any] | None,
     after: int | None,
@@ -114,47 +112,47 @@ def job_ids(
     return found
 
 
-def schedules_(server: Server, after: str | None, limit: int | None) -> list[dict[str, Any]]:
+def schedules_(context: ReadContext, after: str | None, limit: int | None) -> list[dict[str, Any]]:
     """`schedule.list` -> maps, by name."""
-    found = schedule_state.page(server.node.machine.connection, after or "", rows(limit))
+    found = schedule_state.page(context.machine.connection, after or "", rows(limit))
     return [schedule._asdict() for schedule in found]
 
 
-def schedule(server: Server, name: str) -> dict[str, Any]:
+def schedule(context: ReadContext, name: str) -> dict[str, Any]:
     """`schedule.show` -> a map, with the nodes whose files have it."""
-    connection = server.node.machine.connection
+    connection = context.machine.connection
     found = schedule_state.find(connection, name)
     if found is None:
         raise Rejected.of(schedule_state.unknown(name))
     return {**found._asdict(), "files": list(schedule_state.in_files(connection, name))}
 
 
-def retention_rules(server: Server) -> object:
+def retention_rules(context: ReadContext) -> object:
     """`retention.list` -> maps, in the order in which the rules are asked."""
-    return retention.listing(server.node.machine.connection)
+    return retention.listing(context.machine.connection)
 
 
-def capture_rules(server: Server) -> list[dict[str, Any]]:
+def capture_rules(context: ReadContext) -> list[dict[str, Any]]:
     """`capture.list` -> maps, by prefix."""
-    return [rule._asdict() for rule in capture.listing(server.node.machine.connection)]
+    return [rule._asdict() for rule in capture.listing(context.machine.connection)]
 
 
-def tokens(server: Server, after: str | None) -> object:
+def tokens(context: ReadContext, after: str | None) -> object:
     """`token.list` -> maps, by name; never a secret, or the hash of one."""
-    return access_state.page(server.node.machine.connection, after or "")
+    return access_state.page(context.machine.connection, after or "")
 
 
-def token(server: Server, name: str) -> object:
+def token(context: ReadContext, name: str) -> object:
     """`token.show` -> a map, as `token.list` has it."""
-    found = access_state.show(server.node.machine.connection, name)
+    found = access_state.show(context.machine.connection, name)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
     return found
 
 
-def roles(server: Server) -> list[dict[str, Any]]:
+def roles(context: ReadContext) -> list[dict[str, Any]]:
     """`role.list` -> maps, the built-in ones first."""
-    found = access_state.roles_of(server.node.machine.connection).items()
+    found = access_state.roles_of(context.machine.connection).items()
     return [
         {"name": name, "grants": grants, "built_in": name in access_state.BUILT_IN}
         for name, grants in found
@@ -166,9 +164,9 @@ def rows(limit: int | None) -> int:
     return min(limit or READ_ROWS_MAX, READ_ROWS_MAX)
 
 
-def veto_rules(server: Server) -> object:
+def veto_rules(context: ReadContext) -> object:
     """`veto.list` -> maps, by name."""
-    machine = server.node.machine
+    machine = context.machine
     found = []
     for shown in veto_state.listing(machine.connection):
         last = shown.last

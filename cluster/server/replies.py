@@ -6,18 +6,17 @@ the new replies, and a heap those whose time is over.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from cluster.errors import NoLeader
 from cluster.server.caller import Caller
+from cluster.server.faults import Contain
 from cluster.server.node import ServedNode
 from pubsub.publishing import replies
-
-if TYPE_CHECKING:
-    from cluster.server.server import Server
 
 WAIT_MS: Final = 10_000
 LOOK_EVERY_S: Final = 0.005  # for a request that another node has applied and this one has not
@@ -29,11 +28,37 @@ OVER: Final[list[Any]] = []
 class Replies:
     """The waiters of one node."""
 
-    def __init__(self, node: ServedNode) -> None:
+    def __init__(
+        self,
+        node: ServedNode,
+        start_task: Callable[..., None],
+        flush: Callable[[], None],
+        contain: Contain,
+    ) -> None:
         self._node = node
+        self._start_task = start_task
+        self._flush = flush
+        self._contain = contain
         self._waiting: dict[int, dict[trio.Event, None]] = {}
         self._dues: list[tuple[int, int]] = []  # a heap, also of those that wait no more
         self._seen = 0  # the log was looked through up to this index
+
+    def start(self, caller: Caller, request_id: int, identity: int, timeout_ms: int) -> None:
+        """Serve a client's `reply.wait` from a task of its own."""
+        self._start_task(self._serve, caller, request_id, identity, timeout_ms)
+
+    async def _serve(self, caller: Caller, request_id: int, identity: int, timeout_ms: int) -> None:
+        # A node without a leader may never see the reply, so the client has to try another one.
+        if self._node.leader is None:
+            timeout_ms = min(timeout_ms, LEADERLESS_MS)
+        found: object
+        try:
+            found = await self.wait(identity, caller.principal, timeout_ms)
+        except Exception as error:
+            found = self._contain("reply.wait", error)
+        is_lost = found is None and self._node.leader is None
+        caller.respond(request_id, NoLeader() if is_lost else found)
+        self._flush()
 
     async def wait(self, identity: int, asker: str | None, timeout_ms: int) -> list[Any] | None:
         """The reply to a request: `[payload, content type, headers, by whom, wall_ms]`, or `OVER`.
@@ -87,24 +112,7 @@ class Replies:
 
 
 def wait(
-    server: Server, caller: Caller, request_id: int, identity: int, timeout_ms: int | None
+    waiters: Replies, caller: Caller, request_id: int, identity: int, timeout_ms: int | None
 ) -> None:
     """`reply.wait [id, timeout_ms]` -> the reply, an empty list when it is over, nil before."""
-    patience_ms = min(timeout_ms or WAIT_MS, WAIT_MS)
-    server.begin_task(_answer, server, caller, request_id, identity, patience_ms)
-
-
-async def _answer(
-    server: Server, caller: Caller, request_id: int, identity: int, timeout_ms: int
-) -> None:
-    """A node that knows no leader may never hear of the reply: the client goes to another one."""
-    if server.node.leader is None:
-        timeout_ms = min(timeout_ms, LEADERLESS_MS)
-    found: object
-    try:
-        found = await server.replies.wait(identity, caller.principal, timeout_ms)
-    except Exception as error:
-        found = server.contain("reply.wait", error)
-    is_lost = found is None and server.node.leader is None
-    caller.answer(request_id, NoLeader() if is_lost else found)
-    server.flush()
+    waiters.start(caller, request_id, identity, min(timeout_ms or WAIT_MS, WAIT_MS))

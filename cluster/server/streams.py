@@ -14,7 +14,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import trio
 
@@ -38,9 +38,6 @@ from pubsub.limits import CREDITS_MAX, READ_BYTES_MAX
 from pubsub.reader_index import Interests
 from pubsub.subscription import Subscription
 from pubsub.topics import Pattern
-
-if TYPE_CHECKING:
-    from cluster.server.server import Server
 
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"
@@ -203,7 +200,7 @@ class Streams:
         self.looked_at = node.machine.revision  # up to there no event concerns who rests
         self.events_delivered = 0
         self._awake: dict[Stream, None] = {}  # those of the active that do not rest
-        self._node = node
+        self.node = node
         self._limits = limits
         self._flush = flush
         self._wake = trio.Event()
@@ -224,7 +221,7 @@ class Streams:
         stream.caller.streams[stream.request_id] = stream
         self.active[stream] = None
         try:
-            stream.begin(self._node)
+            stream.begin(self.node)
         except Exception as error:
             stream.finish(self._contain(stream.REQUEST, error))
         self.wake(stream)
@@ -243,7 +240,7 @@ class Streams:
     def applied(self) -> None:
         """Entries were applied: deliver to a few at once, to many in their turn."""
         if not self.active:
-            self.looked_at = self._node.machine.revision
+            self.looked_at = self.node.machine.revision
             return
         self._look()
         if len(self._awake) > AT_ONCE_STREAMS_MAX:
@@ -258,11 +255,11 @@ class Streams:
 
     def _look(self) -> None:
         """Wake those whom a new event concerns. HOT."""
-        newest, seen = self._node.machine.revision, self.looked_at
+        newest, seen = self.node.machine.revision, self.looked_at
         if newest == seen:
             return
         if self.resting:
-            events = self._node.read_events(seen + 1, LOOKED_AT_EVENTS_MAX, READ_BYTES_MAX)
+            events = self.node.read_events(seen + 1, LOOKED_AT_EVENTS_MAX, READ_BYTES_MAX)
             if len(events) == newest - seen:
                 concerned = self.interests.concerned
                 for event in events:
@@ -281,7 +278,7 @@ class Streams:
     def _pump(self, stream: Stream, events_max: int) -> bool:
         """See `Stream.pump`; who has all that there is may rest."""
         try:
-            more = stream.pump(self._node, events_max)
+            more = stream.pump(self.node, events_max)
         except Exception as error:
             stream.finish(self._contain(stream.REQUEST, error))
             return False
@@ -321,7 +318,7 @@ class Streams:
             await trio.lowlevel.cancel_shielded_checkpoint()
 
     async def _wake_when_drained(self, caller: Caller) -> None:
-        await caller.drain()
+        await caller.session.drain()
         caller.draining = False
         self._wake.set()
 
@@ -339,7 +336,7 @@ class Streams:
         """Two looks at which nobody leads end a subscription."""
         while True:
             await trio.sleep(LEADERLESS_S / 2)
-            is_leaderless = self._node.leader is None
+            is_leaderless = self.node.leader is None
             for stream in list(self.active):
                 if is_leaderless and stream.leaderless:
                     stream.finish(NoLeader())
@@ -348,7 +345,7 @@ class Streams:
 
 
 def subscribe(
-    server: Server,
+    streams: Streams,
     caller: Caller,
     request_id: int,
     pattern: str,
@@ -357,14 +354,13 @@ def subscribe(
     watch: bool | str | None,
 ) -> None:
     """`subscribe [pattern, start, credits, watch]`: of a watch of keys perhaps their prefix."""
-    server.streams.check_room(caller)
-    first, intact_from = _start_of(server.node, start)
+    streams.check_room(caller)
+    first, intact_from = _start_of(streams.node, start)
     key_prefix = watch if isinstance(watch, str) else ""
     subscription = Subscription(
         Pattern(pattern), first, min(credits, CREDITS_MAX), intact_from, key_prefix
     )
     caller.detach(request_id)
-    streams = server.streams
     is_watch = isinstance(watch, str) or bool(watch)
     streams.add(SubscriptionStream(streams, caller, request_id, subscription, is_watch))
 

@@ -6,34 +6,36 @@ counts from the first write on.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final, Protocol
 
 import msgpack
 import trio
 
 from cluster.errors import Malformed
 from cluster.findings import Finding
+from cluster.logs import NodeLog
 from cluster.machine.operations import JUDGED
+from cluster.node.local_client import OwnClient
+from cluster.node.replica import Replica
+from cluster.server.replies import Replies
 from cluster.vetoes.evaluation import Rules, Verdict
-from cluster.vetoes.gate import OwnRules
-from cluster.vetoes.proposed_changes import Item
+from cluster.vetoes.gate import Gate, OwnRules
 from cluster.vetoes.rule_calls import Asker
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation, Kind
+from hooks.conditions.evaluator import Evaluator
 from hooks.conditions.variables import Costly
 from hooks.delivery import JSON_TYPE
 from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Succeeded
 from hooks.execution.runner import Runner
+from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.vetoes import state as veto_state
 from hooks.vetoes.config import KEYS, parse_veto
 from hooks.vetoes.rule import ASKS
 from pubsub import exact_json
 from pubsub.rejection import Rejection
-
-if TYPE_CHECKING:
-    from cluster.node.node import Node
 
 RULE_REQUEST_BYTES_MAX: Final = 32 << 10  # checked before parsing; above every valid rule
 PAUSE_S: Final = 0.5
@@ -45,22 +47,40 @@ UPGRADE_PAUSE_S: Final = 5.0
 class Vetoes(OwnRules):
     """`run` tells the cluster what is new; `look` after a reload."""
 
-    def __init__(self, node: Node) -> None:
-        self.evaluator = node.hooks.evaluator
-        self._node = node
+    def __init__(
+        self,
+        replica: Replica,
+        runtime: HookRuntime,
+        evaluator: Evaluator,
+        client: OwnClient,
+        log: NodeLog,
+    ) -> None:
+        self.evaluator = evaluator
+        self._replica = replica
+        self._runtime = runtime
+        self._client = client
+        self._log = log
+        self._gate: Gate | None = None  # set by `run`
         self._asked = trio.Event()
         self._asker: Asker | None = None
         self._problem = ""  # why the cluster does not have these rules
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until cancelled."""
+    async def run(
+        self,
+        gate: Gate,
+        replies: Replies,
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Keep the rules declared until cancelled."""
+        self._gate = gate
         async with trio.open_nursery() as nursery:
             self._asker = Asker(
-                self._node.hooks.runtime,
-                lambda: self._node.machine,
+                self._runtime,
+                lambda: self._replica.machine,
                 nursery,
-                self._node.log,
-                lambda topic: Subscribers(self._node, topic),
+                self._log,
+                lambda topic: Subscribers(self._client, replies, topic),
             )
             self.has_news = self._is_missing()
             task_status.started()
@@ -82,36 +102,31 @@ class Vetoes(OwnRules):
         assert self._asker is not None, "the client port opens later"
         await self._asker.ask(rules, verdict, transforms=transforms)
 
-    async def judge(self, items: Sequence[Item], principal: str) -> None:
-        """Ask all rules about what is no operation of the log; raises Vetoed."""
-        assert self._node.server is not None, "only a node that belongs to a cluster is served"
-        await self._node.server.gate.judge_deed(items, principal)
-
     def findings(self) -> Iterator[Finding]:
         """Rules whose code this node lacks, or that its file has otherwise."""
-        if self._node.storage is None:
+        if self._replica.storage is None:
             return
         if self._problem:
             yield Finding("veto", "problem", f"this node's rules are not in force: {self._problem}")
-        own = {veto.rule.name: veto for veto in self._node.hooks.runtime.config.vetoes}
-        for shown in veto_state.listing(self._node.machine.connection):
+        own = {veto.rule.name: veto for veto in self._runtime.config.vetoes}
+        for shown in veto_state.listing(self._replica.machine.connection):
             rule = shown.rule
             if rule.type not in ASKS and (rule.name not in own or own[rule.name].code is None):
                 text = f"this node lacks the code of {rule.name}: here it has no answer"
                 yield Finding(
                     "veto", "warning", text, "Put the rule into this node's file as well."
                 )
-            elif self._node.name in shown.differing:
+            elif self._replica.name in shown.differing:
                 text = f"this node's file says something else of {rule.name} than is in force"
                 yield Finding("veto", "warning", text, "Let all files say the same.")
 
     def _wanted(self) -> list[dict[str, Any]]:
-        config = self._node.hooks.runtime.config
+        config = self._runtime.config
         return [veto.rule.as_map() for veto in config.vetoes] if config.enabled else []
 
     def _unknown(self) -> tuple[bool, bool]:
         """Whether the cluster lacks one of the rules, and whether it has something else of them."""
-        known = veto_state.declared(self._node.machine.connection, self._node.name)
+        known = veto_state.declared(self._replica.machine.connection, self._replica.name)
         wanted = self._wanted()
         return any(rule not in known for rule in wanted), len(known) != len(wanted)
 
@@ -123,56 +138,64 @@ class Vetoes(OwnRules):
         if not any(self._unknown()):
             self.has_news = False
             return float("inf")
-        node = self._node
         try:
-            verdict = await node.client.submit("veto.declare", [node.name, self._wanted()])
+            verdict = await self._client.submit(
+                "veto.declare", [self._replica.name, self._wanted()]
+            )
         except Unavailable:
             return PAUSE_S
         if not isinstance(verdict, Rejection):
             self.has_news, self._problem = self._is_missing(), ""
             for name in verdict:
-                node.log.warning("another veto rule of this name is in force", rule=name)
+                self._log.warning("another veto rule of this name is in force", rule=name)
             return PAUSE_S if self.has_news else float("inf")
         if verdict.code in ("unknown_operation", "unknown_member"):
             pause_s = UPGRADE_PAUSE_S
         else:
             pause_s = float("inf")
         if self._problem != verdict.detail:
-            node.log.error("veto rules refused", reason=verdict.detail)
+            self._log.error("veto rules refused", reason=verdict.detail)
         self.has_news, self._problem = False, verdict.detail
         return pause_s
 
     def _look_at_gate(self) -> None:
-        if self._node.server is not None:
-            self._node.server.gate.look()
+        if self._gate is not None:
+            self._gate.look()
 
 
 class Subscribers(Runner):
     """Asks whoever answers the requests of a topic: an empty reply is a yes, any other a reason."""
 
-    def __init__(self, node: Node, topic: str) -> None:
-        self._node = node
+    def __init__(self, client: OwnClient, replies: Replies, topic: str) -> None:
+        self._client = client
+        self._replies = replies
         self._topic = topic
 
     async def execute(self, attempt: Attempt) -> Outcome:
         """Publish the event of the attempt as a request. That is never under veto itself."""
-        node, timeout_ms = self._node, attempt.handler.timeout_ms
+        timeout_ms = attempt.handler.timeout_ms
         body = exact_json.dumps(attempt.delivery.cloud_event(attempt.cluster_id)).encode()
         request = [self._topic, None, body, JSON_TYPE, None, None, timeout_ms]
-        identity = await node.client.submit(JUDGED, [None, [], [], "emit", request])
+        identity = await self._client.submit(JUDGED, [None, [], [], "emit", request])
         if isinstance(identity, Rejection):
             return Failed(FailureKind.ERROR, str(identity))
-        assert node.server is not None, "its clients ask"
-        principal = node.client.principal
-        reply = await node.server.replies.wait(identity, principal, timeout_ms + LATE_MS)
+        principal = self._client.principal
+        reply = await self._replies.wait(identity, principal, timeout_ms + LATE_MS)
         if not reply:
             return Failed(FailureKind.TIMEOUT, f"nobody answered {self._topic}")
-        await node.client.propose("reply.forget", [identity], actor=principal)
+        await self._client.propose("reply.forget", [identity], actor=principal)
         said = bytes(reply[0]).decode(errors="replace").strip()
         return Failed(FailureKind.ERROR, said, final=True) if said else Succeeded()
 
 
-async def set_rule(node: Node, principal: str, table: dict[str, Any]) -> object:
+class _RuleHost(Protocol):
+    """The parts of a node that `veto.set` uses."""
+
+    client: OwnClient
+    vetoes: Vetoes
+
+
+async def set_rule(node: _RuleHost, principal: str, table: dict[str, Any]) -> object:
     """`veto.set [rule]`, the keys of a `[[hooks.veto]]` table -> whether it is news."""
     if len(table) > len(KEYS):
         raise Malformed(f"a veto rule has at most {len(KEYS)} keys, got {len(table)}")
@@ -188,7 +211,7 @@ async def set_rule(node: Node, principal: str, table: dict[str, Any]) -> object:
         try:
             check.run(inline=True)
         except Costly:
-            await node.hooks.evaluator.evaluate(check)
+            await node.vetoes.evaluator.evaluate(check)
         if isinstance(check.result, ConditionFailed):
             raise Malformed(f"schema: cannot be compiled: {check.result.text}")
         if check.result is not None:

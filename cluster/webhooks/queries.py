@@ -3,11 +3,12 @@ in any of them."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import apsw
 
 from cluster.errors import Rejected
+from cluster.server.context import ReadContext
 from hooks.configuration.definition import group_name
 from hooks.replicated import registrations
 from hooks.webhooks import attempt_log
@@ -15,42 +16,39 @@ from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import Endpoint
 from pubsub.consumer_groups.group_tables import load_group
 
-if TYPE_CHECKING:
-    from cluster.server.server import Server
-
 SHOWN: Final = 100
 
 
-def list_(server: Server) -> list[dict[str, Any]]:
+def list_(context: ReadContext) -> list[dict[str, Any]]:
     """`webhook.list` -> maps, by id."""
-    connection = server.node.machine.connection
-    now_ms = server.node.machine.wall_ms
+    connection = context.machine.connection
+    now_ms = context.machine.wall_ms
     return [facts(connection, endpoint, now_ms) for endpoint in webhook_state.load(connection)]
 
 
-def show(server: Server, webhook: str) -> dict[str, Any]:
+def show(context: ReadContext, webhook: str) -> dict[str, Any]:
     """`webhook.show` -> a map, as `webhook.list` has it."""
-    connection = server.node.machine.connection
+    connection = context.machine.connection
     found = webhook_state.find(connection, webhook)
     if found is None:
         raise Rejected.of(webhook_state.unknown(connection, webhook))
-    return facts(connection, found, server.node.machine.wall_ms)
+    return facts(connection, found, context.machine.wall_ms)
 
 
 def deliveries_(
-    server: Server, webhook: str, before: int | None, limit: int | None
+    context: ReadContext, webhook: str, before: int | None, limit: int | None
 ) -> list[dict[str, Any]]:
     """`webhook.deliveries` -> maps, the newest first. Webhooks of files have them as well."""
-    machine = server.node.machine
+    machine = context.machine
     if registrations.find(machine.connection, webhook) is None:
         raise Rejected.of(webhook_state.unknown(machine.connection, webhook))
     limit = min(limit or SHOWN, SHOWN)
     return attempt_log.page(machine.connection, webhook, before, limit, machine.wall_ms)
 
 
-def answer(server: Server, webhook: str, number: int) -> bytes:
+def answer(context: ReadContext, webhook: str, number: int) -> bytes:
     """`webhook.answer` -> the beginning of what the receiver said."""
-    connection = server.node.machine.connection
+    connection = context.machine.connection
     found = attempt_log.answer(connection, webhook, number)
     if found is None:
         detail = f'nothing is remembered of delivery {number} of "{webhook}"'

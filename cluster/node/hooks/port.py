@@ -6,18 +6,26 @@ What the service submits goes through the node's own client.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final, Protocol
 
 import apsw
 import trio
 
+from cluster.blocking import Blocking
+from cluster.config import NodeConfig
 from cluster.findings import Finding
-from cluster.jobs.node_worker import JobsOfNode
+from cluster.jobs.node_worker import JobsOfNode, LocalRequests
 from cluster.logs import NodeLog
 from cluster.machine import kv
+from cluster.net.network import Network
 from cluster.node.hooks import client
 from cluster.node.hooks.reload import HookReload
+from cluster.node.local_client import OwnClient
+from cluster.node.replica import Replica
+from cluster.node.reporting import Reporting
 from cluster.protocol import prefix_range
+from cluster.server.fetching import Fetches
 from cluster.storage.backlogs import counting, of_group
 from hooks.conditions.condition import condition
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
@@ -26,13 +34,11 @@ from hooks.control.failing import failing
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import Surroundings
 from hooks.execution.runtime import HookRuntime
-from hooks.ports import ClientFactory, Clients
+from hooks.ports import ClientFactory, Clients, Spawn
+from hooks.registry import Registry
 from hooks.webhooks import attempt_log
 from hooks.webhooks import state as webhook_state
 from pubsub.events import Event
-
-if TYPE_CHECKING:
-    from cluster.node.node import Node
 
 READS_MAX = 3
 JOBS_SINCE = 7  # the entry version
@@ -43,38 +49,73 @@ PAGE_ROWS = 256  # read between two chances for Raft to run
 _FORWARDING: Final = "cluster.forwarding.handler:open_forwards"
 
 
+class Host(Protocol):
+    """What handlers need from the machine that they run on."""
+
+    network: Network
+    random: Random
+    environment: Mapping[str, str]
+    spawn: Spawn
+    blocking: Blocking
+    registry: Registry | None  # of Python handlers that run in the node's own process
+
+    def wall_ms(self) -> int: ...
+
+
 class HookPort:
     """Implements hooks.ports.ClusterPort for one node and owns its HookRuntime."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(
+        self,
+        config: NodeConfig,
+        host: Host,
+        replica: Replica,
+        local_client: OwnClient,
+        token: str,
+        log: NodeLog,
+    ) -> None:
+        self.log = log
+        self.on_replaced: list[Callable[[], None]] = []  # called by `take`
+        self._config = config
+        self._host = host
+        self._replica = replica
+        self._client = local_client
+        self._token = token
+        self._reporting: Reporting | None = None  # set by `serve`
+        self._fetches: Fetches | None = None  # set by `serve`
         self._nursery: trio.Nursery | None = None
         self.is_loaded = False
         self.is_upgraded = False
-        config = node.config
         limits = config.limits.hooks
         self.evaluator = Evaluator()
-        if node.registry is None:  # with a registry, as in the simulator, everything is in-process
-            self.evaluator = WorkerEvaluator(node.spawn, node.environment, node.log)
+        if host.registry is None:  # with a registry, as in the simulator, everything is in-process
+            self.evaluator = WorkerEvaluator(host.spawn, host.environment, log)
         self.waits = trio.CapacityLimiter(limits.waits_max)
         self.waiters = Waiters(self)
         self.backtests = trio.CapacityLimiter(limits.backtests_max)
         surroundings = Surroundings(
             port=self,
-            environment=node.environment,
+            environment=host.environment,
             module_paths=(str(config.folder),),  # modules lie beside the file that names them
             limits=limits,
-            spawn=node.spawn,
-            client=client.factory(config, node.own_token),
+            spawn=host.spawn,
+            client=client.factory(config, token),
             clients=self._inline_clients,
             built_in={"forward": ClientFactory(_FORWARDING, {})},
-            aside=node.blocking,
+            aside=host.blocking,
         )
-        boot_id = f"{node.random.getrandbits(48):012x}"
+        boot_id = f"{host.random.getrandbits(48):012x}"
         self.runtime = HookRuntime(
-            surroundings, config.hooks, boot_id=boot_id, registry=node.registry
+            surroundings, config.hooks, boot_id=boot_id, registry=host.registry
         )
-        self.reload = HookReload(node, self.runtime)
+        self.reload = HookReload(
+            config,
+            self.runtime,
+            environment=host.environment,
+            blocking=host.blocking,
+            log=log,
+            started_ms=host.wall_ms(),
+        )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Load and report that, or raise what is wrong with the handlers; serve from `serve` on,
@@ -88,17 +129,18 @@ class HookPort:
         finally:
             self._nursery = None
 
-    async def serve(self) -> None:
+    async def serve(self, reporting: Reporting, fetches: Fetches) -> None:
         """Run handlers and answer requests about them, now that the node has a state."""
-        node, nursery = self._node, self._nursery
+        self._reporting, self._fetches = reporting, fetches
+        nursery = self._nursery
         assert nursery is not None, "the handlers are loaded first"
         # before anything waits: the cluster may go over to newer entries at once
-        machine = node.machine
+        machine = self._replica.machine
         self.is_upgraded = machine.applied_index > 1 and machine.entry_version < FILE_NOTES_SINCE
         await self._compile_filters()
         await self.runtime.serve()
         nursery.start_soon(self.evaluator.run)
-        nursery.start_soon(self.reload.run)
+        nursery.start_soon(self.reload.run, reporting)
         nursery.start_soon(self.waiters.run)
 
     async def _compile_filters(self) -> None:
@@ -137,11 +179,12 @@ class HookPort:
     async def take(self, config: HooksConfig) -> None:
         """Run what `config` says from now on, and tell the cluster of its schedules."""
         await self.runtime.reload(config)
-        self._node.declaring.look()
+        for callback in self.on_replaced:
+            callback()
 
     def _inline_clients(self, nursery: trio.Nursery) -> Clients:
-        node = self._node
-        return client.InlineClients(nursery, node.config, node.network, node.random, node.own_token)
+        host = self._host
+        return client.InlineClients(nursery, self._config, host.network, host.random, self._token)
 
     async def wait_free_to_follow(self) -> None:
         """While it stops: wait until no handler runs that only the leader may run."""
@@ -158,42 +201,38 @@ class HookPort:
 
     @property
     def has_jobs(self) -> bool:
-        return self._node.machine.entry_version >= JOBS_SINCE
+        return self._replica.machine.entry_version >= JOBS_SINCE
 
     @property
     def has_deliveries(self) -> bool:
-        return self._node.machine.entry_version >= attempt_log.SINCE
+        return self._replica.machine.entry_version >= attempt_log.SINCE
 
     @property
     def node(self) -> str:
-        return self._node.name
+        return self._replica.name
 
     @property
     def cluster_id(self) -> str:
-        return self._node.cluster_id or ""
+        return self._replica.cluster_id or ""
 
     @property
     def connection(self) -> apsw.Connection:
-        return self._node.machine.connection
+        return self._replica.machine.connection
 
     @property
     def revision(self) -> int:
-        return self._node.machine.revision
-
-    @property
-    def log(self) -> NodeLog:
-        return self._node.log
+        return self._replica.machine.revision
 
     async def submit(
         self, name: str, arguments: Sequence[object], *, actor: str | None = None
     ) -> Any:
-        return await self._node.client.submit(name, arguments, actor=actor)
+        return await self._client.submit(name, arguments, actor=actor)
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
-        return self._node.read_events(from_revision, events_max, bytes_max)
+        return self._replica.read_events(from_revision, events_max, bytes_max)
 
     def members(self) -> list[tuple[str, str]]:
-        return sorted((row[0], row[2]) for row in self._node.machine.members)
+        return sorted((row[0], row[2]) for row in self._replica.machine.members)
 
     async def read_prefix(
         self, prefix: str, keys_max: int, bytes_max: int
@@ -206,7 +245,7 @@ class HookPort:
             revision, size, after, more = self.revision, 0, None, True
             found = []
             while more:
-                over_ms = self._node.machine.over_ms
+                over_ms = self._replica.machine.over_ms
                 rows, more = kv.range_(
                     self.connection, start, end, PAGE_ROWS, after, over_ms=over_ms
                 )
@@ -222,40 +261,44 @@ class HookPort:
 
     @property
     def leads(self) -> bool:
-        core = self._node.core
+        core = self._replica.core
         return core is not None and core.is_leader and core.ready_to_lead
 
     @property
     def labels(self) -> Mapping[str, str]:
-        return self._node.config.node.labels
+        return self._config.node.labels
 
     def jobs(self, queue: str, places: int) -> JobsOfNode:
         assert self._nursery is not None, "it runs"
-        return JobsOfNode(self._node, self._nursery, queue, places)
+        assert self._fetches is not None, "it serves"
+        requests = LocalRequests(
+            self._replica, self._client, self._fetches, self._host.random, self._nursery
+        )
+        return JobsOfNode(requests, self.node, queue, places)
 
     def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
-        self._node.on_applied.append(callback)
-        self._node.on_leader.append(callback)
+        self._replica.on_applied.append(callback)
+        self._replica.on_leader.append(callback)
 
         def unwatch() -> None:
-            self._node.on_applied.remove(callback)
-            self._node.on_leader.remove(callback)
+            self._replica.on_applied.remove(callback)
+            self._replica.on_leader.remove(callback)
 
         return unwatch
 
     def lag(self, described: dict[str, Any]) -> int:
-        with counting(self.connection, self._node.open_index) as ask:
+        with counting(self.connection, self._replica.open_index) as ask:
             return of_group(ask, described).events
 
     def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:
-        if self._node.reporting is not None:
-            self._node.reporting.command_ended(handler, topic, hops, failed=failed)
+        if self._reporting is not None:
+            self._reporting.command_ended(handler, topic, hops, failed=failed)
 
     def monotonic_ms(self) -> int:
         return int(trio.current_time() * 1000)
 
     def wall_ms(self) -> int:
-        return self._node.wall_ms()
+        return self._host.wall_ms()
 
     def random(self) -> float:
-        return self._node.random.random()
+        return self._host.random.random()

@@ -8,21 +8,21 @@ log and by an event.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
 
 import trio
 
+from cluster.blocking import Blocking
 from cluster.config import ConfigError, NodeConfig, load, located
+from cluster.logs import NodeLog
+from cluster.node.reporting import Reporting
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution import file_watch
 from hooks.execution.file_watch import Stamp
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.handlers.host import HostNotStarted
 from hooks.schedules.config import DeclaredSchedule
-
-if TYPE_CHECKING:
-    from cluster.node.node import Node
 
 SECTIONS: Final = ("node", "cluster", "listen", "tls", "raft", "limits", "log")
 """Those of a node's file that count only from its next start on."""
@@ -38,20 +38,33 @@ class _Files(NamedTuple):
 class HookReload:
     """Reloads the hooks of one node; one reload at a time."""
 
-    def __init__(self, node: Node, runtime: HookRuntime) -> None:
-        self._node = node
+    def __init__(
+        self,
+        config: NodeConfig,
+        runtime: HookRuntime,
+        *,
+        environment: Mapping[str, str],
+        blocking: Blocking,
+        log: NodeLog,
+        started_ms: int,
+    ) -> None:
+        self.on_reloaded: list[Callable[[], None]] = []
+        self._config = config
+        self._environment = environment
+        self._blocking = blocking
+        self._log = log
         self._runtime = runtime
         self._asked = trio.Event()
         self._known = _Files({}, {})
-        self._began_ns = node.wall_ms() * 1_000_000
+        self._began_ns = started_ms * 1_000_000
 
     def ask(self) -> None:
         """Read the files again now, as far as they have changed."""
         self._asked.set()
 
-    async def run(self) -> None:
+    async def run(self, reporting: Reporting) -> None:
         """Until cancelled."""
-        if self._node.config.file is None or self._runtime.is_inline:
+        if self._config.file is None or self._runtime.is_inline:
             return  # what runs came from no file
         self._known = await self._loaded()
         while True:
@@ -60,10 +73,12 @@ class HookReload:
             contents = await self._read(stamps)
             if contents == self._known.contents:
                 self._known = _Files(stamps, contents)
-                self._node.log.info("reload: nothing has changed")
+                self._log.info("reload: nothing has changed")
                 continue
             before = _Files(stamps, contents)
-            is_loaded = await self._reload(_changed_files(self._known.contents, contents))
+            is_loaded = await self._reload(
+                _changed_files(self._known.contents, contents), reporting
+            )
             # other files may count now; what changes from here on is seen against these
             after = await self._look()
             read = await self._read([path for path in after if path not in before.contents])
@@ -85,7 +100,7 @@ class HookReload:
     async def _wait(self) -> None:
         """Until somebody asks, or files have changed and are the same at two looks in a row: who
         writes several files, or one in pieces, is not caught in the middle."""
-        pause_s = self._node.config.limits.hooks.watch_poll_ms / 1000
+        pause_s = self._config.limits.hooks.watch_poll_ms / 1000
         last: Mapping[str, Stamp] = self._known.stamps
         while True:
             timeout = pause_s if self._runtime.config.watch_files else float("inf")
@@ -101,31 +116,30 @@ class HookReload:
 
     async def _look(self) -> Mapping[str, Stamp]:
         runtime = self._runtime
-        config = self._node.config
+        config = self._config
         own = [str(file) for file in (config.file, config.included) if file is not None]
         files = [*own, *runtime.config.schemas, *(runtime.host.main.files if runtime.host else ())]
         directory = runtime.config.directory if runtime.config.enabled else None
-        return await self._node.blocking(file_watch.stamps, files, directory)
+        return await self._blocking(file_watch.stamps, files, directory)
 
     async def _read(self, paths: Mapping[str, Stamp] | list[str]) -> Mapping[str, bytes | None]:
-        return await self._node.blocking(file_watch.contents, list(paths))
+        return await self._blocking(file_watch.contents, list(paths))
 
-    async def _reload(self, files: list[str]) -> bool:
+    async def _reload(self, files: list[str], reporting: Reporting) -> bool:
         """Run what the files say now, or say why not; returns whether they were taken."""
-        log, runtime = self._node.log, self._runtime
+        log, runtime = self._log, self._runtime
         log.info("reloading", files=files)
-        path = self._node.config.file
+        path = self._config.file
         assert path is not None, "there is nothing to reload otherwise"
         before, schedules_before = _definitions(runtime), _schedules(runtime)
         is_loaded = False
         try:
-            config = load(path, self._node.environment)
+            config = load(path, self._environment)
             await runtime.reload(config.hooks)
             is_loaded = True
-            self._node.declaring.look()
-            self._node.vetoes.look()
-            if self._node.reporting is not None:
-                self._node.reporting.seed_capture(config.hooks.capture)
+            for callback in self.on_reloaded:
+                callback()
+            reporting.seed_capture(config.hooks.capture)
             problems = self._need_restart(config)
         except ConfigError as error:
             problems = [str(each) for each in error.problems]
@@ -146,12 +160,11 @@ class HookReload:
             if runtime.service is not None:  # what takes its place says nothing of this any more
                 text = f"not reloaded, everything goes on as before: {'; '.join(problems)}"
                 runtime.service.note_problem(str(path), text)
-        if self._node.reporting is not None:
-            self._node.reporting.config_reloaded(is_loaded, changes or files, problems)
+        reporting.config_reloaded(is_loaded, changes or files, problems)
         return is_loaded
 
     def _need_restart(self, config: NodeConfig) -> list[str]:
-        started = self._node.config
+        started = self._config
         return [
             f"[{section}] has changed and needs a restart"
             for section in SECTIONS

@@ -7,13 +7,12 @@ groups, by name, the others are one series called `(others)`.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from cluster.node.metrics.registry import NodeMetrics
+from cluster.node.replica import Replica
 from cluster.storage.backlogs import Ask, OpenIndex, counting, of_group
 from pubsub import groups
-
-if TYPE_CHECKING:
-    from cluster.node.node import Node
 
 GROUPS_SHOWN_MAX: Final = 200
 OTHERS: Final = "(others)"
@@ -39,18 +38,18 @@ _LARGEST: Final = (
 Values = dict[tuple[str, ...], float]
 
 
-def publish_group_metrics(node: Node) -> None:
+def publish_group_metrics(metrics: NodeMetrics, replica: Replica) -> None:
     """Name the source of each metric of groups."""
     seen: list[tuple[int, dict[str, Values]]] = []
 
     def values(metric: str) -> Values:
-        applied = node.machine.applied_index
+        applied = replica.machine.applied_index
         if not seen or seen[0][0] != applied or metric == NAMES[0]:
-            seen[:] = [(applied, collect(node.machine, node.name, node.open_index))]
+            seen[:] = [(applied, collect(replica.machine, replica.name, replica.open_index))]
         return seen[0][1][metric]
 
     for metric in NAMES:
-        node.metrics.sample(metric, partial(values, metric))
+        metrics.sample(metric, partial(values, metric))
 
 
 def collect(machine: Any, node_name: str, open_index: OpenIndex) -> dict[str, Values]:

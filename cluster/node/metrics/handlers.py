@@ -7,17 +7,15 @@ here. What the cluster counts of a handler stands with its consumer group (`grou
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from cluster.node.metrics.registry import Counts
+from cluster.node.metrics.registry import Counts, NodeMetrics
+from cluster.node.replica import Replica
 from cluster.storage.backlogs import counting
 from hooks.control.metrics import DURATION_BUCKETS_MS, HandlerMetrics
 from hooks.execution.runtime import HookRuntime
 from hooks.execution.work import HandlerWork
 from hooks.vetoes import state as veto_state
-
-if TYPE_CHECKING:
-    from cluster.node.node import Node
 
 Values = dict[tuple[str, ...], float]
 Number = Callable[[HandlerMetrics], float]
@@ -64,9 +62,9 @@ COUNTERS: Final[Mapping[str, Mapping[str, Number]]] = {
 }
 
 
-def publish_handler_metrics(node: Node, hooks: HookRuntime) -> None:
+def publish_handler_metrics(registry: NodeMetrics, replica: Replica, hooks: HookRuntime) -> None:
     """Name the source of each metric of handlers."""
-    sample = node.metrics.sample
+    sample = registry.sample
 
     def works() -> list[HandlerWork]:
         return hooks.service.works if hooks.service is not None else []
@@ -93,24 +91,24 @@ def publish_handler_metrics(node: Node, hooks: HookRuntime) -> None:
         sample(metric, counted(split))
     sample("tremula_handler_in_flight", lambda: {(name,): n for name, n in running().items()})
     sample("tremula_handler_in_hand", gauge(_in_hand))
-    sample("tremula_handler_lag_events", lambda: _lags(node, works()))
+    sample("tremula_handler_lag_events", lambda: _lags(replica, works()))
     sample("tremula_handler_partitions", gauge(lambda work: len(work.partitions)))
     sample("tremula_handler_problem", lambda: _problems(hooks))
     sample(
         "tremula_handler_host_restarts_total",
         lambda: {(): hooks.host.restarts if hooks.host is not None else 0},
     )
-    sample("tremula_veto_objections_total", lambda: _objections(node))
-    node.metrics.handler_attempt_seconds.source = lambda: {
+    sample("tremula_veto_objections_total", lambda: _objections(replica))
+    registry.handler_attempt_seconds.source = lambda: {
         name: Counts(BOUNDS_S, counts.durations, counts.duration_ms_total / 1000)
         for name, counts in metrics().items()
     }
 
 
-def _objections(node: Node) -> Values:
+def _objections(replica: Replica) -> Values:
     return {
         (shown.rule.name, outcome): count
-        for shown in veto_state.listing(node.machine.connection)
+        for shown in veto_state.listing(replica.machine.connection)
         for outcome, count in (("refused", shown.refused), ("passed", shown.passed))
     }
 
@@ -119,13 +117,13 @@ def _in_hand(work: HandlerWork) -> int:
     return sum(partition.unfinished for partition in work.partitions.values())
 
 
-def _lags(node: Node, works: list[HandlerWork]) -> Values:
+def _lags(replica: Replica, works: list[HandlerWork]) -> Values:
     found: Values = {}
-    with counting(node.machine.connection, node.open_index) as ask:
+    with counting(replica.machine.connection, replica.open_index) as ask:
         for work in works:
             definition = work.definition
             floors = [partition.floor for partition in work.partitions.values()]
-            group, pattern = definition.group_of(node.name), definition.pattern.text
+            group, pattern = definition.group_of(replica.name), definition.pattern.text
             lag = ask(group, pattern, min(floors)).events if floors else 0
             found[definition.name,] = lag
     return found

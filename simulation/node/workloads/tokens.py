@@ -24,7 +24,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from cluster.server.connection import Connection
+    from cluster.server.caller import Caller
     from simulation.node.world import World
 
 NUMBER_FROM: Final = 1_000
@@ -49,7 +49,7 @@ class Tokens(ClientsWorkload):
         self.misuses: list[str] = []
         self.writes = 0  # with tokens
         self._revoked: dict[str, int] = {}  # by the id of a token: the first entry that knows it
-        self._stale: dict[Connection, float] = {}  # since when
+        self._stale: dict[Caller, float] = {}  # since when
         first = NUMBER_FROM + OPERATORS
         self._holders = [
             Holder(world, first + number, Random(random.getrandbits(64)), self)
@@ -100,7 +100,7 @@ class Tokens(ClientsWorkload):
         for connection in [] if node.server is None else list(node.server.connections):
             self._judge(connection, standing)
 
-    def _judge(self, connection: Connection, standing: access_state.Standing) -> None:
+    def _judge(self, connection: Caller, standing: access_state.Standing) -> None:
         """What serves somebody whose token is good no more, and goes on doing so."""
         shown = connection.shown.token
         presented = None if shown is None else take_apart(shown)

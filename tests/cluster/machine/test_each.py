@@ -175,7 +175,7 @@ async def test_what_comes_as_one_is_one_operation_in_its_order() -> None:
         assert (found[5], found[6]) == ((OK, 4), (OK, 5))
         assert found[8] == (RESULTS, [6])
         assert {found[10][0], found[11][0]} == {ERROR}, "there is no session 2"
-        assert port.server.inflight_bytes == 0
+        assert port.server.callers.inflight_bytes == 0
         assert await client.ask(12, "ping") == [OK, None], "the ids of a series are taken"
 
 
@@ -216,10 +216,10 @@ async def test_who_was_answered_with_a_timeout_is_not_answered_again() -> None:
         client.send(series(2, 1, "put", [PUT, PUT, PUT]))
         await until(lambda: port.node.waiting == 3)
         (connection,) = port.server.connections
-        connection._pending.pop(3)
+        connection.pending.pop(3)
         port.node.release()
         assert [await client.receive() for _ in range(2)] == [[2, OK, 1], [4, OK, 3]]
-        assert connection.is_idle
+        assert not connection.pending
 
 
 async def test_series_wait_for_room_like_requests() -> None:
@@ -303,7 +303,7 @@ async def test_what_an_older_entry_refuses_goes_alone() -> None:
         client.send(series(2, 1, "put", [PUT] * 3))
         assert [await client.receive() for _ in range(3)] == [[2, OK, 1], [3, OK, 2], [4, OK, 3]]
         assert len(together) == 1
-        assert port.server.inflight_bytes == 0
+        assert port.server.callers.inflight_bytes == 0
 
 
 async def test_a_full_node_refuses_each() -> None:
@@ -311,7 +311,7 @@ async def test_a_full_node_refuses_each() -> None:
     async with served() as port:
         client = await port.open()
         assert await client.ask(1, "session.open") == [OK, 1]
-        port.server.inflight_bytes = port.server.limits.inflight_bytes_max + 1
+        port.server.callers.inflight_bytes = port.server.limits.inflight_bytes_max + 1
         client.send(series(2, 1, "put", [PUT, PUT]))
         answers = [await client.receive() for _ in range(2)]
         assert [(each[0], each[2][1]) for each in answers] == [(2, "overloaded"), (3, "overloaded")]

@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
-import trio
-
+from cluster.blocking import in_thread
 from cluster.config import load
 from cluster.node.hooks.reload import HookReload
 from hooks.replicated.capture import Rule
@@ -19,6 +18,13 @@ RULE = '[[hooks.capture]]\nprefix = "s/"\nmode = "none"\n'
 BEGAN_MS = 1_700_000_000_000
 
 
+def _reloader(config: Any, runtime: Any) -> HookReload:
+    log: Any = ListLog()
+    return HookReload(
+        config, runtime, environment={}, blocking=in_thread, log=log, started_ms=BEGAN_MS
+    )
+
+
 async def test_a_file_that_is_written_while_its_node_starts_counts_as_changed(
     tmp_path: Path,
 ) -> None:
@@ -27,16 +33,11 @@ async def test_a_file_that_is_written_while_its_node_starts_counts_as_changed(
     for path, written_ms in ((file, BEGAN_MS - 1), (module, BEGAN_MS + 1)):
         path.write_text("")
         os.utime(path, ns=(written_ms * 1_000_000,) * 2)
-    node = SimpleNamespace(
-        config=SimpleNamespace(file=file, included=None),
-        wall_ms=lambda: BEGAN_MS,
-        blocking=trio.to_thread.run_sync,
-    )
     runtime = SimpleNamespace(
         host=SimpleNamespace(main=SimpleNamespace(files=[str(module)])),
         config=SimpleNamespace(enabled=True, directory=None, schemas=()),
     )
-    reload = HookReload(cast(Any, node), cast(Any, runtime))
+    reload = _reloader(SimpleNamespace(file=file, included=None), runtime)
     assert list((await reload._loaded()).contents) == [str(file)]
 
 
@@ -50,24 +51,16 @@ async def test_a_reload_says_what_the_log_should_keep_of_values(tmp_path: Path) 
 
     async def reload_hooks(config: object) -> None: ...
 
-    node = SimpleNamespace(
-        config=config,
-        environment={},
-        log=ListLog(),
-        wall_ms=lambda: BEGAN_MS,
-        reporting=SimpleNamespace(seed_capture=said.append, config_reloaded=lambda *_: None),
-        declaring=SimpleNamespace(look=lambda: None),
-        vetoes=SimpleNamespace(look=lambda: None),
-    )
+    reporting: Any = SimpleNamespace(seed_capture=said.append, config_reloaded=lambda *_: None)
     told: list[tuple[str, str]] = []
     service = SimpleNamespace(handlers=[], note_problem=lambda *what: told.append(what))
     runtime = SimpleNamespace(service=service, reload=reload_hooks, schedules=())
-    reload = HookReload(cast(Any, node), cast(Any, runtime))
+    reload = _reloader(config, runtime)
     file.write_text(NODE + RULE)
-    await reload._reload([])
+    await reload._reload([], reporting)
     assert said == [(Rule("s/", "none"),)]
     file.write_text(NODE + RULE + "[hoks]\n")
-    await reload._reload([])
+    await reload._reload([], reporting)
     assert len(said) == 1
     ((name, problem),) = told
     assert name == str(file)

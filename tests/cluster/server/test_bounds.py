@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from cluster.server import ServerLimits
-from cluster.server.server import LIMIT
+from cluster.server.counters import LIMIT
 from tests.cluster.served_node import BOOKMARK, ERROR, NO_SESSION, OK, served
 from tests.waiting import TIMEOUT_S, until
 
@@ -45,7 +45,7 @@ async def test_a_deadline_that_passes_is_an_unknown_outcome() -> None:
         port.node.release()
         assert (await client.ask(2, "get", "k"))[1][1] == b"v"
         assert port.count("timeouts") == 1
-        assert port.server.inflight_bytes == 0
+        assert port.server.callers.inflight_bytes == 0
 
 
 async def test_too_much_under_way_stops_the_reading_only() -> None:
@@ -76,7 +76,7 @@ async def test_bytes_under_way_stop_the_reading_too() -> None:
         assert port.node.waiting < 8
         port.node.release()
         assert [(await client.receive())[1] for _ in range(20)] == [OK] * 20
-        assert port.server.inflight_bytes == 0
+        assert port.server.callers.inflight_bytes == 0
 
 
 async def test_a_full_node_refuses_by_name() -> None:
@@ -95,7 +95,7 @@ async def test_a_full_node_refuses_by_name() -> None:
         first.session.close()
         port.node.release()
         assert (await second.receive())[1] == OK
-        await until(lambda: port.server.inflight_bytes == 0)
+        await until(lambda: port.server.callers.inflight_bytes == 0)
         assert (await third.ask(2, "put", "k", b"v", None, None, meta=NO_SESSION))[0] == OK
 
 
@@ -225,7 +225,7 @@ async def test_draining_answers_what_is_under_way() -> None:
         await until(lambda: port.node.waiting == 1)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(port.server.drain, TIMEOUT_S)
-            await until(lambda: port.server.stopping)
+            await until(lambda: port.server.dispatcher.is_stopping)
             client.send([3, "put", ["k", b"w", None, None], NO_SESSION])
             assert (await client.receive())[:2] == [1, BOOKMARK]
             assert (await client.receive())[2][1] == "stopping"
@@ -253,7 +253,7 @@ async def test_a_client_that_leaves_takes_everything_with_it() -> None:
         assert not port.server.streams.active
         port.node.release()
         await until(lambda: port.node.machine.revision == 1)
-        assert port.server.inflight_bytes == 0
+        assert port.server.callers.inflight_bytes == 0
 
 
 async def test_small_writes_pass_large_ones() -> None:
@@ -264,16 +264,16 @@ async def test_small_writes_pass_large_ones() -> None:
         port.node.held = True
         value = bytes(90_000)
         greedy.send(*([i, "put", ["k", value, None, None], NO_SESSION] for i in range(1, 4)))
-        await until(lambda: port.server.inflight_bytes > 3 * len(value))
+        await until(lambda: port.server.callers.inflight_bytes > 3 * len(value))
         modest.send([1, "put", ["k", value, None, None], NO_SESSION])
-        await until(lambda: port.server.inflight_bytes > 4 * len(value))
+        await until(lambda: port.server.callers.inflight_bytes > 4 * len(value))
         small.send([1, "put", ["k", b"", None, None], NO_SESSION])
         await until(lambda: port.node.waiting == 2)
         port.node.release()
         assert await small.receive() == [1, OK, 2]
         assert await modest.receive() == [1, OK, 4]
         assert [await greedy.receive() for _ in range(3)] == [[1, OK, 1], [2, OK, 3], [3, OK, 5]]
-        assert port.server.inflight_bytes == 0
+        assert port.server.callers.inflight_bytes == 0
 
 
 async def test_a_large_write_that_was_given_up_is_not_begun() -> None:
@@ -287,7 +287,7 @@ async def test_a_large_write_that_was_given_up_is_not_begun() -> None:
         port.node.release()
         assert await client.receive() == [1, OK, 1]
         assert (await client.ask(3, "put", "k", b"", None, None, meta=NO_SESSION))[1] == 2
-        assert port.server.inflight_bytes == 0
+        assert port.server.callers.inflight_bytes == 0
 
 
 async def test_refusals_for_a_limits_sake_are_counted() -> None:

@@ -1,0 +1,24 @@
+"""The first argument of the functions that serve read requests."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cluster.machine.machine import Machine
+from cluster.server.limits import ServerLimits
+from cluster.server.node import ServedNode
+
+
+class ReadContext(NamedTuple):
+    """The node to read from, and the limits on the size of a page."""
+
+    node: ServedNode
+    limits: ServerLimits
+
+    @property
+    def machine(self) -> Machine:
+        return self.node.machine
+
+    def page_rows(self, limit: int | None) -> int:
+        """Return the number of rows in a page, given the limit that the client asked for."""
+        return min(limit or self.limits.page_rows_max, self.limits.page_rows_max)

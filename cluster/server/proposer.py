@@ -1,0 +1,135 @@
+"""Turn the mutations of clients into operations and propose them to the cluster.
+
+Most mutations are not inspected here: the state machine validates them. This module is on the hot
+path.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import apsw
+
+from cluster.errors import Overloaded, Rejected
+from cluster.machine.operations import pack as pack_operation
+from cluster.protocol import META_HOPS, META_TRACE
+from cluster.requests import GUARDED, REQUESTS
+from cluster.server.admission import Rights
+from cluster.server.authorizer import LoggedMeta
+from cluster.server.caller import Caller, Callers
+from cluster.server.cost import check_replaced_bytes
+from cluster.server.large_writes import LARGE_BYTES, Submit, Turns
+from cluster.server.node import ServedNode
+from cluster.server.series import Series
+from cluster.vetoes.gate import Gate
+from hooks.configuration.definition import GROUP_PREFIX
+from pubsub.consumer_groups import membership
+from pubsub.limits import EFFECT_HOPS_MAX
+from pubsub.rejection import Rejection
+
+
+class Proposer:
+    """Proposes mutations, through the veto rules if there are any, and responds with the result."""
+
+    def __init__(self, node: ServedNode, callers: Callers, gate: Gate) -> None:
+        self._node = node
+        self._callers = callers
+        self._gate = gate
+        self._inflight_bytes_max = callers.limits.inflight_bytes_max
+        self._large = Turns(callers.limits.large_bytes_max)
+
+    @property
+    def is_overloaded(self) -> bool:
+        return self._callers.inflight_bytes > self._inflight_bytes_max
+
+    def submit_for(self, rights: Rights) -> Submit:
+        """Return the function that submits the operations of a client with these rights."""
+        if not self._gate.is_on:
+            return self._node.submit
+        return self._gate.submit_exempt if rights.is_of_hooks else self._gate.submit
+
+    def propose(
+        self,
+        caller: Caller,
+        request_id: int,
+        name: str,
+        args: list[Any],
+        client_id: int,
+        seq: int,
+        meta: LoggedMeta,
+        submit: Submit,
+    ) -> None:
+        """Propose one mutation. Raise a DefiniteError if this node refuses it."""
+        if self._callers.inflight_bytes > self._inflight_bytes_max:
+            raise Overloaded("bytes of requests under way", self._inflight_bytes_max)
+        if name in GUARDED:
+            _guard(self._node.machine.connection, name, args)
+        if type(meta) is list and (meta[META_HOPS - META_TRACE] or 0) > EFFECT_HOPS_MAX:
+            detail = f"a chain of more than {EFFECT_HOPS_MAX} effects: check for a loop of handlers"
+            raise Rejected("hops_exceeded", detail)
+        operation = pack_operation(client_id, seq, name, args, caller.principal, meta)
+        size = len(operation)
+        caller.pending_bytes += size
+        done = partial(caller.respond_to_mutation, request_id, size, name)
+        if size > LARGE_BYTES:
+            self._large.submit(caller, request_id, operation, done, submit)
+        else:
+            submit(operation, done)
+
+    def propose_series(self, caller: Caller, series: Series) -> None:
+        """Propose a series of mutations in as few operations as the veto rules allow."""
+        authorizer = caller.authorizer
+        submit, meta = self.submit_for(authorizer.admitted), authorizer.meta_of(None)
+        for part in series.parts(self._gate.calls_max):
+            operation = part.operation(caller.principal, meta)
+            size = len(operation)
+            caller.pending_bytes += size
+            done = partial(self._finish_series, caller, part, size, meta)
+            try:
+                submit(operation, done)
+            except Exception as error:
+                done(self._callers.contain(series.name, error))
+
+    def _finish_series(
+        self, caller: Caller, series: Series, size: int, meta: LoggedMeta, results: object
+    ) -> None:
+        """Handle the outcome of a series: one result per request, or one error for all."""
+        caller.pending_bytes -= size
+        if isinstance(results, list):
+            caller.respond_to_series(series, results)
+        elif isinstance(results, Rejection):
+            # Nothing was applied, so propose each request by itself. Either the veto rules refuse
+            # one of them or were not evaluated, or the caller's rights have changed, or a leader
+            # of the first release wrote an entry of version 1, which has no series
+            # (cluster/machine/first_entries.py).
+            submit = self.submit_for(caller.authorizer.admitted)
+            for request_id, name, call, (client_id, seq, _) in series.requests():
+                try:
+                    self.propose(caller, request_id, name, call, client_id, seq, meta, submit)
+                except Exception as error:
+                    caller.respond(request_id, self._callers.contain(name, error))
+        else:
+            for request_id in series.ids:
+                caller.respond(request_id, results)
+
+
+def _guard(connection: apsw.Connection, name: str, args: list[Any]) -> None:
+    """Refuse a mutation that costs too much to apply, or that would take events from a handler.
+
+    A handler's consumer group and its members are managed by the nodes. Operators can still control
+    its position (pause, seek, skip and so on).
+    """
+    row = REQUESTS[name]
+    if row.nests:
+        check_replaced_bytes(connection, name, args)
+    if row.guard and args and type(args[0]) is str:
+        groups = [args[0]]
+        if row.guard == "member":
+            groups = [group.name for group in membership.groups_of(connection, args[0])]
+        for group in groups:
+            if group.startswith(GROUP_PREFIX):
+                detail = (
+                    f'"{group}" belongs to a handler: use `cluster hook` to change or forget it'
+                )
+                raise Rejected("reserved_group", detail)
