@@ -8,15 +8,12 @@ a named time is due when `steady_ms + offset_ms` says so.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
 
 from pubsub.limits import CLOCK_CORRECTIONS_MAX
 from pubsub.rejection import Rejection
-
-if TYPE_CHECKING:
-    from pubsub.apply import Apply
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS clock_corrections(
@@ -65,7 +62,16 @@ def newest_stamp(connection: apsw.Connection, steady_ms: int) -> int:
     return shown_ms if shown_ms >= correction.wall_ms else correction.wall_ms - 1
 
 
-def correct(apply: Apply, offset_ms: Any) -> int | Rejection:
+class _Entry(Protocol):
+    """The entry being applied, as far as `correct` uses it."""
+
+    connection: apsw.Connection
+    correction: Correction
+    steady_ms: int
+    wall_ms: int
+
+
+def correct(apply: _Entry, offset_ms: Any) -> int | Rejection:
     """`clock.correct [offset_ms]` -> the wall clock as it was. The next entry has the new one."""
     if offset_ms.__class__ is not int or not 0 <= apply.steady_ms + offset_ms <= _LATEST_MS:
         return Rejection("malformed", "clock.correct: a number of milliseconds is needed")

@@ -7,16 +7,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from simulation.stage import Stage
 from simulation.triggered_faults import QUICKLY, Ambush
-
-if TYPE_CHECKING:
-    from simulation.faults import Faults
-    from simulation.stage import Stage
 
 Script = Iterator[float | Callable[[], bool]]
 """Yields seconds to wait, or a condition to wait for (a few seconds at most)."""
+
+
+class Faults(Protocol):
+    """The fault injector that plays a script."""
+
+    @property
+    def stage(self) -> Stage: ...
+    def lay(self, ambush: Ambush, random: Random) -> None: ...
+    def restart_later(self, random: Random, name: str, choices: tuple[float, ...]) -> None: ...
+    def separate(self, side: list[str], breaks: bool, seconds: float) -> None: ...
 
 
 def late_answers(faults: Faults, random: Random, leader: str) -> Script:

@@ -9,16 +9,13 @@ here are unknown. No later release writes one; it may stand in the log of a clus
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol, Self, TypeVar
 
 from cluster.machine import publishing, transactions
 from cluster.machine.entry import Entry
 from hooks.replicated.trigger import trigger
 from pubsub import groups
 from pubsub.consumer_groups.checkpoint import checkpoint
-
-if TYPE_CHECKING:
-    from cluster.machine.registry import Operation
 
 VERSION: Final = 1
 TRIGGER_BYTES_MAX: Final = 256 * 1024
@@ -27,6 +24,13 @@ _UNCHANGED: Final = (
     "put", "delete", "batch", "kv.expire", "group.remove", "group.keepalive", "group.leave",
     "group.expire", "group.discard", "session.open", "session.close", "session.expire",
 )  # fmt: skip
+
+
+class _Replaceable(Protocol):
+    def _replace(self, *, function: Any = ..., arguments_max: int = ...) -> Self: ...
+
+
+Operation = TypeVar("Operation", bound=_Replaceable)
 
 
 def known(operations: Mapping[str, Operation]) -> dict[str, Operation]:

@@ -13,16 +13,13 @@ from __future__ import annotations
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
 from cluster.net.network import Session
 from cluster.raft.peers import Hello, Refusal
 from cluster.security.tls import Subject
-
-if TYPE_CHECKING:
-    from cluster.raft.transport import Transport
 
 REDIAL_MIN_S, REDIAL_MAX_S = 0.05, 0.25
 NEXT_ADDRESS_S = 0.5
@@ -34,6 +31,15 @@ HALF_LINK_S = 3.0
 
 Connect = Callable[[str, int, str | None], Awaitable[Session]]
 Greet = Callable[[Session], Awaitable[Hello | Refusal | None]]
+
+
+class Sessions(Protocol):
+    """The open sessions to peers."""
+
+    def has(self, name: str) -> bool: ...
+    def is_up(self, name: str) -> bool: ...
+    def begin(self, answer: Hello, session: Session) -> None: ...
+    def end(self, name: str, session: Session) -> None: ...
 
 
 class Host(Protocol):
@@ -63,7 +69,7 @@ class Dialling:
     """One node's. `greet` says who we are on a new session, and returns what the other says."""
 
     def __init__(
-        self, host: Host, sessions: Transport, connect: Connect, greet: Greet, random: Random
+        self, host: Host, sessions: Sessions, connect: Connect, greet: Greet, random: Random
     ) -> None:
         self._host = host
         self._sessions = sessions

@@ -6,13 +6,9 @@ again; the number of voters drifts down to one and up again.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from cluster.raft.membership import Change, Membership
-
-if TYPE_CHECKING:
-    from simulation.core.process import Process
-    from simulation.core.world import World
+from simulation.core.hosts import Hosts
+from simulation.core.process import Process
 
 NEW_NODES_MAX = 3
 
@@ -20,7 +16,7 @@ NEW_NODES_MAX = 3
 class Churn:
     """Acts during the safety phase, at the rate that the seed drew."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Hosts) -> None:
         self._world = world
         self._over = False
         self._joined = 0
@@ -78,8 +74,6 @@ class Churn:
         leader.wake(0.0)
 
     def _join(self, leader: Process) -> None:
-        from simulation.core.process import Process
-
         self._joined += 1
         name = f"j{self._joined}"
         world = self._world

@@ -7,15 +7,13 @@ operation is answered exactly once, unless the node that it was given to died.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from cluster.errors import DefiniteError, TremulaError
+from simulation.core.hosts import Hosts
+from simulation.core.process import Process
 from simulation.history import Kind
 from simulation.violation import Violation
-
-if TYPE_CHECKING:
-    from simulation.core.process import Process
-    from simulation.core.world import World
 
 PATIENCE_S = 3.0
 
@@ -31,7 +29,7 @@ class _Asked(NamedTuple):
 class Client:
     """Writes and reads registers at a node of its choice, which may not be the leader."""
 
-    def __init__(self, world: World, number: int) -> None:
+    def __init__(self, world: Hosts, number: int) -> None:
         self._world = world
         self._number = number
         self._operation = 0

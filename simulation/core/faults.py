@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import TYPE_CHECKING
 
+from simulation.core.hosts import Hosts
 from simulation.core.process import Crashed
 from simulation.fault_scenarios import Script
 from simulation.faults import Faults
-
-if TYPE_CHECKING:
-    from simulation.core.world import World
 
 
 class CoreFaults(Faults):
@@ -52,7 +49,7 @@ class CoreFaults(Faults):
 class CoreStage:
     """Implements `simulation.stage.Stage`."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Hosts) -> None:
         self._world = world
 
     @property

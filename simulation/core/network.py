@@ -8,18 +8,31 @@ just before it died may still arrive: the machine that it ran on delivers it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from simulation.core.world import World
+from simulation.options import Options
 
 Pair = tuple[str, str]
+
+
+class Endpoints(Protocol):
+    """The simulated time, and the nodes that the network connects."""
+
+    now: float
+    options: Options
+    random: Random
+
+    def after(self, delay: float, action: Callable[[], None]) -> None: ...
+    def connected(self, one: str, other: str) -> None: ...
+    def disconnected(self, one: str, other: str) -> None: ...
+    def deliver(self, to: str, sender: str, message: Any) -> None: ...
 
 
 class Network:
     """The world hears what arrives, and which sessions begin and end."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Endpoints) -> None:
         self._world = world
         self.on_message: Callable[[str, str, Any, float], None] | None = None  # and its arrival
         self.delay_s: dict[Pair, float] = {}  # ordered pair -> what a slow way adds

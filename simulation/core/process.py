@@ -7,21 +7,52 @@ between two entries that it applies. What it sent before that has left.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from cluster.raft.clock import ClusterClock
+from cluster.raft.consensus import Timing
 from cluster.raft.core import Core
 from cluster.raft.driver import Driver
 from cluster.raft.membership import Membership
 from cluster.raft.peers import Hello
 from cluster.raft.snapshot import SnapshotSink
 from cluster.raft.stock import Message
-from simulation.core.disk import Platter
+from simulation.core.checkers import Checker
+from simulation.core.disk import Platter, SimulatedLog
+from simulation.core.network import Network
 from simulation.core.toy import ToyState
-from simulation.true_time import EPOCH_MS
+from simulation.faults import Faults
+from simulation.invariants import Invariants
+from simulation.options import Options
+from simulation.true_time import EPOCH_MS, Sky
 
-if TYPE_CHECKING:
-    from simulation.core.world import World
+
+class Surroundings(Protocol):
+    """What a process takes from the simulation, and what it reports to."""
+
+    checker: Checker
+    core_class: type[Core]
+    driver_class: type[Driver]
+    faults: Faults
+    invariants: Invariants
+    network: Network
+    now: float
+    options: Options
+    platters: dict[str, Platter]
+    random: Random
+    sky: Sky
+    timing: Timing
+
+    def at(self, time: float, action: Callable[[], None]) -> None: ...
+    def after(self, delay: float, action: Callable[[], None]) -> None: ...
+    def note(self, who: str, what: str) -> None: ...
+    def make_log(self, process: Process) -> SimulatedLog: ...
+    def make_clock(self, process: Process) -> ClusterClock: ...
+    def fsync_honest(self) -> bool: ...
+    def after_step(self, process: Process) -> None: ...
+    def hang_up(self, name: str) -> None: ...
 
 
 class Crashed(Exception):
@@ -31,7 +62,7 @@ class Crashed(Exception):
 class Process:
     """One node: what survives (platter, state on disk) and the process that runs on it."""
 
-    def __init__(self, world: World, name: str, uid: str, founders: Membership) -> None:
+    def __init__(self, world: Surroundings, name: str, uid: str, founders: Membership) -> None:
         self.world = world
         self.name = name
         self.founders = founders

@@ -6,16 +6,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
 from simulation.fault_scenarios import Script
 from simulation.faults import CONDITION_S, Faults
+from simulation.node.machine import Machine, Site
+from simulation.options import Options
+from simulation.trace import Trace
 from simulation.triggered_faults import MOMENTS
-
-if TYPE_CHECKING:
-    from simulation.node.hosts import Hosts
 
 _ON_THE_WIRE = [(what, b"\xa4type" + _packed) for whats in MOMENTS.values() for what in whats
                 for _packed in [bytes([0xA0 | len(what)]) + what.encode()]]  # fmt: skip
@@ -142,10 +142,27 @@ class NodeFaults(Faults):
         yield random.choice([0.0, 1.0])
 
 
+class FaultTarget(Protocol):
+    """The machines of a run, as faults see them."""
+
+    faults: NodeFaults
+    favourite: str | None
+    founders: list[str]
+    is_operated: bool
+    machines: dict[str, Machine]
+    options: Options
+    site: Site
+    trace: Trace
+
+    def guard(self, action: Callable[[], None]) -> None: ...
+    def leader(self) -> Machine | None: ...
+    def note(self, who: str, what: str) -> None: ...
+
+
 class NodeStage:
     """Implements `simulation.stage.Stage`."""
 
-    def __init__(self, world: Hosts) -> None:
+    def __init__(self, world: FaultTarget) -> None:
         self._world = world
 
     @property

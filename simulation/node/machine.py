@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, TypeVarTuple
+from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
 
 import apsw
 import trio
@@ -32,17 +32,22 @@ from simulation.node.links import Links
 from simulation.node.sqlite_disk import DISK_BYTES, SimulatedDisks
 from simulation.options import Options
 from simulation.trace import Trace
-from simulation.true_time import EPOCH_MS
+from simulation.true_time import EPOCH_MS, Sky
 from simulation.violation import Violation
 
 RESERVE_BYTES = 8 << 20  # of each disk: little, so that one is soon full without it
 PEER_PORT, CLIENT_PORT, HTTP_PORT = 7471, 7470, 7472
 
-if TYPE_CHECKING:
-    from simulation.node.observer import Observer
-
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
+
+
+class Watcher(Protocol):
+    """Checks the nodes of a run."""
+
+    sky: Sky
+
+    def watch(self, machine: Machine) -> None: ...
 
 
 class Died(BaseException):
@@ -106,7 +111,7 @@ class Site(NamedTuple):
     scheduler: Scheduler
     links: Links
     disks: SimulatedDisks
-    observer: Observer
+    observer: Watcher
     trace: Trace
     folder: Path
     nursery: trio.Nursery

@@ -12,15 +12,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import outcome
 import trio
 
+from simulation.node.hosts import Hosts
 from simulation.node.machine import Died, Machine
-
-if TYPE_CHECKING:
-    from simulation.testing.run import Run
 
 When = Literal["before", "after"]
 
@@ -43,7 +41,7 @@ class Trap:
 class Outside:
     """All that is outside, by the names that the hook modules have for it."""
 
-    def __init__(self, things: Mapping[str, object], random: Random, run: Run) -> None:
+    def __init__(self, things: Mapping[str, object], random: Random, run: Hosts) -> None:
         self.things = dict(things)
         self.traps: list[Trap] = []
         self.deaths = 0.0  # the chance that a call is its node's death

@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import apsw
 import trio
@@ -38,9 +38,7 @@ from simulation.testing.failure_report import Story
 from simulation.testing.handlers import Attempts, HookModules
 from simulation.testing.outside import Outside
 
-if TYPE_CHECKING:
-    from simulation.testing.cluster import Cluster
-
+C = TypeVar("C")
 T = TypeVar("T")
 
 READY_S = 30.0
@@ -82,9 +80,7 @@ class Run(Hosts):
 
     # --- its life ---
 
-    def play(
-        self, cluster: Cluster, scenario: Callable[[Cluster], Awaitable[T]], limit_s: float
-    ) -> T:
+    def play(self, cluster: C, scenario: Callable[[C], Awaitable[T]], limit_s: float) -> T:
         """The whole run; raises what the scenario raised, or what went wrong beside it."""
         __tracebackhide__ = True
         state = global_random.getstate()

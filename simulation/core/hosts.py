@@ -1,0 +1,197 @@
+"""The simulated time, network and Raft processes of a core-level run, without clients or faults."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from cluster.machine import operations
+from cluster.raft import peers
+from cluster.raft.clock import ClusterClock
+from cluster.raft.consensus import Timing
+from cluster.raft.core import CLOCK_NOTE, Core
+from cluster.raft.driver import Driver
+from cluster.raft.membership import Member, Membership
+from simulation.core.checkers import Checker
+from simulation.core.disk import Platter, SimulatedLog
+from simulation.core.network import Network
+from simulation.core.process import Process
+from simulation.faults import Faults
+from simulation.history import History
+from simulation.invariants import Invariants
+from simulation.options import Options
+from simulation.trace import Trace, kind_of
+from simulation.true_time import EPOCH_MS, Sky
+
+REDIAL_S = 0.05
+
+
+class Hosts:
+    """A subclass sets `faults` before it starts a process."""
+
+    faults: Faults
+
+    def __init__(
+        self,
+        random: Random,
+        options: Options,
+        nodes: int,
+        *,
+        core_class: type[Core],
+        driver_class: type[Driver],
+        honest: bool,
+        trace: Trace | None,
+    ) -> None:
+        self.random = random
+        self.options = options
+        self.core_class = core_class
+        self.driver_class = driver_class
+        self.honest = honest
+        self.timing = Timing()
+        self.now = 0.0
+        self.checker = Checker()
+        self.history = History()
+        self.trace = trace or Trace()
+        self.platters: dict[str, Platter] = {}  # uid -> disk, of wiped directories as well
+        self.sky = Sky()
+        self.invariants = Invariants(self.platters, lambda: self.now, EPOCH_MS, self.note, self.sky)
+        self._heap: list[tuple[float, int, Callable[[], None]]] = []
+        self._sequence = 0
+        self._members: dict[str, Membership] = {}  # node -> what it last showed
+        self.network = Network(self)
+        if self.trace.keeps_messages:
+            self.network.on_message = self._note_message
+        names = [f"n{i}" for i in range(1, nodes + 1)]
+        self.founders = Membership(Member(n, f"uid-{n}", f"{n}:1", "voter") for n in names)
+        self.processes = {n: Process(self, n, f"uid-{n}", self.founders) for n in names}
+        self.processes[names[0]].skew_ms = self.options.clock_skew_ms
+        self.favourite: str | None = None  # the node that most clients ask, while it lives
+
+    # --- time ---
+
+    def at(self, time: float, action: Callable[[], None]) -> None:
+        self._sequence += 1
+        heapq.heappush(self._heap, (time, self._sequence, action))
+
+    def after(self, delay: float, action: Callable[[], None]) -> None:
+        self.at(self.now + delay, action)
+
+    def run_until(self, time: float, done: Callable[[], bool] = lambda: False) -> None:
+        while self._heap and self._heap[0][0] <= time and not done():
+            self.now, _, action = heapq.heappop(self._heap)
+            action()
+        if not done():
+            self.now = max(self.now, time)
+
+    def note(self, who: str, what: str) -> None:
+        self.trace.add(self.now, who, kind_of(who, what, who in self.processes), what)
+
+    def _note_message(self, sender: str, to: str, message: Any, arrival: float) -> None:
+        self.trace.add(self.now, sender, "message", message["type"], to, arrival)
+
+    # --- nodes ---
+
+    def make_log(self, process: Process) -> SimulatedLog:
+        return SimulatedLog(
+            process.platter,
+            process.on_commit,
+            lambda removed: self.invariants.cuts(process, removed),
+        )
+
+    def make_clock(self, process: Process) -> ClusterClock:
+        noted = process.platter.notes.get(CLOCK_NOTE)
+        remembered_ms = noted if isinstance(noted, int) else None
+        return ClusterClock(process.name, process.wall_ms, remembered_ms, lambda: self.sky.slept_ms)
+
+    def fsync_honest(self) -> bool:
+        return self.honest or self.random.random() < 0.5
+
+    def leader(self) -> Process | None:
+        """The living leader of the newest term."""
+        leaders = [p for p in self.processes.values() if p.leads]
+        return max(leaders, key=lambda p: p.core.term if p.core else 0, default=None)
+
+    def start(self, name: str) -> None:
+        self.note(name, "start")
+        self.processes[name].start()
+        for other in self.processes:
+            if other != name:
+                self.connect(name, other)
+
+    def crash(self, name: str, power: bool) -> None:
+        process = self.processes[name]
+        process.bury()
+        if process.alive:
+            self.note(name, "power loss" if power else "kill -9")
+            process.stop(power)
+            self.hang_up(name)
+
+    def hang_up(self, name: str) -> None:
+        for other in self.processes:
+            if other != name:
+                self.network.hang_up(name, other)
+
+    def connect(self, one: str, other: str) -> None:
+        """Greet; who is not let in dials again."""
+        first, second = self.processes[one], self.processes[other]
+        if not (first.alive and second.alive) or self.network.is_up(one, other):
+            return
+        if self.objects(first, second) or self.objects(second, first):
+            self.after(REDIAL_S * 5, lambda: self.connect(one, other))
+        else:
+            self.network.connect(one, other)
+
+    def objects(self, process: Process, other: Process) -> bool:
+        core = process.core
+        assert core is not None, "only living nodes greet"
+        return peers.objection(process.hello(), core.members, other.hello(), None) is not None
+
+    def after_step(self, process: Process) -> None:
+        """Look at it; then compaction: a checkpoint of the state, and the log is cut there."""
+        core = process.core
+        if core is None:
+            return
+        if core.is_leader:
+            self.invariants.leads(process)
+        self.invariants.grows(process)
+        self.invariants.stamps(process, *process.state.stamps()[:2])
+        if core.members is not self._members.get(process.name):
+            self._members[process.name] = core.members
+            self.insist(process, core.members)
+        if len(core.log) > self.options.compact_entries:
+            durable = process.state.checkpoint()
+            keep = max(durable - self.options.compact_entries // 4, core.log.first.index)
+            keep = min(keep, durable, core.log.persisted_index)
+            if keep > core.log.first.index:
+                core.log.compact(keep)
+
+    def insist(self, process: Process, members: Membership) -> None:
+        """Hang up on whoever has a member's name and is another node."""
+        for member in members.members:
+            if self.processes[member.name].uid != member.uid:
+                self.network.disconnect(process.name, member.name)
+
+    def deliver(self, to: str, sender: str, message: Any) -> None:
+        process = self.processes[to]
+        if process.alive:
+            process.inbox.append((sender, message))
+            process.wake(0.0)
+
+    def connected(self, one: str, other: str) -> None:
+        self._tell_both(one, other, lambda core, peer: core.peer_connected(self.now, peer))
+
+    def _tell_both(self, one: str, other: str, tell: Callable[[Core, str], None]) -> None:
+        for name, peer in ((one, other), (other, one)):
+            core = self.processes[name].core
+            if core is not None:
+                tell(core, peer)
+                self.processes[name].wake(0.0)
+
+    def disconnected(self, one: str, other: str) -> None:
+        self._tell_both(one, other, lambda core, peer: core.peer_disconnected(self.now, peer))
+        self.after(REDIAL_S, lambda: self.connect(one, other))
+
+    def seal_operation(self, key: str, value: str) -> bytes:
+        return operations.pack(0, 0, "set", [key, value], "sim", None)
