@@ -115,7 +115,7 @@ def test_keys_are_private_and_nothing_is_overwritten(tmp_path: Path) -> None:
     _authority(tmp_path, "a")
     assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.key")} == {0o600}
     before = (tmp_path / "ca.key").read_bytes()
-    with pytest.raises(CertificateError, match="exists already"):
+    with pytest.raises(CertificateError, match="already exists"):
         certs.create_authority(tmp_path, "test", NOW)
     assert (tmp_path / "ca.key").read_bytes() == before
 
