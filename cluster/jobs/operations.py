@@ -1,6 +1,7 @@
-"""Submitting a job: its content is checked as that of any published event.
+"""The `job.submit` operation. A job's content is validated like that of a published event.
 
-An event that became a job is in its payload with its key and its headers, so that may be larger.
+A job created from an event contains that event with its key and headers, so its payload may be
+larger.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ def submit(
     headers: Any = None,
     options: Any = None,
 ) -> list[Any] | Rejection:
-    """`job.submit [queue, name, payload, content_type, headers, options]` -> [id, is new]."""
+    """Apply `job.submit`, and return `[id, whether it is new]`."""
     is_event = content_type == EVENT_TYPE and payload.__class__ is bytes
-    looked_at = b"" if is_event and len(payload) <= EVENT_BYTES_MAX else payload
-    problem = publish_problem(name, None, looked_at, content_type, headers)
+    checked_payload = b"" if is_event and len(payload) <= EVENT_BYTES_MAX else payload
+    problem = publish_problem(name, None, checked_payload, content_type, headers)
     if problem is not None:
         return Rejection(problem.code, problem.detail.replace("publish: ", "job.submit: ", 1))
     return submitting.submit(apply, queue, name, payload, content_type, headers, options)

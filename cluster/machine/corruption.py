@@ -1,6 +1,6 @@
-"""What an error of SQLite under `state.db` means: a corrupt file, a disk that refuses, or our bug.
+"""Classify SQLite errors on `state.db`: a corrupt file, a disk failure, or a bug.
 
-Foreign exceptions are mapped here and nowhere else.
+SQLite's exceptions are translated only here.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ RECOVERY = (
 
 
 class CorruptState(Exception):
-    """`state.db` cannot be trusted: the node must not go on with it."""
+    """`state.db` is corrupt, and the node must stop using it."""
 
     def __init__(self, path: str, detail: str) -> None:
         super().__init__(f"{path or 'the state in memory'} is corrupt: {detail}. {RECOVERY}")
@@ -27,7 +27,7 @@ class CorruptState(Exception):
 
 
 class UnsupportedState(Exception):
-    """`state.db` is whole, and this release cannot go on with it."""
+    """`state.db` is intact, but this release cannot use it."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path} {reason}")
@@ -45,7 +45,7 @@ _REFUSED = (
 
 @contextmanager
 def explained(path: str | Path) -> Iterator[None]:
-    """What SQLite raises in the block leaves it as what it means for `path`."""
+    """Translate SQLite errors in the block with `storage_error`."""
     try:
         yield
     except apsw.Error as error:
@@ -53,10 +53,10 @@ def explained(path: str | Path) -> Iterator[None]:
 
 
 def storage_error(path: str, error: apsw.Error) -> Exception:
-    """The exception to raise in place of `error`; `error` itself when it is nobody's but ours."""
+    """Return the exception to raise for `error`, which is `error` itself if it indicates a bug."""
     if isinstance(error, apsw.CorruptError | apsw.NotADBError):
         return CorruptState(path, str(error))
-    # What the checksum VFS answers for a page whose checksum does not fit.
+    # The checksum VFS returns this code for a page with a wrong checksum.
     if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA:
         return CorruptState(path, "the checksum of a page does not fit")
     if isinstance(error, apsw.BusyError):

@@ -1,4 +1,4 @@
-"""Editing a dead letter: the event's new content is checked as that of any published event."""
+"""Edit a dead letter. Its new content is validated like that of a published event."""
 
 from __future__ import annotations
 

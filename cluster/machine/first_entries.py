@@ -1,9 +1,9 @@
-"""What an entry of version 1 can hold, which the first release has written in its first moments.
+"""Apply entries of version 1, which the first release could write right after a cluster was formed.
 
-Its clusters begin with version 3. But a node that was killed in the instant between making its
-state and noting that did not know it: whenever it led before all members were there, it wrote
-version 1. In such an entry some operations lack their newest arguments, and all that are not named
-here are unknown. No later release writes one; it may stand in the log of a cluster for long.
+Its clusters start at version 3. But a node that was killed between creating its state and recording
+that version wrote version 1 whenever it led before all members had connected. In such an entry some
+operations lack their newest arguments, and operations that are not named here are unknown. No later
+release writes version 1, but these entries may stay in a log for a long time.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Operation = TypeVar("Operation", bound=_Replaceable)
 
 
 def known(operations: Mapping[str, Operation]) -> dict[str, Operation]:
-    """What the operations were then."""
+    """Return the operations as they were in version 1."""
     changed = {
         "txn": operations["txn"]._replace(function=_txn),
         "publish": operations["publish"]._replace(arguments_max=5),
@@ -49,7 +49,7 @@ def known(operations: Mapping[str, Operation]) -> dict[str, Operation]:
 
 
 def _without_longer(items: Any, length_max: int, first: str | None = None) -> Any:
-    """A list in which those that are too long are malformed; with `first`, those that begin so."""
+    """Make overlong items malformed. With `first`, only items that begin with it are affected."""
     if not isinstance(items, list):
         return items
     return [
@@ -79,7 +79,7 @@ def _seek(apply: Entry, group: Any, start: Any) -> Any:
 
 
 def _start(start: Any) -> Any:
-    return None if isinstance(start, list) else start  # no time could be named
+    return None if isinstance(start, list) else start  # a time was not a valid start yet
 
 
 def _checkpoint(apply: Entry, group: Any, member: Any, partitions: Any, effects: Any) -> Any:

@@ -1,12 +1,12 @@
-"""The key-value store: its table, the reads, and the operations on single keys.
+"""The key-value store: its table, reads, and operations on single keys.
 
-Operations (first argument `apply`) change the state inside an entry and return a plain value or a
-Rejection, which changed nothing. Reads (first argument `connection`) are for anybody.
+Operations (first argument `apply`) change the state within an entry and return a plain value, or a
+Rejection after changing nothing. Reads (first argument `connection`) can be used anywhere.
 
-A key is over when the steady clock of the applied state has reached its end: from that entry on no
-read and no operation finds it, on every node at the same place in the log. Its row and the event of
-its end follow with `kv.expire`, or with the next put of the key, whichever comes first. Each change
-is exactly one event, and that event's revision becomes the key's `mod_revision`.
+A key expires when the steady clock of the applied state reaches its expiry time. From that entry on
+no read or operation finds it, at the same log position on every node. Its row is deleted and its
+expiry event emitted by `kv.expire` or by the next put of the key, whichever comes first. Each
+change is exactly one event, whose revision becomes the key's `mod_revision`.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from pubsub.events import KV_DELETE_COMMITTED, KV_TTL_EXPIRED, KV_WRITE_COMMITTE
 from pubsub.rejection import Rejection
 from pubsub.wall_clock import OFFSET
 
-# A rowid table with an index on the key, and not WITHOUT ROWID: there a row that does not fit in a
-# quarter of a page goes to an overflow page, which made puts of 1000 bytes three times as dear.
+# A rowid table with an index on the key. WITHOUT ROWID moves any row above a quarter of a page to
+# an overflow page, which made puts of 1000 bytes three times as slow.
 SCHEMA: Final = """
 CREATE TABLE kv(
     id INTEGER PRIMARY KEY,
@@ -56,28 +56,31 @@ _SELECT_KEYS: Final = "SELECT key, NULL, " + _COLUMNS
 
 
 _BY_TIME: Final = ("system",)
-"""The meta of an end that a put finds: whoever writes the key anew has not ended it."""
+"""The meta of an expiry that a put discovers: the writer did not cause it."""
 HIDDEN_SINCE: Final = 4
-"""The entry version from which on a key that is over is not found. Until `kv.expire` was applied it
-counted as there, and nodes of older releases go on seeing it so."""
+"""The entry version from which an expired key is hidden.
+
+Before, it stayed visible until `kv.expire` was applied, and it still does on nodes of older
+releases.
+"""
 
 
 class Row(NamedTuple):
-    """A key as readers see it; `value` is None where only keys were asked for."""
+    """A key as readers see it. `value` is None if only keys were requested."""
 
     key: str
     value: bytes | None
     create_revision: int
     mod_revision: int
     version: int
-    expires_ms: int | None  # on the wall clock, as far as it is known now
+    expires_ms: int | None  # on the wall clock, with its current correction
 
 
 _new = tuple.__new__  # a third of the time that the constructor of a named tuple takes
 
 
 def get(connection: apsw.Connection, key: str) -> Row | None:
-    """The row of a key, or None."""
+    """Return the row of a key, or None."""
     try:
         row = connection.execute(_SELECT + "key = ?", (key,)).fetchone()
     except apsw.Error as error:
@@ -86,13 +89,13 @@ def get(connection: apsw.Connection, key: str) -> Row | None:
 
 
 def over_ms(steady_ms: int, version: int) -> int:
-    """A key that ends then, or before, is over: for a state that is so far, by its clock and the
-    newest version of its entries."""
+    """Return the time up to which keys count as expired, given a state's clock and entry
+    version."""
     return steady_ms if version >= HIDDEN_SINCE else 0
 
 
 def get_remembered(apply: Entry, key: str, over_ms: int) -> Row | None:
-    """The row of a key that is not over, from those in memory if it is one of them. HOT."""
+    """Return the row of an unexpired key, from the cache if possible. Hot path."""
     stored = apply.rows.get(key)
     if stored is None:
         try:
@@ -115,8 +118,8 @@ def get_remembered(apply: Entry, key: str, over_ms: int) -> Row | None:
 
 
 def standing(apply: Entry, key: str, over_ms: int) -> tuple[int, int, int] | None:
-    """Create revision, mod revision and version of a key that is not over: without its value, which
-    may be a thousand times as large."""
+    """Return the create revision, mod revision and version of an unexpired key, without reading its
+    value, which may be large."""
     stored = apply.rows.get(key)
     if stored is None:
         row = apply.execute(
@@ -125,12 +128,12 @@ def standing(apply: Entry, key: str, over_ms: int) -> tuple[int, int, int] | Non
         ).get
         if row is None:
             return None
-        *facts, expires_ms = row
+        *revisions, expires_ms = row
     else:
-        _, *facts, expires_ms, _ = stored
+        _, *revisions, expires_ms, _ = stored
     if expires_ms is not None and expires_ms <= over_ms:
         return None
-    create_revision, mod_revision, version = facts
+    create_revision, mod_revision, version = revisions
     return create_revision, mod_revision, version
 
 
@@ -144,12 +147,12 @@ def range_(
     bytes_max: int = RANGE_BYTES_MAX,
     over_ms: int = 0,
 ) -> tuple[list[Row], bool]:
-    """Rows with start <= key < end in the order of keys, and whether there are more; none that was
-    over at `over_ms`.
+    """Return the rows with start <= key < end in key order, and whether there are more. Keys that
+    have expired at `over_ms` are skipped.
 
-    `end` None means the single key `start`; an empty `end` means no end. `after` is the last key of
-    the page before. A page ends at `limit` rows or before the row that would exceed `bytes_max`
-    (its first row is always there).
+    `end` None means the single key `start`, and an empty `end` means no upper bound. `after` is the
+    last key of the previous page. A page ends at `limit` rows or before the row that would exceed
+    `bytes_max`, but always includes its first row.
     """
     condition, bindings = _condition(start, end, after)
     rows: list[Row] = []
@@ -171,9 +174,9 @@ def range_(
 
 
 def count(connection: apsw.Connection, start: str, end: str | None, over_ms: int = 0) -> int:
-    """How many keys there are in a range (as in `range_`); proportional to that number."""
+    """Count the keys in a range, as `range_` defines it. The cost is proportional to the count."""
     condition, bindings = _condition(start, end, None)
-    # Two indexes alone answer this; to ask each row whether it is over takes five times as long.
+    # This reads only two indexes. Checking each row for expiry takes five times as long.
     statement = (
         f"SELECT (SELECT count(*) FROM kv WHERE {condition}) - (SELECT count(*) FROM kv"
         f" INDEXED BY kv_by_expiry WHERE expires_ms <= ? AND {condition})"
@@ -194,7 +197,7 @@ def stored_bytes(connection: apsw.Connection, keys: list[str]) -> int:
 
 
 def next_expiry(connection: apsw.Connection) -> int | None:
-    """When the next key expires, on the steady clock; None when none will."""
+    """Return when the next key expires, on the steady clock, or None."""
     try:
         expires_ms = connection.execute(
             "SELECT min(expires_ms) FROM kv WHERE expires_ms IS NOT NULL"
@@ -207,10 +210,10 @@ def next_expiry(connection: apsw.Connection) -> int | None:
 def put(
     apply: Entry, key: Any, value: Any, ttl_ms: Any = None, expected_revision: Any = None
 ) -> int | Rejection:
-    """`put [key, value, ttl_ms, expected_revision]` -> the revision. HOT.
+    """Apply `put`, and return the revision. Hot path.
 
-    An expected revision of 0 means that the key must not exist. Without a `ttl_ms` the key stays
-    for ever, even if it had one before.
+    An expected revision of 0 means that the key must not exist. Without `ttl_ms` the key never
+    expires, even if it had a TTL before.
     """
     problem = put_problem(key, value, ttl_ms, expected_revision)
     if problem is not None:
@@ -221,7 +224,7 @@ def put(
 def store(
     apply: Entry, key: str, value: bytes, ttl_ms: int | None = None, expected: int | None = None
 ) -> int | Rejection:
-    """A put whose arguments were found in order. HOT."""
+    """Apply a put whose arguments are valid. Hot path."""
     row = apply.rows.get(key)
     if row is None:
         row = apply.execute(
@@ -246,17 +249,17 @@ def store(
             "INSERT INTO kv VALUES(NULL, ?, ?, ?, 1, ?, ?)",
             (key, revision, revision, expires_ms, value),
         )
-        identity = apply.connection.last_insert_rowid()
+        row_id = apply.connection.last_insert_rowid()
     else:
-        identity, create_revision, previous_revision, version = row[:4]
+        row_id, create_revision, previous_revision, version = row[:4]
         if expected is not None and expected != previous_revision:
             return _mismatch(key, expected, previous_revision)
         version += 1
         apply.execute(
             "UPDATE kv SET mod_revision = ?, version = ?, expires_ms = ?, value = ? WHERE id = ?",
-            (revision, version, expires_ms, value, identity),
+            (revision, version, expires_ms, value, row_id),
         )
-    apply.remember(key, (identity, create_revision, revision, version, expires_ms, value))
+    apply.remember(key, (row_id, create_revision, revision, version, expires_ms, value))
     data: tuple[Any, ...] = (value, create_revision, version, previous_revision, shown_ms)
     if apply.capture is not None:
         data = apply.capture.applied(key, data)
@@ -264,7 +267,7 @@ def store(
 
 
 def delete(apply: Entry, key: Any, expected_revision: Any = None) -> int | Rejection:
-    """`delete [key, expected_revision]` -> the revision, or 0 when there was nothing to delete."""
+    """Apply `delete`, and return the revision, or 0 if the key did not exist."""
     problem = delete_problem(key, expected_revision)
     if problem is not None:
         return problem
@@ -272,11 +275,11 @@ def delete(apply: Entry, key: Any, expected_revision: Any = None) -> int | Rejec
 
 
 def remove(apply: Entry, key: str, expected: int | None = None) -> int | Rejection:
-    """A delete whose arguments were found in order."""
+    """Apply a delete whose arguments are valid."""
     execute = apply.execute
     row = execute("SELECT id, mod_revision, version, expires_ms FROM kv WHERE key = ?", (key,)).get
     if row is not None and _is_over(apply, row[3]):
-        row = None  # `kv.expire` takes it away, and says so
+        row = None  # `kv.expire` deletes it and emits the event
     found = 0 if row is None else row[1]
     if expected is not None and expected != found:
         return _mismatch(key, expected, found)
@@ -288,12 +291,12 @@ def remove(apply: Entry, key: str, expected: int | None = None) -> int | Rejecti
 
 
 def expire(apply: Entry, up_to_steady_ms: Any, limit: Any = EXPIRED_KEYS_MAX) -> int | Rejection:
-    """`kv.expire [up_to_steady_ms, limit]` -> how many keys were removed, oldest expiry first.
+    """Apply `kv.expire`: delete expired keys, oldest first, and return how many.
 
-    Never beyond the cluster's clock, whatever the proposer says.
+    It never goes beyond the cluster's clock, whatever time was proposed.
     """
     if not is_count(up_to_steady_ms) or not is_count(limit, 1):
-        return Rejection("malformed", "kv.expire: a time and a limit from 1 are needed")
+        return Rejection("malformed", "kv.expire: expected a time and a positive limit")
     execute = apply.execute
     rows = execute(
         "SELECT length(value), key, id, mod_revision, version, expires_ms FROM kv"
@@ -301,17 +304,17 @@ def expire(apply: Entry, up_to_steady_ms: Any, limit: Any = EXPIRED_KEYS_MAX) ->
         (min(up_to_steady_ms, apply.steady_ms), min(limit, EXPIRED_KEYS_MAX)),
     ).fetchall()
     ended = size = 0
-    for size_bytes, key, identity, revision, version, expires_ms in rows:
+    for size_bytes, key, row_id, revision, version, expires_ms in rows:
         size += size_bytes
         if ended and size > EXPIRED_BYTES_MAX and apply.version >= HIDDEN_SINCE:
             break
-        _end(apply, key, identity, revision, version, expires_ms, apply.meta)
+        _end(apply, key, row_id, revision, version, expires_ms, apply.meta)
         ended += 1
     return ended
 
 
 def count_over(connection: apsw.Connection, over_ms: int, limit: int) -> int:
-    """How many keys are over and still stored, up to `limit`: each range steps over those in it."""
+    """Count the expired keys that are still stored, up to `limit`. A range has to skip them."""
     return int(
         connection.execute(
             "SELECT count(*) FROM (SELECT 1 FROM kv WHERE expires_ms <= ? LIMIT ?)",
@@ -321,8 +324,7 @@ def count_over(connection: apsw.Connection, over_ms: int, limit: int) -> int:
 
 
 def end_over(apply: Entry, keys: Iterable[str]) -> None:
-    """Take away those of some keys that are over, so that what is put there has the next revisions
-    to itself."""
+    """Delete the expired keys among `keys` first, so that the puts get consecutive revisions."""
     now_ms = over_ms(apply.steady_ms, apply.version)
     due_ms = next_expiry(apply.connection)
     if due_ms is None or due_ms > now_ms:
@@ -344,21 +346,21 @@ def _is_over(apply: Entry, expires_ms: int | None) -> bool:
 def _end(
     apply: Entry,
     key: str,
-    identity: int,
+    row_id: int,
     revision: int,
     version: int,
     expires_ms: int,
     meta: Meta | None = _BY_TIME,
 ) -> None:
-    """The time of a key is over: its row goes, and an event says so."""
-    apply.execute("DELETE FROM kv WHERE id = ?", (identity,))
+    """Delete an expired key and emit its event."""
+    apply.execute("DELETE FROM kv WHERE id = ?", (row_id,))
     apply.rows.pop(key, None)
     shown_ms = expires_ms + apply.correction.offset_ms
     apply.emit(KV_TTL_EXPIRED, key, (revision, version, shown_ms), meta)
 
 
 def put_problem(key: Any, value: Any, ttl_ms: Any, expected_revision: Any) -> Rejection | None:
-    """What is wrong with the arguments of a put, whatever the state is. HOT."""
+    """Validate the arguments of a put, independently of the state. Hot path."""
     if key.__class__ is not str or not key:
         return Rejection("malformed", "put: the key must be a non-empty text")
     if value.__class__ is not bytes:
@@ -375,7 +377,7 @@ def put_problem(key: Any, value: Any, ttl_ms: Any, expected_revision: Any) -> Re
 
 
 def delete_problem(key: Any, expected_revision: Any) -> Rejection | None:
-    """What is wrong with the arguments of a delete, whatever the state is."""
+    """Validate the arguments of a delete, independently of the state."""
     if key.__class__ is not str or not key:
         return Rejection("malformed", "delete: the key must be a non-empty text")
     if not is_text(key, KEY_BYTES_MAX):
@@ -392,7 +394,7 @@ def _mismatch(key: str, expected: int, found: int) -> Rejection:
 
 
 def _condition(start: str, end: str | None, after: str | None) -> tuple[str, tuple[str, ...]]:
-    """The WHERE clause of a range and its bindings."""
+    """Return the WHERE clause of a range and its bindings."""
     bindings: tuple[str, ...]
     if end is None:
         condition, bindings = "key = ?", (start,)

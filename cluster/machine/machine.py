@@ -1,13 +1,12 @@
 """The replicated state machine: the same log gives the same rows, results and digest everywhere.
 
-`apply` takes one committed entry of the Raft log. `commit` makes one transaction of the entries
-since the last one, with the applied index inside: after a crash exactly what is missing is applied
-again. `apply` is total: whatever an operation holds, the answer is a result or a Rejection that
-changed nothing. An exception that leaves it is a corrupt file, a disk that refuses, a log of a
-newer release, or our bug; the transaction is rolled back and this machine is of no more use.
+`apply` takes one committed entry of the Raft log. `commit` writes the entries since the last commit
+in one transaction, together with the applied index, so that exactly the missing entries are applied
+again after a crash. `apply` is total: any operation yields a result, or a Rejection that changed
+nothing. An exception means a corrupt file, a disk failure, a log of a newer release, or a bug. The
+transaction is then rolled back, and the machine is unusable.
 
-May not: read a clock, draw a random number, or know anything that is not in the entry or in the
-state.
+This code must not read a clock, use randomness, or depend on anything but the entry and the state.
 """
 
 from __future__ import annotations
@@ -67,20 +66,20 @@ from pubsub.rejection import Rejection
 DIGEST_BYTES: Final = 32
 UNCOMMITTED_ENTRIES_MAX: Final = 64
 UNCOMMITTED_BYTES_MAX: Final = 128 << 10
-"""So much is in one transaction; what it costs to write is spent between two ticks."""
+"""The limits of one transaction, which is committed between two ticks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What applying one entry did: what callers are answered, and what readers can now see."""
+    """The outcome of one entry: the results for its callers, and the events for readers."""
 
     index: int
     term: int
     results: list[Any]  # one for each operation of the entry
     batch: log.Batch | None  # its events, if it made any
-    alike: Terms | None  # what all of them can be found by, if they are alike
+    alike: Terms | None  # the search terms of the events, if they all have the same
     wall_ms: int  # the cluster's clock at this entry
-    trimmed_to: int  # the newest event that retention took in this entry, or 0
+    trimmed_to: int  # the newest event that retention deleted in this entry, or 0
 
 
 class Each(list[Any]):
@@ -88,10 +87,10 @@ class Each(list[Any]):
 
 
 class Machine:
-    """The state behind one connection. Read its attributes freely; only `apply` changes them."""
+    """The state on one connection. Its attributes may be read freely; only `apply` changes them."""
 
     def __init__(self, connection: apsw.Connection) -> None:
-        self.connection = connection  # to the whole applied state
+        self.connection = connection  # sees the whole applied state
         meta = state.load(connection)
         self.applied_index = meta.applied_index
         self.applied_term = meta.applied_term
@@ -102,16 +101,16 @@ class Machine:
         self.cluster_id = meta.cluster_id
         self.members = meta.members
         self.entry_version = state.entry_version(connection)
-        # Which topics of the cluster reach subscribers; None: all of them.
+        # Which system topics reach subscribers; None means all.
         self.is_published = routing.published(settings.publish_topics(connection))
-        self.fingerprints = Fingerprints(connection)  # another object after each change of access
-        self.digests = {self.applied_index: self.digest}  # those after the last entries
+        self.fingerprints = Fingerprints(connection)  # replaced after each change of access rights
+        self.digests = {self.applied_index: self.digest}  # of the most recent entries, by index
         self.duplicates = 0  # requests answered from the retry window, since start
         self._leader = meta.leader
         self._leader_term = meta.leader_term
         self._next_client_id = meta.next_client_id
         self._failed = False
-        self._disk_error: Exception | None = None  # why
+        self._disk_error: Exception | None = None  # the cause of the failure
         self._uncommitted = 0  # entries
         self._uncommitted_bytes = 0
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
@@ -130,11 +129,11 @@ class Machine:
         return self._apply.correction.offset_ms
 
     def shown_at(self, steady_ms: int) -> int:
-        """What the wall clock will show then."""
+        """Convert a steady time to the wall clock."""
         return self._apply.correction.shows(steady_ms)
 
     def get(self, key: str) -> kv.Row | None:
-        """What the applied state holds under `key`. Only between entries. HOT."""
+        """Return the row of `key`. Call it only between entries. Hot path."""
         return kv.get_remembered(self._apply, key, self.over_ms)
 
     def revisions(self, key: str) -> tuple[int, int, int] | None:
@@ -143,25 +142,31 @@ class Machine:
 
     @property
     def over_ms(self) -> int:
-        """Keys that end then, or before, are over: no read shows them."""
+        """The time up to which keys have expired, and are hidden from reads."""
         return kv.over_ms(self.steady_ms, self.entry_version)
 
     @property
     def vetoes(self) -> veto_rules.Standing | None:
-        """The veto rules in force; None: the cluster has never had any."""
+        """The active veto rules, or None if the cluster has never had any."""
         return self._apply.vetoes
 
     def topics(self, after: str, limit: int) -> tuple[list[tuple[str, int]], bool]:
-        """Topics of users as `topic_tails.page` gives them. Only between entries."""
+        """Return a page of user topics, as `topic_tails.page` does.
+
+        Call it only between entries.
+        """
         return topic_tails.page(self.connection, self._apply.published, after, limit)
 
     @property
     def sessions_count(self) -> int:
-        """How many client sessions there are."""
+        """The number of client sessions."""
         return self._sessions.count
 
     def apply(self, index: int, term: int, command: bytes) -> Applied:
-        """Apply the entry at `index`. One that was applied before is ignored: it has no results."""
+        """Apply the entry at `index`.
+
+        An entry that was applied before is ignored, and has no results.
+        """
         if index <= self.applied_index:
             return Applied(index, term, [], None, None, self.wall_ms, 0)
         if self._failed or index != self.applied_index + 1:
@@ -180,8 +185,10 @@ class Machine:
         return applied
 
     def commit(self) -> None:
-        """Make one transaction of what was applied since the last one. A crash before it takes the
-        state back to there, and the Raft log brings it forward again."""
+        """Commit the entries applied since the last commit.
+
+        After a crash, uncommitted entries are applied again from the Raft log.
+        """
         if self._failed:
             raise self._disk_error or AssertionError("what was applied is rolled back")
         if not self._uncommitted:
@@ -207,8 +214,11 @@ class Machine:
         self._uncommitted = self._uncommitted_bytes = 0
 
     def _fail(self, error: apsw.Error) -> Exception:
-        """The disk refused: this machine is of no more use. Whoever asks it next hears why, for the
-        first to hear may have been somebody who only wanted to look."""
+        """Mark the machine as failed after a disk error.
+
+        Every later call raises the same error, because the first caller to see it may have been
+        only a reader.
+        """
         self._failed = True
         self._roll_back()
         self._disk_error = storage_error(self.connection.filename, error)
@@ -222,7 +232,7 @@ class Machine:
 
     @property
     def is_commit_due(self) -> bool:
-        """Whether so much was applied that losing it would cost more than writing it."""
+        """Whether applying the uncommitted entries again would cost more than committing them."""
         return (
             self._uncommitted >= UNCOMMITTED_ENTRIES_MAX
             or self._uncommitted_bytes >= UNCOMMITTED_BYTES_MAX
@@ -254,8 +264,8 @@ class Machine:
         heads = (self.applied_index, self.applied_term, self.revision, self._next_client_id)
         digest.update(self._pack(heads))
         digest.update(command)
-        # a release may reword what it tells people
-        digest.update(self._pack(_without_words(results)))
+        # a release may reword its error messages
+        digest.update(self._pack(_without_messages(results)))
         for packed in packed_events:
             digest.update(packed)
         self.digest = self.digests[self.applied_index] = digest.digest()
@@ -263,7 +273,7 @@ class Machine:
             del self.digests[next(iter(self.digests))]
 
     def _interpret(self, index: int, term: int, command: bytes) -> list[Any]:
-        """Run what the command says; the clocks of the entry are in force from here on."""
+        """Execute a command, with the clocks of its entry."""
         if not self._uncommitted:
             self.connection.execute("BEGIN IMMEDIATE")
         kind = command[0] if command else REGULAR
@@ -274,7 +284,7 @@ class Machine:
         if items is None:
             apply.begin(index, self.steady_ms, self.elapsed_ms, self.revision)
             return [malformed("the entry is not one of ours")] if command[1:] else []
-        # Both clocks are monotone in the state, whatever the leaders' stamps were.
+        # Both clocks are monotonic in the state, whatever the leaders' timestamps were.
         steady_ms = max(self.steady_ms, items[1])
         elapsed_ms = max(self.elapsed_ms, items[2])
         apply.begin(index, steady_ms, elapsed_ms, self.revision)
@@ -293,26 +303,26 @@ class Machine:
         return self._change_membership(items[3:])
 
     def _run_operations(self, items: list[Any]) -> list[Any]:
-        """The results of a regular entry's operations, in their order. HOT."""
+        """Apply the operations of a regular entry, and return their results in order. Hot path."""
         payloads = items[0] if items else None
         if payloads.__class__ is not list:
             return [malformed("the entry has no list of operations")]
         apply = self._apply
         recall, remember = self._sessions.recall, self._sessions.remember
         results: list[Any] = []
-        answer = results.append
+        add_result = results.append
         for payload in payloads:
             operation = unpack(payload, self.fingerprints)
             if isinstance(operation, Rejection):
-                answer(operation)
+                add_result(operation)
                 continue
             client_id, seq, name, args, apply.meta = operation
             if apply.vetoes is not None:
                 passed = veto_operations.passed(apply, name, args)
                 if isinstance(passed, Rejection):
-                    # Not remembered: the request comes again, judged anew.
+                    # Not remembered: the request is retried and evaluated again.
                     known = recall(client_id, seq, apply.actor) if client_id else NEW
-                    answer(passed if known is NEW or name == EACH else known)
+                    add_result(passed if known is NEW or name == EACH else known)
                     continue
                 name, args, notes = passed
                 if notes and (
@@ -320,24 +330,27 @@ class Machine:
                 ):
                     veto_rules.note_all(apply, notes)
             if name == EACH and apply.version >= VERSION_MIN:
-                answer(self._run_each(client_id, seq, args))
+                add_result(self._run_each(client_id, seq, args))
                 continue
             if client_id:
                 known = recall(client_id, seq, apply.meta[0] if apply.meta else None)
                 if known is not NEW:
                     self.duplicates += 1
-                    answer(known)
+                    add_result(known)
                     continue
                 result = self._run(name, args)
                 remember(client_id, seq, result)
             else:
                 result = self._run(name, args)
-            answer(result)
+            add_result(result)
         apply.meta = None
         return results
 
     def _run_each(self, client_id: int, first_seq: int, args: list[Any]) -> Any:
-        """The results of requests that came together; they have numbers, so a session. HOT."""
+        """Apply requests that were sent together.
+
+        They are numbered, so they have a session. Hot path.
+        """
         problem = self._each_problem(client_id, first_seq, args)
         if problem is not None:
             return malformed(f"{EACH}: {problem}")
@@ -375,7 +388,7 @@ class Machine:
         return None
 
     def _run(self, name: str, args: Any) -> Any:
-        """The result of one operation. HOT."""
+        """Apply one operation and return its result. Hot path."""
         operation = self._registry.get(name)
         if operation is None:
             detail = f'there is no operation "{name[:64]}"'
@@ -391,25 +404,27 @@ class Machine:
         else:
             result = function(self._apply, *args)
         if told_as and self.connection.total_changes() != written:
-            self._tell(told_as, args[0], result)
+            self._audit(told_as, args[0], result)
         if changes_access:
             self.fingerprints = Fingerprints(self.connection)
         counts = self.operations[name]
         counts[result.__class__ is Rejection] += 1
         return result
 
-    def _tell(self, request: str, name: Any, result: Any) -> None:
-        """Say that somebody changed how the cluster works. What a handler returns is its work, and
-        what wrote nothing changed nothing."""
+    def _audit(self, request: str, name: Any, result: Any) -> None:
+        """Emit the audit event for an administrative change.
+
+        Effects of handlers and operations that wrote nothing are not audited.
+        """
         apply = self._apply
         if apply.version >= AUDITED_SINCE and apply.is_heard and result.__class__ is not Rejection:
             data = (None, request, name if isinstance(name, str) else None)
             apply.emit(AUDIT_CHANGED, None, data, apply.meta)
 
     def _run_nested(self, name: str, args: Any) -> Any:
-        """An effect of a handler, inside a checkpoint that is being applied."""
+        """Apply a handler's effect inside the current checkpoint."""
         operation = self._registry.get(name)
-        # A node puts a refusal in the place of effects that a veto rule objects to.
+        # A node replaces vetoed effects with a refusal.
         if operation is None or not (operation.nestable or name == REFUSE):
             return Rejection("unknown_operation", f'"{name[:64]}" cannot be an effect')
         if args.__class__ is not list:
@@ -424,12 +439,13 @@ class Machine:
             try:
                 self.connection.execute("ROLLBACK")
             except apsw.Error:
-                pass  # some errors roll back by themselves; what matters is the first one
+                # some errors roll back by themselves, and the first error is the one to report
+                pass
 
     # --- entries of the cluster itself ---
 
     def _elect(self, term: int, items: list[Any]) -> list[Any]:
-        """A term began: its first entry names the leader, once (Raft §5.2)."""
+        """Record the leader that the first entry of a term names, once per term (Raft §5.2)."""
         if len(items) != 3 or not (_is_name(items[0]) and _is_names(items[1], items[2])):
             return [malformed("no-op: leader, voters and learners are needed")]
         if term <= self._leader_term:
@@ -442,7 +458,10 @@ class Machine:
         return []
 
     def _change_membership(self, items: list[Any]) -> list[Any]:
-        """A node was added, promoted or removed, or has moved; answers the change's revision."""
+        """Record that a node was added, promoted, removed or moved.
+
+        Returns the change's revision.
+        """
         if len(items) != 4 or not (
             items[0] in _CHANGES and _is_name(items[1]) and _is_text(items[2])
         ):
@@ -477,30 +496,31 @@ class Machine:
         return result
 
     def close_session(self, apply: Entry, client_id: Any) -> bool | Rejection:
-        """`session.close [client_id]` -> whether there was such a session of this caller's."""
+        """`session.close [client_id]` -> whether the caller had such a session."""
         if not is_count(client_id):
-            return malformed("session.close: an integer is needed")
+            return malformed("session.close: expected an integer")
         if self._sessions.owner(client_id) not in (None, apply.actor):
             return False
         return self._sessions.close(client_id)
 
     def expire_sessions(self, apply: Entry, up_to_elapsed_ms: Any) -> int | Rejection:
-        """`session.expire [up_to_elapsed_ms]` -> how many ended, never beyond the clock."""
+        """`session.expire [up_to_elapsed_ms]` -> how many sessions expired, never beyond the
+        clock."""
         if not is_count(up_to_elapsed_ms):
-            return malformed("session.expire: an integer from 0 is needed")
+            return malformed("session.expire: expected a non-negative integer")
         return self._sessions.expire(min(up_to_elapsed_ms, apply.elapsed_ms))
 
     def register_hooks(self, apply: Entry, node: Any, handlers: Any) -> list[Any] | Rejection:
         """`hook.register [node, handlers]`."""
-        return self._is_no_member(node) or registrations.register(apply, node, handlers)
+        return self._reject_non_member(node) or registrations.register(apply, node, handlers)
 
     def declare_vetoes(self, apply: Entry, node: Any, rules: Any) -> list[str] | Rejection:
         """`veto.declare [node, rules]`."""
-        return self._is_no_member(node) or veto_rules.declare(apply, node, rules)
+        return self._reject_non_member(node) or veto_rules.declare(apply, node, rules)
 
     def override_vetoes(self, apply: Entry, reason: Any, name: Any, args: Any) -> Any:
-        """`veto.override [reason, name, args]`: what the rules would be asked about, without asking
-        them; an event says so."""
+        """`veto.override [reason, name, args]`: apply an operation without evaluating the veto
+        rules, and emit an event that records the override."""
         operation = self._registry.get(name) if name.__class__ is str else None
         if operation is None or not operation.nestable:
             return malformed("veto.override: a request that rules may refuse is needed")
@@ -526,25 +546,27 @@ class Machine:
     ) -> str | Rejection:
         """`schedule.declare [node, name, definition, slot_ms, due_ms, shown_ms]`."""
         times = (slot_ms, due_ms, shown_ms)
-        return self._is_no_member(node) or file_state.declare(apply, node, name, definition, *times)
+        return self._reject_non_member(node) or file_state.declare(
+            apply, node, name, definition, *times
+        )
 
     def change_hook_settings(
         self, apply: Entry, values: Any, node: Any = None
     ) -> list[Any] | Rejection:
-        """`hook.settings [values, node]`, without a node from an operator."""
-        refused = None if node is None else self._is_no_member(node)
+        """`hook.settings [values, node]`. `node` is None if an operator sent it."""
+        refused = None if node is None else self._reject_non_member(node)
         if refused is not None:
             return refused
         result = settings.change(apply, values, node)
-        if node is None and not isinstance(result, Rejection):  # a file is no act of anybody
+        if node is None and not isinstance(result, Rejection):  # files are not audited
             changed = [name for name, _, became in result if became == settings.SET]
             if changed:
-                self._tell("hook.settings", ", ".join(changed), result)
+                self._audit("hook.settings", ", ".join(changed), result)
         self.is_published = routing.published(settings.publish_topics(apply.connection))
         return result
 
-    def _is_no_member(self, node: Any) -> Rejection | None:
-        """What a node that was removed meanwhile says of itself nobody would ever take back."""
+    def _reject_non_member(self, node: Any) -> Rejection | None:
+        """Reject a declaration from a removed node, because nothing would clean it up later."""
         if not self.members or any(member[0] == node for member in self.members):
             return None
         return Rejection("unknown_member", "a node speaks for itself only while it is a member")
@@ -574,12 +596,12 @@ def _is_member(value: Any) -> bool:
     )
 
 
-def _without_words(results: list[Any]) -> list[Any]:
-    """Results, of rejections only the code."""
+def _without_messages(results: list[Any]) -> list[Any]:
+    """Replace each rejection in `results` with its code."""
     return [
         result.code
         if result.__class__ is Rejection
-        else _without_words(result)
+        else _without_messages(result)
         if result.__class__ is Each
         else result
         for result in results

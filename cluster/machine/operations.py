@@ -32,11 +32,17 @@ from pubsub.events import Meta, compress
 from pubsub.rejection import Rejection
 
 VERSION: Final = 10
-"""The newest entry version that this release knows. A leader writes a newer one only once every
-member knows it; a node that finds one that it does not know stops, because it would drift."""
+"""The newest entry version that this release supports.
+
+A leader writes a version only once every member supports it. A node stops at an unknown version,
+because its state would diverge.
+"""
 VERSION_MIN: Final = 3
-"""The version that clusters of the first release begin with. Version 1 stands in the headers of
-entries without operations, and in those of `first_entries.py`; there is no version 2."""
+"""The version at which clusters of the first release start.
+
+Version 1 appears in the headers of entries without operations, and in those of `first_entries.py`.
+There is no version 2.
+"""
 
 REGULAR: Final = 0
 NO_OP: Final = 1
@@ -44,27 +50,27 @@ MEMBERSHIP: Final = 2
 
 EACH: Final = "each"
 JUDGED: Final = "veto.judged"
-"""An operation with the verdict of the veto rules around it (cluster/vetoes/operations.py)."""
+"""Wraps an operation with the verdict of the veto rules."""
 OVERRIDE: Final = "veto.override"
-"""One that somebody wants done without any."""
+"""Wraps an operation that bypasses the veto rules."""
 REFUSE: Final = "veto.refuse"
-"""What is proposed in the place of one that a rule objects to."""
+"""Proposed instead of an operation that a rule has vetoed."""
 UNPACK_ERRORS: Final = (ValueError, TypeError, OverflowError, msgpack.UnpackException)
-"""What msgpack raises on bytes that it cannot decode."""
+"""The exceptions that msgpack raises for undecodable bytes."""
 
-# one Packer for all: making one costs more than packing (only the engine's thread packs)
+# one shared Packer: creating one costs more than packing, and only the engine's thread packs
 _pack: Final[Callable[[object], bytes]] = msgpack.Packer(autoreset=True).pack
 _unpack: Final[Callable[[bytes], Any]] = msgpack.unpackb
 
 
 _TXN: Final = msgpack.packb("txn")
 _RANGE: Final = msgpack.packb("range")
-_WRAPPED: Final = b"veto."  # an operation around another one
-_NAME_ENDS: Final = 1 + 9 + 9 + 1 + len(_WRAPPED)  # of an operation: behind two integers
+_WRAPPED: Final = b"veto."  # an operation that wraps another
+_NAME_ENDS: Final = 1 + 9 + 9 + 1 + len(_WRAPPED)  # the name follows two integers
 
 
 class UnsupportedEntry(Exception):
-    """An entry that another release wrote: this node must stop, for it cannot follow."""
+    """An entry of another release that this node cannot apply, so it must stop."""
 
     def __init__(self, what: str, found: int, known: int) -> None:
         super().__init__(
@@ -91,19 +97,19 @@ def pack(
     actor: str | None = None,
     meta: Sequence[Any] | int | None = None,
 ) -> bytes:
-    """An operation as bytes. HOT."""
+    """Encode an operation. Hot path."""
     return _pack((client_id, request_seq, name, args, actor, meta))
 
 
 def reads_rows(payload: bytes) -> bool:
-    """Whether a packed operation may be a transaction with ranges: the one kind whose cost does not
-    follow from its size. HOT."""
+    """Check whether a packed operation may be a transaction with ranges, whose cost does not follow
+    from its size. Hot path."""
     head = payload[:_NAME_ENDS]
     return (_TXN in head or _WRAPPED in head) and _RANGE in payload
 
 
 def unwrapped(name: str, args: list[Any]) -> tuple[str, list[Any]]:
-    """What an operation does, without what the veto rules add to it; of a wrong shape as it is."""
+    """Return the operation inside a veto wrapper. A malformed wrapper is returned unchanged."""
     if name not in (JUDGED, OVERRIDE) or len(args) < 2:
         return name, args
     *_, inner, arguments = args
@@ -113,7 +119,7 @@ def unwrapped(name: str, args: list[Any]) -> tuple[str, list[Any]]:
 
 
 def unpack(payload: bytes, fingerprints: Mapping[Any, int] | None = None) -> Operation | Rejection:
-    """Decode `payload`, whatever it holds, and verify its fingerprint if it has one. HOT."""
+    """Decode any `payload`, and verify its fingerprint if it has one. Hot path."""
     try:
         client_id, request_seq, name, args, actor, meta = _unpack(payload)
     except UNPACK_ERRORS:
@@ -149,14 +155,14 @@ def unpack(payload: bytes, fingerprints: Mapping[Any, int] | None = None) -> Ope
 
 
 def seal(payloads: Sequence[bytes], wall_ms: int, elapsed_ms: int, version: int = VERSION) -> bytes:
-    """The body of a REGULAR entry with packed operations, which are copied as they are. HOT."""
+    """Return the body of a REGULAR entry. The packed operations are copied unchanged. Hot path."""
     return _pack((version, wall_ms, elapsed_ms, payloads))
 
 
 def unseal(body: bytes) -> list[Any] | None:
-    """The items of an entry's body, at least version and clocks; None when it is malformed.
+    """Return the items of an entry's body, starting with version and clocks, or None if malformed.
 
-    Raises UnsupportedEntry for a version that this release does not know.
+    Raises UnsupportedEntry for a version that this release does not support.
     """
     try:
         items = _unpack(body)
@@ -173,15 +179,15 @@ def unseal(body: bytes) -> list[Any] | None:
 
 
 def is_text(value: object, bytes_max: int) -> bool:
-    """True for a text of at most `bytes_max` bytes of UTF-8."""
+    """Check for a string of at most `bytes_max` bytes of UTF-8."""
     if value.__class__ is not str:
         return False
-    # Four bytes are the most that a character takes: only long texts must be encoded to know.
+    # A character takes at most four bytes, so only long strings have to be encoded.
     return len(value) * 4 <= bytes_max or len(value.encode()) <= bytes_max
 
 
 def _expand(actor: Any, meta: Any) -> Meta | None:
-    """The meta of the operation's events, empty if nothing is known; None when it is malformed."""
+    """Return the meta for the operation's events (possibly empty), or None if it is malformed."""
     if actor is not None and not is_text(actor, ACTOR_BYTES_MAX):
         return None
     if meta is None:

@@ -46,10 +46,10 @@ def publish(
     headers: Any = None,
     options: Any = None,
 ) -> int | Rejection:
-    """`publish [topic, key, payload, content_type, headers, options]` -> the revision. HOT.
+    """Apply `publish`, and return the revision. Hot path.
 
-    Options: `message_id` (a repetition is answered with the first one's revision and is no event),
-    `expected_last_revision` (refused if the topic has a newer event) and `schema_version`.
+    Options: `message_id` (a duplicate returns the original's revision and makes no event),
+    `expected_last_revision` (rejected if the topic has a newer event) and `schema_version`.
     """
     problem = publish_problem(topic, key, payload, content_type, headers)
     if problem is not None:
@@ -65,8 +65,10 @@ def publish(
 
 
 def publish_each(apply: Entry, items: list[Any]) -> list[int] | None:
-    """The revisions of events that are published each for itself; None, and nothing done, unless
-    they are of the commonest shape. HOT."""
+    """Publish independent events and return their revisions.
+
+    Does nothing and returns None unless they all have the most common shape. Hot path.
+    """
     if not _are_plain(items):
         return None
     first, count = _publish_plain(apply, items)
@@ -74,12 +76,10 @@ def publish_each(apply: Entry, items: list[Any]) -> list[int] | None:
 
 
 def publish_batch(apply: Entry, items: Any) -> list[Any] | Rejection:
-    """`publish_batch [[topic, key, payload, content_type, headers, options], ...]` ->
-    [first, count].
+    """Apply `publish_batch` atomically, and return `[first, count]` of the new events.
 
-    All or none; what can be left out of `publish` can be left out here. `first` and `count` are of
-    the events that are new; if some were published before, a third item `[[position, revision],
-    ...]` says which ones, and as what.
+    Each item has the arguments of `publish`. If some are duplicates, a third element `[[position,
+    revision], ...]` gives their original revisions.
     """
     if items.__class__ is not list or not items:
         return Rejection("malformed", "publish_batch: a non-empty list of events is needed")
@@ -102,10 +102,9 @@ def publish_batch(apply: Entry, items: Any) -> list[Any] | Rejection:
 
 
 def _are_plain(items: list[Any]) -> bool:
-    """Whether these are valid events of the commonest shape: five arguments, the last two nil, and
-    runs of one topic. Looked at in one loop it costs a third of what each event costs alone. HOT.
-    """
-    known = ""  # a topic that is valid
+    """Check for valid events of the most common shape: five arguments, the last two nil, in runs of
+    one topic. One loop costs a third as much as validating each event separately. Hot path."""
+    known = ""  # the last valid topic
     for item in items:
         if item.__class__ is not list or len(item) != 5:
             return False
@@ -148,11 +147,10 @@ def publish_later(
     delay_ms: Any,
     at_wall_ms: Any = None,
 ) -> int | Rejection:
-    """`publish_later [topic, key, payload, content_type, headers, options, delay_ms, at_wall_ms]`
-    -> the id under which the event waits.
+    """Apply `publish_later`, and return the id of the delayed event.
 
-    The time is one of the two, the other nil; one that is over is now. A `message_id` is that of
-    this request: a repetition is answered with the first one's id.
+    Exactly one of `delay_ms` and `at_wall_ms` is given, and a time in the past means now. A
+    `message_id` identifies this request: a duplicate returns the original's id.
     """
     problem = (
         publish_problem(topic, key, payload, content_type, headers)
@@ -163,7 +161,7 @@ def publish_later(
         return problem
     options = options or {}
     if options.get(EXPECTED) is not None:
-        # Nobody would hear of the refusal when the time has come.
+        # No client would receive the rejection when the event is due.
         return Rejection("malformed", f"publish_later: {EXPECTED} is for what is published at once")
     message_id = options.get(MESSAGE_ID)
     if message_id is not None:
@@ -171,14 +169,14 @@ def publish_later(
         if known is not None:
             return known
     data = _data(payload, content_type, headers, options)
-    identity = delayed.keep(apply, delay_ms, at_wall_ms, topic, key, data)
-    if message_id is not None and not isinstance(identity, Rejection):
-        message_ids.remember(apply, message_ids.DELAYED, topic, message_id, identity)
-    return identity
+    delayed_id = delayed.keep(apply, delay_ms, at_wall_ms, topic, key, data)
+    if message_id is not None and not isinstance(delayed_id, Rejection):
+        message_ids.remember(apply, message_ids.DELAYED, topic, message_id, delayed_id)
+    return delayed_id
 
 
 def publish_item_problem(item: Any) -> Rejection | None:
-    """What is wrong with one event of a batch or a transaction, without the operation's name."""
+    """Validate one event of a batch or a transaction. `item` excludes the operation's name."""
     if item.__class__ is list and len(item) == 6:
         options = item[5]
         if options is not None:
@@ -194,14 +192,14 @@ def publish_item_problem(item: Any) -> Rejection | None:
 
 
 def is_conditional(item: Sequence[Any]) -> bool:
-    """Whether the state may refuse an event whose shape is right; `item` is as in a batch."""
+    """Check whether the state may reject a well-formed event. `item` is as in a batch."""
     return len(item) > 5 and item[5] is not None and item[5].get(EXPECTED) is not None
 
 
 def publish_problem(
     topic: Any, key: Any, payload: Any, content_type: Any, headers: Any
 ) -> Rejection | None:
-    """What is wrong with the arguments of a publish. HOT."""
+    """Validate the arguments of a publish. Hot path."""
     if topic.__class__ is not str or len(topic) > _TOPIC_CHARACTERS_MAX:
         return _NO_TOPIC
     problem = _topic_problem(topic)
@@ -228,11 +226,11 @@ def publish_problem(
 def _publish_with(
     apply: Entry, topic: str, key: str | None, data: tuple[Any, Any, Any], options: dict[str, Any]
 ) -> tuple[int, bool] | tuple[Rejection, bool]:
-    """Publish with options that are in order: the revision, and whether it was there before."""
+    """Publish with valid options. Returns the revision, and whether the event is a duplicate."""
     message_id, expected = options.get(MESSAGE_ID), options.get(EXPECTED)
     known: int | None = None
     if expected is not None:
-        # A repetition is answered as the first one was, though the topic went on meanwhile.
+        # A duplicate gets the original's result, even if the topic has newer events.
         if message_id is not None:
             known = message_ids.known(apply, message_ids.PUBLISHED, topic, message_id)
         found = last_revision(apply, topic) if known is None else 0
@@ -251,7 +249,7 @@ def _publish_with(
 
 
 def _publish_some(apply: Entry, items: list[Any]) -> list[Any] | Rejection:
-    """A batch in which events have options; every item is in order."""
+    """Publish a validated batch in which events have options."""
     first = apply.revision + 1
     before: list[list[int]] = []
     for position, item in enumerate(items):
@@ -270,7 +268,7 @@ def _publish_some(apply: Entry, items: list[Any]) -> list[Any] | Rejection:
 def _data(
     payload: Any, content_type: Any, headers: Any, options: dict[str, Any]
 ) -> tuple[Any, ...]:
-    """What the log keeps of a user's event (pubsub/events.py)."""
+    """Return the data that the log stores for a user event (pubsub/events.py)."""
     schema_version = options.get(SCHEMA_VERSION)
     if schema_version is None:
         return payload, content_type, headers
@@ -338,7 +336,7 @@ _NO_TOPIC: Final = Rejection(
 
 @lru_cache(_TOPICS_REMEMBERED)
 def _topic_problem(topic: str) -> Rejection | None:
-    """A pure function of its argument, so remembering it is no state of any node."""
+    """Validate a topic. The function is pure, so its cache is not node state."""
     problem = validate_topic(topic)
     if problem is not None:
         return Rejection("malformed", f"publish: {problem}")

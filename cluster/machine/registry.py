@@ -1,7 +1,7 @@
-"""How the operations of the log are run: from their rows in the table of requests.
+"""Build the log's operations from their rows in the request table.
 
-A name is for ever; an operation that a later release adds says from which entry version on it
-exists, so that nodes of two releases never answer differently.
+Names never change. An operation that a later release adds states the entry version that introduced
+it, so that nodes of two releases never return different results.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from cluster.machine.operations import VERSION, VERSION_MIN
 from cluster.requests import REQUESTS, Request
 
 OF_MACHINE: Final = "cluster.machine.machine:Machine."
-"""Functions that need more than the state are methods of the machine."""
+"""The prefix of functions that need more than the state, and are methods of the machine."""
 OF_ACCESS: Final = "cluster.access.state:"
 
 
@@ -28,12 +28,12 @@ class Operation(NamedTuple):
     nestable: bool = False  # may be an effect of a handler, inside a checkpoint
     revocable: bool = False  # may be refused after it began to write: runs under a savepoint
     since: int = VERSION_MIN  # the entry version that introduced it
-    told_as: str = ""  # by `hooks.audit.changed`
+    told_as: str = ""  # the request name in `hooks.audit.changed`
     changes_access: bool = False  # may change tokens, roles or the rights of certificates
 
     @classmethod
     def of(cls, row: Request, function: Callable[..., Any]) -> Operation:
-        """From its row."""
+        """Create an operation from its row in the request table."""
         least = sum(not argument.is_optional for argument in row.logged)
         arguments = least, len(row.logged)
         is_access = row.function.startswith(OF_ACCESS)
@@ -50,7 +50,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
 
 
 def operations_of(machine: object) -> dict[str, Operation]:
-    """All of them, for one machine."""
+    """Return all operations, bound to one machine."""
     own = {
         name: Operation.of(row, getattr(machine, row.function.removeprefix(OF_MACHINE)))
         for name, row in REQUESTS.items()
@@ -60,7 +60,7 @@ def operations_of(machine: object) -> dict[str, Operation]:
 
 
 def by_version(operations: Mapping[str, Operation]) -> dict[int, dict[str, Operation]]:
-    """The operations that entries of each version know."""
+    """Return the operations that exist in each entry version."""
     known = {
         version: {name: each for name, each in operations.items() if each.since <= version}
         for version in range(VERSION_MIN, VERSION + 1)

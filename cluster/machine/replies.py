@@ -1,4 +1,4 @@
-"""The operations of request and reply: an event that somebody may answer, and the answer."""
+"""The request-reply operations: publish an event that expects a reply, and reply to it."""
 
 from __future__ import annotations
 
@@ -23,10 +23,9 @@ def emit(
     options: Any,
     timeout_ms: Any,
 ) -> int | Rejection:
-    """`emit [topic, key, payload, content_type, headers, options, timeout_ms]` -> the revision of
-    the event, which is the id of the request.
+    """Apply `emit`, and return the revision of the event, which is the id of the request.
 
-    A repetition with the `message_id` of an earlier request is that request.
+    A duplicate with the `message_id` of an earlier request returns that request.
     """
     problem = replies.room_problem(apply, timeout_ms)
     if problem is not None:
@@ -41,10 +40,10 @@ def emit(
 
 
 def respond(
-    apply: Entry, identity: Any, payload: Any, content_type: Any = None, headers: Any = None
+    apply: Entry, request_id: Any, payload: Any, content_type: Any = None, headers: Any = None
 ) -> bool | Rejection:
     """`respond [id, payload, content_type, headers]` -> whether the reply was accepted."""
     problem = publish_problem(_ANY_TOPIC, None, payload, content_type, headers)
     if problem is not None:
         return problem
-    return replies.accept(apply, identity, payload, content_type, headers)
+    return replies.accept(apply, request_id, payload, content_type, headers)

@@ -1,19 +1,19 @@
-"""Client sessions: the replicated memory that lets a retried request apply once.
+"""Client sessions: the replicated record that makes a retried request apply once.
 
-A client opens a session through Raft and numbers its requests in it. The results of the newest
-requests are remembered, one row per client and log entry. A request is then one of
+A client opens a session through Raft and numbers its requests. The results of the newest requests
+are stored, one row per client and log entry. A request is in one of these cases:
 
     number                       outcome
     not seen, above the floor    new: it is applied
-    seen, row still there        the remembered result again, nothing is applied
-    up to the floor, no row      refused: it may have been applied, and nobody knows any more
-    of an unknown session        refused: the session expired, with all that it remembered
+    seen, row still stored       the stored result is returned, and nothing is applied
+    up to the floor, no row      rejected: whether it was applied is no longer known
+    of an unknown session        rejected: the session has expired, with all its results
 
-The floor is at least the highest number among the rows that were let go, so a request that was
-ever applied is either remembered or up to the floor. In memory a session is a few integers (which
-numbers were seen); results are read back only for an actual retry.
+The floor is at least the highest number in the deleted rows, so every applied request is either
+stored or at most the floor. In memory a session is a few integers that record which numbers were
+seen. Results are read back only for an actual retry.
 
-May not: know what an operation does.
+This module does not know what an operation does.
 """
 
 from __future__ import annotations
@@ -63,10 +63,10 @@ CREATE TABLE IF NOT EXISTS session_owners(
 ) STRICT;
 """
 OWNED_SINCE: Final = 5
-"""The entry version from which on a session belongs to whoever opened it."""
+"""The entry version from which a session belongs to the principal that opened it."""
 
 NEW: Final = object()
-"""The answer of `recall` for a request that is to be applied."""
+"""The result of `recall` for a request that must be applied."""
 
 _REJECTION: Final = 1  # msgpack extension type of a remembered Rejection
 _FORGOTTEN: Final = Rejection(
@@ -86,7 +86,7 @@ def _unpack_rejection(code: int, data: bytes) -> Rejection:
 
 
 class _Window:
-    """What was seen of one session, and what the entry in progress adds."""
+    """The request numbers seen in one session, and the results that the current entry adds."""
 
     __slots__ = (
         "floor",
@@ -102,19 +102,19 @@ class _Window:
     )
 
     def __init__(self, touched_ms: int, floor: int, owner: str | None) -> None:
-        self.owner = owner  # None: of an older release, and anybody's
+        self.owner = owner  # None: opened by an older release, and usable by any caller
         self.touched_ms = touched_ms
         self.floor = floor
         self.newest = floor
         self.holes: list[tuple[int, int]] = []  # numbers above the floor that were skipped so far
         self.total = 0  # results remembered
-        self.oldest_count = 0  # of them in the oldest row
+        self.oldest_count = 0  # results in the oldest row
         self.size_bytes = 0
         self.fresh_seqs: list[int] = []
         self.fresh_results: list[Any] = []
 
     def note(self, seq: int) -> None:
-        """`seq` was seen. Numbers may come in any order."""
+        """Record that `seq` was seen. Numbers may arrive in any order."""
         if seq > self.newest:
             if seq > self.newest + 1:
                 self.holes.append((self.newest + 1, seq - 1))
@@ -127,25 +127,25 @@ class _Window:
                 return
 
     def is_new(self, seq: int) -> bool:
-        """Whether `seq` may be applied."""
+        """Check whether `seq` may be applied."""
         if seq > self.newest:
             return True
         return seq > self.floor and any(first <= seq <= last for first, last in self.holes)
 
     def add_row(self, count: int, size_bytes: int) -> None:
-        """A row of results is stored."""
+        """Account for a stored row of results."""
         self.oldest_count = self.oldest_count or count
         self.total += count
         self.size_bytes += size_bytes
 
     def raise_floor(self, floor: int) -> None:
-        """Numbers up to `floor` are not taken any more."""
+        """Stop accepting numbers up to `floor`."""
         self.floor = max(self.floor, floor)
         self.holes = [(first, last) for first, last in self.holes if last > self.floor]
 
 
 class Sessions:
-    """The sessions of one state. `recall` and `remember` are HOT."""
+    """The sessions of one state. `recall` and `remember` are on the hot path."""
 
     def __init__(self, connection: apsw.Connection, windows_max: int = SESSION_WINDOWS_MAX) -> None:
         self._connection = connection
@@ -159,8 +159,10 @@ class Sessions:
         self.count = int(self._execute("SELECT count(*) FROM sessions").get)
 
     def recall(self, client_id: int, seq: int, actor: str | None) -> Any:
-        """NEW, or what to answer instead of applying the request. For anybody but its owner there
-        is no such session."""
+        """Return NEW, or the result to return instead of applying the request.
+
+        A session is visible only to its owner.
+        """
         window = self._touched.get(client_id) or self._touch(client_id)
         if window is None or (window.owner is not None and window.owner != actor):
             return Rejection("session_expired", f"there is no session {client_id}")
@@ -169,7 +171,7 @@ class Sessions:
         return self._remembered(client_id, seq, window)
 
     def remember(self, client_id: int, seq: int, result: Any) -> None:
-        """Note the result of a request that `recall` called new."""
+        """Record the result of a request for which `recall` returned NEW."""
         window = self._touched.get(client_id)
         if window is None:
             return  # the request closed its own session
@@ -178,11 +180,11 @@ class Sessions:
         else:
             window.note(seq)
         window.fresh_seqs.append(seq)
-        # A number needs no look at its size; a list (of a batch, a transaction) does.
+        # An integer is always small, but the list of a batch or a transaction may be too large.
         window.fresh_results.append(result if result.__class__ is int else self._bounded(result))
 
     def follows(self, client_id: int, seq: int, actor: str | None) -> bool:
-        """Whether the session has seen neither `seq` nor anything after it, and all before it."""
+        """Check that `seq` directly follows the newest number that the session has seen."""
         window = self._touched.get(client_id) or self._touch(client_id)
         return (
             window is not None
@@ -191,7 +193,7 @@ class Sessions:
         )
 
     def remember_each(self, client_id: int, first_seq: int, results: list[Any]) -> None:
-        """`remember` for requests that follow each other, of which the first `follows`. HOT."""
+        """Record the results of consecutive requests, if `follows` accepted the first. Hot path."""
         window = self._touched[client_id]
         window.newest = first_seq + len(results) - 1
         window.fresh_seqs += range(first_seq, window.newest + 1)
@@ -200,7 +202,7 @@ class Sessions:
         ]
 
     def flush(self, log_index: int, elapsed_ms: int) -> None:
-        """Store what the entry added. Called once at its end."""
+        """Store the results of the current entry. Called once at its end."""
         if not self._touched:
             return
         execute = self._execute
@@ -213,7 +215,7 @@ class Sessions:
                 )
             seqs = window.fresh_seqs
             if not seqs:
-                continue  # it only asked again
+                continue  # only retries
             first, last, count = seqs[0], seqs[-1], len(seqs)
             contiguous = last - first + 1 == count and seqs == list(range(first, last + 1))
             if not contiguous:
@@ -226,7 +228,7 @@ class Sessions:
             window.add_row(count, len(row))
             window.fresh_seqs = []
             window.fresh_results = []
-            # Decided from what is stored alone, so that a node that restarted decides the same.
+            # This depends only on stored data, so that a restarted node decides the same.
             if (
                 window.total - window.oldest_count >= SESSION_RESULTS_MIN + SESSION_RESULTS_SLACK
                 or window.size_bytes > SESSION_BYTES_MAX
@@ -247,13 +249,13 @@ class Sessions:
         return client_id
 
     def owner(self, client_id: int) -> str | None:
-        """In whose name a session was opened, as far as that counts."""
+        """Return the principal that opened a session, if it was recorded."""
         found = self._execute("SELECT owner FROM session_owners WHERE client_id = ?", (client_id,))
         owner = found.get
         return None if owner is None else str(owner)
 
     def close(self, client_id: int) -> bool:
-        """Forget a session that its client will not use again; False if there is none."""
+        """Delete a session. Returns False if it does not exist."""
         self._windows.pop(client_id, None)
         self._touched.pop(client_id, None)
         execute = self._execute
@@ -265,25 +267,25 @@ class Sessions:
         return closed > 0
 
     def expire(self, up_to_elapsed_ms: int) -> int:
-        """Forget sessions that were idle too long at that time; returns how many."""
+        """Delete the sessions that had been idle too long at that time, and return how many."""
         rows = self._execute(
             "SELECT client_id FROM sessions WHERE touched_ms <= ?"
             " ORDER BY touched_ms, client_id LIMIT ?",
             (up_to_elapsed_ms - _lifetime_ms(), SESSIONS_EXPIRED_MAX),
         ).fetchall()
-        # Whoever asked in this very entry is not idle, although that is not stored yet.
+        # A session used in the current entry is not idle, although that is not stored yet.
         idle = [client_id for (client_id,) in rows if client_id not in self._touched]
         for client_id in idle:
             self.close(client_id)
         return len(idle)
 
     def _bounded(self, result: Any) -> Any:
-        """What is remembered of a result."""
+        """Return the result, or a placeholder if it is too large to store."""
         return _FORGOTTEN if len(self._pack(result)) > SESSION_RESULT_BYTES_MAX else result
 
     def _touch(self, client_id: int) -> _Window | None:
-        """The window of a session that the entry in progress uses for the first time."""
-        # Taken out and put back: the dictionary's order is that of the last use.
+        """Load the window of a session that the current entry uses for the first time."""
+        # Reinsert it, so that the dictionary is ordered by last use.
         window = self._windows.pop(client_id, None) or self._load(client_id)
         if window is None:
             return None
@@ -319,7 +321,7 @@ class Sessions:
         return window
 
     def _remembered(self, client_id: int, seq: int, window: _Window) -> Any:
-        """The result of a request that was seen before."""
+        """Return the stored result of a request that was seen before."""
         if seq in window.fresh_seqs:
             return window.fresh_results[window.fresh_seqs.index(seq)]
         rows = self._execute(
@@ -339,7 +341,7 @@ class Sessions:
         )
 
     def _forget(self, client_id: int, window: _Window) -> None:
-        """Let go of the oldest rows, down to the bounds; the newest one always stays."""
+        """Delete the oldest rows until the limits hold. The newest row is always kept."""
         execute = self._execute
         rows = execute(
             "SELECT log_index, last_seq, count, length(results) FROM session_results"
@@ -365,7 +367,7 @@ class Sessions:
         self._raise_floor(client_id, window, floor)
 
     def _raise_floor(self, client_id: int, window: _Window, floor: int) -> None:
-        """Give up the numbers up to `floor` that no row remembers, applied or never seen."""
+        """Reject from now on all numbers up to `floor` that have no stored result."""
         window.raise_floor(floor)
         self._execute(
             "UPDATE sessions SET floor = ? WHERE client_id = ?", (window.floor, client_id)
@@ -373,13 +375,13 @@ class Sessions:
 
 
 def next_expiry(connection: apsw.Connection) -> int | None:
-    """When the next session ends if its client stays silent, on the elapsed clock."""
+    """Return when the next idle session expires, on the elapsed clock."""
     touched_ms = connection.execute("SELECT min(touched_ms) FROM sessions").get
     return None if touched_ms is None else int(touched_ms) + _lifetime_ms()
 
 
 def _lifetime_ms() -> int:
-    # The last touch may be that much later than the stored one.
+    # The last use may be up to SESSION_TOUCH_MS later than the stored one.
     return SESSION_IDLE_MS + SESSION_TOUCH_MS
 
 

@@ -1,11 +1,11 @@
-"""`state.db`: opening, checking, checkpointing and copying the replicated state.
+"""`state.db`: open, verify, checkpoint and copy the replicated state.
 
-One SQLite database in WAL mode. Nothing here is synced at commit (`synchronous=NORMAL`): what a
-power cut takes away, the Raft log still has, because it is cut only up to what a completed
-`checkpoint` made durable. Every page carries a checksum (the cksumvfs extension), verified when the
-page is read from the file.
+The state is one SQLite database in WAL mode. Commits are not synced (`synchronous=NORMAL`): the
+Raft log still has whatever a power loss destroys, because it is compacted only up to a completed
+`checkpoint`. Every page has a checksum (the cksumvfs extension), which is verified when the page is
+read from the file.
 
-May not: decide anything. What the rows mean is the business of the machine.
+This module does not interpret rows; the state machine does.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ APPLICATION_ID: Final = 0x5452454D  # "TREM": what `file` and SQLite's own tools
 CHECKSUMS: Final = "cksmvfs"
 MEMORY: Final = ":memory:"
 
-# Puts of 100 and of 1000 bytes at random keys cost a tenth less than with 4096, their checkpoints a
-# quarter to a half; 1024 gains nothing more and breaks values of 1000 bytes apart.
+# Puts of 100 and 1000 bytes at random keys cost a tenth less than with 4096, and their checkpoints
+# a quarter to a half. 1024 gains nothing more, and splits values of 1000 bytes.
 PAGE_BYTES: Final = 2048
 CACHE_BYTES: Final = 32 * 1024 * 1024
-WAL_FILE_BYTES_MAX: Final = 64 * 1024 * 1024  # a larger one is cut after a checkpoint emptied it
-LOOSE_SHARE: Final = 4  # with more than that part of its pages free, a state is copied without them
+WAL_FILE_BYTES_MAX: Final = 64 * 1024 * 1024  # a larger one is truncated after a checkpoint
+LOOSE_SHARE: Final = 4  # if more than 1/n of the pages are free, a copy omits them
 _CHECKSUM_BYTES: Final = 8  # at the end of every page
-_STATEMENTS: Final = 200  # prepared ones that a connection keeps: more than there are in our code
+_STATEMENTS: Final = 200  # cached prepared statements: more than the code has
 _BUSY_MS: Final = 1_000  # locks between our own connections last microseconds
 
 _SCHEMA: Final = """
@@ -96,8 +96,10 @@ _SCHEMAS_ADDED: Final = (
     attempt_log.SCHEMA,
     veto_state.SCHEMA,
 )
-"""Tables that a state gets when it is opened without them, since some were thought of later: it has
-none of what stands in them, and without a row all is as it was."""
+"""Tables that are created when a state without them is opened, because some were added later.
+
+An empty table behaves as in the releases that did not have it.
+"""
 _NAMES_ADDED: Final = frozenset(
     name
     for schema in _SCHEMAS_ADDED
@@ -113,7 +115,7 @@ _OUTDATED: Final = (
 
 
 class Meta(NamedTuple):
-    """The one row that says how far the state is."""
+    """The single row that records the position of the state."""
 
     applied_index: int
     applied_term: int
@@ -129,15 +131,15 @@ class Meta(NamedTuple):
 
 
 class Checkpoint(NamedTuple):
-    """What a checkpoint did. With an `applied_index`, the log up to there may be cut."""
+    """The outcome of a checkpoint. The log may be compacted up to `applied_index`."""
 
-    applied_index: int | None  # None: readers or the writer were in the way, try again
+    applied_index: int | None  # None: readers or the writer blocked it, so try again
     wal_pages: int
     moved_pages: int
 
 
 def connect(path: str | Path, *, vfs: str | None = None) -> apsw.Connection:
-    """A connection with our settings and nothing checked: for another thread's checkpoint or copy.
+    """Open a connection without checking the state, for a checkpoint or copy in another thread.
 
     `vfs` replaces the checksum VFS, and should be built on it.
     """
@@ -154,16 +156,15 @@ def connect(path: str | Path, *, vfs: str | None = None) -> apsw.Connection:
     connection.pragma("journal_size_limit", WAL_FILE_BYTES_MAX)
     connection.pragma("cache_size", -CACHE_BYTES // 1024)
     connection.pragma("temp_store", "MEMORY")
-    # One plan per statement, whatever is bound to it: without this SQLite plans many of ours anew
-    # each time that they run, at ten times the cost of running them.
+    # One plan per statement, whatever its bindings. Otherwise SQLite plans many statements again on
+    # each run, at ten times the cost of running them.
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
     return connection
 
 
 @contextmanager
 def connected(path: str | Path) -> Iterator[apsw.Connection]:
-    """`connect` for the time of a block, in another thread for example; what SQLite raises there
-    comes out as what it means."""
+    """Connect for the duration of a block, for example in a thread, and translate SQLite errors."""
     with explained(path):
         connection = connect(path)
         try:
@@ -175,10 +176,10 @@ def connected(path: str | Path) -> Iterator[apsw.Connection]:
 def open_state(
     path: str | Path, *, applied_index_min: int = 0, vfs: str | None = None
 ) -> apsw.Connection:
-    """Open `state.db`, or create it, and check what is cheap to check.
+    """Open or create `state.db`, and run the cheap checks.
 
-    `applied_index_min` is what the Raft log knows to have been made durable here: an older state
-    lost something. Raises CorruptState, UnsupportedState or StorageFailed.
+    `applied_index_min` is the index that the Raft log knows to be durable here: an older state has
+    lost data. Raises CorruptState, UnsupportedState or StorageFailed.
     """
     name = str(path)
     try:
@@ -198,7 +199,7 @@ def open_state(
 
 
 def load(connection: apsw.Connection) -> Meta:
-    """How far the state is."""
+    """Read the position of the state."""
     *columns, members = connection.execute(
         "SELECT applied_index, applied_term, revision, digest, wall_ms, elapsed_ms, next_client_id,"
         " leader, leader_term, cluster_id, members FROM meta"
@@ -207,17 +208,17 @@ def load(connection: apsw.Connection) -> Meta:
 
 
 def entry_version(connection: apsw.Connection) -> int:
-    """The newest version of an entry that was applied, or that the cluster began with."""
+    """Return the newest entry version that was applied, or the cluster's initial version."""
     return int(connection.execute("SELECT version FROM entry_format").get)
 
 
 def over_ms(connection: apsw.Connection) -> int:
-    """As `Machine.over_ms`, of what is committed."""
+    """Return `Machine.over_ms` for the committed state."""
     return kv.over_ms(load(connection).steady_ms, entry_version(connection))
 
 
 def refuse_unsupported(connection: apsw.Connection) -> None:
-    """Raise UnsupportedState for what a newer release wrote, or a program before the first one."""
+    """Raise UnsupportedState for a state from a newer release, or from before the first release."""
     found = int(connection.pragma("user_version"))
     if found > FORMAT:
         reason = f"has format {found}, and this release knows up to {FORMAT}: upgrade this node"
@@ -227,7 +228,7 @@ def refuse_unsupported(connection: apsw.Connection) -> None:
 
 
 def sizes(connection: apsw.Connection) -> tuple[int, int]:
-    """Bytes that the state takes in its file, and how many of them are free for what comes."""
+    """Return the size of the state in bytes, and how many of them are free for reuse."""
     pages = [int(connection.pragma(name)) for name in ("page_count", "freelist_count")]
     page_bytes = int(connection.pragma("page_size"))
     return pages[0] * page_bytes, pages[1] * page_bytes
@@ -239,21 +240,21 @@ def pages_written(connection: apsw.Connection) -> int:
 
 
 def note_entry_version(connection: apsw.Connection, version: int) -> None:
-    """Entries of this version are applied from now on, or are what the cluster begins with."""
+    """Record the entry version that is applied from now on, or that the cluster starts with."""
     connection.execute("UPDATE entry_format SET version = ?", (version,))
 
 
 def checkpoint(connection: apsw.Connection) -> Checkpoint:
-    """Move what stands in the write-ahead file into the database, as far as nobody is in the way.
+    """Move pages from the write-ahead file into the database, as far as other connections allow.
 
-    From another thread and its own connection it moves the bulk while the machine goes on; the
-    write-ahead file starts anew only after a call that found nothing more to move.
+    In a thread with its own connection, it moves most pages while the machine continues. The
+    write-ahead file is reused only after a call that left nothing to move.
     """
     try:
         applied_index = connection.execute("SELECT applied_index FROM meta").get
         wal_pages, moved = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
     except (apsw.BusyError, apsw.CantOpenError):
-        # another checkpoint is under way, or no more files can be opened at the moment
+        # another checkpoint is running, or the process is out of file descriptors
         return Checkpoint(None, 0, 0)
     except apsw.Error as error:
         raise storage_error(connection.filename, error) from error
@@ -261,10 +262,10 @@ def checkpoint(connection: apsw.Connection) -> Checkpoint:
 
 
 class Backup:
-    """A consistent copy of the state, made in slices while the machine goes on.
+    """A consistent copy of the state, made in steps while the machine continues.
 
-    On the machine's own connection, entries applied between two steps go into the copy as well. On
-    a connection of its own (in a thread), copy everything in one step: SQLite would start again.
+    On the machine's own connection, entries applied between two steps are copied too. On a separate
+    connection (in a thread), copy everything in one step, or SQLite starts over.
     """
 
     def __init__(self, connection: apsw.Connection, path: str | Path) -> None:
@@ -272,7 +273,7 @@ class Backup:
         create_private_database(path)
         self._target = apsw.Connection(str(path), vfs=register_checksums())
         try:
-            # A first page that says so makes the VFS add checksums to all that follow.
+            # This setting in the first page makes the VFS add checksums to all later pages.
             self._target.reserve_bytes(reserve=connection.reserve_bytes())
             self._target.pragma("page_size", connection.pragma("page_size"))
             self._target.pragma("journal_mode", "OFF")  # a half-made copy is thrown away
@@ -291,29 +292,31 @@ class Backup:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """Pages left and pages in all."""
+        """The remaining pages and the total number of pages."""
         return self._backup.remaining, self._backup.page_count
 
     def close(self) -> None:
-        """Let go of both databases; an incomplete copy is of no use."""
+        """Release both databases. An incomplete copy is unusable."""
         self._backup.close(True)
         self._target.close(True)
 
 
 def copy_bytes(connection: apsw.Connection) -> int:
-    """What `backup` needs of the disk."""
+    """Return the disk space that `backup` needs."""
     size, free = sizes(connection)
     return 2 * (size - free) if _is_loose(size, free) else size
 
 
 def backup(connection: apsw.Connection, path: str | Path) -> None:
-    """A complete, consistent copy at `path`, which must not exist; without the free pages where
-    they are many."""
+    """Write a consistent copy to `path`, which must not exist.
+
+    Omits free pages if there are many.
+    """
     if not _is_loose(*sizes(connection)):
         _copy_pages(connection, path)
         return
-    # The VFS adds no checksums to pages that SQLite writes before the first one: it has them in a
-    # second step.
+    # The VFS adds no checksums to pages that SQLite writes before the first page, so a second copy
+    # adds them.
     dense = Path(f"{path}-dense")
     try:
         with explained(dense):
@@ -371,28 +374,28 @@ def verify_pages(connection: apsw.Connection) -> int:
         page_bytes = int(connection.pragma("page_size"))
         number = 0
         while number * page_bytes < Path(path).stat().st_size:
-            if not any(_is_whole(connection, number, page_bytes) for _ in range(3)):
+            if not any(_is_page_intact(connection, number, page_bytes) for _ in range(3)):
                 raise CorruptState(path, f"the checksum of page {number + 1} does not fit")
             number += 1
     return number
 
 
-def _is_whole(connection: apsw.Connection, number: int, page_bytes: int) -> bool:
-    """Whether a page, counted from 0, fits its checksum now: a checkpoint may be writing it."""
+def _is_page_intact(connection: apsw.Connection, number: int, page_bytes: int) -> bool:
+    """Check the checksum of a page (counted from 0). A checkpoint may be writing it right now."""
     try:
         is_complete, page = connection.read("main", 0, number * page_bytes, page_bytes)
     except apsw.IOError as error:
         if isinstance(storage_error(connection.filename, error), CorruptState):
-            return False  # the VFS has looked at it
+            return False  # the VFS has rejected it
         raise
     if number:
         return is_complete
-    # the first one says whether the VFS looks at any
+    # the first page decides whether the VFS verifies any page
     return is_complete and connection.execute("SELECT verify_checksum(?)", (page,)).get == 1
 
 
 def register_checksums() -> str:
-    """Make the checksum VFS known to this process; leave the default as it is."""
+    """Register the checksum VFS in this process, without changing the default VFS."""
     if CHECKSUMS not in apsw.vfs_names():
         default = apsw.vfs_names()[0]
         loader = apsw.Connection(MEMORY)
@@ -403,8 +406,9 @@ def register_checksums() -> str:
 
 
 def _initialise(connection: apsw.Connection, path: str) -> None:
-    """Create the tables in a database that has no page yet. A crash in the middle leaves none."""
-    connection.execute("SELECT count(*) FROM sqlite_schema").fetchall()  # finds such a crash
+    """Create the tables in an empty database. A crash midway leaves it empty."""
+    # recovers from such a crash
+    connection.execute("SELECT count(*) FROM sqlite_schema").fetchall()
     if connection.pragma("page_count") == 0:
         if path != MEMORY and Path(path).stat().st_size > 0:
             raise CorruptState(path, "it is too short for a database")
@@ -421,7 +425,7 @@ def _initialise(connection: apsw.Connection, path: str) -> None:
 
 
 def _lacks_tables(connection: apsw.Connection) -> bool:
-    """Whether the state was made before some of the tables were thought of."""
+    """Check whether the state was created before some of the tables were added."""
     rows = connection.execute("SELECT name FROM sqlite_schema").fetchall()
     there = {name for (name,) in rows}
     return not there.issuperset(_NAMES_ADDED)
@@ -445,7 +449,7 @@ def _check(connection: apsw.Connection, path: str, applied_index_min: int) -> No
         with connection:
             topic_tails.adopt(connection)
             note_entry_version(connection, VERSION_MIN)
-    # The VFS believes the header, so a flipped byte there would turn all other checks off.
+    # The VFS trusts the header, so a flipped byte there would disable all other checks.
     if path != MEMORY and int(connection.pragma("checksum_verification") or 0) != 1:
         raise CorruptState(path, "its header does not announce page checksums")
     meta = load(connection)

@@ -1,11 +1,11 @@
 """Several changes in one operation: `batch` (unconditional) and `txn` (compare, then, else).
 
 Both are atomic: the shape of everything is checked before anything is written, and where the state
-can still refuse an item (an expected revision) or an answer can grow too large, the writes run
+can still refuse an item (an expected revision) or a result can grow too large, the writes run
 under a savepoint. Items see what earlier items of the same operation wrote.
 
-What an item costs is bounded by the bytes that ask for it, but for what is read: a few bytes ask
-for thousands of rows. So a transaction reads up to a bound, and nothing where nobody is told.
+The cost of an item is bounded by its size in the request, except for reads: a few bytes can
+request thousands of rows. So reads have a budget, and effects, which have no result, skip them.
 
     item         arguments                                       result
     put          key, value, ttl_ms?, expected_revision?         revision
@@ -48,7 +48,7 @@ from pubsub.arguments import is_count, malformed
 from pubsub.rejection import Rejection
 
 BOUNDED_SINCE: Final = 4
-"""The entry version from which on rows count, and not only the bytes of the answer."""
+"""The entry version from which rows are limited, and not only the bytes of the result."""
 JOBS_SINCE: Final = 7
 REQUESTS_SINCE: Final = 9
 
@@ -108,7 +108,7 @@ def txn(apply: Entry, compares: Any, thens: Any, elses: Any = None) -> list[Any]
 
 
 class _Budget:
-    """What the reads of one transaction may still cost."""
+    """The remaining read budget of one transaction."""
 
     __slots__ = (
         "_over",
@@ -131,7 +131,7 @@ class _Budget:
         self._over: int | None = None
 
     def step_over(self, apply: Entry) -> Rejection | None:
-        """A range passes over the keys in it that are over and not removed yet: at worst all."""
+        """Charge a range for skipping expired keys that are still stored: at worst all of them."""
         if self._over is None:
             self._over = kv.count_over(apply.connection, self.over_ms, TXN_OVER_ROWS_MAX + 1)
         self.over_rows -= self._over
@@ -143,7 +143,7 @@ class _Budget:
         )
 
     def take(self, row: kv.Row) -> Rejection | None:
-        """A row goes into the answer."""
+        """Charge for a row in the result."""
         self.result_bytes -= len(row.key) + len(row.value or b"")
         if self.result_bytes >= 0:
             return None
@@ -169,7 +169,7 @@ def _range(apply: Entry, budget: _Budget, args: list[Any]) -> list[Any] | Reject
         return problem
     start, end, limit, after, keys_only = args + [None] * (5 - len(args))
     limit = RANGE_ROWS_MAX if limit is None else min(limit, RANGE_ROWS_MAX)
-    # One more than there may be is enough to know it.
+    # One row beyond the budget is enough to detect that it is exceeded.
     rows, more = kv.range_(
         apply.connection, start, end, min(limit, budget.rows + 1), after, bool(keys_only),
         over_ms=budget.over_ms,
@@ -212,7 +212,7 @@ def _delete_problem(args: list[Any]) -> Rejection | None:
 
 
 class _Item(NamedTuple):
-    """What may stand in a batch or a transaction."""
+    """A kind of item in a batch or a transaction."""
 
     arguments_min: int
     arguments_max: int
@@ -243,7 +243,7 @@ _BEFORE_JOBS: Final = {name: item for name, item in _BEFORE_REQUESTS.items() if 
 def _items_problem(
     items: Any, noun: str, known: dict[str, _Item], empty: bool = False
 ) -> Rejection | None:
-    """What is wrong with a list of items, whatever the state is."""
+    """Validate a list of items, independently of the state."""
     if items.__class__ is not list or not (items or empty):
         return malformed(f"{noun}: a list of items is needed")
     if len(items) > BATCH_OPERATIONS_MAX:
@@ -263,7 +263,7 @@ def _items_problem(
 
 
 def _is_conditional(item: list[Any]) -> bool:
-    """Whether the state may refuse an item whose shape is right."""
+    """Check whether the state may reject a well-formed item."""
     name = item[0]
     if name == "publish":
         return is_conditional(item[1:])
@@ -273,7 +273,7 @@ def _is_conditional(item: list[Any]) -> bool:
 
 
 _REFUSABLE: Final = ("get", "range", _SUBMIT, _EMIT)
-"""Items that may be refused although their shape is right."""
+"""Items that may be rejected although they are well-formed."""
 _ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "=": lambda found, operand: found == operand,
     "!=": lambda found, operand: found != operand,
@@ -316,10 +316,12 @@ def _compare_problem(compare: Any) -> Rejection | None:
 
 
 def _holds(apply: Entry, compare: list[Any], budget: _Budget) -> bool:
-    """Whether a compare is true. A missing key has revisions and version 0, and no value at all:
-    whatever its value is compared with, the answer is no."""
+    """Evaluate a compare.
+
+    A missing key has revisions and version 0, and no value: every comparison of its value is false.
+    """
     if budget.compared_bytes < 0:
-        return False  # it is refused anyway
+        return False  # the transaction is rejected anyway
     key, field, operator, operand = compare
     if field == "value":
         row = kv.get_remembered(apply, key, budget.over_ms)

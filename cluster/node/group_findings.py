@@ -1,5 +1,5 @@
-"""What `cluster doctor` should say of consumer groups, those of handlers included: who does not get
-on, and whom retention waits for. The leader says it, so that it is said once."""
+"""`cluster doctor` findings for consumer groups, including those of handlers: stalled groups, and
+groups that hold back retention. Only the leader reports them, to avoid duplicates."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from hooks.configuration.definition import handler_of
 from pubsub import groups, retention
 
 WAITS_S_MAX = 30
-"""An event that waits for longer, with somebody there to handle it, is a sign of trouble."""
-TOLD_MS = 86_400_000
-"""Losses are no news after that; `cluster group describe` goes on naming them."""
+"""Warn if an event waits longer than this although the group has members."""
+LOSS_REPORTED_MS = 86_400_000
+"""How long lost events are reported. `cluster group describe` still shows them afterwards."""
 
 
 class GroupFindings:
-    """A check of the node: looks at the first groups by name, and at those that hold events."""
+    """A node check of the first groups by name, and of those that hold back retention."""
 
     def __init__(
         self,
@@ -28,7 +28,7 @@ class GroupFindings:
         open_index: OpenIndex,
         stamps: Callable[[], tuple[int, int] | None],
     ) -> None:
-        """`stamps` are those of a leader's clocks (cluster/node/clocks.py)."""
+        """`stamps` returns the leader's clocks (cluster/node/clocks.py), or None on a follower."""
         self._machine = machine
         self._open_index = open_index
         self._stamps = stamps
@@ -43,39 +43,39 @@ class GroupFindings:
         for pattern, group in retention.held_back(connection, stamps[0]):
             held.setdefault(group, []).append(pattern)
         names = dict.fromkeys([*held, *groups.names(connection)[:GROUPS_SHOWN_MAX]])
-        with counting(connection, self._open_index) as ask:
+        with counting(connection, self._open_index) as count_backlog:
             for name in names:
                 described = groups.describe(connection, name, slowest_only=True)
                 if described is not None:
-                    yield from _one(machine, described, held.get(name, []), ask, now_ms)
+                    yield from _one(machine, described, held.get(name, []), count_backlog, now_ms)
                     yield from _lost(described, stamps[0])
 
 
 def _lost(group: dict[str, Any], steady_ms: int) -> Iterator[Finding]:
-    """Retention took events that the group had not read: said for a day."""
-    if group["lost"] and steady_ms < group["lost_steady_ms"] + TOLD_MS:
+    """Report for a day that retention deleted events that the group had not read."""
+    if group["lost"] and steady_ms < group["lost_steady_ms"] + LOSS_REPORTED_MS:
         ago = in_words((steady_ms - group["lost_steady_ms"]) / 1000)
         text = f"{group['name']}: retention took {group['lost']} events unread, the last {ago} ago"
         yield Finding("groups", "warning", text, "Keep events for longer: cluster retention list")
 
 
 def _one(
-    machine: Machine, group: dict[str, Any], holds: list[str], ask: Ask, now_ms: int
+    machine: Machine, group: dict[str, Any], holds: list[str], count_backlog: Ask, now_ms: int
 ) -> Iterator[Finding]:
-    stands_still = group["paused"] or group["held"]
-    if not holds and (stands_still or not group["members"]):
-        return  # somebody wanted it so, or will be back
-    waiting = of_group(ask, group)
+    is_paused = group["paused"] or group["held"]
+    if not holds and (is_paused or not group["members"]):
+        return  # paused on purpose, or its members may return
+    waiting = of_group(count_backlog, group)
     age = age_s(machine, waiting.oldest, now_ms)
     if not waiting.events or (not holds and age < WAITS_S_MAX):
         return
     name = group["name"]
     handler = handler_of(name)
-    who = f"handler {handler}" if handler else f"group {name}"
-    text = f"{who}: {waiting.events} events wait, the oldest for {in_words(age)}"
+    subject = f"handler {handler}" if handler else f"group {name}"
+    text = f"{subject}: {waiting.events} events wait, the oldest for {in_words(age)}"
     if not group["members"]:
         text += ", and nobody reads them"
-    elif stands_still:
+    elif is_paused:
         text += ", and it is paused"
     if holds:
         text += f"; retention of {', '.join(holds)} waits for it"

@@ -1,1 +1,1 @@
-"""What a node keeps on its disk: the state and its checkpoints, the index, the directory."""
+"""A node's files: the data directory, the state with its checkpoints, and the event index."""

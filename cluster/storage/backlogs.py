@@ -1,4 +1,4 @@
-"""What waits for consumer groups, as this node's log and index have it."""
+"""The backlogs of consumer groups, computed from this node's log and index."""
 
 from __future__ import annotations
 
@@ -13,41 +13,43 @@ from pubsub.index.backlog import NOTHING, Backlog, backlog
 
 OpenIndex = Callable[[], Parts]
 Ask = Callable[[str, str, int], Backlog]
-"""`(group, pattern, floor)`: what is behind the floor and for the group."""
+"""Takes `(group, pattern, floor)` and returns the group's backlog after that floor."""
 
 
 @contextmanager
 def counting(state: apsw.Connection, open_index: OpenIndex) -> Iterator[Ask]:
-    """For as many groups as are asked about: the index is opened once."""
+    """Yield a function that counts backlogs. It opens the index once for all groups."""
     parts: Parts | None = None
 
-    def ask(group: str, pattern: str, floor: int) -> Backlog:
+    def count_backlog(group: str, pattern: str, floor: int) -> Backlog:
         nonlocal parts
         parts = parts or open_index()
         try:
             return backlog(state, parts.sources, group, pattern, floor)
         except apsw.Error as error:
-            parts.distrust(error)  # and without it, as if there were none
+            parts.distrust(error)  # and count without the index
             return backlog(state, [], group, pattern, floor)
 
     try:
-        yield ask
+        yield count_backlog
     finally:
         if parts is not None:
             parts.close()
 
 
-def of_group(ask: Ask, described: dict[str, Any]) -> Backlog:
-    """What waits for a group that `groups.describe` described, behind its slowest partition."""
+def of_group(count_backlog: Ask, described: dict[str, Any]) -> Backlog:
+    """Return the backlog of a group from `groups.describe`, after its slowest partition."""
     floors = [partition["floor"] for partition in described["partitions"]]
     if not floors:
         return NOTHING
-    return ask(described["name"], described["pattern"], min(floors))
+    return count_backlog(described["name"], described["pattern"], min(floors))
 
 
 def with_lag(
     state: apsw.Connection, open_index: OpenIndex, described: Sequence[dict[str, Any] | None]
 ) -> list[dict[str, Any]]:
-    """The descriptions, each with its `lag`."""
-    with counting(state, open_index) as ask:
-        return [group | {"lag": of_group(ask, group).events} for group in described if group]
+    """Add `lag` to each group description."""
+    with counting(state, open_index) as count_backlog:
+        return [
+            group | {"lag": of_group(count_backlog, group).events} for group in described if group
+        ]

@@ -1,15 +1,18 @@
-"""The data directory of a node: who it belongs to, and whether it still knows what it promised.
+"""A node's data directory: its identity, and a check that it has lost no acknowledged data.
 
-    identity.json   node, uid, cluster id, founders        raft.db    the Raft log and the vote
-    raft.mark       how far the log has ever been (lazy)   state.db   the replicated state
-    operator-token   (cluster/access/operator_token.py)    index.db   an index of its events
+    identity.json   node, uid, cluster id, initial members
+    raft.db         the Raft log and the vote
+    raft.mark       the highest position that the log has reached (written lazily)
+    state.db        the replicated state
+    index.db        the event index
+    operator-token  see cluster/access/operator_token.py
 
-The uid is minted with the directory. A directory that was wiped gets a new one; so does one that
-forgot something that the node may have acknowledged (an older copy, a missing or shortened file):
-what is left is moved aside and the node is an applicant, which votes in nothing until it was
-removed and added again. An applicant never founds a cluster either: when all nodes forgot at once,
-an empty cluster must not take the place of the one that they had. A file that is *corrupt* is
-another matter: the node refuses to start.
+The uid is created with the directory. A wiped directory gets a new one. So does a directory that
+lost data that the node may have acknowledged (an older copy, a missing or truncated file): its
+contents are moved aside and the node becomes an applicant, which does not vote until it is removed
+and added again. An applicant never forms a cluster either, so that an empty cluster cannot replace
+the old one when all nodes lose their data at once. With a *corrupt* file the node refuses to start
+instead.
 """
 
 from __future__ import annotations
@@ -45,17 +48,20 @@ class DataDirError(Exception):
 
 
 class WrongDirectory(DataDirError):
-    """The node's file names a directory that this node cannot have."""
+    """The configuration names a directory that this node cannot use."""
 
 
 class Identity(NamedTuple):
-    """Whose directory it is. Without a cluster id the node has not joined or formed one yet."""
+    """The owner of a directory.
+
+    Without a cluster id, the node has not joined or formed a cluster.
+    """
 
     node: str
     uid: str
     cluster_id: str | None
     founders: list[list[str]]
-    applicant: bool = False  # what was here before forgot something: join, never form
+    applicant: bool = False  # the previous contents lost data: join a cluster, never form one
 
 
 class DataDir:
@@ -66,40 +72,45 @@ class DataDir:
         self.log_path, self.state_path = path / LOG, path / STATE
         self.index_path, self.incoming_path = path / INDEX, path / INCOMING
         self.identity = identity
-        self.forgot = forgot  # what was missing, when the old content was just moved aside
+        self.forgot = forgot  # what was missing, if the old contents were just moved aside
         self._lock = lock
 
     @classmethod
     def open(cls, path: Path, node: str, mint_uid: Callable[[], str]) -> DataDir:
-        """Lock the directory (creating it) and judge what is in it. Raises DataDirError."""
+        """Create and lock the directory, and check its contents. Raises DataDirError."""
         lock = _lock(path)
         try:
-            return cls._judge(path, node, mint_uid, lock)
+            return cls._check_contents(path, node, mint_uid, lock)
         except BaseException:
             os.close(lock)
             raise
 
     @classmethod
     def open_copy(cls, path: Path, node: str) -> DataDir:
-        """Lock a directory that exists, and take it as it is: older or not. Raises DataDirError."""
+        """Lock an existing directory without checking whether it is outdated.
+
+        Raises DataDirError.
+        """
         identity = _read_identity(path / IDENTITY)
         if identity is None:
             raise DataDirError(f"{path} is not the data directory of a node")
-        _refuse_another(path, identity, node)
+        _check_owner(path, identity, node)
         return cls(path, identity, _lock(path), None)
 
     @classmethod
-    def _judge(cls, path: Path, node: str, mint_uid: Callable[[], str], lock: int) -> DataDir:
+    def _check_contents(
+        cls, path: Path, node: str, mint_uid: Callable[[], str], lock: int
+    ) -> DataDir:
         identity = _read_identity(path / IDENTITY)
         forgot: str | None = None
         if identity is None and any((path / name).exists() for name in (LOG, STATE)):
             forgot = f"{IDENTITY} is missing"
         if identity is not None:
-            _refuse_another(path, identity, node)
+            _check_owner(path, identity, node)
         if identity is not None and identity.cluster_id is not None:
             forgot = _forgotten(path)
         elif identity is not None:
-            _remove(path)  # forming was interrupted: nothing was promised yet
+            _remove(path)  # forming a cluster was interrupted, and nothing was acknowledged yet
         if forgot is not None:
             _move_aside(path)
             identity = None
@@ -109,14 +120,14 @@ class DataDir:
         return cls(path, identity, lock, forgot)
 
     def join(self, cluster_id: str, founders: list[list[str]]) -> None:
-        """Belong to a cluster from now on: an empty log, and the promise to keep it."""
+        """Become a member of a cluster, with an empty log that must not be lost from now on."""
         _remove(self.path)
         SqliteLog.create(self.log_path)
         self.identity = self.identity._replace(cluster_id=cluster_id, founders=founders)
         _write_identity(self.path, self.identity)
 
     def found(self, cluster_id: str, founders: list[list[str]]) -> None:
-        """Belong to a new cluster, with the log and the state that are there."""
+        """Become the member of a new cluster, keeping the existing log and state."""
         ((node, uid, _, _),) = founders
         self.identity = Identity(node, uid, cluster_id, founders)
         _write_identity(self.path, self.identity)
@@ -125,7 +136,7 @@ class DataDir:
         return Marker(self.path / MARK)
 
     def finish_installation(self, log: SqliteLog) -> None:
-        """A crash between the log's new beginning and the state's: complete it."""
+        """Complete a snapshot installation that crashed after the log was reset."""
         if log.noted("installing") is not None:
             if self.incoming_path.exists():
                 swap_in(self.incoming_path, self.state_path)
@@ -138,8 +149,10 @@ class DataDir:
 
 
 class Marker:
-    """How far the log has ever been, kept outside of the database, in one small record that is
-    overwritten in place. Written lazily: what it says was true, and more may be."""
+    """The highest position that the log has reached, in a small record outside the database.
+
+    It is overwritten in place and lazily, so it is a lower bound.
+    """
 
     _FORM = "tremula-mark {:20d} {:20d}"
 
@@ -149,13 +162,13 @@ class Marker:
         self._known = (0, 0)
 
     def read(self) -> tuple[int, int]:
-        """`(term, last log index)`; zeros when there is none."""
+        """Return `(term, last log index)`, or zeros if there is no mark."""
         try:
             data = self._path.read_bytes()
         except FileNotFoundError:
             return 0, 0
         if not data.strip(b"\0"):
-            return 0, 0  # created, and nothing had reached the disk when the power went
+            return 0, 0  # the file was created, but a power loss came before its first write
         record, _, check = data.decode("ascii", "replace").rpartition(" ")
         fields = record.split()
         if len(fields) != 3 or check != f"{zlib.crc32(record.encode()):08x}\n":
@@ -163,7 +176,7 @@ class Marker:
         return int(fields[1]), int(fields[2])
 
     def write(self, term: int, index: int) -> None:
-        """Note a position that is on disk."""
+        """Record a log position that is on disk."""
         if (term, index) != self._known:
             self._known = (term, index)
             if self._file is None:
@@ -172,7 +185,7 @@ class Marker:
             os.pwrite(self._file, f"{record} {zlib.crc32(record.encode()):08x}\n".encode(), 0)
 
     def lower(self, term: int, index: int) -> None:
-        """The log is about to become shorter, rightly: the mark must not outlive that."""
+        """Durably lower the mark, before the log is legitimately truncated."""
         self.write(term, index)
         assert self._file is not None, "written just now"
         os.fsync(self._file)
@@ -184,8 +197,10 @@ class Marker:
 
 
 def swap_in(incoming: Path, target: Path) -> None:
-    """Make a complete copy the database. Its predecessor must be closed; a stale write-ahead
-    file goes first, so that it never meets the new database."""
+    """Replace the database, which must be closed, with a complete snapshot.
+
+    The old write-ahead file is deleted first, so that it is never applied to the new database.
+    """
     for suffix in ("-wal", "-shm"):
         target.with_name(target.name + suffix).unlink(missing_ok=True)
     os.replace(incoming, target)
@@ -216,7 +231,7 @@ def _lock(path: Path) -> int:
     return lock
 
 
-def _refuse_another(path: Path, identity: Identity, node: str) -> None:
+def _check_owner(path: Path, identity: Identity, node: str) -> None:
     if identity.node != node:
         raise WrongDirectory(
             f"{path} belongs to node {identity.node!r}, this node is {node!r}: "
@@ -225,7 +240,7 @@ def _refuse_another(path: Path, identity: Identity, node: str) -> None:
 
 
 def _forgotten(path: Path) -> str | None:
-    """What this directory no longer knows although the node once did, or None."""
+    """Describe the data that this directory has lost, or return None."""
     if not (path / LOG).exists():
         return f"{LOG} is missing"
     try:
@@ -240,20 +255,20 @@ def _forgotten(path: Path) -> str | None:
                 f"it had reached index {index} of term {term}"
             )
         if log.noted("installing") is not None and (path / INCOMING).exists():
-            return None  # a complete copy waits to become the state
+            return None  # a complete snapshot is about to replace the state
         if (path / STATE).exists():
             applied = _applied_index(path / STATE)
             if applied > log.last.index:
                 return f"{LOG} ends at index {log.last.index}, and {STATE} had applied {applied}"
         elif log.first.index > 1 or index > 1:
-            return f"{STATE} is missing"  # one that was never created is made from the log
+            return f"{STATE} is missing"  # a state that was never created is rebuilt from the log
     finally:
         log.close()
     return None
 
 
 def _applied_index(path: Path) -> int:
-    """How far the state is; 0 when it cannot be read, which its own opening will explain."""
+    """Return the applied index, or 0 if the state is unreadable: opening it will report why."""
     try:
         connection = state.connect(path)
         try:

@@ -1,12 +1,12 @@
-"""Room on the disks: known ahead, and kept for what makes room again.
+"""Monitor free disk space, and keep a reserve so that deletes and retention can still run.
 
-A disk that is full ends its node, and disks of one size fill up together. So every node looks at
-how much its disk has left and tells the others. Below its reserve it is *short*. Once the voters
-that are not short are no majority any more, every node refuses what makes the state larger, with
-`DiskFull`; reads, deletes, retention and the cluster's own bookkeeping go on in what is kept free.
-While a majority has room it goes on without the others: a small disk stops one node and no cluster.
+A full disk stops its node, and disks of the same size fill up together. So every node measures its
+free space and reports to the others. A node below its reserve is *short*. Once the voters that are
+not short are no longer a majority, every node refuses writes that grow the state with `DiskFull`.
+Reads, deletes, retention and bookkeeping continue within the reserve. While a majority has space,
+it continues without the others: one small disk stops only its own node.
 
-Pages that are free inside of `state.db` count: retention and deletes make room there first.
+Free pages inside `state.db` count as free space, because retention and deletes free those first.
 """
 
 from __future__ import annotations
@@ -31,31 +31,34 @@ from cluster.requests import Growth
 from pubsub.rejection import Rejection
 
 SHARE_MAX: Final = 8
-"""A small disk keeps at most this part of itself free."""
-LOOKS_EVERY_S: Final = 1.0
-LOOKS_EVERY_MIN_S: Final = 0.02
+"""The reserve is at most this fraction (1/n) of a small disk."""
+POLL_INTERVAL_S: Final = 1.0
+POLL_INTERVAL_MIN_S: Final = 0.02
 FILLS_BYTES_PER_S: Final = 256 << 20
-"""No node fills its disk faster: the nearer the reserve, the sooner it looks again."""
-REPORT_TTL_S: Final = 5.0  # a node that is short says so every second
-WARNED_TIMES: Final = 4  # the reserve: below that `doctor` warns
+"""The highest rate at which a node fills its disk. It polls more often as it nears the reserve."""
+REPORT_TTL_S: Final = 5.0  # how long a report is valid; a short node repeats it every second
+WARNING_FACTOR: Final = 4  # `doctor` warns below this multiple of the reserve
 
 LOG_SHARE: Final = 32
-"""Even an operation that changes nothing is written to the Raft log. While writes are refused, the
-log may take this part of the reserve each second, and keeps twice as much."""
-SMALL_BYTES: Final = 128  # heartbeats and retention do not wait for that
+"""Even an operation that changes nothing is written to the Raft log.
+
+While writes are refused, the log may grow by this fraction (1/n) of the reserve per second, and
+keeps twice that much.
+"""
+SMALL_BYTES: Final = 128  # smaller operations, such as heartbeats and retention, are not throttled
 SMALL_RESULT_BYTES: Final = 256
 """A job may still complete with a result of this size, which is about that of its own row."""
 
 
 class Disk(NamedTuple):
-    """What a file system has left for this user, and its size."""
+    """The free space of a file system for this user, and its size."""
 
     free_bytes: int
     size_bytes: int
 
 
 class DiskSpace:
-    """What one node knows of the disks. `full` names the nodes for which writes are refused."""
+    """One node's view of the cluster's disk space. `full` names the nodes that block writes."""
 
     def __init__(
         self,
@@ -67,28 +70,28 @@ class DiskSpace:
     ) -> None:
         self.full: Sequence[str] = ()
         self.disk = measure(path)
-        self.reusable_bytes = 0  # free pages inside of the state
+        self.reusable_bytes = 0  # free pages inside the state file
         self.state_bytes = 0
         self._name = name
         self._path = path
         self._measure = measure
         self._wanted_bytes = reserve_bytes
         self._log = log
-        self._short_until: dict[str, float] = {}  # by node, for as long as what it said counts
-        self._told_at = -inf
+        self._short_until: dict[str, float] = {}  # by node: when its report expires
+        self._reported_at = -inf
         self._log_busy_until = -inf
-        self.is_short = False  # the own disk is below its reserve
+        self.is_short = False  # this node's disk is below its reserve
 
     @property
     def reserve_bytes(self) -> int:
         return min(self._wanted_bytes, self.disk.size_bytes // SHARE_MAX)
 
     def has_room_for(self, size: int) -> bool:
-        """Whether a file of this size leaves the reserve alone."""
+        """Check whether a file of this size leaves the reserve untouched."""
         return self.disk.free_bytes - size >= self.reserve_bytes
 
     def refusal(self, operation: bytes) -> DefiniteError | None:
-        """Why a packed operation is refused now, if it is."""
+        """Return the error for a packed operation that must be refused now, or None."""
         if not self.full:
             return None
         size, per_s, now = len(operation), self.reserve_bytes / LOG_SHARE, trio.current_time()
@@ -101,7 +104,7 @@ class DiskSpace:
         return None
 
     def log_bytes_max(self) -> float:
-        """Return how large the Raft log may be before it is cut, as far as the disk has a say."""
+        """Return the size at which the Raft log must be compacted to save disk space."""
         return 2 * self.reserve_bytes // LOG_SHARE if self.full and self.is_short else inf
 
     def growth_refusal(self) -> DiskFull | None:
@@ -109,7 +112,7 @@ class DiskSpace:
         return DiskFull(list(self.full)) if self.full else None
 
     def heard(self, name: str, is_short: bool) -> None:
-        """Another node says whether its disk is short."""
+        """Record another node's report of whether its disk is short."""
         self._short_until[name] = trio.current_time() + REPORT_TTL_S if is_short else -inf
 
     async def run(
@@ -118,17 +121,19 @@ class DiskSpace:
         core: Core,
         transport: Transport,
     ) -> None:
-        """Until cancelled. `sizes` are those of the state and of what is free in it. The others are
-        told that this node is short again and again while it is."""
+        """Poll the disk until cancelled, and notify the peers repeatedly while it is short.
+
+        `sizes` returns the size of the state and its free bytes.
+        """
         while True:
             self.state_bytes, self.reusable_bytes = sizes()
             was_short = self.is_short
             self.look()
             now = trio.current_time()
             if self.is_short != was_short or (
-                self.is_short and now - self._told_at >= LOOKS_EVERY_S
+                self.is_short and now - self._reported_at >= POLL_INTERVAL_S
             ):
-                self._told_at = now
+                self._reported_at = now
                 message = {"type": "room", "short": self.is_short}
                 for member in core.members.members:
                     if member.name != self._name:
@@ -140,27 +145,32 @@ class DiskSpace:
         """Measure the disk, and decide whether it is short."""
         self.disk = self._measure(self._path)
         reserve = self.reserve_bytes
-        # not at once again with the first write
+        # hysteresis, so that the first write does not make it short again
         wanted = reserve + reserve // 8 if self.is_short else reserve
         free = self.disk.free_bytes
-        # the write-ahead files and the Raft log cannot use what is free inside of the state
+        # the write-ahead files and the Raft log cannot use free pages inside the state file
         is_short = free + self.reusable_bytes < wanted or free < wanted // 4
         if is_short != self.is_short:
-            say = self._log.warning if is_short else self._log.info
-            say("the disk is nearly full" if is_short else "the disk has room", free_bytes=free)
+            write_log = self._log.warning if is_short else self._log.info
+            write_log(
+                "the disk is nearly full" if is_short else "the disk has room", free_bytes=free
+            )
         self.is_short = is_short
 
     def judge(self, members: Membership, is_up: Callable[[str], bool]) -> None:
-        """Decide whether the cluster can do without the nodes that are short. What one said that is
-        away now may be over when it comes back."""
+        """Decide whether a majority has enough space.
+
+        Reports of disconnected nodes are ignored, because they may be outdated when the node
+        returns.
+        """
         now = trio.current_time()
-        there = [name for name in members.voters if name == self._name or is_up(name)]
+        connected = [name for name in members.voters if name == self._name or is_up(name)]
         short = [
             name
-            for name in there
+            for name in connected
             if (self.is_short if name == self._name else self._short_until.get(name, -inf) > now)
         ]
-        with_room = [name for name in there if name not in short]
+        with_room = [name for name in connected if name not in short]
         full = short if short and not members.is_quorum(with_room) else []
         if bool(full) != bool(self.full):
             if full:
@@ -171,10 +181,10 @@ class DiskSpace:
 
     def _pause_s(self) -> float:
         spare = self.disk.free_bytes + self.reusable_bytes - self.reserve_bytes
-        return min(max(spare / FILLS_BYTES_PER_S, LOOKS_EVERY_MIN_S), LOOKS_EVERY_S)
+        return min(max(spare / FILLS_BYTES_PER_S, POLL_INTERVAL_MIN_S), POLL_INTERVAL_S)
 
     def findings(self) -> Iterator[Finding]:
-        """For `cluster doctor`."""
+        """Yield the findings for `cluster doctor`."""
         free, size = self.disk
         if self.reusable_bytes > max(self.state_bytes // LOOSE_SHARE, 1 << 20):
             inside = f"{_mib(self.reusable_bytes)} of {_mib(self.state_bytes)} of state.db"
@@ -190,7 +200,7 @@ class DiskSpace:
         elif self.is_short:
             text = f"{detail}: this node will stop when nothing is left"
             yield Finding("disk", "problem", text, remedy)
-        elif free + self.reusable_bytes < WARNED_TIMES * self.reserve_bytes:
+        elif free + self.reusable_bytes < WARNING_FACTOR * self.reserve_bytes:
             text = f"{detail}; below {_mib(self.reserve_bytes)} no more is written"
             yield Finding("disk", "warning", text, remedy)
         elif not self.has_room_for(self.state_bytes - self.reusable_bytes):
@@ -201,10 +211,10 @@ class DiskSpace:
 
 
 def grows(operation: bytes) -> bool:
-    """Whether an operation adds values or events of users to the state."""
+    """Check whether an operation adds user values or events to the state."""
     unpacked = unpack(operation)
     if isinstance(unpacked, Rejection):
-        return False  # the state machine says what is wrong with it
+        return False  # the state machine rejects it
     name, args = unwrapped(*unpacked[2:4])
     if name == EACH and args:
         name, args = args[0], []
@@ -215,10 +225,10 @@ def grows(operation: bytes) -> bool:
 
 
 def _has_large_result(args: list[Any]) -> bool:
-    """Check the answers of a `group.settle`: `[revision, token, verdict, result or error]`."""
-    answers = args[2] if len(args) > 2 and isinstance(args[2], list) else []
-    for answer in answers:
-        match answer:
+    """Check the items of a `group.settle`: `[revision, token, verdict, result or error]`."""
+    items = args[2] if len(args) > 2 and isinstance(args[2], list) else []
+    for item in items:
+        match item:
             case [_, _, "ack", str(result) | bytes(result)] if len(result) > SMALL_RESULT_BYTES:
                 return True
     return False

@@ -1,10 +1,10 @@
-"""Noticing that a node's state differs from the others': digests, compared while the node runs.
+"""Detect that a node's state differs from that of its peers, by comparing digests at run time.
 
-Every node tells its peers the digest of its state at round log indexes. A node that finds a quorum
-of voters agreeing on another digest than its own stops: it would answer wrongly. One that merely
-disagrees with a minority goes on and counts it.
+Every node sends its peers the digest of its state at regular log indexes. A node stops if a quorum
+of voters agrees on a different digest, because it would serve wrong results. If only a minority
+disagrees, it counts the mismatch and continues.
 
-May not: wait, send, or know how messages travel.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 EVERY_ENTRIES = 64
-"""Digests are told at multiples of this index."""
+"""Digests are sent at multiples of this index."""
 REPORTS_MAX = 64
-"""Indexes for which peers' digests are remembered."""
+"""The number of indexes for which the peers' digests are kept."""
 
 
 class Diverged(Exception):
-    """This node's state is not what the majority has. It must not answer anybody any more."""
+    """This node's state differs from the majority's, so it must stop serving."""
 
     def __init__(self, index: int, peers: Sequence[str]) -> None:
         super().__init__(
@@ -36,20 +36,20 @@ class Divergence:
 
     def __init__(self) -> None:
         self._reports: dict[int, dict[str, bytes]] = {}
-        self._told = 0
+        self._sent_index = 0
         self.mismatches_with: Counter[str] = Counter()
 
     @property
     def mismatches(self) -> int:
-        """How often a peer's state differed from this node's."""
+        """How often a peer's state has differed from this node's."""
         return self.mismatches_with.total()
 
     def due(self, applied_index: int, digests: Mapping[int, bytes]) -> tuple[int, bytes] | None:
-        """`(index, digest)` to tell the peers, when a new round index was passed."""
+        """Return the `(index, digest)` to send to the peers, if a new one is due."""
         index = applied_index - applied_index % EVERY_ENTRIES
-        if index <= self._told or index not in digests:
+        if index <= self._sent_index or index not in digests:
             return None
-        self._told = index
+        self._sent_index = index
         return index, digests[index]
 
     def report(self, peer: str, index: int, digest: bytes) -> None:
@@ -58,7 +58,10 @@ class Divergence:
             del self._reports[min(self._reports)]
 
     def check(self, digests: Mapping[int, bytes], voters: Sequence[str], quorum: int) -> None:
-        """Compare what can be compared; raises Diverged once a quorum agrees against us."""
+        """Compare the digests received so far.
+
+        Raises Diverged if a quorum agrees on another one.
+        """
         for index in [index for index in sorted(self._reports) if index in digests]:
             reports = self._reports[index]
             against: dict[bytes, list[str]] = {}
@@ -68,7 +71,7 @@ class Divergence:
             for peers in against.values():
                 if len(peers) >= quorum:
                     raise Diverged(index, peers)
-            if len(reports) >= len(voters) - 1:  # everybody has spoken
+            if len(reports) >= len(voters) - 1:  # all peers have reported
                 for peers in against.values():
                     self.mismatches_with.update(peers)
                 del self._reports[index]

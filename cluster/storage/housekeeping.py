@@ -1,8 +1,8 @@
-"""Keeping the disk small: checkpoints of the state, and a Raft log that ends where they begin.
+"""Limit disk usage: checkpoint the state, and compact the Raft log up to the checkpoint.
 
-The log is cut at an index that a completed checkpoint made durable, never beyond, and some of it
-is kept for peers that lag: always a little, and for a while what a connected one still needs.
-Deleting goes in slices, between ticks.
+The log is never cut beyond an index that a completed checkpoint has made durable. A short tail is
+always kept for lagging peers, and for a while also the entries that a connected peer still needs.
+Entries are deleted in slices, between ticks.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ CHECKPOINT_EVERY_S = 1.0
 SWEEP_ROWS = 500
 SWEEP_EVERY_S = 0.03
 NEEDED_TIMES_MAX = 4
-"""How many times its bounds the log may grow for peers that are being brought up to date."""
+"""The factor by which the log may exceed its limits while peers are catching up."""
 
 
 class Housekeeping:
-    """Runs beside the engine, in the same thread; `wake` lets the engine commit what was cut."""
+    """A task in the engine's thread. It calls `wake` so that the engine commits each compaction."""
 
     def __init__(
         self,
@@ -37,8 +37,10 @@ class Housekeeping:
         on_cut: Callable[[int, int], None] = lambda index, term: None,
         room_bytes: Callable[[], float] = lambda: inf,
     ) -> None:
-        """`on_cut` is told the entry up to which the log is gone from now on, by index and term.
-        `room_bytes` lowers the bound of the log while the disk is nearly full."""
+        """`on_cut` receives the index and term up to which the log was compacted.
+
+        `room_bytes` lowers the size limit of the log while the disk is nearly full.
+        """
         self._storage = storage
         self._log = log
         self._wake = wake
@@ -49,7 +51,7 @@ class Housekeeping:
         self._room_bytes = room_bytes
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run until cancelled."""
         checkpointed = 0
         while True:
             await trio.sleep(CHECKPOINT_EVERY_S)
@@ -65,7 +67,7 @@ class Housekeeping:
         if len(log) <= self._entries_max and log.kept_bytes <= bound_bytes:
             return
         index = min(durable, log.persisted_index)
-        # half of the bound stays: a peer that was away for a moment needs no snapshot
+        # keep half of the limit, so that a peer needs no snapshot after a short absence
         index = min(index, log.index_before(self._entries_max // 2, bound_bytes // 2))
         entries_max, bytes_max = (
             NEEDED_TIMES_MAX * bound for bound in (self._entries_max, bound_bytes)

@@ -1,16 +1,15 @@
-"""`index.db`: the node's event index, its file, and the task that keeps it up.
+"""`index.db`: the node's event index, and the task that keeps it up to date.
 
-The task follows the log in slices of less than a millisecond, two where it writes what a thousand
-events left. It gives way: while much is written it waits until it is INDEX_LAG_EVENTS_MAX behind,
-and while anything is written it takes a tenth of the time. The write path does one thing for it: it
-tells of events that are alike, as those of a stream mostly are, and those need not be read again.
-Queries look themselves at what is not indexed.
+The task follows the log in slices of under a millisecond, or two when it flushes a thousand events.
+Writes have priority: under heavy load it waits until it lags by INDEX_LAG_EVENTS_MAX, and under any
+load it uses a tenth of the time. The write path only reports runs of events with the same terms, as
+in most streams, so that those need not be read again. Queries scan whatever is not indexed yet.
 
-The file is derived, so nothing about it stops a node. One that is missing, corrupt, foreign, of
-another format or not of this log is built anew; a disk that refuses is tried again later. Nothing
-is synced at commit: how far the index is stands in the transaction that brought it there.
+The file is derived data, so no problem with it stops a node. It is rebuilt if it is missing or
+corrupt, or belongs to another cluster, format or log. After a disk error the task retries later.
+Commits are not synced: each transaction also stores the position of the index.
 
-May not: be in the way of a tick, or be needed for an answer.
+The index must never delay a tick, and no result may depend on it.
 """
 
 from __future__ import annotations
@@ -39,26 +38,28 @@ from pubsub.index.event_terms import Recent
 from pubsub.limits import INDEX_LAG_EVENTS_MAX, READ_BYTES_MAX
 from pubsub.log import Columns
 
-LOOK_EVERY_S: Final = 0.1  # while events come: they are taken together
+LOOK_EVERY_S: Final = 0.1  # events that arrive within this time are indexed together
 PAUSE_S: Final = 0.001  # between two slices
-BUSY_LATE_S: Final = 0.002  # who is woken so much too late shares the loop with others
-BUSY_EVENTS: Final = 200  # in LOOK_EVERY_S: more than that, and the write path needs the time
-BUSY_SHARE: Final = 0.1  # of the loop's time, while entries are applied at all
-RETRY_S: Final = 5.0  # after the disk refused
-SLICE_S: Final = 0.0003  # then a request that arrived meanwhile has its turn
-STEPS_MAX: Final = 4  # of one slice, for a clock that stands still
+BUSY_LATE_S: Final = 0.002  # waking up this late means that the event loop is busy
+BUSY_EVENTS: Final = 200  # per LOOK_EVERY_S; above this the write path needs the time
+BUSY_SHARE: Final = 0.1  # of the event loop's time, while any entries are being applied
+RETRY_S: Final = 5.0  # after a disk error
+SLICE_S: Final = 0.0003  # then requests that arrived meanwhile are served
+STEPS_MAX: Final = 4  # per slice, in case the clock does not advance
 STEP_EVENTS: Final = 256  # half a millisecond where they have little in common
 CHECKPOINT_BYTES: Final = 4 * 1024 * 1024  # written since the last one
 CACHE_BYTES: Final = 4 * 1024 * 1024
-ALIKE_MAX: Final = 256  # ranges of events that are remembered to be alike
+ALIKE_MAX: Final = 256  # remembered ranges of events with the same terms
 PAGE_BYTES: Final = 4096
 _CHECKSUM_BYTES: Final = 8
 _BUSY_MS: Final = 1_000
 
 
 class FollowedState:
-    """The event log as the node has applied it; what its reading meets is about the state and not
-    about us."""
+    """The node's applied event log.
+
+    Read errors are reported as errors of the state, not the index.
+    """
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
@@ -84,11 +85,11 @@ class FollowedState:
 
 
 class Parts(NamedTuple):
-    """What a query needs of the index: taken at once, used in any thread, and then closed."""
+    """The view of the index for one query. It is taken at once, used in any thread, then closed."""
 
     sources: list[Source]
     connection: apsw.Connection | None
-    distrust: Callable[[apsw.Error], None] = lambda error: None  # to be told what went wrong
+    distrust: Callable[[apsw.Error], None] = lambda error: None  # reports a read error
 
     def close(self) -> None:
         if self.connection is not None:
@@ -104,14 +105,14 @@ class _Alike(NamedTuple):
 
 
 class _View(NamedTuple):
-    """What readers see, replaced as a whole."""
+    """The state that readers see. It is replaced atomically."""
 
     is_open: bool
     recent: Recent | None
 
 
 class EventIndex:
-    """The index of one node. `run` is its life."""
+    """The event index of one node, maintained by `run`."""
 
     def __init__(
         self,
@@ -123,25 +124,25 @@ class EventIndex:
     ) -> None:
         self.path = path
         self.rebuilds = 0
-        self.may_grow: Callable[[], bool] = lambda: True  # whether its disk has room for that
+        self.may_grow: Callable[[], bool] = lambda: True  # whether there is enough disk space
         self._cluster_id = cluster_id
         self._log = followed
         self._blocking = blocking
-        self._tell = tell
+        self._logger = tell
         self._connection: apsw.Connection | None = None
         self._merger: Merger | None = None
         self._recent = Recent(1)
         self._view = _View(False, None)
-        self._reached = 0  # what was indexed when the file was opened
-        self._proven = False  # the index is one of this log
-        self._distrusted: str | None = None  # why, when a reader or the task found it wrong
+        self._reached = 0  # the indexed revision when the file was opened
+        self._is_verified = False  # the index is known to belong to this log
+        self._distrusted: str | None = None  # the problem that a reader or the task found
         self._merges_next = False
         self._trimmed_to = 0
         self._written_bytes = 0
-        self._is_told = False
+        self._is_notified = False
         self._is_written_to = False  # entries were applied since the last slice
-        self._looked_at = -inf
-        self._looked_revision = 0
+        self._polled_at = -inf
+        self._polled_revision = 0
         self._news = trio.Event()
         self._alike: deque[_Alike] = deque(maxlen=ALIKE_MAX)
 
@@ -149,18 +150,18 @@ class EventIndex:
 
     @property
     def lag(self) -> int:
-        """Events that are not indexed yet."""
+        """The number of events that are not indexed yet."""
         return max(0, self._log.revision - self._recent.last_revision)
 
     def applied(self) -> None:
-        """Entries were applied. HOT."""
+        """Note that entries were applied. Hot path."""
         self._is_written_to = True
-        if not self._is_told:
-            self._is_told = True
+        if not self._is_notified:
+            self._is_notified = True
             self._news.set()
 
     def note(self, first_revision: int, count: int, terms: Terms) -> None:
-        """The events of an entry, which are alike. HOT."""
+        """Record that the events of an entry all have the same terms. Hot path."""
         last = self._alike[-1] if self._alike else None
         if last is None or (last.last_revision + 1, last.terms) != (first_revision, terms):
             last = _Alike(first_revision, first_revision, terms)
@@ -168,13 +169,13 @@ class EventIndex:
         self._alike[-1] = last._replace(last_revision=first_revision + count - 1)
 
     def installed(self) -> None:
-        """A snapshot took the place of the state: look again whether the index is of this log."""
-        self._proven = False
+        """Verify the index against the log again, because a snapshot has replaced the state."""
+        self._is_verified = False
         self._alike.clear()
         self.applied()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run until cancelled."""
         self.applied()
         while True:
             try:
@@ -182,26 +183,27 @@ class EventIndex:
                     self._open()
                 await self._follow()
             except apsw.Error as error:
-                # Waiting first: a process that is being killed does nothing more to its files.
-                self._let_go()
+                # Wait first: a process that is being killed must not touch its files again.
+                self._disconnect()
                 await trio.sleep(RETRY_S)
                 if isinstance(storage_error(str(self.path), error), CorruptState):
                     self._distrusted = str(error)
                 else:
-                    self._tell.warning("the event index has to wait", problem=str(error))
+                    self._logger.warning("the event index has to wait", problem=str(error))
                 self._news.set()
 
     def close(self) -> None:
-        """What is in memory alone is indexed again at the next start."""
+        """Close the file. Events that were indexed only in memory are indexed again at the next
+        start."""
         try:
-            self._let_go()
+            self._disconnect()
         except apsw.Error:
-            pass  # the file is built anew if it must be
+            pass  # the file is rebuilt if necessary
 
     # --- for readers ---
 
     def parts(self) -> Parts:
-        """The index as it is now, for one query; from any thread."""
+        """Return the current index for one query. Safe to call from any thread."""
         is_open, recent = self._view
         if not is_open:
             return Parts([], None)
@@ -218,7 +220,7 @@ class EventIndex:
             return Parts([], None)
 
     def distrust(self, error: apsw.Error) -> None:
-        """A reader could not use it; without it every answer is the same, only later."""
+        """Handle a reader's error. Without the index, results are the same but slower."""
         if isinstance(storage_error(str(self.path), error), CorruptState):
             self._view = _View(False, None)
             self._distrusted = str(error)
@@ -238,7 +240,7 @@ class EventIndex:
         self._merger = Merger(self._connection)
         self._recent = Recent(known.revision + 1)
         self._reached = known.revision
-        self._proven = False
+        self._is_verified = False
         self._trimmed_to = 0
 
     def _opened(self) -> apsw.Connection:
@@ -260,25 +262,25 @@ class EventIndex:
         return connection
 
     def _remove(self, why: str) -> None:
-        self._let_go()
+        self._disconnect()
         for suffix in ("", "-wal", "-shm"):
             self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
         self._distrusted = None
         self.rebuilds += 1
-        self._tell.warning("the event index is built anew", problem=why)
+        self._logger.warning("the event index is built anew", problem=why)
 
-    def _let_go(self) -> None:
+    def _disconnect(self) -> None:
         self._view = _View(False, None)
         connection, self._connection, self._merger = self._connection, None, None
         if connection is not None:
             connection.close(True)
 
-    # --- the work ---
+    # --- indexing ---
 
     async def _follow(self) -> None:
         await self._news.wait()
         self._news = trio.Event()
-        self._is_told = False
+        self._is_notified = False
         await trio.sleep(LOOK_EVERY_S)
         pause_s = PAUSE_S
         while self._has_work():
@@ -303,28 +305,29 @@ class EventIndex:
                 await self._blocking(_checkpoint, self.path)
 
     def _writes_are_busy(self) -> bool:
-        """Whether many events came since the last look: then what is indexed now slows the next."""
+        """Check whether so many events have arrived since the last poll that indexing would slow
+        them."""
         now = trio.current_time()
-        if now - self._looked_at < LOOK_EVERY_S:
+        if now - self._polled_at < LOOK_EVERY_S:
             return False
         revision = self._log.revision
-        came, self._looked_revision = revision - self._looked_revision, revision
-        elapsed, self._looked_at = now - self._looked_at, now
-        return came > BUSY_EVENTS * elapsed / LOOK_EVERY_S
+        arrived, self._polled_revision = revision - self._polled_revision, revision
+        elapsed, self._polled_at = now - self._polled_at, now
+        return arrived > BUSY_EVENTS * elapsed / LOOK_EVERY_S
 
     def _has_work(self) -> bool:
         if self._distrusted is not None:
             return True
-        if not self._proven:
+        if not self._is_verified:
             return self._log.revision >= self._reached
         assert self._merger is not None, "opened"
         return self.lag > 0 or self._merger.has_work
 
     def _step(self) -> None:
-        """A part of what is new, or of a merge, in turns."""
+        """Do one step, alternating between indexing new events and merging."""
         if self._distrusted is not None:
             self._open()
-        if not self._proven and not self._prove():
+        if not self._is_verified and not self._verify():
             return
         assert self._merger is not None, "opened"
         first = self._log.first_revision
@@ -363,8 +366,10 @@ class EventIndex:
         recent.add(events)
 
     def _take_alike(self, following: int) -> bool:
-        """Take events from this one on of which it is known that they are alike; False if it is
-        not."""
+        """Index a run of events with the same terms that starts here.
+
+        Returns False if there is none.
+        """
         alike = self._alike
         while alike and alike[0].last_revision < following:
             alike.popleft()
@@ -376,7 +381,7 @@ class EventIndex:
         last = min(alike[0].last_revision, recent.end)
         at = self._log.columns(last, 1, 1)
         if at is None or at.revisions[0] != last:
-            return False  # retention was there
+            return False  # retention has removed it
         recent.add_alike(last, alike[0].terms, at)
         return True
 
@@ -385,11 +390,10 @@ class EventIndex:
         self._view = _View(True, self._recent)
         return self._recent
 
-    def _prove(self) -> bool:
-        """Whether the index is of this log, as far as the log is here.
+    def _verify(self) -> bool:
+        """Verify that the index belongs to this log.
 
-        After a crash the state may be behind the index for a moment; until it has caught up,
-        nobody can tell.
+        Returns False while the state lags behind the index, as it may briefly after a crash.
         """
         assert self._connection is not None, "opened"
         known = event_index.position(self._connection)
@@ -401,9 +405,9 @@ class EventIndex:
             is_there = found is not None and found.revisions[0] == known.revision
             if found is not None and is_there and found[-2:] != known[2:]:
                 self._distrusted = f"event {known.revision} is another one"
-                self._let_go()
+                self._disconnect()
                 self._open()
-        self._proven = True
+        self._is_verified = True
         self._view = _View(True, self._recent)
         return True
 
@@ -424,11 +428,11 @@ def _connect(path: Path, *, readonly: bool = False) -> apsw.Connection:
 
 
 def _checkpoint(path: Path) -> None:
-    """In a thread: what was written moves into the file, and the write-ahead file starts anew."""
+    """Move the write-ahead file into the database so that it can be reused. Runs in a thread."""
     connection = _connect(path)
     try:
         connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
     except apsw.BusyError:
-        pass  # a reader is in the way: the next one does it
+        pass  # a reader blocks it, so leave it to the next checkpoint
     finally:
         connection.close()

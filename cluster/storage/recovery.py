@@ -1,12 +1,12 @@
-"""A new cluster from one copy of a data directory: `cluster node recover`.
+"""`cluster node recover`: create a new cluster from one copy of a data directory.
 
-For a backup that is to live again, and for a cluster that has lost its majority for good. What the
-copy knows is taken as decided: the rest of its log is applied, the other members are removed, and
-the node is the only one of a cluster with another id. Directories of the old cluster, older copies
-of this one among them, are strangers to it: two clusters never have one id.
+Use it to restore a backup, or when a cluster has permanently lost its majority. Everything in the
+copy counts as committed: the rest of its log is applied, the other members are removed, and the
+node becomes the only member of a cluster with a new id. Directories of the old cluster, including
+older copies of this one, cannot join it, because no two clusters share an id.
 
-The identity is written last. Interrupted before that, the node does not start, and the command can
-be run again.
+The identity is written last. If the command is interrupted before that, the node does not start,
+and the command can be run again.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from pubsub.wall_clock import correction_at
 
 
 class Recovered(NamedTuple):
-    """What a copy holds, or held before it became a cluster of its own."""
+    """A summary of a data directory before its recovery."""
 
     node: str
     cluster_id: str
     revision: int
     wall_ms: int
-    others: list[str]  # members that are none any more
+    others: list[str]  # the members that recovery removes
 
 
 def look(directory: DataDir) -> Recovered:
-    """What is there to begin with; changes nothing that is replicated. Raises as `recover`."""
+    """Describe a data directory without changing replicated state. Raises like `recover`."""
     _check(directory)
     with state.connected(directory.state_path) as connection:
         state.refuse_unsupported(connection)
-        return _described(directory, connection)
+        return _describe(directory, connection)
 
 
 def recover(directory: DataDir, address: str, mint_uid: Callable[[], str]) -> Recovered:
@@ -60,10 +60,10 @@ def recover(directory: DataDir, address: str, mint_uid: Callable[[], str]) -> Re
             state.verify_pages(connection)
             machine = Machine(connection)
             _apply_rest(machine, log)
-            found = _described(directory, connection)
+            found = _describe(directory, connection)
             term = max(log.term, directory.marker().read()[0]) + 1
             founders = [[node, mint_uid(), address, "voter"]]
-            _leave_alone(machine, term, founders)
+            _remove_other_members(machine, term, founders)
             new_id = cluster_id(Membership.decode(founders))
             connection.execute("UPDATE meta SET cluster_id = ?", (new_id,))
             if state.checkpoint(connection).applied_index != machine.applied_index:
@@ -93,7 +93,7 @@ def _check(directory: DataDir) -> None:
             raise DataDirError(f"{file} is missing: the copy is not complete")
 
 
-def _described(directory: DataDir, connection: apsw.Connection) -> Recovered:
+def _describe(directory: DataDir, connection: apsw.Connection) -> Recovered:
     identity, meta = directory.identity, state.load(connection)
     shown_ms = correction_at(connection).shows(meta.steady_ms)
     others = sorted(row[0] for row in meta.members if row[0] != identity.node)
@@ -101,7 +101,7 @@ def _described(directory: DataDir, connection: apsw.Connection) -> Recovered:
 
 
 def _apply_rest(machine: Machine, log: SqliteLog) -> None:
-    """What stands in the log may have been acknowledged, so all of it counts."""
+    """Apply the rest of the log: any of its entries may have been acknowledged."""
     for index in range(machine.applied_index + 1, log.last.index + 1):
         entry = log.get(index)
         if entry is None:
@@ -112,8 +112,9 @@ def _apply_rest(machine: Machine, log: SqliteLog) -> None:
     machine.commit()
 
 
-def _leave_alone(machine: Machine, term: int, founders: list[list[str]]) -> None:
-    """Entries that a leader would write: each change of the members is an event, as ever."""
+def _remove_other_members(machine: Machine, term: int, founders: list[list[str]]) -> None:
+    """Remove the other members with the entries that a leader would write, so each makes an
+    event."""
     (name, _, address, _), rows = founders[0], machine.members
 
     def change(kind: str, node: str, at: str, members: list[list[str]]) -> None:

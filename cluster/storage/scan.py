@@ -1,8 +1,9 @@
-"""Reading everything that a stopped node, or a copy of one, has stored: `cluster node verify`.
+"""`cluster node verify`: check all data of a stopped node, or of a copy of its directory.
 
-Pages of `state.db` against their checksums, tables against their indexes, entries of `raft.db`
-against their chain. A running node does the same for its state (cluster/node/doctor.py); nobody
-else may open its Raft log, which it reads through at every start.
+It checks the pages of `state.db` against their checksums, tables against their indexes, and the
+entries of `raft.db` against their chain. A running node checks its own state
+(cluster/node/doctor.py). No other process may open its Raft log, which it reads in full at every
+start.
 """
 
 import fcntl
@@ -19,7 +20,10 @@ from cluster.storage.datadir import LOCK, LOG, STATE, DataDirError
 
 
 def scan_stopped(directory: Path) -> tuple[str, list[str]]:
-    """What is sound, in words, and what is wrong. Blocks; DataDirError while the node runs."""
+    """Return a summary of what is intact, and a list of problems.
+
+    Blocks, and raises DataDirError if the node is running.
+    """
     with open(directory / LOCK, "ab", opener=open_private) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

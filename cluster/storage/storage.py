@@ -1,9 +1,9 @@
-"""The node's durable state for Raft: the machine, its checkpoints, copies going out and coming in.
+"""The node's durable state for Raft: the state machine, checkpoints and snapshots.
 
-Long blocking work (checkpointing, copying) runs in a thread on a connection of its own; a lock
-keeps it apart from the moment in which an installed copy replaces the file.
+Long blocking work (checkpoints, snapshots) runs in a thread with its own connection. A lock keeps
+it from running while an installed snapshot replaces the file.
 
-May not: decide what is replicated. It only moves whole states.
+This module only moves whole states, and does not decide what is replicated.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from cluster.storage.datadir import DataDir, swap_in
 from pubsub.log import Tail
 
 VERIFIED_AT_START_BYTES_MAX = 1 << 30
-"""Up to this size a node reads its whole state before it serves (about a second and a half), so
-that it never answers from a file that has a flipped byte; above it pages are checked when read."""
+"""Up to this size a node verifies its whole state before it serves (about 1.5 s), so that it never
+serves from a damaged file. In a larger state, pages are verified when they are read."""
 
 LOOP_PAGES_MAX = 1_500
 """Pages that a checkpoint in the event loop should move at most: about 20 ms."""
@@ -42,11 +42,11 @@ CHECKPOINT_ROUNDS_MAX = 16
 """If writes outrun this many checkpoints in a thread, the event loop moves the rest all the same.
 That slows the writers down, and keeps the write-ahead file bounded."""
 NO_ROOM_PAUSE_S = 1.0
-GIVEN_BACK_BYTES_MIN = 64 << 20  # less is not worth the time that it takes at the start
+GIVEN_BACK_BYTES_MIN = 64 << 20  # less is not worth delaying the start
 
 
 class Storage:
-    """Implements the driver's StateMachine. `on_installed` is told when a copy became the state.
+    """The driver's StateMachine. It calls `on_installed` when a snapshot has replaced the state.
 
     `applied_index_min` is where the Raft log begins: an older state could never catch up with it.
     """
@@ -59,8 +59,8 @@ class Storage:
         blocking: Blocking = in_thread,
         has_room_for: Callable[[int], bool] = lambda size: True,
     ) -> None:
-        """`has_room_for` says whether a file of some size may be made: a copy must not take what
-        the node itself needs."""
+        """`has_room_for` checks whether a file of some size may be created: a snapshot must not use
+        the space that the node itself needs."""
         self._directory = directory
         self._blocking = blocking
         self._on_applied = on_applied
@@ -72,7 +72,7 @@ class Storage:
         for stale in directory.path.glob("state.db.copy-*"):
             stale.unlink()
         self.machine = self._open(applied_index_min)
-        self._give_back()
+        self._shrink()
         self.tail = Tail()
 
     def _open(self, applied_index_min: int) -> Machine:
@@ -82,7 +82,7 @@ class Storage:
 
     def _open_at(self, path: Path, applied_index_min: int) -> Machine:
         connection = state.open_state(path, applied_index_min=applied_index_min)
-        # a page that a power cut tore in the last checkpoint stands whole in the write-ahead file
+        # the write-ahead file has an intact copy of any page that a power cut tore
         state.checkpoint(connection)
         if path.stat().st_size <= VERIFIED_AT_START_BYTES_MAX:
             state.verify_pages(connection)
@@ -94,7 +94,7 @@ class Storage:
                     "UPDATE meta SET cluster_id = ?, members = ?",
                     (identity.cluster_id, msgpack.packb(identity.founders)),
                 )
-                # A cluster that begins now has no member that knows less; one that is joined may.
+                # All members of a new cluster know this version; an existing cluster's may not.
                 if any(row[:2] == [identity.node, identity.uid] for row in identity.founders):
                     state.note_entry_version(connection, VERSION)
         elif meta.cluster_id != self._directory.identity.cluster_id:
@@ -102,12 +102,11 @@ class Storage:
         return Machine(connection)
 
     def sizes(self) -> tuple[int, int]:
-        """Bytes of the state's file, and of those that are free in it."""
+        """Return the size of the state file and its free bytes."""
         return state.sizes(self.machine.connection)
 
-    def _give_back(self) -> None:
-        """Before anybody uses the state: where most of its file is free, let a copy without that
-        take its place."""
+    def _shrink(self) -> None:
+        """Replace a state file that is mostly free pages with a compact copy, before it is used."""
         connection = self.machine.connection
         size, free = state.sizes(connection)
         if free < max(GIVEN_BACK_BYTES_MIN, size // 2) or size - free > VERIFIED_AT_START_BYTES_MAX:
@@ -115,19 +114,19 @@ class Storage:
         if not self.has_room_for(state.copy_bytes(connection)):
             return
         if state.checkpoint(connection).applied_index is None:
-            return  # somebody reads it, and the write-ahead file is needed
+            return  # a reader still needs the write-ahead file
         path = self._directory.path / "state.db.copy-0"
         try:
             state.backup(connection, path)
         except StorageFailed:
-            path.unlink(missing_ok=True)  # it works as it is
+            path.unlink(missing_ok=True)  # the old file still works
             return
         connection.close()
         swap_in(path, self._directory.state_path)
         self.machine = self._open(self.machine.applied_index)
 
     def run_in(self, nursery: trio.Nursery) -> None:
-        """Where copies for peers may be made."""
+        """Set the nursery in which snapshots for peers are created."""
         self._nursery = nursery
 
     def stamps(self) -> tuple[int, int, int, int]:
@@ -145,11 +144,11 @@ class Storage:
         return applied.results
 
     def connect(self) -> apsw.Connection:
-        """To the whole applied state."""
+        """Return the connection that sees the whole applied state."""
         return self.machine.connection
 
     def write(self) -> None:
-        """When nobody waits: commit if much was applied."""
+        """Commit if enough has been applied. Called when no client is waiting."""
         if self.machine.is_commit_due:
             self.machine.commit()
 
@@ -181,28 +180,31 @@ class Storage:
             raise
 
     def open_reader(self) -> apsw.Connection:
-        """Another connection to what is committed of the state, for a read in a thread, and opened
-        there: a checkpoint may be in the way. The caller commits before, and closes it. Raises
-        Overloaded when no more files can be opened."""
+        """Open a connection to the committed state, for a read in a thread.
+
+        Call it in that thread, because a checkpoint may block it. The caller commits first, and
+        closes the connection. Raises Overloaded if no more files can be opened.
+        """
         with self._lock:
             try:
                 connection = state.connect(self._directory.state_path)
-                state.load(connection)  # opens the other files that it needs
+                state.load(connection)  # opens the remaining files
             except apsw.CantOpenError:
                 raise Overloaded("the node's table of open files", descriptors.limit()) from None
             return connection
 
-    # --- a copy for a peer ---
+    # --- sending a snapshot ---
 
     def copy(self, ready: Callable[[SnapshotSource | None], None]) -> None:
-        """Begin to make a consistent copy; `ready` is called from the loop's thread, later."""
+        """Start creating a consistent snapshot. `ready` is called later, in the event loop."""
         assert self._nursery is not None, "copies are made while the node runs"
         self.machine.commit()
         self._nursery.start_soon(self._copy, ready)
 
     async def _copy(self, ready: Callable[[SnapshotSource | None], None]) -> None:
         if not self.has_room_for(state.copy_bytes(self.machine.connection)):
-            await trio.sleep(NO_ROOM_PAUSE_S)  # the peer is asked again what it needs, and then we
+            # then the peer's need for a snapshot is checked again
+            await trio.sleep(NO_ROOM_PAUSE_S)
             ready(None)
             return
         self._copies += 1
@@ -210,7 +212,7 @@ class Storage:
         try:
             source = await self._blocking(self._copy_in_thread, path)
         except (StorageFailed, OSError):
-            # no room for a copy, or no more files can be opened: the peer waits, the node goes on
+            # out of disk space or file descriptors: the peer waits, and the node continues
             path.unlink(missing_ok=True)
             ready(None)
             return
@@ -223,7 +225,7 @@ class Storage:
             meta = state.load(copy)
         return _FileSource(path, meta)
 
-    # --- a copy from a peer ---
+    # --- receiving a snapshot ---
 
     def receive(self) -> SnapshotSink:
         return _FileSink(self._directory.incoming_path, self._adopt)
@@ -237,7 +239,7 @@ class Storage:
         self.on_installed()
 
     def close(self) -> None:
-        """Finish cleanly: the next start has nothing to recover."""
+        """Close cleanly, so that the next start has nothing to recover."""
         self.machine.commit()
         with explained(self._directory.state_path):
             state.checkpoint(self.machine.connection)
@@ -249,7 +251,7 @@ class _FileSource:
         self.index, self.term = meta.applied_index, meta.applied_term
         self.members = Membership.decode(meta.members)
         self._file = path.open("rb")
-        path.unlink()  # the open file is all that is needed: nothing is left behind by a crash
+        path.unlink()  # the open file is enough, and a crash leaves nothing behind
         self.size = os.fstat(self._file.fileno()).st_size
         self.close = self._file.close
 

@@ -1,1 +1,1 @@
-"""Jobs: work that waits in a queue until a worker takes it, and is known after its end."""
+"""Job queues: a job waits until a worker claims it, and its record is kept after it ends."""

@@ -1,4 +1,4 @@
-"""What happens to jobs beside their workers: time, and an operator's hand."""
+"""Changes to jobs that come from timers and operators, and progress notes from workers."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -29,10 +29,12 @@ GRACE_MS: Final = 30_000
 
 
 def pass_time(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
-    """`job.due [up_to_steady_ms]` -> of how many jobs the time had come: to start, or to be
-    forgotten. One bounded slice; `next_due` tells whether more is due."""
+    """Apply `job.due [up_to_steady_ms]`: make due jobs ready, and delete expired job records.
+
+    Returns how many jobs it handled, a bounded number. `next_due` shows whether more are due.
+    """
     if not is_count(up_to_steady_ms):
-        return malformed("job.due: an integer from 0 is needed")
+        return malformed("job.due: expected a non-negative integer")
     rows: list[Any] = apply.connection.execute(
         f"SELECT group_id, {tables.COLUMNS} FROM jobs WHERE due_ms <= ? ORDER BY due_ms, id"
         " LIMIT ?",
@@ -40,37 +42,39 @@ def pass_time(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
     ).fetchall()
     rows = rows[: len(tables.deletable([Job(*row[1:]) for row in rows], apply.version))]
     queues: dict[int, Queue] = {}
-    over: dict[int, list[int]] = {}
+    expired: dict[int, list[int]] = {}
     for group_id, *row in rows:
         job = Job(*row)
         if job.state != SCHEDULED:
-            over.setdefault(group_id, []).append(job.id)
+            expired.setdefault(group_id, []).append(job.id)
             continue
         if group_id not in queues:
             queues[group_id] = _by_id(apply, group_id)
         queues[group_id].make_ready(job)
-    for group_id, identities in over.items():
-        tables.delete(apply.connection, group_id, identities)
+    for group_id, job_ids in expired.items():
+        tables.delete(apply.connection, group_id, job_ids)
     return len(rows)
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """When the next job is due, on the steady clock."""
+    """Return when the next job is due, on the steady clock."""
     value = connection.execute("SELECT min(due_ms) FROM jobs WHERE due_ms IS NOT NULL").get
     return None if value is None else int(value)
 
 
-def cancel(apply: Apply, queue: Any, identities: Any, grace_ms: Any = None) -> Any:
-    """`job.cancel [queue, ids, grace_ms]` -> how many were not over. Of a job that runs the worker
-    is asked to stop, and after the grace time nobody listens to it any more."""
+def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
+    """Apply `job.cancel [queue, ids, grace_ms]`, and return how many jobs were cancelled.
+
+    The worker of a running job is asked to stop, and its outcome is ignored after the grace period.
+    """
     if grace_ms is not None and not (is_count(grace_ms) and grace_ms <= LEASE_MS_MAX):
         return malformed(f"job.cancel: grace_ms is an integer up to {LEASE_MS_MAX}")
     grace = GRACE_MS if grace_ms is None else grace_ms
-    return _each(apply, queue, identities, lambda found, job: cancel_one(apply, found, job, grace))
+    return _each(apply, queue, job_ids, lambda found, job: cancel_one(apply, found, job, grace))
 
 
-def retry(apply: Apply, queue: Any, identities: Any) -> Any:
-    """`job.retry [queue, ids]` -> how many may start now: dead ones, and those that wait."""
+def retry(apply: Apply, queue: Any, job_ids: Any) -> Any:
+    """Apply `job.retry [queue, ids]`: make dead and scheduled jobs ready, and return how many."""
 
     def now(found: Queue, job: Job) -> bool:
         if job.state == DEAD:
@@ -79,12 +83,14 @@ def retry(apply: Apply, queue: Any, identities: Any) -> Any:
             found.make_ready(job)
         return job.state == SCHEDULED
 
-    return _each(apply, queue, identities, now)
+    return _each(apply, queue, job_ids, now)
 
 
-def change(apply: Apply, queue: Any, identities: Any, options: Any) -> Any:
-    """`job.change [queue, ids, options]` -> how many were changed: those that wait. Options:
-    `priority`, and `delay_ms` from now."""
+def change(apply: Apply, queue: Any, job_ids: Any, options: Any) -> Any:
+    """Apply `job.change [queue, ids, options]` to waiting jobs, and return how many changed.
+
+    The options are `priority`, and `delay_ms` from now.
+    """
     if not isinstance(options, dict) or not options or not options.keys() <= _CHANGES.keys():
         given = options if isinstance(options, dict) else ()
         wrong = next((name for name in given if name not in _CHANGES), None)
@@ -93,36 +99,36 @@ def change(apply: Apply, queue: Any, identities: Any, options: Any) -> Any:
     for name, value in options.items():
         if not _CHANGES[name](value):
             return malformed(f"job.change: {name} has a wrong value")
-    return _each(apply, queue, identities, lambda found, job: found.change(job, **options))
+    return _each(apply, queue, job_ids, lambda found, job: found.change(job, **options))
 
 
 def note(
-    apply: Apply, queue: Any, member: Any, identity: Any, token: Any, progress: Any, text: Any
+    apply: Apply, queue: Any, member: Any, job_id: Any, token: Any, progress: Any, text: Any
 ) -> bool | Rejection:
-    """`job.note [queue, member, id, token, progress, text]` -> whether the job goes on: false when
-    it is to end. The text is added to what the attempt has written."""
+    """Apply `job.note [queue, member, id, token, progress, text]`: append the text to the log of
+    the attempt. Returns False if the job is being cancelled."""
     found = by_name(apply, queue)
     if isinstance(found, Rejection):
         return found
-    if not (is_count(identity) and is_count(token) and isinstance(text, str)):
-        return malformed("job.note: an id, a token and a text are needed")
+    if not (is_count(job_id) and is_count(token) and isinstance(text, str)):
+        return malformed("job.note: expected a job id, a token and a string")
     if progress is not None and not (is_count(progress) and progress <= 100):
-        return malformed("job.note: the progress is from 0 to 100")
-    if not competing_leases.has(apply, found, member, token, identity):
+        return malformed("job.note: progress must be from 0 to 100")
+    if not competing_leases.has(apply, found, member, token, job_id):
         return Rejection("fenced", f"the lease under token {token} is over")
     execute = apply.connection.execute
-    written = execute("SELECT log FROM job_notes WHERE id = ?", (identity,)).get or ""
+    written = execute("SELECT log FROM job_notes WHERE id = ?", (job_id,)).get or ""
     log = (written + text).encode("utf-8", "replace")[-JOB_LOG_BYTES_MAX:].decode(errors="ignore")
     execute(
         "INSERT INTO job_notes VALUES(?1, ?2, ?3, NULL) ON CONFLICT(id)"
         " DO UPDATE SET progress = coalesce(?2, progress), log = ?3",
-        (identity, progress, log),
+        (job_id, progress, log),
     )
-    return not found.is_cancelling(identity)
+    return not found.is_cancelling(job_id)
 
 
 def cancel_one(apply: Apply, queue: Queue, job: Job, grace_ms: int = GRACE_MS) -> bool:
-    """End a job, or ask its worker to; returns whether that is new."""
+    """Cancel a job, or ask its worker to stop. Returns False if that has already happened."""
     if job.ended_ms is not None or job.is_cancelling:
         return False
     if job.state != RUNNING:
@@ -139,35 +145,38 @@ def cancel_one(apply: Apply, queue: Queue, job: Job, grace_ms: int = GRACE_MS) -
 
 
 def chosen(
-    apply: Apply, queue: Any, identities: Any, known: Queue | None = None
+    apply: Apply, queue: Any, job_ids: Any, known: Queue | None = None
 ) -> list[tuple[Queue, Job]] | Rejection:
-    """Jobs by their ids, each with its queue: one that was moved is in another one by now. There is
-    one `Queue` of each, which the caller has to store; `known` is in the caller's hands already."""
+    """Load jobs by id, each with its current queue, which differs for a job that was moved.
+
+    There is one `Queue` object per queue, and the caller must store it. `known` is one that the
+    caller has already loaded.
+    """
     named = by_name(apply, queue) if known is None or known.queue != queue else known
     if (
-        not isinstance(identities, list | tuple)
-        or len(identities) > JOBS_CHANGED_MAX
-        or not all(map(is_count, identities))
+        not isinstance(job_ids, list | tuple)
+        or len(job_ids) > JOBS_CHANGED_MAX
+        or not all(map(is_count, job_ids))
     ):
         return malformed(f"ids: a list of at most {JOBS_CHANGED_MAX} is needed")
     queues = {each.id: each for each in (known, named) if isinstance(each, Queue)}
     found = []
-    for identity in dict.fromkeys(identities):
-        home = tables.home_of(apply.connection, queue, identity)
+    for job_id in dict.fromkeys(job_ids):
+        home = tables.home_of(apply.connection, queue, job_id)
         if home is not None:
             group_id, _ = home
             if group_id not in queues:
                 queues[group_id] = _by_id(apply, group_id)
-            job = tables.find(apply.connection, group_id, identity)
-            assert job is not None, "it has a home"
+            job = tables.find(apply.connection, group_id, job_id)
+            assert job is not None, "home_of found the job"
             found.append((queues[group_id], job))
     return named if isinstance(named, Rejection) and not found else found
 
 
 def _each(
-    apply: Apply, queue: Any, identities: Any, act: Callable[[Queue, Job], bool]
+    apply: Apply, queue: Any, job_ids: Any, act: Callable[[Queue, Job], bool]
 ) -> int | Rejection:
-    found = chosen(apply, queue, identities)
+    found = chosen(apply, queue, job_ids)
     if isinstance(found, Rejection):
         return found
     done = 0
@@ -179,7 +188,6 @@ def _each(
 
 
 def by_name(apply: Apply, queue: Any) -> Queue | Rejection:
-    """The queue of that name."""
     found = leasing_groups.load(apply, QUEUE_PREFIX + queue) if isinstance(queue, str) else None
     return found if isinstance(found, Queue) else unknown_queue(apply.connection, queue)
 

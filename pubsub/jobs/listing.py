@@ -1,4 +1,4 @@
-"""Finding jobs: by state, name, tag, key, tenant or error."""
+"""Find jobs by state, name, tag, key, tenant or error."""
 
 from typing import Any, Final
 
@@ -26,18 +26,18 @@ _FILTERS: Final = {
 }
 
 
-def show(connection: apsw.Connection, queue: str, identity: int) -> dict[str, Any] | Rejection:
-    """Everything about a job."""
-    found = _job(connection, queue, identity)
+def show(connection: apsw.Connection, queue: str, job_id: int) -> dict[str, Any] | Rejection:
+    """Return all details of a job."""
+    found = _job(connection, queue, job_id)
     if isinstance(found, Rejection):
         return found
     queue, job = found
-    content = tables.content_of(connection, identity)
+    content = tables.content_of(connection, job_id)
     row: Any = connection.execute(
-        "SELECT progress, log, result FROM job_notes WHERE id = ?", (identity,)
+        "SELECT progress, log, result FROM job_notes WHERE id = ?", (job_id,)
     ).fetchone()
     progress, log, result = row or (None, "", None)
-    tags = connection.execute("SELECT tag FROM job_tags WHERE id = ? ORDER BY tag", (identity,))
+    tags = connection.execute("SELECT tag FROM job_tags WHERE id = ? ORDER BY tag", (job_id,))
     return {
         "queue": queue,
         **job.described(correction_at(connection).offset_ms),
@@ -49,23 +49,23 @@ def show(connection: apsw.Connection, queue: str, identity: int) -> dict[str, An
         "progress": progress,
         "log": log,
         "result": result,
-        "failures": [each._asdict() for each in tables.failures_of(connection, identity)],
+        "failures": [each._asdict() for each in tables.failures_of(connection, job_id)],
     }
 
 
 def end_of(
-    connection: apsw.Connection, queue: str, identity: int
+    connection: apsw.Connection, queue: str, job_id: int
 ) -> dict[str, Any] | Rejection | None:
-    """What came of a job: its state, its result, its last error; None: it is not over."""
-    found = _job(connection, queue, identity)
+    """Return the state, result and last error of a job, or None if it has not ended."""
+    found = _job(connection, queue, job_id)
     if isinstance(found, Rejection):
         return found
     _, job = found
     if job.ended_ms is None:
         return None
-    result = connection.execute("SELECT result FROM job_notes WHERE id = ?", (identity,)).get
+    result = connection.execute("SELECT result FROM job_notes WHERE id = ?", (job_id,)).get
     error = connection.execute(
-        "SELECT error FROM job_failures WHERE id = ? ORDER BY number DESC LIMIT 1", (identity,)
+        "SELECT error FROM job_failures WHERE id = ? ORDER BY number DESC LIMIT 1", (job_id,)
     ).get
     return {"state": NAMES[job.state], "result": result, "error": error}
 
@@ -77,8 +77,8 @@ def listing(
     after: int = 0,
     limit: int = READ_ROWS_MAX,
 ) -> list[dict[str, Any]] | Rejection:
-    """A page of the jobs of a queue that fit all filters, by id."""
-    rows = _fitting(connection, COLUMNS, queue, filters, after, min(limit, READ_ROWS_MAX))
+    """Return a page of the jobs that match all filters, ordered by id."""
+    rows = _matching(connection, COLUMNS, queue, filters, after, min(limit, READ_ROWS_MAX))
     if isinstance(rows, Rejection):
         return rows
     offset_ms = correction_at(connection).offset_ms
@@ -88,12 +88,12 @@ def listing(
 def identities(
     connection: apsw.Connection, queue: str, filters: dict[str, Any], after: int = 0
 ) -> list[int] | Rejection:
-    """The ids of a large page of them."""
-    rows = _fitting(connection, "id", queue, filters, after, JOBS_FOUND_MAX)
-    return rows if isinstance(rows, Rejection) else [identity for (identity,) in rows]
+    """Return a large page of the ids of the jobs that match all filters."""
+    rows = _matching(connection, "id", queue, filters, after, JOBS_FOUND_MAX)
+    return rows if isinstance(rows, Rejection) else [job_id for (job_id,) in rows]
 
 
-def _fitting(
+def _matching(
     connection: apsw.Connection,
     columns: str,
     queue: str,
@@ -125,17 +125,17 @@ def _fitting(
     ).fetchall()
 
 
-def _job(connection: apsw.Connection, queue: str, identity: int) -> tuple[str, Job] | Rejection:
-    """A job of a queue, and where it is: it may have been moved."""
-    home = tables.home_of(connection, queue, identity)
+def _job(connection: apsw.Connection, queue: str, job_id: int) -> tuple[str, Job] | Rejection:
+    """Return a job and its current queue, which differs if the job was moved."""
+    home = tables.home_of(connection, queue, job_id)
     if home is not None:
         group_id, queue = home
-        job = tables.find(connection, group_id, identity)
-        assert job is not None, "it has a home"
+        job = tables.find(connection, group_id, job_id)
+        assert job is not None, "home_of found the job"
         return queue, job
     if _group_id(connection, queue) is None:
         return unknown_queue(connection, queue)
-    return Rejection("unknown_job", f'queue "{queue}" has no job {identity}')
+    return Rejection("unknown_job", f'queue "{queue}" has no job {job_id}')
 
 
 def _group_id(connection: apsw.Connection, queue: str) -> int | None:

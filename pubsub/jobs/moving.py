@@ -1,5 +1,7 @@
-"""Giving jobs to another queue. They stay the same jobs, with their ids and all that stands beside
-them; whoever asks for one by the queue that it was in finds it all the same."""
+"""Move jobs to another queue.
+
+They keep their ids and related rows, and a lookup through the old queue still finds them.
+"""
 
 from typing import Any, Final
 
@@ -13,37 +15,40 @@ from pubsub.jobs.states import DEAD, HELD, READY, SCHEDULED
 from pubsub.jobs.tables import Job
 from pubsub.rejection import Rejection
 
-_CAN_GO: Final = (SCHEDULED, READY, HELD, DEAD)
+_MOVABLE_STATES: Final = (SCHEDULED, READY, HELD, DEAD)
 
 
-def move(apply: Apply, queue: Any, identities: Any, to: Any) -> int | Rejection:
-    """`job.move [queue, ids, to]` -> how many were moved: all but those that run, are completed or
-    cancelled, or are there already. If one of them has no place there, none is moved."""
+def move(apply: Apply, queue: Any, job_ids: Any, to: Any) -> int | Rejection:
+    """Apply `job.move [queue, ids, to]`, and return how many jobs were moved.
+
+    Skips jobs that are running, completed, cancelled or already in the target. If the target cannot
+    take one of the others, none is moved.
+    """
     target = changes.by_name(apply, to)
     if isinstance(target, Rejection):
         return target
     if queue == to:
         return malformed(f'job.move: from "{queue}" to itself')
-    chosen = changes.chosen(apply, queue, identities, target)
+    chosen = changes.chosen(apply, queue, job_ids, target)
     if isinstance(chosen, Rejection):
         return chosen
-    going = [
-        (home, job) for home, job in chosen if home.id != target.id and job.state in _CAN_GO
+    movable = [
+        (home, job) for home, job in chosen if home.id != target.id and job.state in _MOVABLE_STATES
     ]  # fmt: skip
-    going.sort(key=lambda each: each[1].id)  # those of an ordering key keep their order
-    for home, job in going:
+    movable.sort(key=lambda each: each[1].id)  # keeps the order within an ordering key
+    for home, job in movable:
         if job.unique_key is not None and job.state != DEAD:
             other = tables.unfinished(apply.connection, target.id, job.unique_key)
             if other is not None:
                 detail = f'job {other.id} of queue "{to}" has the unique key "{job.unique_key}"'
                 return Rejection("job_exists", f"{detail} of job {job.id}")
         _move(apply, home, target, job)
-    if going and is_full(apply.connection, target.id):
-        return Rejection("limit_exceeded", f'queue "{to}" has no room for {len(going)} more jobs')
+    if movable and is_full(apply.connection, target.id):
+        return Rejection("limit_exceeded", f'queue "{to}" has no room for {len(movable)} more jobs')
     for home in {each.id: each for each, _ in chosen}.values():
         home.store()
     target.store()
-    return len(going)
+    return len(movable)
 
 
 def _move(apply: Apply, home: Queue, target: Queue, job: Job) -> None:
@@ -52,7 +57,7 @@ def _move(apply: Apply, home: Queue, target: Queue, job: Job) -> None:
     turn = 0
     if state == READY:
         turn = fairness.next_turn(apply.connection, target.id, job.priority, job.tenant)
-    execute(  # One that failed goes on before the others of its key, if none there does so already.
+    execute(  # A failed job stays first for its key, unless the target has such a job already.
         "UPDATE jobs SET group_id = ?1, state = ?2, turn = ?3, held_by = NULL, leads = leads AND"
         " NOT EXISTS(SELECT 1 FROM jobs WHERE group_id = ?1 AND order_key = ?4 AND leads = 1)"
         " WHERE id = ?5",

@@ -1,4 +1,4 @@
-"""What may be said of a job and of a queue, and what is wrong with it."""
+"""The options of jobs and queues, and their validation."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
@@ -23,14 +23,14 @@ QUEUE_PREFIX: Final = "job."
 """The consumer group of queue "mail" is "job.mail"."""
 RETURN, REFUSE, REPLACE, RESCHEDULE, CANCEL = "return", "refuse", "replace", "reschedule", "cancel"
 POLICY: Final = ("timeout_ms", "max_attempts", "backoff_ms", "max_age_ms")
-"""Options of a job that its workers and its failures ask for."""
+"""The job options that are stored with the content, for workers and for retry decisions."""
 
 
 class Option(NamedTuple):
-    """One option."""
+    """The check for an option's value, and a description of the accepted values."""
 
     is_valid: Callable[[Any], bool]
-    needed: str
+    expected: str
 
 
 def _count(least: int, most: int) -> Option:
@@ -40,8 +40,8 @@ def _count(least: int, most: int) -> Option:
 
 
 def _word(*words: str) -> Option:
-    needed = f"one of {', '.join(words)}"
-    return Option(lambda value: isinstance(value, str) and value in words, needed)
+    expected = f"one of {', '.join(words)}"
+    return Option(lambda value: isinstance(value, str) and value in words, expected)
 
 
 def _is_key(value: object) -> bool:
@@ -98,7 +98,7 @@ OF_QUEUES: Final[dict[str, Option]] = {
 
 
 def problem_of(options: Any, known: Mapping[str, Option]) -> str | None:
-    """Why these are no options for a job or a queue."""
+    """Return why the options of a job or a queue are invalid, or None."""
     if not isinstance(options, dict):
         return "the options are a map"
     for name, value in options.items():
@@ -107,7 +107,7 @@ def problem_of(options: Any, known: Mapping[str, Option]) -> str | None:
             hint = did_you_mean(name, known) or f"; there are {', '.join(known)}"
             return f'there is no option "{name}"{hint}'
         if value is not None and not option.is_valid(value):
-            return f"{name}: {option.needed} is needed"
+            return f"{name}: {option.expected} is needed"
     if options.get("delay_ms") is not None and options.get("at_ms") is not None:
         return "delay_ms and at_ms are two times: one is needed"
     if options.get("concurrency_key") is None and "concurrency" in options and known is OF_JOBS:

@@ -1,9 +1,9 @@
-"""One queue in the hands of an operation: what it hands out, and what becomes of it.
+"""A queue during one operation: dispatch jobs to workers and record their outcomes.
 
-Of the jobs that are ready the most important go first, and those of one priority in their turn;
-but every tenth job is taken from the other end, so that low ones get there, too. A job that another
-one of its key is in the way of is held until that one is out of it. How many jobs of a key run is
-looked up in the rows of those that do: no counter can drift.
+Ready jobs are dispatched by priority, and by turn within a priority. Every tenth job is taken from
+the lowest priority, so that those do not starve. A job that is blocked by another job with the same
+key is held until the key is free. The running jobs of a key are counted from their rows, so there
+is no counter that could drift.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from pubsub.jobs.tables import Job
 from pubsub.limits import JOB_FAILURES_MAX, JOBS_ENDED_MAX, JOBS_LOOKED_AT_MAX
 
 FROM_THE_END: Final = 10
-"""Every so many-th job is the least important one that waits."""
+"""One in this many jobs is taken from the lowest priority that has any."""
 DELAY_FREES_KEY_SINCE: Final = 10
 """The entry version from which on delaying any job wakes the next one of its key."""
 LOST: Final = "worker_lost"
 TOO_LATE: Final = "put off beyond its max_age"
 _KEYED: Final = ""
-"""In the place of a leased event's order key: somebody may wait for the end of this job."""
+"""Replaces the order key of a leased event, to mark a job that other jobs may be waiting for."""
 _TOPICS: Final = {COMPLETED: JOB_COMPLETED, DEAD: JOB_DEAD, CANCELLED: JOB_CANCELLED}
 
 
 class Queue(CompetingGroup):
-    """A queue while an operation changes it. Its events are jobs, by their ids."""
+    """A competing group whose events are jobs, identified by job id."""
 
-    __slots__ = ("_claimed", "_ended", "_full_us", "_looked", "_rate", "keep_ms", "losses_max")
+    __slots__ = ("_claimed", "_ended", "_examined", "_full_us", "_rate", "keep_ms", "losses_max")
 
-    HOP = 0  # a job that submits the next one may go on for ever
+    HOP = 0  # a chain of jobs that each submit the next may be endless
 
     def __init__(self, apply: Apply, row: Sequence[Any]) -> None:
         super().__init__(apply, row)
@@ -57,17 +57,17 @@ class Queue(CompetingGroup):
                 (self.id,),
             ).get
         )
-        self._looked = 0
+        self._examined = 0
 
     @property
     def queue(self) -> str:
-        """Its name, as people call it."""
+        """The queue's name, without the prefix of its group."""
         return str(self.name).removeprefix(QUEUE_PREFIX)
 
-    # --- handing out ---
+    # --- dispatch ---
 
     def claim(self, jobs_max: int, bytes_max: int) -> list[PendingFields]:
-        """Take jobs for a lease. The first one may have more bytes than asked for."""
+        """Claim jobs for a lease. The first job may exceed `bytes_max`."""
         room = min(jobs_max, self.settings.max_in_flight - self.in_flight, self._allowed())
         claims = _Claims(room, bytes_max)
         if room > 0:
@@ -85,10 +85,10 @@ class Queue(CompetingGroup):
         return claims.events
 
     def _claim_from(self, priorities: Iterable[int], claims: _Claims, leave: int) -> None:
-        """Claim in this order of priorities until only `leave` more are wanted. HOT."""
+        """Claim in this order of priorities until only `leave` more are wanted. Hot path."""
         execute = self._apply.connection.execute
         for priority in priorities:
-            while claims.room > leave and self._looked < JOBS_LOOKED_AT_MAX:
+            while claims.room > leave and self._examined < JOBS_LOOKED_AT_MAX:
                 rows: list[Any] = execute(
                     "SELECT id, attempt, size_bytes, order_key, limit_key, limit_jobs FROM jobs"
                     " WHERE group_id = ? AND state = 1 AND priority = ? ORDER BY turn, id LIMIT ?",
@@ -96,27 +96,27 @@ class Queue(CompetingGroup):
                 ).fetchall()
                 if not rows:
                     break
-                self._looked += len(rows)
+                self._examined += len(rows)
                 self._claim_some(rows, claims)
 
     def _claim_some(self, rows: list[Any], claims: _Claims) -> None:
         plain: list[tuple[int, int]] = []
         now_ms = self._apply.wall_ms
-        for identity, attempt, size_bytes, order_key, limit_key, limit_jobs in rows:
+        for job_id, attempt, size_bytes, order_key, limit_key, limit_jobs in rows:
             if size_bytes > claims.bytes_left and claims.events:
                 claims.room = 0
                 break
             keyed = None
             if order_key is not None or limit_key is not None:
-                in_the_way = self._in_the_way(identity, order_key, limit_key, limit_jobs)
-                if in_the_way is not None:
-                    self._hold(identity, in_the_way, limit_key)
+                blocking_key = self._in_the_way(job_id, order_key, limit_key, limit_jobs)
+                if blocking_key is not None:
+                    self._hold(job_id, blocking_key, limit_key)
                     continue
-                self._start([(now_ms, identity)])
+                self._start([(now_ms, job_id)])
                 keyed = _KEYED
             else:
-                plain.append((now_ms, identity))
-            claims.add((identity, attempt + 1, size_bytes, keyed))
+                plain.append((now_ms, job_id))
+            claims.add((job_id, attempt + 1, size_bytes, keyed))
         self._start(plain)
 
     def _start(self, jobs: list[tuple[int, int]]) -> None:
@@ -127,15 +127,15 @@ class Queue(CompetingGroup):
         )
 
     def _in_the_way(
-        self, identity: int, order_key: str | None, limit_key: str | None, limit_jobs: int
+        self, job_id: int, order_key: str | None, limit_key: str | None, limit_jobs: int
     ) -> str | None:
-        """The key by which a job must wait for others."""
+        """Return the key that blocks a job, or None."""
         execute = self._apply.connection.execute
         if (
             order_key is not None
             and execute(
                 "SELECT 1 FROM jobs WHERE group_id = ? AND order_key = ? AND leads = 1 AND id != ?",
-                (self.id, order_key, identity),
+                (self.id, order_key, job_id),
             ).get
         ):
             return f"={order_key}"
@@ -148,17 +148,16 @@ class Queue(CompetingGroup):
                 return f"#{limit_key}"
         return None
 
-    def _hold(self, identity: int, key: str, limit_key: str | None) -> None:
+    def _hold(self, job_id: int, key: str, limit_key: str | None) -> None:
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, held_by = ?, leads = ? WHERE id = ?",
-            (HELD, key, key[0] == "#", identity),
+            (HELD, key, key[0] == "#", job_id),
         )
         if limit_key is not None and key[0] == "=":
-            self.free(None, limit_key)  # this one had its turn there and cannot use it
+            self.free(None, limit_key)  # this job cannot use its slot, so wake the next one
 
     def free(self, order_key: str | None, limit_key: str | None) -> None:
-        """Somebody who may have been in the way of others with these keys is out of it: the next
-        one of each is looked at again."""
+        """Make the next held job of each key ready, because the key may now be free."""
         for mark, key in (("=", order_key), ("#", limit_key)):
             if key is not None:
                 self._apply.connection.execute(
@@ -167,7 +166,7 @@ class Queue(CompetingGroup):
                     (READY, self.id, mark + key),
                 )
 
-    # --- how many may start ---
+    # --- rate limit ---
 
     def _allowed(self) -> int:
         rate_jobs, rate_ms = self._rate
@@ -182,15 +181,15 @@ class Queue(CompetingGroup):
             full_us = max(self._full_us, self._apply.elapsed_ms * 1000)
             self._full_us = full_us + jobs * rate_ms * 1000 // rate_jobs
 
-    # --- what becomes of a job that was leased ---
+    # --- outcomes of leased jobs ---
 
     def complete_all(self, events: Sequence[PendingFields]) -> None:
-        """Jobs are done, without a result. HOT."""
+        """Complete jobs that have no result. Hot path."""
         self.completed += len(events)
         self._end([event[0] for event in events], COMPLETED)
 
     def complete(self, event: Pending, result: bytes | str | None = None) -> None:
-        """A job is done."""
+        """Complete a job and store its result."""
         self.completed += 1
         if result is not None:
             self._apply.connection.execute(
@@ -201,7 +200,7 @@ class Queue(CompetingGroup):
         self._end([event.revision], COMPLETED)
 
     def failed(self, event: Pending, error: str, delay_ms: int | None = None) -> None:
-        """An attempt failed: the next one comes, or this was the last."""
+        """Record a failed attempt, then schedule a retry or dead-letter the job."""
         job = self._job(event.revision)
         policy = tables.content_of(self._apply.connection, job.id).policy
         self._note_failure(job, error)
@@ -218,7 +217,7 @@ class Queue(CompetingGroup):
             self._wait(job, delay_ms, job.attempt)
 
     def lost(self, event: Pending, error: str) -> None:
-        """An attempt ended without an answer: its worker may have died of the job."""
+        """Record an attempt that ended without an outcome: the job may have crashed its worker."""
         job = self._job(event.revision)
         self._apply.connection.execute(
             "UPDATE jobs SET losses = losses + 1 WHERE id = ?", (job.id,)
@@ -230,12 +229,12 @@ class Queue(CompetingGroup):
         self._bury(job, f"{LOST}: {job.losses + 1} workers did not answer for it")
 
     def put_off(self, event: Pending, delay_ms: int) -> None:
-        """Not now: the attempt does not count."""
+        """Postpone a job without counting the attempt."""
         job = self._job(event.revision)
         if job.is_cancelling:
             self._end([job.id], CANCELLED)
             return
-        if delay_ms:  # else it is given back, and whoever had it is not to blame
+        if delay_ms:  # without a delay the job is only released, so its age is not checked
             policy = tables.content_of(self._apply.connection, job.id).policy
             if self._is_too_late(job, policy, delay_ms):
                 self._note_failure(job, TOO_LATE)
@@ -244,7 +243,7 @@ class Queue(CompetingGroup):
         self._wait(job, delay_ms, job.attempt - 1)
 
     def bury(self, event: Pending, error: str) -> None:
-        """Its worker gave it up for good."""
+        """Dead-letter a job that its worker has failed permanently."""
         job = self._job(event.revision)
         self._note_failure(job, error)
         if job.is_cancelling:
@@ -253,41 +252,47 @@ class Queue(CompetingGroup):
             self._bury(job, error)
 
     def is_cancelling(self, revision: int) -> bool:
-        """Whether the worker of a job is to stop."""
+        """Check whether the job's worker has been asked to stop."""
         return bool(self._job(revision).is_cancelling)
 
-    def revive(self, identities: Iterable[int]) -> list[list[int]]:
-        """Give dead jobs back to the queue; returns `[[id, id], ...]` of those that were dead."""
+    def revive(self, job_ids: Iterable[int]) -> list[list[int]]:
+        """Requeue dead jobs, and return `[[id, id], ...]` for those that were dead."""
         connection = self._apply.connection
         revived = [
-            each for each in dict.fromkeys(identities)
+            each for each in dict.fromkeys(job_ids)
             if group_tables.delete_letter(connection, self.id, each)
         ]  # fmt: skip
-        for identity in revived:
+        for job_id in revived:
             connection.execute(
                 "UPDATE jobs SET attempt = 0, losses = 0, ended_ms = NULL WHERE id = ?",
-                (identity,),
+                (job_id,),
             )
-            self.make_ready(self._job(identity))
+            self.make_ready(self._job(job_id))
         self.dead_held -= len(revived)
         self.store()
-        return [[identity, identity] for identity in revived]
+        return [[job_id, job_id] for job_id in revived]
 
     def cancel(self, job: Job) -> None:
-        """End a job that nobody works on."""
+        """Cancel a job that is not running."""
         self._end([job.id], CANCELLED)
 
     def move_to(self, job: Job, delay_ms: int) -> None:
-        """Have a job that waits start so much from now. One that failed keeps its place."""
+        """Reschedule a waiting job to start after `delay_ms`.
+
+        A failed job stays first for its key.
+        """
         self._wait(job, delay_ms, job.attempt)
         if not job.attempt:
             self._apply.connection.execute("UPDATE jobs SET leads = 0 WHERE id = ?", (job.id,))
-        # A failed job that came from another queue may be next without having that place.
+        # A failed job that came from another queue may be next without being marked as first.
         if not job.attempt or self._apply.version >= DELAY_FREES_KEY_SINCE:
             self.free(job.order_key, None)
 
     def change(self, job: Job, priority: str | None = None, delay_ms: int | None = None) -> bool:
-        """Give a job that waits another priority, or another time; False: it does not wait."""
+        """Change the priority or start time of a waiting job.
+
+        Returns False if it is not waiting.
+        """
         if job.state not in (SCHEDULED, READY, HELD):
             return False
         if priority is not None:
@@ -300,14 +305,14 @@ class Queue(CompetingGroup):
         return True
 
     def make_ready(self, job: Job) -> None:
-        """Put a job among those that workers get."""
+        """Make a job available to workers."""
         turn = fairness.next_turn(self._apply.connection, self.id, job.priority, job.tenant)
         self._apply.connection.execute(
             "UPDATE jobs SET state = ?, due_ms = NULL, turn = ? WHERE id = ?", (READY, turn, job.id)
         )
 
     def _is_too_late(self, job: Job, policy: dict[str, Any], delay_ms: int) -> bool:
-        """Whether a job will be too old to be tried again after this time."""
+        """Check whether a job will exceed its maximum age after this delay."""
         age_max_ms = policy.get("max_age_ms")
         age_ms = self._apply.wall_ms - job.submitted_ms
         return age_max_ms is not None and age_ms + delay_ms > age_max_ms
@@ -330,16 +335,16 @@ class Queue(CompetingGroup):
         self.dead += 1
         self._end([job.id], DEAD, group_tables.cut_error(error))
 
-    def _end(self, identities: list[int], state: int, *facts: Any) -> None:
-        """Jobs reached their last state; an event says so. HOT."""
+    def _end(self, job_ids: list[int], state: int, *details: Any) -> None:
+        """Put jobs into a final state, and emit an event for each. Hot path."""
         connection, now_ms = self._apply.connection, self._apply.wall_ms
         rows: list[Any] = connection.executemany(
             "SELECT id, name, attempt, order_key, limit_key, unique_key, correlation, hops"
             " FROM jobs WHERE id = ?",
-            [(identity,) for identity in identities],
+            [(job_id,) for job_id in job_ids],
         ).fetchall()
         due_ms = None
-        if state != DEAD:  # which stays until somebody sees to it
+        if state != DEAD:  # a dead job is kept until an operator handles it
             self._ended += len(rows)
             kept_ms = self.keep_ms if self._ended <= JOBS_ENDED_MAX else 0
             due_ms = self._apply.steady_ms + kept_ms
@@ -349,32 +354,32 @@ class Queue(CompetingGroup):
         connection.executemany(
             "UPDATE jobs SET state = ?, due_ms = ?, ended_ms = ?, held_by = NULL, leads = 0"
             " WHERE id = ?",
-            [(state, due_ms, now_ms, identity) for identity in identities],
+            [(state, due_ms, now_ms, job_id) for job_id in job_ids],
         )
         actor, queue, topic = expand(self._apply.meta)[0], self.queue, _TOPICS[state]
-        for identity, name, attempt, order_key, limit_key, unique_key, correlation, hops in rows:
-            meta = tables.meta_of_fact(actor, identity, correlation, hops)
-            data = (queue, identity, name, attempt, *facts)
-            self._apply.emit(topic, str(identity), data, meta)
+        for job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops in rows:
+            meta = tables.meta_of_fact(actor, job_id, correlation, hops)
+            data = (queue, job_id, name, attempt, *details)
+            self._apply.emit(topic, str(job_id), data, meta)
             if order_key is not None or limit_key is not None:
                 self.free(order_key, limit_key)
             if unique_key is not None and state != DEAD and self._ended <= JOBS_ENDED_MAX:
-                self._keep_while_unique(identity)
+                self._keep_while_unique(job_id)
             if hops == 1 and correlation.__class__ is str and state != CANCELLED:
-                self._apply.job_ended(self._apply, identity, facts[0] if facts else None)
+                self._apply.job_ended(self._apply, job_id, details[0] if details else None)
 
-    def _keep_while_unique(self, identity: int) -> None:
+    def _keep_while_unique(self, job_id: int) -> None:
         """Keep an ended job until its `unique` window closes: its row is what holds the key."""
         apply = self._apply
-        unique_ms = tables.content_of(apply.connection, identity).policy.get("unique_ms")
+        unique_ms = tables.content_of(apply.connection, job_id).policy.get("unique_ms")
         if unique_ms is not None:
             apply.connection.execute(
                 "UPDATE jobs SET due_ms = max(due_ms, submitted_ms + ?) WHERE id = ?",
-                (unique_ms + apply.steady_ms - apply.wall_ms, identity),
+                (unique_ms + apply.steady_ms - apply.wall_ms, job_id),
             )
 
-    def _job(self, identity: int) -> Job:
-        job = tables.find(self._apply.connection, self.id, identity)
+    def _job(self, job_id: int) -> Job:
+        job = tables.find(self._apply.connection, self.id, job_id)
         assert job is not None, "a job that is leased is there"
         return job
 
@@ -401,17 +406,17 @@ class Queue(CompetingGroup):
             execute("UPDATE job_notes SET log = '', progress = NULL WHERE id = ?", (job.id,))
 
     def _lowest(self) -> int:
-        """A queue is nowhere in the log."""
+        """Keep the floor unchanged: a queue has no position in the log."""
         return int(self.floor) + 1
 
 
 def next_start_ms(rate_jobs: int, rate_ms: int, full_us: int) -> int:
-    """When the rate of a queue lets the next job start, on the elapsed clock."""
+    """Return when the rate limit allows the next job to start, on the elapsed clock."""
     return -(-(full_us - (rate_jobs - 1) * rate_ms * 1000 // rate_jobs) // 1000)
 
 
 class _Claims:
-    """What one fetch gathers."""
+    """The jobs that one fetch has claimed, and its remaining budget."""
 
     __slots__ = ("bytes_left", "events", "room")
 
@@ -421,7 +426,6 @@ class _Claims:
         self.bytes_left = bytes_max
 
     def add(self, event: PendingFields) -> None:
-        """Take one more."""
         self.events.append(event)
         self.room -= 1
         self.bytes_left -= event[2]

@@ -1,4 +1,4 @@
-"""Queues: defined with the first job or the first worker, and changed when somebody says so."""
+"""Create, configure and list queues. The first job or worker creates a queue implicitly."""
 
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ _SETTINGS: Final = Settings(
     max_in_flight=IN_FLIGHT_MAX,
 )  # fmt: skip
 _PATTERN: Final = "hooks.job"
-"""Of a group that reads nothing of the log: no event of it is lost to retention, or lags."""
+"""The pattern of a queue's group. It matches no event, so the group has no lag and no losses."""
 _SHARED: Final = {
     "lease_ms": "lease_ms", "max_attempts": "max_deliveries", "backoff_ms": "backoff_ms",
     "concurrency": "max_in_flight",
@@ -39,14 +39,14 @@ _OWN: Final = ("keep_ms", "losses_max", "rate_jobs", "rate_ms")
 
 
 def open_queue(apply: Apply, queue: Any) -> int | Rejection:
-    """The id of a queue's group, which begins if there is none. HOT."""
+    """Return the id of a queue's group, and create the queue if it does not exist. Hot path."""
     if isinstance(queue, str):
-        identity = apply.connection.execute(
+        group_id = apply.connection.execute(
             "SELECT group_id FROM consumer_groups JOIN job_queues ON group_id = id WHERE name = ?",
             (QUEUE_PREFIX + queue,),
         ).get
-        if identity is not None:
-            return int(identity)
+        if group_id is not None:
+            return int(group_id)
     problem = validate_name(queue, "queue")
     if problem is None and len(queue.encode()) > NAME_BYTES_MAX - len(QUEUE_PREFIX):
         problem = f"queue: longer than {NAME_BYTES_MAX - len(QUEUE_PREFIX)} bytes"
@@ -67,8 +67,10 @@ def open_queue(apply: Apply, queue: Any) -> int | Rejection:
 
 
 def define(apply: Apply, queue: Any, options: Any = None) -> bool | Rejection:
-    """`queue.define [queue, options]` -> true. Changes what the options name, nil to the default,
-    and leaves the rest; without a queue of that name there is one from now on."""
+    """Apply `queue.define [queue, options]`, which creates the queue if it does not exist.
+
+    Only the named options change, and nil restores a default.
+    """
     options = {} if options is None else options
     if problem := problem_of(options, OF_QUEUES):
         return malformed(f"queue.define: {problem}")
@@ -96,13 +98,13 @@ def define(apply: Apply, queue: Any, options: Any = None) -> bool | Rejection:
 
 
 def show(connection: apsw.Connection, queue: str) -> dict[str, Any] | Rejection:
-    """One queue, as `listing` has it."""
+    """Return one queue, in the format of `listing`."""
     found = _listing(connection, "name = ?", queue)
     return found[0] if found else unknown_queue(connection, queue)
 
 
 def listing(connection: apsw.Connection, after: str = "") -> list[dict[str, Any]]:
-    """Queues by name, with how many of their jobs wait, run and ended."""
+    """Return queues by name, with their counts of waiting, running and ended jobs."""
     return _listing(connection, "name > ?", after)
 
 
@@ -116,8 +118,8 @@ def _listing(connection: apsw.Connection, where: str, queue: str) -> list[dict[s
         (QUEUE_PREFIX + queue, READ_ROWS_MAX),
     ).fetchall()
     found = []
-    for identity, name, jobs, size, ended, dead, claimed, running, *own, paused, workers in rows:
-        settings = group_settings.load(connection, identity)
+    for group_id, name, jobs, size, ended, dead, claimed, running, *own, paused, workers in rows:
+        settings = group_settings.load(connection, group_id)
         shared = {each: getattr(settings, setting) for each, setting in _SHARED.items()}
         found.append({
             "queue": name.removeprefix(QUEUE_PREFIX),
@@ -132,7 +134,7 @@ def _listing(connection: apsw.Connection, where: str, queue: str) -> list[dict[s
 def is_full(
     connection: apsw.Connection, group_id: int, more_jobs: int = 0, more_bytes: int = 0
 ) -> bool:
-    """Whether a queue with so much more has more than it may have."""
+    """Check whether a queue would exceed its limits with these additional jobs and bytes."""
     jobs, size = connection.execute(
         "SELECT jobs, bytes FROM job_queues WHERE group_id = ?", (group_id,)
     ).get
@@ -140,7 +142,7 @@ def is_full(
 
 
 def unknown_queue(connection: apsw.Connection, queue: object) -> Rejection:
-    """The refusal of what is asked of a queue that is not there."""
+    """Return the rejection for a queue that does not exist."""
     if not isinstance(queue, str):
         return malformed("queue: a text is needed")
     names = connection.execute(

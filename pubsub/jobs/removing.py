@@ -1,4 +1,4 @@
-"""Removing a queue: its jobs in slices, and itself with the last of them."""
+"""Remove a queue: delete its jobs in slices, and the queue itself with the last slice."""
 
 from typing import Any
 
@@ -16,7 +16,7 @@ from pubsub.rejection import Rejection
 
 
 def remove(apply: Apply, queue: Any) -> int | Rejection:
-    """`queue.remove [queue]` -> how many of its jobs are left; 0: it is gone with the last ones."""
+    """Apply `queue.remove [queue]`, and return how many jobs are left. With 0 the queue is gone."""
     found = leasing_groups.load(apply, QUEUE_PREFIX + queue) if isinstance(queue, str) else None
     if not isinstance(found, Queue):
         return unknown_queue(apply.connection, queue)

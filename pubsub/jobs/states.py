@@ -1,4 +1,5 @@
-"""Where a job can be, and how it gets there. The docs draw their table from this one."""
+"""The states of a job and the transitions between them, which are the source of the table in the
+docs."""
 
 from typing import Final, NamedTuple
 
@@ -17,9 +18,9 @@ PRIORITIES: Final = ("critical", "high", "normal", "low")
 
 
 class Transition(NamedTuple):
-    """One way from one state to another."""
+    """A change of a job's state, and its cause."""
 
-    before: int | None  # None: it is new
+    before: int | None  # None for a new job
     after: int
     reason: str
 

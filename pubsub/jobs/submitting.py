@@ -1,4 +1,4 @@
-"""Submitting a job, and what comes of one that is there already under its unique key."""
+"""Submit a job, and resolve a conflict with an existing job that has the same unique key."""
 
 from typing import Any, Final
 
@@ -30,8 +30,10 @@ def submit(
     headers: dict[str, str] | None,
     options: Any,
 ) -> list[Any] | Rejection:
-    """Returns `[id, whether it is new]`. The caller has checked the name, which is a topic, and the
-    content; a queue that nobody has defined begins with its first job."""
+    """Submit a job and return `[id, whether it is new]`, creating the queue if necessary.
+
+    The caller has validated the content and the name, which is a topic.
+    """
     options = {} if options is None else options
     if problem := problem_of(options, OF_JOBS):
         return malformed(f"job.submit: {problem}")
@@ -43,11 +45,11 @@ def submit(
         return malformed(f"job.submit: at_ms: at most {DELAY_MS_MAX} ms from now")
     known = _find_duplicate(apply, group_id, options)
     if known is not None:
-        answer = _resolve_duplicate(
+        result = _resolve_duplicate(
             apply, group_id, known, delay_ms, options.get("if_exists") or RETURN
         )
-        if answer is not None:
-            return answer
+        if result is not None:
+            return result
     policy = {each: options[each] for each in POLICY if options.get(each) is not None}
     if options.get("unique_ms") is not None and apply.version >= WINDOW_KEPT_SINCE:
         policy["unique_ms"] = options["unique_ms"]
@@ -68,9 +70,9 @@ def _insert(
         detail = f'queue "{names[0]}" is full: {JOBS_MAX} jobs or {JOBS_BYTES_MAX} bytes'
         return Rejection("limit_exceeded", detail)
     queue, name = names
-    identity = apply.revision + 1
-    apply.emit(JOB_SUBMITTED, str(identity), (queue, identity, name), apply.meta)
-    size_bytes = tables.store_content(apply.connection, identity, content)
+    job_id = apply.revision + 1
+    apply.emit(JOB_SUBMITTED, str(job_id), (queue, job_id, name), apply.meta)
+    size_bytes = tables.store_content(apply.connection, job_id, content)
     priority = PRIORITIES.index(options.get("priority") or _NORMAL)
     _, correlation, _, hops, _ = expand(apply.meta)
     tenant = options.get("tenant")
@@ -81,25 +83,25 @@ def _insert(
         " losses, is_cancelling, leads)"
         " VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 0, 0, 0, 0)",
         (
-            identity, group_id, name, SCHEDULED if delay_ms else READY, priority, turn,
+            job_id, group_id, name, SCHEDULED if delay_ms else READY, priority, turn,
             apply.steady_ms + delay_ms if delay_ms else None, size_bytes, tenant,
             options.get("key"), options.get("concurrency_key"), options.get("concurrency") or 1,
             options.get("unique_key"), correlation, hops, apply.wall_ms,
         ),
     )  # fmt: skip
     if tags := options.get("tags"):
-        rows = [(tag, identity) for tag in dict.fromkeys(tags)]
+        rows = [(tag, job_id) for tag in dict.fromkeys(tags)]
         apply.connection.executemany("INSERT INTO job_tags VALUES(?, ?)", rows)
     execute(
         "UPDATE job_queues SET jobs = jobs + 1, bytes = bytes + ? WHERE group_id = ?",
         (size_bytes, group_id),
     )
-    return [identity, True]
+    return [job_id, True]
 
 
 def _find_duplicate(apply: Apply, group_id: int, options: dict[str, Any]) -> Job | None:
-    """The job that has the unique key now: one that is not over or, with a window, was submitted in
-    it. Nobody has to give the key back: whether it is free follows from the job."""
+    """Return the job that holds the unique key: one that is unfinished, or was submitted within the
+    window. The key is never released explicitly, because the job's row shows whether it is free."""
     unique_key, unique_ms = options.get("unique_key"), options.get("unique_ms")
     if unique_key is None:
         return None
@@ -117,8 +119,11 @@ def _find_duplicate(apply: Apply, group_id: int, options: dict[str, Any]) -> Job
 def _resolve_duplicate(
     apply: Apply, group_id: int, known: Job, delay_ms: int, if_exists: str
 ) -> list[Any] | Rejection | None:
-    """The answer of a second submission; None: it is a job of its own. What has begun is neither
-    replaced nor moved: it may not have seen what the new one is about."""
+    """Apply `if_exists` and return the result, or None if a new job must be inserted.
+
+    A job that has started is neither replaced nor rescheduled: it may have missed the new job's
+    input.
+    """
     if if_exists == RETURN:
         return [known.id, False]
     if if_exists == REFUSE:

@@ -1,11 +1,10 @@
-"""The tables of jobs, and how one is read.
+"""The tables of jobs, and basic reads and writes on them.
 
-A queue is a consumer group, and its workers are members of it: they lease jobs, answer for them and
-lose them as members of a competing group do with events (pubsub/consumer_groups/competing.py). What
-a queue hands out stands here and not in the log, so that no job is in the way of retention.
+A queue is a consumer group whose members are its workers. They lease, settle and lose jobs as the
+members of a competing group do with events (pubsub/consumer_groups/competing.py). Job contents are
+stored here and not in the log, so that no job holds back retention.
 
-A job's id is the revision of the event that tells of its submission. What comes of the job has that
-event as its cause.
+A job's id is the revision of its submission event, which is the cause of all its later events.
 """
 
 import json
@@ -28,13 +27,13 @@ CREATE TABLE IF NOT EXISTS job_queues(
     group_id INTEGER PRIMARY KEY,
     jobs INTEGER NOT NULL,           -- rows of the queue in jobs
     bytes INTEGER NOT NULL,          -- of their contents
-    ended INTEGER NOT NULL,          -- those of them that are completed or cancelled
-    claimed INTEGER NOT NULL,        -- handed out, ever
-    keep_ms INTEGER NOT NULL,        -- so long an ended job is there to be looked at
-    losses_max INTEGER NOT NULL,     -- so often may a job lose its worker
-    rate_jobs INTEGER NOT NULL,      -- at most so many start ...
-    rate_ms INTEGER NOT NULL,        -- ... in this time; 0: as many as there are workers for
-    full_us INTEGER NOT NULL         -- when as many may start at once again, on the elapsed clock
+    ended INTEGER NOT NULL,          -- completed or cancelled jobs
+    claimed INTEGER NOT NULL,        -- total number of dispatches
+    keep_ms INTEGER NOT NULL,        -- how long an ended job is kept
+    losses_max INTEGER NOT NULL,     -- how often a job may lose its worker
+    rate_jobs INTEGER NOT NULL,      -- at most this many jobs start ...
+    rate_ms INTEGER NOT NULL,        -- ... in this time; 0: no rate limit
+    full_us INTEGER NOT NULL         -- when a full burst is allowed again, on the elapsed clock
 ) STRICT;
 CREATE TABLE IF NOT EXISTS jobs(
     id INTEGER PRIMARY KEY,          -- the revision of its submission
@@ -42,21 +41,21 @@ CREATE TABLE IF NOT EXISTS jobs(
     name TEXT NOT NULL,
     state INTEGER NOT NULL,          -- pubsub/jobs/states.py
     priority INTEGER NOT NULL,       -- 0 is critical
-    turn INTEGER NOT NULL,           -- the place among the jobs of its priority, then the id
-    due_ms INTEGER,                  -- on the steady clock: when it may start; later, when it goes
+    turn INTEGER NOT NULL,           -- the order within a priority; ties go by id
+    due_ms INTEGER,                  -- on the steady clock: its start time, or its deletion time
     size_bytes INTEGER NOT NULL,     -- of its content
-    attempt INTEGER NOT NULL,        -- those that count
-    losses INTEGER NOT NULL,         -- those that ended without an answer
+    attempt INTEGER NOT NULL,        -- attempts that count towards the maximum
+    losses INTEGER NOT NULL,         -- attempts that ended without an outcome
     is_cancelling INTEGER NOT NULL,  -- its worker has been asked to stop
     tenant TEXT,
     order_key TEXT,                  -- one job at a time, in order
-    leads INTEGER NOT NULL,          -- it is the one: from when it may start until it ends
+    leads INTEGER NOT NULL,          -- it holds its order key, from when it may start until it ends
     limit_key TEXT,                  -- at most limit_jobs at a time
     limit_jobs INTEGER NOT NULL,
-    held_by TEXT,                    -- the key that is in its way, with = or # before it
+    held_by TEXT,                    -- the key that blocks it, prefixed with = or #
     unique_key TEXT,
-    correlation ANY,                 -- of its submission; NULL: that begins a story of its own
-    hops INTEGER NOT NULL,           -- of its submission: what a job leads to is no new beginning
+    correlation ANY,                 -- of its submission; NULL: it starts a new trace
+    hops INTEGER NOT NULL,           -- of its submission: its effects continue that chain
     submitted_ms INTEGER NOT NULL,   -- on the wall clock, as the next two
     started_ms INTEGER,              -- its last attempt
     ended_ms INTEGER
@@ -65,7 +64,7 @@ CREATE INDEX IF NOT EXISTS jobs_by_state ON jobs(group_id, state, priority, turn
 CREATE INDEX IF NOT EXISTS jobs_by_due ON jobs(due_ms, id) WHERE due_ms IS NOT NULL;
 CREATE INDEX IF NOT EXISTS jobs_by_unique ON jobs(group_id, unique_key, ended_ms)
     WHERE unique_key IS NOT NULL;
--- The one of each order key whose turn it is, and those that run under a limit.
+-- The job that holds each order key, and the jobs running under a concurrency key.
 CREATE INDEX IF NOT EXISTS jobs_by_order ON jobs(group_id, order_key)
     WHERE order_key IS NOT NULL AND leads = 1;
 CREATE INDEX IF NOT EXISTS jobs_by_limit ON jobs(group_id, limit_key)
@@ -92,7 +91,7 @@ CREATE TABLE IF NOT EXISTS job_turns(
 CREATE TABLE IF NOT EXISTS job_notes(
     id INTEGER PRIMARY KEY,
     progress INTEGER,                -- per cent
-    log TEXT NOT NULL,               -- what the attempt that runs, or ran last, has written
+    log TEXT NOT NULL,               -- the output of the current or last attempt
     result ANY                       -- text: JSON
 ) STRICT;
 CREATE TABLE IF NOT EXISTS job_failures(
@@ -106,7 +105,7 @@ CREATE TABLE IF NOT EXISTS job_failures(
 ) STRICT;
 CREATE TABLE IF NOT EXISTS job_moves(
     id INTEGER NOT NULL,
-    queue TEXT NOT NULL,             -- where it was, and where some still ask for it
+    queue TEXT NOT NULL,             -- a previous queue, through which it can still be found
     PRIMARY KEY(id, queue)
 ) STRICT, WITHOUT ROWID;
 """
@@ -122,7 +121,7 @@ COLUMNS: Final = (
 
 
 class Job(NamedTuple):
-    """What a listing says of a job: all but its content."""
+    """A job without its content, as listings show it."""
 
     id: int
     name: str
@@ -144,29 +143,32 @@ class Job(NamedTuple):
     ended_ms: int | None
 
     def described(self, offset_ms: int) -> dict[str, Any]:
-        """As programs get it; `offset_ms` is between the steady and the wall clock."""
-        shown = self._asdict()
-        due_ms = shown.pop("due_ms")
-        shown["state"] = NAMES[self.state]
-        shown["priority"] = PRIORITIES[self.priority]
-        shown["is_cancelling"] = bool(self.is_cancelling)
-        shown["limit_jobs"] = self.limit_jobs if self.limit_key is not None else None
+        """Return the fields for clients.
+
+        `offset_ms` converts the steady clock to the wall clock.
+        """
+        fields = self._asdict()
+        due_ms = fields.pop("due_ms")
+        fields["state"] = NAMES[self.state]
+        fields["priority"] = PRIORITIES[self.priority]
+        fields["is_cancelling"] = bool(self.is_cancelling)
+        fields["limit_jobs"] = self.limit_jobs if self.limit_key is not None else None
         ended = self.ended_ms is not None
-        shown["due_ms"] = None if due_ms is None or ended else due_ms + offset_ms
-        shown["forgotten_ms"] = due_ms + offset_ms if due_ms is not None and ended else None
-        return shown
+        fields["due_ms"] = None if due_ms is None or ended else due_ms + offset_ms
+        fields["forgotten_ms"] = due_ms + offset_ms if due_ms is not None and ended else None
+        return fields
 
 
-def standing(connection: apsw.Connection, identity: int) -> tuple[bool, bool]:
-    """Of a job that a worker has: whether it still runs, and whether it is to end."""
+def standing(connection: apsw.Connection, job_id: int) -> tuple[bool, bool]:
+    """Return whether a leased job is still running, and whether it is being cancelled."""
     row: Any = connection.execute(
-        "SELECT state = ?, is_cancelling FROM jobs WHERE id = ?", (RUNNING, identity)
+        "SELECT state = ?, is_cancelling FROM jobs WHERE id = ?", (RUNNING, job_id)
     ).fetchone()
     return (False, False) if row is None else (bool(row[0]), bool(row[1]))
 
 
 def names_waiting(connection: apsw.Connection, group: str) -> list[str]:
-    """The names of jobs that wait in a queue, judged by some of them."""
+    """Return the names of a sample of the jobs that wait in a queue."""
     rows = connection.execute(
         "SELECT DISTINCT name FROM (SELECT * FROM (SELECT j.name FROM jobs AS j"
         "  JOIN consumer_groups AS g ON g.id = group_id WHERE g.name = ?1 AND state = ?2 LIMIT ?4)"
@@ -179,7 +181,7 @@ def names_waiting(connection: apsw.Connection, group: str) -> list[str]:
 
 
 class Content(NamedTuple):
-    """What was submitted."""
+    """The submitted data of a job."""
 
     payload: bytes
     content_type: str | None
@@ -189,38 +191,36 @@ class Content(NamedTuple):
 
 
 def meta_of_fact(
-    actor: str | None, identity: int, correlation: int | str | None, hops: int
+    actor: str | None, job_id: int, correlation: int | str | None, hops: int
 ) -> Meta | None:
-    """The meta of an event that tells what became of a job."""
-    return compress(actor, identity if correlation is None else correlation, identity, hops, None)
+    """Return the meta for an event about a job's progress or outcome."""
+    return compress(actor, job_id if correlation is None else correlation, job_id, hops, None)
 
 
-def find(connection: apsw.Connection, group_id: int, identity: int) -> Job | None:
-    """A job of a queue."""
+def find(connection: apsw.Connection, group_id: int, job_id: int) -> Job | None:
     row = connection.execute(
-        f"SELECT {COLUMNS} FROM jobs WHERE id = ? AND group_id = ?", (identity, group_id)
+        f"SELECT {COLUMNS} FROM jobs WHERE id = ? AND group_id = ?", (job_id, group_id)
     ).fetchone()
     return None if row is None else Job(*row)
 
 
-def failures_of(connection: apsw.Connection, identity: int) -> list[Failure]:
-    """The attempts at a job that failed, the last ones."""
+def failures_of(connection: apsw.Connection, job_id: int) -> list[Failure]:
+    """Return the most recent failed attempts of a job."""
     rows = connection.execute(
         "SELECT number, started_ms, ended_ms, error, log FROM job_failures WHERE id = ?"
         " ORDER BY number",
-        (identity,),
+        (job_id,),
     )
     return [Failure(*row) for row in rows]
 
 
-def home_of(connection: apsw.Connection, queue: object, identity: int) -> tuple[int, str] | None:
-    """Where a job is that is in a queue, or was there before somebody moved it: its group's id and
-    its queue."""
+def home_of(connection: apsw.Connection, queue: object, job_id: int) -> tuple[int, str] | None:
+    """Return the current group id and queue of a job that is in `queue` or was moved out of it."""
     row: Any = connection.execute(
         "SELECT group_id, g.name FROM jobs AS j JOIN consumer_groups AS g ON g.id = group_id"
         " WHERE j.id = ?1 AND (g.name = ?2 OR EXISTS("
         "  SELECT 1 FROM job_moves AS m WHERE m.id = ?1 AND queue = ?3))",
-        (identity, f"{QUEUE_PREFIX}{queue}", str(queue)),
+        (job_id, f"{QUEUE_PREFIX}{queue}", str(queue)),
     ).fetchone()
     return None if row is None else (row[0], row[1].removeprefix(QUEUE_PREFIX))
 
@@ -237,7 +237,7 @@ def moved_to(connection: apsw.Connection, queue: str, job_ids: list[int]) -> lis
 
 
 def unfinished(connection: apsw.Connection, group_id: int, unique_key: str) -> Job | None:
-    """The job of a queue that has a unique key and is not over."""
+    """Return the unfinished job with this unique key, if any."""
     row = connection.execute(
         f"SELECT {COLUMNS} FROM jobs WHERE group_id = ? AND unique_key = ? AND ended_ms IS NULL"
         " ORDER BY id DESC LIMIT 1",
@@ -246,35 +246,35 @@ def unfinished(connection: apsw.Connection, group_id: int, unique_key: str) -> J
     return None if row is None else Job(*row)
 
 
-def content_of(connection: apsw.Connection, identity: int) -> Content:
-    """The content of a job that is there."""
-    packed = connection.execute("SELECT content FROM job_contents WHERE id = ?", (identity,)).get
+def content_of(connection: apsw.Connection, job_id: int) -> Content:
+    """Load the content of an existing job."""
+    packed = connection.execute("SELECT content FROM job_contents WHERE id = ?", (job_id,)).get
     return Content(*msgpack.unpackb(packed))
 
 
-def store_content(connection: apsw.Connection, identity: int, content: Content) -> int:
-    """Write it; returns how large it is."""
+def store_content(connection: apsw.Connection, job_id: int, content: Content) -> int:
+    """Store the content of a job, and return its size in bytes."""
     packed = msgpack.packb(content)
-    connection.execute("INSERT OR REPLACE INTO job_contents VALUES(?, ?)", (identity, packed))
+    connection.execute("INSERT OR REPLACE INTO job_contents VALUES(?, ?)", (job_id, packed))
     return len(packed)
 
 
 def edit(
     connection: apsw.Connection,
     group_id: int,
-    identity: int,
+    job_id: int,
     payload: bytes,
     content_type: str | None,
     headers: dict[str, str] | None,
 ) -> bool:
-    """Replace what was submitted; False if there is no such job."""
-    job = find(connection, group_id, identity)
+    """Replace the content of a job. Returns False if there is no such job."""
+    job = find(connection, group_id, job_id)
     if job is None:
         return False
-    content = content_of(connection, identity)
+    content = content_of(connection, job_id)
     edited = content._replace(payload=payload, content_type=content_type, headers=headers)
-    size_bytes = store_content(connection, identity, edited)
-    connection.execute("UPDATE jobs SET size_bytes = ? WHERE id = ?", (size_bytes, identity))
+    size_bytes = store_content(connection, job_id, edited)
+    connection.execute("UPDATE jobs SET size_bytes = ? WHERE id = ?", (size_bytes, job_id))
     connection.execute(
         "UPDATE job_queues SET bytes = bytes + ? WHERE group_id = ?",
         (size_bytes - job.size_bytes, group_id),
@@ -283,29 +283,29 @@ def edit(
 
 
 def is_queue(connection: apsw.Connection, group: str) -> bool:
-    """Whether a group hands out jobs."""
+    """Check whether a group is a job queue."""
     found = connection.execute(
         "SELECT 1 FROM consumer_groups JOIN job_queues ON group_id = id WHERE name = ?", (group,)
     ).get
     return found is not None
 
 
-def event_of(connection: apsw.Connection, group: str, identity: int) -> Event | None:
-    """A job in the form in which members of a group get what they lease: its name is the topic."""
+def event_of(connection: apsw.Connection, group: str, job_id: int) -> Event | None:
+    """Return a job as the event that a worker leases. The job's name is the topic."""
     row: Any = connection.execute(
         "SELECT j.name, order_key, submitted_ms, content FROM jobs AS j"
         " JOIN consumer_groups AS g ON g.id = group_id JOIN job_contents AS c ON c.id = j.id"
         " WHERE j.id = ? AND g.name = ?",
-        (identity, group),
+        (job_id, group),
     ).fetchone()
     if row is None:
         return None
     name, order_key, submitted_ms, packed = row
     payload, content_type, headers, policy, meta = msgpack.unpackb(packed)
-    if policy:  # a worker has to know some of it
+    if policy:  # workers need some of these options
         headers = {**(headers or {}), **{f"job-{key}": str(policy[key]) for key in policy}}
     return Event(
-        identity, name, order_key, (payload, content_type, headers), *expand(meta), submitted_ms,
+        job_id, name, order_key, (payload, content_type, headers), *expand(meta), submitted_ms,
         0, 0, len(packed),
     )  # fmt: skip
 
@@ -318,9 +318,9 @@ def deletable(jobs: list[Job], version: int) -> list[Job]:
     return jobs[: 1 + sum(size < JOBS_FORGOTTEN_BYTES_MAX for size in sizes)]
 
 
-def delete(connection: apsw.Connection, group_id: int, identities: Iterable[int]) -> None:
-    """Forget jobs with all that stands beside them; the caller sees to its letters."""
-    chosen = [(identity,) for identity in identities]
+def delete(connection: apsw.Connection, group_id: int, job_ids: Iterable[int]) -> None:
+    """Delete jobs and their related rows. The caller deletes their dead letters."""
+    chosen = [(job_id,) for job_id in job_ids]
     rows: list[Any] = connection.executemany(
         f"SELECT size_bytes, state IN ({COMPLETED}, {CANCELLED}) FROM jobs WHERE id = ?", chosen
     ).fetchall()
@@ -334,7 +334,7 @@ def delete(connection: apsw.Connection, group_id: int, identities: Iterable[int]
 
 
 def delete_queue(connection: apsw.Connection, group_id: int) -> None:
-    """Forget all jobs of a queue."""
+    """Delete all jobs of a queue."""
     for table in TABLES_BY_JOB[:-1]:
         connection.execute(
             f"DELETE FROM {table} WHERE id IN (SELECT id FROM jobs WHERE group_id = ?)",
