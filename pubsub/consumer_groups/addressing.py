@@ -1,9 +1,9 @@
-"""Events that are meant for one group: one that it gets again, by a replay or by a redrive.
+"""Events that are addressed to one group: replays and redrives.
 
-To hand out an event again is itself something that happened, so it is an event of its own; the log
-never says that an order was created twice. It names a group, and only that group takes it for the
-event that it stands for (`resolve`): every other reader sees the plain fact, and no other group is
-concerned. Where a group is in the log counts by the fact, what it handles is the original.
+Delivering an event again is recorded as a separate event, so that the log never says that an order
+was created twice. That event names a group, and only this group treats it as the original
+(`resolve`). All other readers see an ordinary system event, and other groups ignore it. The group's
+position advances by the new event, but it handles the original.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,34 +26,34 @@ ADDRESSED: Final = frozenset((REPLAYED, REDRIVEN))
 
 
 class Resolved(NamedTuple):
-    """What a group gets to handle."""
+    """The event that a group handles."""
 
     event: Event  # the original, under its own revision
-    replayed: bool  # it was handed out before: by a replay or a redrive
-    redrives: int  # how often it came back out of the dead letters
+    replayed: bool  # it is a replay or a redrive
+    redrives: int  # how often it was redriven
 
 
 def recipient(event: Event) -> str | None:
-    """The one group that an event is meant for; None for all others."""
+    """Return the group that an event is addressed to, or None for an ordinary event."""
     return str(event.data[0]) if event.topic in ADDRESSED else None
 
 
 def concerns(event: Event, group: str, pattern: Pattern) -> bool:
-    """Whether an event belongs to a group of that name and pattern."""
+    """Check whether an event belongs to the group with this name and pattern."""
     if event.topic in ADDRESSED:
         return bool(event.data[0] == group)
     return pattern.matches(event.topic)
 
 
 def original_revision(event: Event) -> int | None:
-    """The revision of the event that this one stands for; None when it stands for itself."""
+    """Return the revision of the original of a replay or a redrive, or None for other events."""
     return int(event.data[1]) if event.topic in ADDRESSED else None
 
 
 def resolve(event: Event, read: Callable[[int], Event | None]) -> Resolved | None:
-    """The event that `event` stands for; `read` gets one by its revision.
+    """Return the original of `event`. `read` loads an event by its revision.
 
-    None when retention took the original of a replay meanwhile: then there is nothing to handle.
+    Returns None if retention has deleted the original of a replay: there is nothing to handle.
     """
     if event.topic == REPLAYED:
         original = read(int(event.data[1]))
@@ -67,7 +67,7 @@ def resolve(event: Event, read: Callable[[int], Event | None]) -> Resolved | Non
 def redriven_data(
     group: str, original: Event, redrives: int
 ) -> tuple[str, int, str, Sequence[Any], int, int, Meta | None]:
-    """The data of the event by which `original` goes back to a group."""
+    """Return the data of the event that redrives `original` to a group."""
     meta = compress(
         original.actor,
         original.correlation_id,
@@ -81,8 +81,8 @@ def redriven_data(
 
 
 def meta_of_fact(meta: Meta | None, original: Event) -> Meta | None:
-    """The meta of an event that hands out `original` again: who did that, and what it belongs to.
-    It is no effect, so it is no further hop."""
+    """Return the meta of an event that delivers `original` again: the current actor, and the trace
+    of the original. It is not an effect, so it adds no hop."""
     correlation_id = original.correlation_id
     return compress(
         expand(meta)[0],
@@ -96,7 +96,7 @@ def meta_of_fact(meta: Meta | None, original: Event) -> Meta | None:
 def rebuilt(
     carrier: Event, revision: int, topic: str, data: Any, wall_ms: int, meta: Meta | None
 ) -> Event:
-    """An event as it was, from what another one carries of it."""
+    """Rebuild an event from the fields that another event carries."""
     actor, correlation_id, causation_id, hops, traceparent = expand(meta)
     return carrier._replace(
         revision=revision,

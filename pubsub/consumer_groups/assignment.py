@@ -1,13 +1,13 @@
-"""Which member of a group owns which partition: pure functions, no state.
+"""Assign the partitions of a group to its members. These are pure functions.
 
-Sticky: a member keeps what it has as long as it lives and has no more than its share. What is free
-goes to the member with the highest rendezvous hash that still has room, so that two calculations on
-any two nodes agree without talking to each other.
+The assignment is sticky: a live member keeps its partitions unless it has more than its share. A
+free partition goes to the member with the highest rendezvous hash among those below their share, so
+every node computes the same result independently.
 
     owner    next_owner   the partition
-    nobody   -            waits for a member
+    none     -            waits for a member
     A        -            belongs to A
-    A        B            A drains it and gives it up with a checkpoint; then it belongs to B
+    A        B            A drains it and releases it with a checkpoint; then it belongs to B
 """
 
 import zlib
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-# What a member is told of a partition.
+# The changes of a partition that are reported to a member.
 ASSIGNED: Final = "assigned"
 RELEASING: Final = "releasing"
 LOST: Final = "lost"
@@ -32,9 +32,10 @@ class Partition(NamedTuple):
 
 
 def partition_of(key: str, partitions: int) -> int:
-    """The partition of a key (of a topic, for events without one), fixed for ever.
+    """Return the partition of a key (or of the topic, for an event without a key).
 
-    CRC-32 because every language has it and it never changes; `partitions` is a power of two.
+    The mapping must never change. It uses CRC-32, which every language has. `partitions` is a power
+    of two.
     """
     return zlib.crc32(key.encode()) & (partitions - 1)
 
@@ -48,17 +49,17 @@ def assign(
     leaving: Sequence[str] = (),
     may_move: bool = True,
 ) -> tuple[list[Partition], int]:
-    """The partitions as they should be now that `members` live, and the last token handed out.
+    """Return the new assignment for the live `members`, and the last token issued.
 
-    Those of them that are `leaving` keep a partition until they have released it, and get none.
+    Members that are `leaving` keep a partition until they release it, and get no new one.
 
-    A partition moves at once from a member that is gone, in two steps between two that live. Every
-    member ends with its share, rounded up or down, and nothing moves that need not move for that.
-    Without `may_move` the living keep even what is too much, and only what is free is given out.
+    A partition moves at once from a member that is gone, and in two steps between live members.
+    Every member ends with its share, rounded up or down, with as few moves as possible. Without
+    `may_move`, live members keep even their surplus, and only free partitions are assigned.
     """
     alive = dict.fromkeys(sorted(members))
     staying = dict.fromkeys(member for member in alive if member not in leaving)
-    # Without anybody who stays there is nobody to release anything to.
+    # If all members are leaving, there is no one to release partitions to.
     holders = _holders(group, partitions, staying or alive, may_move)
     result: list[Partition] = []
     for partition, holder in zip(partitions, holders, strict=True):
@@ -74,7 +75,7 @@ def assign(
 
 
 def rendezvous(group: str, partition: int, member: str) -> int:
-    """The weight of a member for a partition; the highest wins. Fixed for ever."""
+    """Return the weight of a member for a partition; the highest wins. This must never change."""
     # Names hold no control characters, so the separator makes the text unambiguous.
     text = f"{group}\0{partition}\0{member}"
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "big")
@@ -83,7 +84,7 @@ def rendezvous(group: str, partition: int, member: str) -> int:
 def _holders(
     group: str, partitions: Sequence[Partition], alive: dict[str, None], may_move: bool
 ) -> list[str | None]:
-    """For each partition the member that is to own it in the end."""
+    """Return the final owner of each partition."""
     if not alive:
         return [None] * len(partitions)
     holders = [_holder(partition, alive) for partition in partitions]
@@ -94,7 +95,7 @@ def _holders(
 
     room: dict[str, int] = {}
     share, more = divmod(len(partitions), len(alive))
-    # Those who hold most get the larger shares, so that the least has to move.
+    # The members with the most partitions get the larger shares, which minimizes moves.
     for rank, member in enumerate(sorted(alive, key=lambda name: (-len(held[name]), name))):
         room[member] = share + (rank < more) - len(held[member])
         surplus = -room[member] if may_move else 0
@@ -105,7 +106,7 @@ def _holders(
     for partition in partitions:
         if holders[partition.number] is None:
             owner = partition.owner
-            if owner is None or room.get(owner, 0) <= 0:  # else: the move is called off
+            if owner is None or room.get(owner, 0) <= 0:  # otherwise the move is cancelled
                 owner = _heaviest(group, partition.number, room)
             holders[partition.number] = owner
             room[owner] -= 1
@@ -113,14 +114,14 @@ def _holders(
 
 
 def _holder(partition: Partition, alive: dict[str, None]) -> str | None:
-    """Where the partition is, or is already on its way to."""
+    """Return the live member that owns the partition, or that it is moving to."""
     if partition.next_owner in alive:
         return partition.next_owner
     return partition.owner if partition.owner in alive else None
 
 
 def _surplus(group: str, member: str, held: list[Partition], count: int) -> list[Partition]:
-    """What a member with too many gives up: first what has not arrived, then the lightest."""
+    """Choose the partitions to release: pending moves first, then those with the lowest weight."""
     if count <= 0:
         return []
 

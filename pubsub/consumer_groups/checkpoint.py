@@ -1,8 +1,7 @@
-"""The operation that moves a group forward: completions, dead letters and effects in one command.
+"""The operation that advances a group: completions, dead letters and effects in one command.
 
-Everything in a checkpoint happens together or not at all. It is refused as a whole unless the
-member owns every partition that it names under the very token that it names: that is the fence
-against a member that was paused and does not know yet that it has a successor.
+A checkpoint is atomic. It is rejected unless the member owns every named partition under the named
+token. This fences a member that was paused and does not yet know that it has been replaced.
 """
 
 from typing import Any, Final, NamedTuple
@@ -27,20 +26,20 @@ from pubsub.limits import (
 )
 from pubsub.rejection import Rejection
 
-REFUSED: Final = "effects refused: "  # the error of such a dead letter begins so
+REFUSED: Final = "effects refused: "  # the prefix of such a dead letter's error
 
 
 class Executed(NamedTuple):
-    """An attempt that succeeded, of a member that wants it told."""
+    """A successful attempt that the member wants to be reported."""
 
-    revision: int  # of a batch that of the newest event
+    revision: int  # for a batch, that of its newest event
     attempts: int
     duration_ms: int  # of the last attempt
     events: int  # more than one: a batch
 
 
 class _Progress(NamedTuple):
-    """What a checkpoint says about one partition."""
+    """The progress of one partition in a checkpoint."""
 
     partition: int
     token: int
@@ -57,12 +56,12 @@ class _Progress(NamedTuple):
 
 
 class _Unit(NamedTuple):
-    """What one event caused: operations that are applied together or not at all."""
+    """The effects of one event: operations that are applied atomically."""
 
     partition: int
     revision: int
     operations: Any
-    others: tuple[int, ...] = ()  # of the batch that the event was handled in
+    others: tuple[int, ...] = ()  # the other events of its batch
 
     @property
     def revisions(self) -> tuple[int, ...]:
@@ -70,12 +69,12 @@ class _Unit(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What a checkpoint did beyond moving forward."""
+    """The results of a checkpoint besides its progress."""
 
     refused: list[list[Any]]  # [[partition, revision, code, detail], ...]
     letters: list[Letter]  # events that became dead letters
-    skipped: list[Letter]  # events that were given up and are none
-    executed: list[Executed]  # what its members want told of those that were handled
+    skipped: list[Letter]  # failed events that were not dead-lettered
+    executed: list[Executed]  # successful attempts to report
 
 
 class _Stored(NamedTuple):
@@ -91,26 +90,25 @@ class _Stored(NamedTuple):
 def checkpoint(
     apply: Apply, group: Any, member: Any, partitions: Any, effects: Any
 ) -> list[list[Any]] | Rejection:
-    """Record progress of `member` in `group` and apply what its handlers returned.
+    """Record the progress of `member` in `group`, and apply the effects of its handlers.
 
-    `partitions` is a list of `[partition, token, floor, done, release, completed_count, dead]`:
-    every event up to `floor` and those in `done` are completed. `completed_count` counts those that
-    were handled since the last checkpoint; `dead` lists those that were given up instead, as
-    `[revision, attempts, error]`, with the failures that led there as a fourth item if they are to
-    be kept (`failures.to_wire`). `release` gives up a partition that another member waits for.
+    `partitions` is a list of `[partition, token, floor, done, release, completed_count, dead]`.
+    Every event up to `floor`, and those in `done`, are completed. `completed_count` counts the
+    events handled since the last checkpoint. `dead` lists the dead-lettered ones as `[revision,
+    attempts, error]`, optionally with their failures as a fourth item (`failures.to_wire`).
+    `release` releases a partition that another member is waiting for. An optional eighth item lists
+    failed events that were skipped, in the format of `dead`. An optional ninth lists `[revision,
+    attempts, duration_ms, events]` for completed events. `record` returns both.
+
     `effects` is a list of `[partition, revision, [[operation, args], ...]]`, each for an event that
-    this checkpoint completes. What is known already changes nothing: floors never go back, effects
-    of an event that was completed before are left out, and so a checkpoint whose answer was lost
-    may be sent again.
+    this checkpoint completes. An optional fourth item lists the other events of the same batch,
+    which are dead-lettered together with it.
 
-    Returns `[[partition, revision, code, detail], ...]`: effects that were refused. Such an event
-    has had no effect at all and is a dead letter.
+    A checkpoint may be retried: floors never decrease, and the effects of events that were
+    completed before are ignored.
 
-    A partition may have an eighth item: those that were given up without becoming dead letters,
-    listed as `dead` is; and a ninth: `[revision, attempts, duration_ms, events]` of attempts at
-    events that it completes. What is made of those is for the caller of `record`. Effects may have
-    a fourth: the other events of the partition that were handled together with theirs, and become
-    dead letters together with it.
+    Returns `[[partition, revision, code, detail], ...]` for rejected effects. Such an event had no
+    effect and is now a dead letter.
     """
     outcome = record(apply, group, member, partitions, effects)
     return outcome if isinstance(outcome, Rejection) else outcome.refused
@@ -119,7 +117,7 @@ def checkpoint(
 def record(
     apply: Apply, group: Any, member: Any, partitions: Any, effects: Any
 ) -> Outcome | Rejection:
-    """`checkpoint`, and what became of the events."""
+    """Apply a `checkpoint`, and return the outcomes of its events."""
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)
@@ -178,7 +176,7 @@ def _refusal(
     stored: dict[int, _Stored],
     units: list[_Unit],
 ) -> Rejection | None:
-    """Why the whole checkpoint is refused, or None."""
+    """Return why the whole checkpoint is rejected, or None."""
     letters = sum(len(unit.revisions) for unit in units)
     for item in progress.values():
         before = stored.get(item.partition)
@@ -198,7 +196,7 @@ def _refusal(
             )
         letters += len(item.letters)
     if letters and row.dead_held + letters > DEAD_LETTERS_MAX:
-        # The log keeps what the list cannot: the group waits until somebody makes room.
+        # The events stay in the log, and the group waits until dead letters are removed.
         return Rejection(
             "dead_letters_full", f'group "{row.name}" holds {row.dead_held} dead letters'
         )
@@ -206,12 +204,12 @@ def _refusal(
 
 
 def _advances(item: _Progress, before: _Stored) -> bool:
-    """False for a checkpoint that was applied before: what it counts is counted."""
+    """Return False for a checkpoint that was applied before, so that it is not counted twice."""
     return item.floor > before.row.floor or not all(map(before.completed, item.done))
 
 
 def _apply_effects(apply: Apply, units: list[_Unit], stored: dict[int, _Stored]) -> list[list[Any]]:
-    """Run the effects of events that were not completed before; returns the refused ones."""
+    """Apply the effects of events that were not completed before, and return the rejected ones."""
     refused: list[list[Any]] = []
     for unit in units:
         if stored[unit.partition].completed(unit.revision):
@@ -228,7 +226,7 @@ def _apply_effects(apply: Apply, units: list[_Unit], stored: dict[int, _Stored])
 def _load(
     connection: apsw.Connection, group_id: int, progress: dict[int, _Progress]
 ) -> dict[int, _Stored]:
-    """The named partitions as they are, without those that do not exist."""
+    """Load the named partitions, omitting those that do not exist."""
     stored: dict[int, _Stored] = {}
     for number in progress:
         row = connection.execute(
@@ -282,7 +280,7 @@ def _store_progress(
 
 
 def _parse_progress(apply: Apply, partitions: Any) -> dict[int, _Progress] | Rejection:
-    """The partitions of a checkpoint by number."""
+    """Parse the partitions of a checkpoint, by number."""
     if not isinstance(partitions, list | tuple) or len(partitions) > PARTITIONS_MAX:
         return malformed(f"partitions: a list of at most {PARTITIONS_MAX} is needed")
     progress: dict[int, _Progress] = {}
@@ -304,24 +302,24 @@ def _parse_progress(apply: Apply, partitions: Any) -> dict[int, _Progress] | Rej
         letters = _parse_letters(apply, dead)
         if letters is None:
             return malformed("dead: a list of [revision, attempts, error] is needed")
-        passed_over = _parse_letters(apply, skipped)
-        if passed_over is None:
+        skipped_letters = _parse_letters(apply, skipped)
+        if skipped_letters is None:
             return malformed("skipped: a list of [revision, attempts, error] is needed")
-        if len(passed_over) > SKIPPED_MAX:
+        if len(skipped_letters) > SKIPPED_MAX:
             return Rejection("limit_exceeded", f"at most {SKIPPED_MAX} skipped events")
         executed = _parse_executed(item[8] if len(item) > 8 else ())
         if isinstance(executed, Rejection):
             return executed
         read = _Progress(
             number, token, floor, dict.fromkeys(done), release, completed_count, letters,
-            passed_over, executed,
+            skipped_letters, executed,
         )  # fmt: skip
         if not all(read.completes(letter.revision) for letter in letters):
             return malformed("dead: an event that is given up must be completed")
-        if not all(read.completes(letter.revision) for letter in passed_over):
+        if not all(read.completes(letter.revision) for letter in skipped_letters):
             return malformed("skipped: an event that is given up must be completed")
-        named = dict.fromkeys(letter.revision for letter in passed_over)
-        if len(named) < len(passed_over) or any(each.revision in named for each in letters):
+        named = dict.fromkeys(letter.revision for letter in skipped_letters)
+        if len(named) < len(skipped_letters) or any(each.revision in named for each in letters):
             return malformed("skipped: an event is given up once")
         given_up = {**named, **dict.fromkeys(letter.revision for letter in letters)}
         if any(each.revision in given_up or not read.completes(each.revision) for each in executed):
@@ -329,16 +327,16 @@ def _parse_progress(apply: Apply, partitions: Any) -> dict[int, _Progress] | Rej
         progress[number] = read
     if sum(len(item.skipped) for item in progress.values()) > SKIPPED_MAX:
         return Rejection("limit_exceeded", f"at most {SKIPPED_MAX} skipped events")
-    told = [each.revision for item in progress.values() for each in item.executed]
-    if len(told) > EXECUTED_MAX:
+    reported = [each.revision for item in progress.values() for each in item.executed]
+    if len(reported) > EXECUTED_MAX:
         return Rejection("limit_exceeded", f"at most {EXECUTED_MAX} executed events")
-    if len(dict.fromkeys(told)) < len(told):
+    if len(dict.fromkeys(reported)) < len(reported):
         return malformed("executed: an event is named once")
     return progress
 
 
 def _parse_executed(value: Any) -> list[Executed] | Rejection:
-    """What one partition says of attempts that succeeded."""
+    """Parse the successful attempts of one partition."""
     if not isinstance(value, list | tuple):
         return malformed("executed: a list is needed")
     if len(value) > EXECUTED_MAX:
@@ -355,7 +353,7 @@ def _parse_executed(value: Any) -> list[Executed] | Rejection:
 
 
 def _parse_effects(effects: Any, progress: dict[int, _Progress]) -> list[_Unit] | Rejection:
-    """The effects of a checkpoint, each of an event that the checkpoint completes."""
+    """Parse the effects of a checkpoint. Each must belong to an event that it completes."""
     if not isinstance(effects, list | tuple) or len(effects) > CHECKPOINT_EFFECTS_MAX:
         return malformed(f"effects: a list of at most {CHECKPOINT_EFFECTS_MAX} is needed")
     units: list[_Unit] = []
@@ -371,8 +369,7 @@ def _parse_effects(effects: Any, progress: dict[int, _Progress]) -> list[_Unit] 
             return malformed("effects: a list of revisions is needed for the rest of a batch")
         unit = _Unit(number, revision, operations, tuple(others))
         for each in unit.revisions:
-            # An effect without its completion would be applied again by whoever handles the event
-            # next.
+            # An effect without its completion would be applied again by the next owner.
             if number not in progress or not progress[number].completes(each):
                 return malformed(f"effects: the checkpoint does not complete event {each}")
             if each in named:
@@ -386,7 +383,7 @@ def _parse_effects(effects: Any, progress: dict[int, _Progress]) -> list[_Unit] 
 
 
 def _parse_letters(apply: Apply, value: Any) -> list[Letter] | None:
-    """The events that were given up; None: these are none."""
+    """Parse a list of failed events. Returns None if it is malformed."""
     if not isinstance(value, list | tuple):
         return None
     letters: list[Letter] = []
@@ -400,8 +397,8 @@ def _parse_letters(apply: Apply, value: Any) -> list[Letter] | None:
             and isinstance(each[2], str)
         ):
             return None
-        told = failures.parse(each[3], apply.wall_ms) if len(each) > 3 else ()
-        if told is None:
+        reported = failures.parse(each[3], apply.wall_ms) if len(each) > 3 else ()
+        if reported is None:
             return None
-        letters.append(Letter(each[0], each[1], each[2], told))
+        letters.append(Letter(each[0], each[1], each[2], reported))
     return letters

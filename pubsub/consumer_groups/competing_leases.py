@@ -1,11 +1,11 @@
-"""Leases of competing groups that end otherwise than by an answer, and what comes of their events.
+"""Leases of competing groups that end without being settled.
 
-    a lease ran out, or its member's session did     it counts as a failed delivery
-    its member joined again: a new run of a process  so, too: the former run may have died of it
-    its member left                                  it does not count, and nothing is waited for
+    the lease or the member's session expired    counts as a failed delivery
+    the member joined again (a restart)          also counts: the event may have crashed it
+    the member left                              does not count, and there is no backoff
 
-A lease is over at its deadline and not when `lease.expire` clears it away: what its member says
-from then on is refused, whether or not somebody else has the event by then.
+A lease expires at its deadline, not when `lease.expire` deletes it. From then on its member's
+outcomes are rejected, even if no other member has the event yet.
 """
 
 from typing import Any, Final
@@ -24,12 +24,12 @@ LEASE_ENDED: Final = "the lease ended without an answer"
 
 
 def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
-    """Give back what was leased until then: one bounded slice; returns how many events.
+    """Release a bounded slice of the leases that expired by then, and return how many events.
 
-    `next_due` tells whether more is due.
+    `next_due` shows whether more are due.
     """
     if not is_count(up_to_elapsed_ms):
-        return malformed("up_to_elapsed_ms: an integer from 0 is needed")
+        return malformed("up_to_elapsed_ms: expected a non-negative integer")
     execute = apply.connection.execute
     groups: dict[int, CompetingGroup] = {}
     ended = 0
@@ -41,11 +41,11 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
         ).fetchone()
         if row is None:
             break
-        identity, group_id, member, blob = row
+        lease_id, group_id, member, blob = row
         group = groups.get(group_id)
         if group is None:
             group = groups[group_id] = leasing_groups.load_by_id(apply, group_id)
-        execute("DELETE FROM competing_leases WHERE id = ?", (identity,))
+        execute("DELETE FROM competing_leases WHERE id = ?", (lease_id,))
         events = tables.unpack_events(blob)
         group.in_flight -= len(events)
         ended += len(events)
@@ -60,13 +60,13 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """When the next lease ends, on the elapsed clock; None when nothing is leased."""
+    """Return when the next lease expires, on the elapsed clock, or None."""
     value = connection.execute("SELECT min(deadline_ms) FROM competing_leases").get
     return None if value is None else int(value)
 
 
 def take(apply: Apply, group: CompetingGroup, revision: int) -> Pending | None:
-    """Take an event out of those that are leased, wait or die; None if it is none of them."""
+    """Remove and return an event that is leased, waiting or dying. Returns None for any other."""
     execute = apply.connection.execute
     row = execute(
         "SELECT revision, attempt, size_bytes, order_key, due_ms FROM competing_waiting"
@@ -83,18 +83,18 @@ def take(apply: Apply, group: CompetingGroup, revision: int) -> Pending | None:
         "SELECT id, events FROM competing_leases WHERE group_id = ? AND first_revision <= ?",
         (group.id, revision),
     ).fetchall()
-    for identity, blob in rows:
+    for lease_id, blob in rows:
         leased = {event.revision: event for event in tables.unpack_events(blob)}
         found = leased.pop(revision, None)
         if found is not None:
-            tables.rewrite_lease(apply.connection, identity, list(leased.values()))
+            tables.rewrite_lease(apply.connection, lease_id, list(leased.values()))
             group.in_flight -= 1
             return found
     return None
 
 
 def has(apply: Apply, group: CompetingGroup, member: Any, token: int, revision: int) -> bool:
-    """Whether a lease lasts that has this event."""
+    """Check whether an unexpired lease contains this event."""
     return any(
         revision == event[0]
         for _, _, blob in lasting(apply, group.id, member, token)
@@ -103,7 +103,7 @@ def has(apply: Apply, group: CompetingGroup, member: Any, token: int, revision: 
 
 
 def lasting(apply: Apply, group_id: int, member: Any, token: int) -> list[Any]:
-    """The rows of a member's lease that is not over: `(id, deadline_ms, events)`."""
+    """Return the rows `(id, deadline_ms, events)` of a member's unexpired lease."""
     if not isinstance(member, str):
         return []
     return apply.connection.execute(
@@ -114,23 +114,29 @@ def lasting(apply: Apply, group_id: int, member: Any, token: int) -> list[Any]:
 
 
 def shorten(apply: Apply, group: CompetingGroup, revision: int, deadline_ms: int) -> None:
-    """Let the lease of one event end by then; it keeps its token, and the others their time."""
+    """Move the deadline of one leased event forward.
+
+    Its token and the other events are unchanged.
+    """
     rows: list[Any] = apply.connection.execute(
         "SELECT id, token, member, deadline_ms, events FROM competing_leases"
         " WHERE group_id = ? AND first_revision <= ? AND deadline_ms > ? ORDER BY id",
         (group.id, revision, deadline_ms),
     ).fetchall()
-    for identity, token, member, _, blob in rows:
+    for lease_id, token, member, _, blob in rows:
         events = tables.unpack_events(blob)
         chosen = [event for event in events if event.revision == revision]
         if chosen:
             left = [event for event in events if event.revision != revision]
-            tables.rewrite_lease(apply.connection, identity, left)
+            tables.rewrite_lease(apply.connection, lease_id, left)
             group.lease(member, token, deadline_ms, chosen)
 
 
 def end(apply: Apply, group_id: int, member: str, *, left: bool) -> None:
-    """End what `member` has leased in a group; `expire`, which the caller calls, does the rest."""
+    """End the leases of `member` in a group.
+
+    The caller then calls `expire` to release the events.
+    """
     keep = "NULL" if left else "member"
     apply.connection.execute(
         f"UPDATE competing_leases SET deadline_ms = ?, member = {keep}"

@@ -1,8 +1,9 @@
-"""Answers of a competing group's members: acks with effects, nacks, extensions, dead letters.
+"""Settle the leased events of a competing group: acks with effects, nacks, extensions, dead
+letters.
 
-An answer counts while its lease lasts, and only the first one: whoever is late, was replaced, or
-says it twice is told `fenced`, even if nobody else has the event yet. So an answer may be sent
-again when the cluster's word on it was lost: what it did is not done twice.
+Only the first outcome within the lease counts. A member that is late, was replaced, or repeats
+itself gets `fenced`, even if no other member has the event yet. So a request may be retried when
+its response was lost: it is not applied twice.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,23 +35,24 @@ _NACKED: Final = "nacked"
 def settle(
     apply: Apply, group: Any, member: Any, items: Any, effects: Any
 ) -> list[list[Any]] | Rejection:
-    """Answer for leased events. `items` is `[[revision, token, verdict, argument], ...]`, in order:
+    """Settle leased events in order. `items` is `[[revision, token, verdict, argument], ...]`:
 
-    - `"ack"`, nil: completed; of a job also its result, a text with JSON or bytes;
-    - `"nack"`, nil or `[delay_ms | nil, error | nil]`: to be delivered again, after the delay or
-      else the group's backoff; after the last of `max_deliveries` a dead letter;
-    - `"extend"`, lease_ms | nil: the lease of this event ends so much from now, never sooner;
-    - `"later"`, delay_ms: not yet; to be delivered again, and this delivery does not count;
-    - `"dead"`, error text: a dead letter at once.
+    - `"ack"`, nil: complete it. A job may have a result instead of nil: a JSON string, or bytes.
+    - `"nack"`, nil or `[delay_ms | nil, error | nil]`: redeliver it after the delay or the group's
+      backoff. After `max_deliveries` it becomes a dead letter.
+    - `"extend"`, lease_ms | nil: its lease ends that long from now, but never sooner than before.
+    - `"later"`, delay_ms: redeliver it without counting this delivery.
+    - `"dead"`, error: dead-letter it at once.
 
-    A job that is to be cancelled is not extended, but refused as `cancelled`: its lease still ends
-    when it did, and until then it may be answered for.
+    Extending a job that is being cancelled is rejected as `cancelled`. Its lease keeps its
+    deadline, and it may be settled until then.
 
-    `effects` is `[[revision, [[operation, args], ...]], ...]`, each for an event acked here; they
-    are applied with the ack or not at all. A letter that finds the list full waits for room.
+    `effects` is `[[revision, [[operation, args], ...]], ...]`, each for an event that is acked
+    here. They are applied atomically with the ack. If the dead-letter list is full, a new dead
+    letter waits for space.
 
-    Returns `[[revision, code, detail], ...]` of what was refused: `fenced`, or the code of refused
-    effects, whose event has had no effect and is a dead letter.
+    Returns `[[revision, code, detail], ...]` for the rejected items: `fenced`, or the code of
+    rejected effects, whose event had no effect and is now a dead letter.
     """
     acks = None if effects else _plain_acks(items)
     problem = None if acks else _problem_of_items(items, apply.version)
@@ -100,8 +102,10 @@ def settle(
 
 
 def _plain_acks(items: Any) -> dict[int, int] | None:
-    """The token of each revision where all answers are acks, as they mostly are; None: look closer.
-    HOT."""
+    """Return each revision's token if all items are plain acks, as usual, or else None.
+
+    Hot path.
+    """
     if items.__class__ is not list or not 0 < len(items) <= SETTLE_ITEMS_MAX:
         return None
     if set(map(type, items)) != {list} or set(map(len, items)) != {4}:
@@ -118,23 +122,23 @@ def _plain_acks(items: Any) -> dict[int, int] | None:
 def _complete_all(
     apply: Apply, group: CompetingGroup, member: Any, acks: dict[int, int]
 ) -> list[list[Any]]:
-    """What `settle` does where there are only acks. HOT."""
+    """Settle plain acks in bulk. Hot path."""
     found: list[Any] = []
     for token in dict.fromkeys(acks.values()):
-        for identity, _, blob in lasting(apply, group.id, member, token):
+        for lease_id, _, blob in lasting(apply, group.id, member, token):
             events = msgpack.unpackb(blob)
             taken = {event[0] for event in events if acks.get(event[0]) == token}
             if taken:
                 left = [event for event in events if event[0] not in taken]
-                tables.rewrite_lease(apply.connection, identity, left)
+                tables.rewrite_lease(apply.connection, lease_id, left)
                 found += (event for event in events if event[0] in taken)
     group.in_flight -= len(found)
     group.complete_all(found)
     group.store()
     if len(found) == len(acks):
         return []
-    answered = {event[0] for event in found}
-    return [_fenced(*ack) for ack in acks.items() if ack[0] not in answered]
+    settled = {event[0] for event in found}
+    return [_fenced(*ack) for ack in acks.items() if ack[0] not in settled]
 
 
 def _fenced(revision: int, token: int) -> list[Any]:
@@ -142,18 +146,18 @@ def _fenced(revision: int, token: int) -> list[Any]:
 
 
 class _Lease:
-    """A row of leases while it is answered for."""
+    """A lease row while its events are being settled."""
 
     __slots__ = ("deadline_ms", "events", "id")
 
-    def __init__(self, identity: int | None, deadline_ms: int, events: dict[int, Pending]) -> None:
-        self.id = identity  # None: not written yet
+    def __init__(self, lease_id: int | None, deadline_ms: int, events: dict[int, Pending]) -> None:
+        self.id = lease_id  # None: not written yet
         self.deadline_ms = deadline_ms
         self.events = events
 
 
 class _Leases:
-    """The leases of one member that answers are for. A fetch makes one; extensions part it."""
+    """The leases of one member that are being settled. A fetch creates one; extensions split it."""
 
     __slots__ = ("_apply", "_changed", "_group", "_leases", "_member")
 
@@ -162,20 +166,20 @@ class _Leases:
         self._group = group
         self._member = member
         self._leases: dict[int, list[_Lease]] = {}  # by token
-        self._changed: dict[tuple[int, int], _Lease] = {}  # by token and place among those
+        self._changed: dict[tuple[int, int], _Lease] = {}  # by token and position
 
     def take(self, token: int, revision: int) -> Pending | None:
-        """Take an event out of its lease; None when there is none that lasts. HOT."""
-        for place, lease in enumerate(self._of(token)):
+        """Remove an event from its lease. Returns None if it has no unexpired lease. Hot path."""
+        for position, lease in enumerate(self._of(token)):
             event = lease.events.pop(revision, None)
             if event is not None:
-                self._changed[token, place] = lease
+                self._changed[token, position] = lease
                 self._group.in_flight -= 1
                 return event
         return None
 
     def is_cancelling(self, token: int, revision: int) -> bool:
-        """Whether a job that is leased here is to end."""
+        """Check whether a job in this lease is being cancelled."""
         leases = self._of(token)
         is_here = any(revision in lease.events for lease in leases)
         return is_here and self._group.is_cancelling(revision)
@@ -194,9 +198,9 @@ class _Leases:
         if deadline_ms not in ends:
             ends.append(deadline_ms)
             leases.append(_Lease(None, deadline_ms, {}))
-        place = ends.index(deadline_ms)
-        leases[place].events[revision] = event
-        self._changed[token, place] = leases[place]
+        position = ends.index(deadline_ms)
+        leases[position].events[revision] = event
+        self._changed[token, position] = leases[position]
         return event
 
     def store(self) -> None:
@@ -217,15 +221,15 @@ class _Leases:
 
     def _load(self, token: int) -> list[_Lease]:
         return [
-            _Lease(identity, deadline_ms, {e.revision: e for e in tables.unpack_events(blob)})
-            for identity, deadline_ms, blob in lasting(
+            _Lease(lease_id, deadline_ms, {e.revision: e for e in tables.unpack_events(blob)})
+            for lease_id, deadline_ms, blob in lasting(
                 self._apply, self._group.id, self._member, token
             )
         ]
 
 
 def _problem_of_items(items: Any, version: int) -> Rejection | None:
-    """What is wrong with the list of answers. HOT."""
+    """Validate the items of a settle request. Hot path."""
     if not isinstance(items, list | tuple) or len(items) > SETTLE_ITEMS_MAX:
         return malformed(f"items: a list of at most {SETTLE_ITEMS_MAX} is needed")
     for item in items:
@@ -234,10 +238,10 @@ def _problem_of_items(items: Any, version: int) -> Rejection | None:
         revision, token, verdict, argument = item
         if not is_count(revision) or not is_count(token):
             return malformed("revision and token are integers from 0")
-        needed = _ARGUMENTS.get(verdict) if isinstance(verdict, str) else None
-        if needed is None:
+        expected = _ARGUMENTS.get(verdict) if isinstance(verdict, str) else None
+        if expected is None:
             return malformed("the verdict is ack, nack, extend, later or dead")
-        is_valid, shape, since = needed
+        is_valid, shape, since = expected
         if not is_valid(argument) or (argument is not None and version < since):
             return malformed(f"{verdict}: {shape} is needed")
     return None
@@ -276,11 +280,11 @@ _ARGUMENTS: Final[dict[str, tuple[Callable[[Any], bool], str, int]]] = {
     ),
     "dead": (lambda argument: isinstance(argument, str), "the error", 3),
 }  # fmt: skip
-"""What each verdict takes, and from which entry version on it takes anything."""
+"""The argument of each verdict, and the entry version from which it may be other than nil."""
 
 
 def _parse_effects(effects: Any, items: Sequence[Any]) -> dict[int, Any] | Rejection:
-    """The effects by revision, each of an event that is acked."""
+    """Return the effects by revision. Each must belong to an acked event."""
     if not isinstance(effects, list | tuple) or len(effects) > CHECKPOINT_EFFECTS_MAX:
         return malformed(f"effects: a list of at most {CHECKPOINT_EFFECTS_MAX} is needed")
     units: dict[int, Any] = {}

@@ -1,16 +1,16 @@
-"""The tables of the competing groups, and one such group in the hands of an operation.
+"""The tables of competing groups, and such a group during one operation.
 
-Where an event of the group is:
+An event of the group is in one of these states:
 
-    after the cursor   nobody has looked at it
+    after the cursor   not read yet
     leased             with a member until the lease's deadline   (competing_leases)
-    waiting            to be delivered again when it is due       (competing_waiting)
-    dying              its letter found the list full             (competing_waiting, due_ms NULL)
+    waiting            to be redelivered when it is due           (competing_waiting)
+    dying              the dead-letter list was full              (competing_waiting, due_ms NULL)
     held               behind an earlier event of its key         (competing_keys, not the first)
     completed          none of these
 
-A lease is a row for all events of one fetch. The group's one partition has no owner; its floor is
-the low watermark: every event up to there is completed.
+A lease is one row for all events of one fetch. The group's only partition has no owner. Its floor
+is the low watermark: every event up to it is completed.
 """
 
 from collections.abc import Iterable, Sequence
@@ -91,27 +91,27 @@ FROM consumer_groups AS g JOIN competing_groups AS c ON c.group_id = g.id
     JOIN group_partitions AS p ON p.group_id = g.id AND partition = 0
 """
 MODE_AT: Final = 12
-"""Where the mode stands in a row of it."""
+"""The position of the mode in a row of SELECT."""
 
 
 class Pending(NamedTuple):
     """An event that was read and is not completed."""
 
     revision: int
-    attempt: int  # deliveries so far, with the one that is under way
+    attempt: int  # deliveries so far, including the current one
     size_bytes: int
     order_key: str | None  # None when the group did not keep the order of keys
 
 
 PendingFields = tuple[int, int, int, str | None]
-"""Those of a Pending, where there are many: names would cost three quarters of the time."""
+"""The fields of a Pending, for bulk use: a named tuple would take four times as long."""
 
 
 class CompetingGroup:
-    """A competing group while an operation changes it: `store` writes what it counted."""
+    """A competing group during one operation. `store` writes its counters."""
 
     HOP = 1
-    """How much nearer an event's effects are to the end of a chain than the event."""
+    """The hops that an event's effects add to the chain of events and effects."""
 
     __slots__ = (
         "_apply",
@@ -139,7 +139,7 @@ class CompetingGroup:
             self.id,
             self.name,
             self.pattern,
-            self.token,  # the last one handed out
+            self.token,  # the last one issued
             self.dead_held,
             self.floor,
             self.cursor,
@@ -166,7 +166,7 @@ class CompetingGroup:
         )
 
     def wait(self, event: Pending, attempts: int, due_ms: int) -> None:
-        """Have an event, in nobody's hands any more, delivered again when it is due."""
+        """Schedule the redelivery of an event that is no longer leased."""
         self._apply.connection.execute(
             "INSERT INTO competing_waiting VALUES(?, ?, ?, ?, ?, ?, NULL)",
             (self.id, event.revision, attempts, due_ms, event.size_bytes, event.order_key),
@@ -174,14 +174,14 @@ class CompetingGroup:
         self.waiting += 1
 
     def complete(self, event: Pending, result: bytes | str | None = None) -> None:
-        """An event is dealt with: the next one of its key may go."""
+        """Complete an event, which unblocks the next event of its key."""
         assert result is None, "only jobs have one"
         self.completed += 1
         self._forget_failures([event.revision])
         self.next_of_key(event)
 
     def complete_all(self, events: Sequence[PendingFields]) -> None:
-        """Events are dealt with. HOT."""
+        """Complete several events. Hot path."""
         self.completed += len(events)
         if failed := [event[0] for event in events if event[1] > 1]:
             self._forget_failures(failed)
@@ -190,7 +190,7 @@ class CompetingGroup:
                 self.next_of_key(Pending(*event))
 
     def failed(self, event: Pending, error: str, delay_ms: int | None = None) -> None:
-        """A delivery failed: the event goes out again, or was given its last chance."""
+        """Record a failed delivery, then schedule a redelivery or dead-letter the event."""
         settings = self.settings
         self._note_failed(event, error)
         if event.attempt >= settings.max_deliveries:
@@ -202,20 +202,20 @@ class CompetingGroup:
         self.wait(event, event.attempt, self._apply.elapsed_ms + delay_ms)
 
     def lost(self, event: Pending, error: str) -> None:
-        """A delivery ended without an answer."""
+        """Record a delivery that ended without an outcome."""
         self.failed(event, error)
 
     def put_off(self, event: Pending, delay_ms: int) -> None:
-        """Not now: the event goes out again, and this delivery does not count."""
+        """Postpone an event without counting this delivery."""
         self.wait(event, event.attempt - 1, self._apply.elapsed_ms + delay_ms)
 
     def bury(self, event: Pending, error: str) -> None:
-        """A delivery failed, and no other one would help."""
+        """Dead-letter an event that has failed permanently."""
         self._note_failed(event, error)
         self._give_up(event, error)
 
     def _give_up(self, event: Pending, error: str) -> None:
-        """Make a dead letter, or, when there is no room, one that waits for room."""
+        """Create a dead letter, or let it wait if the list is full."""
         if self.dead_held < DEAD_LETTERS_MAX:
             failures = self._failures_of(event.revision)
             self._forget_failures([event.revision])
@@ -231,11 +231,11 @@ class CompetingGroup:
         self.dying += 1
 
     def is_cancelling(self, revision: int) -> bool:
-        """Whether somebody takes back what is leased: that can happen to jobs alone."""
+        """Check whether a leased event is being cancelled, which happens only to jobs."""
         return False
 
     def bury_dying(self, limit: int) -> None:
-        """Write the letters that found the list full, as far as there is room now."""
+        """Write the dead letters that were waiting for space, as far as they fit now."""
         room = min(limit, DEAD_LETTERS_MAX - self.dead_held)
         if not self.dying or room <= 0:
             return
@@ -250,19 +250,19 @@ class CompetingGroup:
             self._give_up(Pending(*event), error)
 
     def take_waiting(self, revisions: Iterable[int]) -> None:
-        """Take events out of those that wait; the caller counts them."""
+        """Remove waiting events. The caller updates the counters."""
         self._apply.connection.executemany(
             "DELETE FROM competing_waiting WHERE group_id = ? AND revision = ?",
             [(self.id, revision) for revision in revisions],
         )
 
     def forget(self, event: Pending) -> None:
-        """An event is gone from the log: nobody can handle it any more."""
+        """Drop an event that is no longer in the log."""
         self._forget_failures([event.revision])
         self.next_of_key(event)
 
     def _note_failed(self, event: Pending, error: str) -> None:
-        """Keep what was said of a delivery, for the dead letter that may come of it."""
+        """Record a failed delivery, for a later dead letter."""
         if self._apply.version < TOLD_SINCE:
             return
         failure = Failure(event.attempt, None, self._apply.wall_ms, tables.cut_error(error))
@@ -280,14 +280,14 @@ class CompetingGroup:
         return () if packed is None else tuple([Failure(*each) for each in msgpack.unpackb(packed)])
 
     def _forget_failures(self, revisions: Sequence[int]) -> None:
-        """These events are dealt with."""
+        """Delete the failure records of finished events."""
         self._apply.connection.executemany(
             "DELETE FROM competing_failures WHERE group_id = ? AND revision = ?",
             [(self.id, revision) for revision in revisions],
         )
 
     def is_busy(self, order_key: str) -> bool:
-        """Whether an event of this key was read and is not completed."""
+        """Check whether an event of this key was read and is not completed."""
         return (
             self._apply.connection.execute(
                 "SELECT 1 FROM competing_keys WHERE group_id = ? AND order_key = ? LIMIT 1",
@@ -297,7 +297,7 @@ class CompetingGroup:
         )
 
     def hold(self, revision: int, order_key: str, size_bytes: int) -> None:
-        """Note an event of a key in its turn."""
+        """Append an event to the queue of its key."""
         self._apply.connection.execute(
             "INSERT INTO competing_keys VALUES(?, ?, ?, ?)",
             (self.id, order_key, revision, size_bytes),
@@ -330,7 +330,10 @@ class CompetingGroup:
             )
 
     def _lowest(self) -> int:
-        """The lowest revision that is not completed. What is held has an earlier one of its key."""
+        """Return the lowest uncompleted revision.
+
+        A held event always has an earlier one of its key.
+        """
         lowest: int = self.cursor + 1
         execute = self._apply.connection.execute
         if self.in_flight:
@@ -346,7 +349,7 @@ class CompetingGroup:
         return lowest
 
     def next_of_key(self, event: Pending) -> None:
-        """The first event of a key is gone: the one after it, if it was held, is due at once."""
+        """Remove the first event of a key, and make the next held one due at once."""
         if event.order_key is None:
             return
         execute = self._apply.connection.execute
@@ -375,7 +378,7 @@ class CompetingGroup:
 
 
 def not_competing(connection: apsw.Connection, name: object) -> Rejection:
-    """Why there is no competing group of that name."""
+    """Return the rejection for a name that is not a competing group."""
     row = tables.load_group(connection, name)
     if row is None:
         return tables.unknown_group(name)
@@ -385,7 +388,7 @@ def not_competing(connection: apsw.Connection, name: object) -> Rejection:
 
 
 def skipped(connection: apsw.Connection, group_id: int) -> dict[int, None]:
-    """Revisions after the cursor that the group is not to get."""
+    """Return the revisions after the cursor that the group must skip."""
     rows = connection.execute(
         "SELECT revision FROM group_completions WHERE group_id = ? ORDER BY revision", (group_id,)
     )
@@ -393,32 +396,32 @@ def skipped(connection: apsw.Connection, group_id: int) -> dict[int, None]:
 
 
 def forget_skipped(connection: apsw.Connection, group_id: int, cursor: int) -> None:
-    """The cursor has passed them."""
+    """Delete the skip records that the cursor has passed."""
     connection.execute(
         "DELETE FROM group_completions WHERE group_id = ? AND revision <= ?", (group_id, cursor)
     )
 
 
 def pack_events(events: Sequence[PendingFields]) -> tuple[int, bytes]:
-    """The last two columns of a lease: its lowest revision and its events."""
+    """Return the last two columns of a lease: its lowest revision and its events."""
     return min(events)[0], msgpack.packb(events)
 
 
 def unpack_events(blob: bytes) -> list[Pending]:
-    """The events in the last column of a lease, in their order."""
+    """Decode the events in the last column of a lease."""
     return list(map(Pending._make, msgpack.unpackb(blob)))
 
 
 def rewrite_lease(
-    connection: apsw.Connection, identity: int, events: Sequence[PendingFields]
+    connection: apsw.Connection, lease_id: int, events: Sequence[PendingFields]
 ) -> None:
-    """Leave a lease with these of its events; without any it is gone."""
+    """Replace the events of a lease, or delete it if there are none."""
     if not events:
-        connection.execute("DELETE FROM competing_leases WHERE id = ?", (identity,))
+        connection.execute("DELETE FROM competing_leases WHERE id = ?", (lease_id,))
         return
     connection.execute(
         "UPDATE competing_leases SET first_revision = ?, events = ? WHERE id = ?",
-        (*pack_events(events), identity),
+        (*pack_events(events), lease_id),
     )
 
 
@@ -428,14 +431,14 @@ def create(connection: apsw.Connection, group_id: int, cursor: int) -> None:
 
 
 def reset(connection: apsw.Connection, group_id: int, cursor: int) -> None:
-    """Begin anew at `cursor`: what is leased, waits or is held is forgotten."""
+    """Restart at `cursor`, and drop all leased, waiting and held events."""
     for table in TABLES_BY_GROUP:
         connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (group_id,))
     create(connection, group_id, cursor)
 
 
 def describe(connection: apsw.Connection, group_id: int) -> dict[str, Any]:
-    """Where the events of a competing group are, and who has how many of them."""
+    """Return the counters of a competing group, and the number of leased events per member."""
     names = ("cursor", "in_flight", "waiting", "dying", "held")
     row = connection.execute(
         "SELECT cursor, in_flight, waiting, dying, held FROM competing_groups WHERE group_id = ?",

@@ -1,7 +1,7 @@
-"""Copies of the events that stand in dead letters: retention may take the event, the letter stays.
+"""Copies of dead-lettered events, so that a dead letter survives the retention of its event.
 
-A group keeps copies up to a bound of bytes; a letter beyond it, or one from before there were
-copies, has its event as long as the log has it.
+Each group keeps copies up to a size limit. A dead letter beyond it, or one from before copies
+existed, has its event only as long as the log does.
 """
 
 from collections.abc import Callable
@@ -46,12 +46,12 @@ class Copy(NamedTuple):
     """The event of a dead letter."""
 
     event: Event  # the original, or as it was edited, under its own revision
-    redrives: int  # how often it was given back to the group before
+    redrives: int  # how often it was redriven before
     edited: bool
 
 
 class Outline(NamedTuple):
-    """What a listing says of the event, without a look at its payload."""
+    """The details of the event for a listing, without its payload."""
 
     original_revision: int
     redrives: int
@@ -63,7 +63,7 @@ class Outline(NamedTuple):
 
 
 def keep(apply: Apply, group_id: int, revision: int) -> None:
-    """Copy the event that a group has just given up."""
+    """Copy an event that a group has just dead-lettered."""
     connection = apply.connection
     drop(connection, group_id, revision)
     copy = _from_log(connection, group_id, revision, apply.event_at)
@@ -74,8 +74,10 @@ def keep(apply: Apply, group_id: int, revision: int) -> None:
 def find(
     connection: apsw.Connection, group_id: int, revision: int, read: Read | None = None
 ) -> Copy | None:
-    """The event of a dead letter; None when nobody has it any more. `read` gets an event of the
-    log, for whoever asks for many."""
+    """Return the event of a dead letter, or None if it is gone.
+
+    `read` loads an event from the log, for callers that look up many.
+    """
     row: Any = connection.execute(
         "SELECT original_revision, redrives, edited, wall_ms, event FROM dead_letter_events"
         " WHERE group_id = ? AND revision = ?",
@@ -91,7 +93,7 @@ def find(
 
 
 def outline(connection: apsw.Connection, group_id: int, revision: int) -> Outline | None:
-    """The facts of a letter's event; None when nobody has it any more."""
+    """Return the details of a dead letter's event, or None if it is gone."""
     row: Any = connection.execute(
         "SELECT original_revision, redrives, edited, wall_ms, topic, key, length(event)"
         " FROM dead_letter_events WHERE group_id = ? AND revision = ?",
@@ -110,13 +112,13 @@ def outline(connection: apsw.Connection, group_id: int, revision: int) -> Outlin
 
 
 def replace(connection: apsw.Connection, group_id: int, revision: int, copy: Copy) -> bool:
-    """Put an edited event in the place of the one that was copied; False when there is no room."""
+    """Replace the copy with an edited event. Returns False if it exceeds the size limit."""
     drop(connection, group_id, revision)
     return _store(connection, group_id, revision, copy)
 
 
 def drop(connection: apsw.Connection, group_id: int, revision: int) -> None:
-    """Forget the event of a letter."""
+    """Delete the copy of a dead letter's event."""
     size = connection.execute(
         "SELECT length(event) FROM dead_letter_events WHERE group_id = ? AND revision = ?",
         (group_id, revision),
@@ -141,7 +143,8 @@ def _from_log(
         return None
     named = recipient(given_up)
     if named is not None and named != _name_of(connection, group_id):
-        return Copy(given_up, 0, False)  # handed out again to another group: a plain fact here
+        # addressed to another group, so it is an ordinary event here
+        return Copy(given_up, 0, False)
     found = resolve(given_up, read)
     return None if found is None else Copy(found.event, found.redrives, False)
 

@@ -1,7 +1,7 @@
-"""What one event caused: operations that are applied together or not at all.
+"""The effects of one event: operations that are applied atomically.
 
-Both ways of completing an event, the checkpoint of a partitioned group and the ack of a competing
-one, apply the effects of its handler here.
+Both ways to complete an event apply its effects here: the checkpoint of a partitioned group, and
+the ack of a competing group.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ a dead letter or a schedule, whose readers may have no grant for that name."""
 
 
 def apply_unit(apply: Apply, revision: int, operations: Any, hop: int = 1) -> Any:
-    """Apply the operations as caused by the event of `revision`; a Rejection changed nothing."""
+    """Apply operations with the event at `revision` as their cause. A Rejection changed nothing."""
     meta = apply.meta
     result = _apply_unit(apply, revision, operations, hop)
     apply.meta = meta
@@ -30,7 +30,7 @@ def _apply_unit(apply: Apply, revision: int, operations: Any, hop: int) -> Any:
     problem = problem_of(operations)
     if problem is not None:
         return problem
-    # Nobody: retention took the event, because a hard cap outweighs the group that needs it.
+    # None if retention has deleted the event: a hard cap takes precedence over groups.
     cause = apply.event_at(revision)
     hops = hop + (cause.hops if cause else 0)
     if hops > EFFECT_HOPS_MAX:
@@ -47,22 +47,22 @@ def _apply_unit(apply: Apply, revision: int, operations: Any, hop: int) -> Any:
 
 
 def operations_of(unit: Any) -> Any:
-    """The operations in `[revision, operations]` of an ack, or in `[partition, revision,
-    operations, ...]` of a checkpoint; whoever judges a request looks at these."""
-    return unit[_place_in(unit)]
+    """Return the operations in `[revision, operations]` of an ack, or in `[partition, revision,
+    operations, ...]` of a checkpoint."""
+    return unit[_position_in(unit)]
 
 
 def replace_operations(unit: Any, operations: list[Any]) -> None:
-    """Have a unit do something else."""
-    unit[_place_in(unit)] = operations
+    """Replace the operations of a unit."""
+    unit[_position_in(unit)] = operations
 
 
-def _place_in(unit: Any) -> int:
+def _position_in(unit: Any) -> int:
     return 2 if isinstance(unit[1], int) else 1
 
 
 def problem_of(operations: Any) -> Rejection | None:
-    """Why these are no operations that can be applied together."""
+    """Validate the shape and the number of operations."""
     if not isinstance(operations, list | tuple) or not all(map(_is_operation, operations)):
         return malformed("an effect is a list of [operation, arguments]")
     if len(operations) > EFFECT_OPERATIONS_MAX:
@@ -71,9 +71,9 @@ def problem_of(operations: Any) -> Rejection | None:
 
 
 def run_together(apply: Apply, operations: Sequence[Sequence[Any]]) -> Any:
-    """Apply operations, all or none; a Rejection changed nothing."""
+    """Apply operations atomically. A Rejection changed nothing."""
     if len(operations) == 1:
-        result = apply.run(*operations[0])  # refused alone, it changed nothing
+        result = apply.run(*operations[0])  # a single rejected operation needs no savepoint
     else:
         result = apply.atomically(lambda: _run_all(apply, operations))
     if result.__class__ is Rejection and apply.version >= NO_HINTS_SINCE:

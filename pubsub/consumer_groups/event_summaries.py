@@ -1,9 +1,9 @@
-"""What a competing group must know of an event to hand it out: topic, key, whom it names, size.
+"""Outlines of events, which are all that a fetch needs: topic, key, addressed group and size.
 
-An outline is read from the stored bytes without decoding what readers alone need, and the newest
-ones stay in memory, because one batch is looked at by many fetches. They are a copy of the log and
-no state: with and without them the results are the same. A batch from which retention took an event
-has become shorter, so its old outline is not found any more.
+An outline is read from the stored bytes without decoding the rest of the event. The newest are
+cached, because many fetches read the same batch. The cache is not state: results are the same
+without it. A batch from which retention deleted an event is shorter, so its old outline is no
+longer found.
 """
 
 from typing import Final
@@ -15,13 +15,13 @@ from pubsub.events import GROUP_EVENT_REDRIVEN, GROUP_EVENT_REPLAYED, SYSTEM_TOP
 from pubsub.limits import OUTLINES_MAX
 
 Outline = tuple[str, str | None, str | None, int]
-"""`(topic, key, the one group that it is for, stored bytes)`."""
+"""`(topic, key, the group that it is addressed to, stored bytes)`."""
 
-# The first item of their data names the group that they are for (`addressing`).
+# The first item of their data names the addressed group (`addressing`).
 _FOR_ONE_GROUP: Final = (GROUP_EVENT_REPLAYED, GROUP_EVENT_REDRIVEN)
 _NIL: Final = 0xC0
 
-# A batch so small comes with its row: asking for it by itself would cost more than it does.
+# A batch this small is read with its row, which is cheaper than a separate query.
 _SMALL_BYTES: Final = 2_048
 BATCHES: Final = (
     "SELECT first_revision, count, length(events),"
@@ -29,11 +29,11 @@ BATCHES: Final = (
     " WHERE first_revision >= (SELECT coalesce(max(first_revision), 0) FROM event_batches"
     " WHERE first_revision <= ?) ORDER BY first_revision"
 )
-"""The batches from the one that a revision is in, each with what `Outlines.of_batch` asks for."""
+"""Selects the batches from the one that contains a revision, with the arguments of `of_batch`."""
 
 
 class Outlines:
-    """The outlines of batches looked at lately."""
+    """A cache of the outlines of recently read batches."""
 
     __slots__ = ("_batches", "_held")
 
@@ -48,8 +48,8 @@ class Outlines:
         size_bytes: int,
         blob: bytes | None = None,
     ) -> list[Outline | None]:
-        """The outlines of the batch of that size at `first_revision`; None for an event that is
-        gone. `blob` spares the question for the batch itself. HOT."""
+        """Return the outlines of the batch of this size at `first_revision`, with None for deleted
+        events. Passing `blob` saves a query. Hot path."""
         found = self._batches.get((first_revision, size_bytes))
         if found is None:
             if blob is None:
@@ -65,7 +65,7 @@ class Outlines:
 
 
 def outline(blob: bytes) -> list[Outline | None]:
-    """The outlines of the events of one batch, in order."""
+    """Return the outlines of the events of one batch, in order."""
     unpacker = msgpack.Unpacker(use_list=False, strict_map_key=False, max_buffer_size=len(blob))
     unpacker.feed(blob)
     unpack, skip, tell = unpacker.unpack, unpacker.skip, unpacker.tell

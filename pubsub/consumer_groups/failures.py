@@ -1,8 +1,8 @@
-"""The attempts at an event that failed, for whoever looks at its dead letter.
+"""The failed attempts of an event, which are shown with its dead letter.
 
-Whoever delivers an event again keeps them until it is dealt with: the cluster for a competing
-group, and otherwise the member that owns the partition. They go into the dead letter, if the event
-becomes one, and are there whatever becomes of the member.
+Until the event is finished they are kept by the side that redelivers it: the cluster for a
+competing group, otherwise the owner of the partition. They are then stored with the dead letter, if
+there is one, and so outlive the member.
 """
 
 from collections.abc import Iterable, Sequence
@@ -12,26 +12,26 @@ from pubsub.arguments import is_count
 from pubsub.limits import FAILURES_BYTES_MAX, FAILURES_MAX
 
 TOLD_SINCE: Final = 7
-"""Entries of earlier versions have none."""
+"""The entry version that introduced failure records."""
 
 
 class Failure(NamedTuple):
-    """One attempt. Its times are on the wall clock, and with a member on the member's own."""
+    """One attempt. Its times are on the wall clock: the member's own, while the member keeps it."""
 
     number: int  # from 1
     started_ms: int | None
     ended_ms: int
     error: str
-    log: str = ""  # the end of what it printed
+    log: str = ""  # the end of its output
 
     @property
     def size_bytes(self) -> int:
-        """Of its texts."""
+        """The size of its error and its log."""
         return sum(len(text.encode("utf-8", "replace")) for text in (self.error, self.log))
 
 
 def joined(earlier: Sequence[Failure], newest: Failure) -> tuple[Failure, ...]:
-    """With one more, and without the oldest for which there is no room."""
+    """Append a failure, and drop the oldest ones that exceed the limits."""
     kept = (*earlier, newest)[-FAILURES_MAX:]
     while len(kept) > 1 and size_of(kept) > FAILURES_BYTES_MAX:
         kept = kept[1:]
@@ -39,13 +39,15 @@ def joined(earlier: Sequence[Failure], newest: Failure) -> tuple[Failure, ...]:
 
 
 def size_of(failures: Iterable[Failure]) -> int:
-    """The bytes of their texts."""
+    """Return the total size of their errors and logs."""
     return sum(failure.size_bytes for failure in failures)
 
 
 def to_wire(failures: Iterable[Failure], now_ms: int) -> list[list[Any]]:
-    """As a member tells them: `[number, took_ms | nil, age_ms, error, log]`. Ages need no clock
-    that is right."""
+    """Encode failures as `[number, took_ms | nil, age_ms, error, log]`.
+
+    Ages do not depend on the member's clock being correct.
+    """
     return [
         [
             each.number,
@@ -59,7 +61,7 @@ def to_wire(failures: Iterable[Failure], now_ms: int) -> list[list[Any]]:
 
 
 def parse(value: Any, wall_ms: int) -> tuple[Failure, ...] | None:
-    """Those that a member tells; None: they are none, or too many."""
+    """Parse the failures that a member reports. Returns None if they are malformed or too many."""
     if not isinstance(value, list | tuple) or len(value) > FAILURES_MAX:
         return None
     for each in value:

@@ -1,8 +1,7 @@
-"""What is done to a group that runs: pausing it, getting it past one event, and letting retention
-wait for it or not.
+"""Control a running group: pause it, skip an event, or protect it from retention.
 
-A group stands still for two reasons that know nothing of each other: somebody paused it, or whoever
-it belongs to holds it (a handler that is disabled holds its groups). It runs when neither is so.
+A group can be stopped in two independent ways: an operator pauses it, or its owner holds it (a
+disabled handler holds its groups). It runs when neither applies.
 """
 
 from typing import Any
@@ -20,30 +19,30 @@ from pubsub.rejection import Rejection
 
 
 def pause(apply: Apply, group: Any) -> bool | Rejection:
-    """Hand out nothing of this group until `resume`; returns whether that is new.
+    """Stop deliveries to a group until `resume`. Returns False if it was already paused.
 
-    What members have in hand they may finish: nothing is fenced, and nothing is lost.
+    Members may finish the events in flight: nothing is fenced or lost.
     """
     return _change(apply, group, "INSERT OR IGNORE INTO group_pauses VALUES(:id, :now_ms)")
 
 
 def resume(apply: Apply, group: Any) -> bool | Rejection:
-    """End the pause; returns whether there was one. A group that is held stands still for that."""
+    """End a pause, and return whether there was one. A held group stays stopped."""
     return _change(apply, group, "DELETE FROM group_pauses WHERE group_id = :id")
 
 
 def hold(apply: Apply, group: Any) -> bool | Rejection:
-    """As `pause`, by whoever the group belongs to, until `release`."""
+    """Stop a group on behalf of its owner, like `pause`, until `release`."""
     return _change(apply, group, "INSERT OR IGNORE INTO group_holds VALUES(:id, :now_ms)")
 
 
 def release(apply: Apply, group: Any) -> bool | Rejection:
-    """End the hold; returns whether there was one. A group that is paused stands still for that."""
+    """End a hold, and return whether there was one. A paused group stays stopped."""
     return _change(apply, group, "DELETE FROM group_holds WHERE group_id = :id")
 
 
 def protect(apply: Apply, group: Any, protected: bool) -> bool | Rejection:
-    """Let retention wait for a group, or not; returns whether that is new."""
+    """Set whether retention waits for a group, and return whether that changed."""
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)
@@ -55,10 +54,11 @@ def protect(apply: Apply, group: Any, protected: bool) -> bool | Rejection:
 
 
 def skip(apply: Apply, group: Any, revision: Any) -> bool | Rejection:
-    """Complete one event without handling it; returns False if it was completed before.
+    """Complete one event without handling it. Returns False if it was already completed.
 
-    Whoever has it in hand is fenced: of a competing group for this event alone; of a partitioned
-    one for its partition, whose owner begins again at the floor as after a seek.
+    A member that has it in flight is fenced. In a competing group that affects only this event. In
+    a partitioned group it affects the partition, whose owner restarts at the floor, as after a
+    seek.
     """
     row = tables.load_group(apply.connection, group)
     if row is None:
@@ -118,7 +118,7 @@ def _skip_competing(apply: Apply, group: CompetingGroup, revision: int) -> bool 
 
 
 def _skip_read(apply: Apply, group: CompetingGroup, revision: int) -> bool:
-    """Complete an event up to the cursor; False if it is completed, or never was the group's."""
+    """Complete an event up to the cursor. Returns False if it is completed or not the group's."""
     event = competing_leases.take(apply, group, revision)
     if event is not None:
         group.complete(event)
@@ -133,7 +133,7 @@ def _skip_read(apply: Apply, group: CompetingGroup, revision: int) -> bool:
 
 
 def _complete_above(apply: Apply, group_id: int, number: int, revision: int) -> bool | Rejection:
-    """Note a completion above the floor of a partition; False if it stands there already."""
+    """Record a completion above the floor of a partition. Returns False if it already exists."""
     execute = apply.connection.execute
     held = "FROM group_completions WHERE group_id = ? AND partition = ?"
     if execute(f"SELECT 1 {held} AND revision = ?", (group_id, number, revision)).get:

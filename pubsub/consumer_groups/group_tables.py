@@ -1,6 +1,6 @@
-"""The tables of the consumer groups, and the few statements that more than one operation needs.
+"""The tables of consumer groups, and the statements that several operations share.
 
-Only the operations of groups use this; everything else reads through `groups`.
+Only group operations use this module; other code reads through `groups`.
 """
 
 from collections.abc import Sequence
@@ -99,7 +99,7 @@ class Group(NamedTuple):
 
 
 class Letter(NamedTuple):
-    """An event that a group gave up."""
+    """An event that a group has dead-lettered."""
 
     revision: int
     attempts: int
@@ -108,7 +108,7 @@ class Letter(NamedTuple):
 
 
 def load_group(connection: apsw.Connection, name: object) -> Group | None:
-    """The group of that name, or None."""
+    """Return the group with this name, or None."""
     if not isinstance(name, str):
         return None
     row = connection.execute("SELECT * FROM consumer_groups WHERE name = ?", (name,)).fetchone()
@@ -139,20 +139,20 @@ def store_partitions(
 
 
 def store_token(connection: apsw.Connection, group_id: int, token: int) -> None:
-    """Write the last fencing token that a group handed out."""
+    """Store the last fencing token that a group has issued."""
     connection.execute("UPDATE consumer_groups SET token = ? WHERE id = ?", (token, group_id))
 
 
 def note_change(connection: apsw.Connection) -> None:
-    """Tell those who watch `groups.assignments_version` to look again."""
+    """Increase `groups.assignments_version`, so that its watchers reload."""
     connection.execute("UPDATE group_state SET changes = changes + 1")
 
 
 def store_letters(
     apply: Apply, group_id: int, letters: Sequence[tuple[int, Letter]], *, copy: bool = True
 ) -> int:
-    """Keep dead letters, each of a partition; returns by how many the list grew (one may replace
-    an older one). A job needs no `copy`: it stays where it is."""
+    """Store dead letters with their partitions, and return how many are new: one may replace an
+    older one. A job needs no `copy`, because it stays in its table."""
     grown = 0
     for partition, letter in letters:
         apply.connection.execute(
@@ -179,7 +179,10 @@ def store_letters(
 
 
 def delete_letter(connection: apsw.Connection, group_id: int, revision: int) -> bool:
-    """Delete a dead letter with its event; whether there was one. Who calls counts `dead_held`."""
+    """Delete a dead letter and its copy, and return whether it existed.
+
+    The caller updates `dead_held`.
+    """
     connection.execute(
         "DELETE FROM dead_letters WHERE group_id = ? AND revision = ?", (group_id, revision)
     )
@@ -190,7 +193,7 @@ def delete_letter(connection: apsw.Connection, group_id: int, revision: int) -> 
 
 
 def failures_of(connection: apsw.Connection, group_id: int, revision: int) -> list[Failure]:
-    """The attempts that led to a dead letter, as far as they are known."""
+    """Return the recorded attempts that led to a dead letter."""
     packed = connection.execute(
         "SELECT failures FROM dead_letter_failures WHERE group_id = ? AND revision = ?",
         (group_id, revision),
@@ -199,7 +202,7 @@ def failures_of(connection: apsw.Connection, group_id: int, revision: int) -> li
 
 
 def _store_failures(connection: apsw.Connection, group_id: int, letter: Letter) -> None:
-    _forget_failures(connection, group_id, letter.revision)  # of one that it replaces
+    _forget_failures(connection, group_id, letter.revision)  # of the dead letter that it replaces
     if letter.failures:
         connection.execute(
             "INSERT INTO dead_letter_failures VALUES(?, ?, ?)",
@@ -214,12 +217,12 @@ def _forget_failures(connection: apsw.Connection, group_id: int, revision: int) 
 
 
 def cut_error(text: str) -> str:
-    """As much of an error as is kept."""
+    """Truncate an error to the size that is stored."""
     return text.encode("utf-8", "replace")[:ERROR_BYTES_MAX].decode("utf-8", "ignore")
 
 
 def are_revisions(value: object) -> bool:
-    """True for a list of revisions that is no longer than a listing."""
+    """Check for a list of revisions that is no longer than a page of a listing."""
     return (
         isinstance(value, list | tuple)
         and len(value) <= READ_ROWS_MAX
@@ -228,6 +231,6 @@ def are_revisions(value: object) -> bool:
 
 
 def unknown_group(name: object) -> Rejection:
-    """The refusal of an operation on a group that is not defined."""
+    """Return the rejection for an unknown group."""
     shown = name if isinstance(name, str) else "?"
     return Rejection("unknown_group", f'there is no consumer group "{shown}"')

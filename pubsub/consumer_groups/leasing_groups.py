@@ -1,4 +1,4 @@
-"""Groups that lend: what they hand out is leased by members. Those of events and those of jobs."""
+"""Load groups whose members lease their work: competing groups and job queues."""
 
 from typing import Any, Final
 
@@ -12,7 +12,7 @@ _BY_ID: Final = SELECT + "WHERE g.id = ?"
 
 
 def load(apply: Apply, name: object) -> CompetingGroup | None:
-    """The group of that name, or None if there is none, or it is partitioned."""
+    """Return the group with this name, or None if it is unknown or partitioned."""
     if not isinstance(name, str):
         return None
     row = apply.connection.execute(_BY_NAME, (name,)).fetchone()
@@ -20,7 +20,7 @@ def load(apply: Apply, name: object) -> CompetingGroup | None:
 
 
 def load_by_id(apply: Apply, group_id: int) -> CompetingGroup:
-    """The group of that id, which is there."""
+    """Return the group with this id, which must exist."""
     row = apply.connection.execute(_BY_ID, (group_id,)).fetchone()
     assert row is not None, "a lease has a group"
     return _of(apply, row)

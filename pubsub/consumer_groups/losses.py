@@ -1,8 +1,8 @@
-"""Events that retention took before a group had read them: how many, so that somebody is told.
+"""Count the events that retention deleted before a group had read them, to report the loss.
 
-Retention waits for protected groups, but the cap of the whole log for nobody, and rules not for
-unprotected ones. A group counts an event of its own unless it has completed it; a competing one,
-once it was handed out.
+Retention rules wait only for protected groups, and the cap of the whole log waits for none. A
+matching event counts as lost unless the group has completed it or, in a competing group, it has
+been dispatched.
 """
 
 from __future__ import annotations
@@ -29,35 +29,35 @@ CREATE TABLE IF NOT EXISTS group_losses(
 """
 TABLES_BY_GROUP: Final = ("group_losses",)
 COUNTED_SINCE: Final = 4
-"""The entry version: older releases keep no such table."""
+"""The entry version that introduced this table."""
 
 
 class Loss(NamedTuple):
-    """What a group has lost."""
+    """The events that a group has lost, and when it last lost any."""
 
     events: int
     steady_ms: int
 
 
 class _Reader:
-    """A group that has not read everything that may go."""
+    """A group that has not read all the events that may be deleted."""
 
-    def __init__(self, connection: apsw.Connection, identity: int, name: str, pattern: str) -> None:
-        self.id = identity
+    def __init__(self, connection: apsw.Connection, group_id: int, name: str, pattern: str) -> None:
+        self.id = group_id
         self.name = name
         self.matches = Pattern(pattern).matches
         self.lost = 0
         rows: Iterable[Any] = connection.execute(
             "SELECT coalesce(cursor, floor) FROM group_partitions"
             " LEFT JOIN competing_groups USING(group_id) WHERE group_id = ? ORDER BY partition",
-            (identity,),
+            (group_id,),
         )
         self._floors = [int(floor) for (floor,) in rows]
         self._completed: frozenset[int] | None = None
         self._connection = connection
 
     def lacks(self, revision: int, key: str) -> bool:
-        """Whether the group has yet to deal with an event."""
+        """Check whether the group still has to handle an event."""
         if revision <= self._floors[partition_of(key, len(self._floors))]:
             return False
         if self._completed is None:
@@ -69,7 +69,7 @@ class _Reader:
 
 
 class Losses:
-    """Counts during one slice of retention, which takes events up to `limit`."""
+    """Counts the losses in one slice of retention, which deletes events up to `limit`."""
 
     def __init__(self, apply: Apply, limit: int) -> None:
         self._apply = apply
@@ -85,7 +85,7 @@ class Losses:
         self._by_topic: dict[str, list[_Reader]] = {}
 
     def took(self, batch: Batch, kept: Collection[int]) -> None:
-        """All events of a batch went but those of some revisions."""
+        """Count the deletion of all events of a batch, except the revisions in `kept`."""
         if not self._readers:
             return
         for revision, found in enumerate(outline(batch.blob), batch.first_revision):
@@ -94,15 +94,15 @@ class Losses:
             topic, key, named, _ = found
             readers = self._by_topic.get(topic)
             if readers is None:
-                is_sent = topic in ADDRESSED  # to one group, whatever its pattern is
-                readers = [one for one in self._readers if is_sent or one.matches(topic)]
+                is_addressed = topic in ADDRESSED  # for one group, whatever its pattern
+                readers = [one for one in self._readers if is_addressed or one.matches(topic)]
                 self._by_topic[topic] = readers
             for reader in readers:
                 if named in (None, reader.name) and reader.lacks(revision, key or topic):
                     reader.lost += 1
 
     def store(self) -> None:
-        """Add them to what was lost before."""
+        """Add the counts to the stored totals."""
         self._apply.connection.executemany(
             "INSERT INTO group_losses VALUES(?1, ?2, ?3) ON CONFLICT(group_id)"
             " DO UPDATE SET events = events + ?2, steady_ms = ?3",
@@ -111,7 +111,7 @@ class Losses:
 
 
 def loss_of(connection: apsw.Connection, group_id: int) -> Loss | None:
-    """What retention has taken unread from a group, if anything."""
+    """Return the unread events that retention has deleted for a group, or None."""
     row = connection.execute(
         "SELECT events, steady_ms FROM group_losses WHERE group_id = ?", (group_id,)
     ).get

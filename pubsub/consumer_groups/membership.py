@@ -1,14 +1,15 @@
-"""Members of consumer groups: sessions, joining and leaving, and what that does to partitions.
+"""Members of consumer groups: sessions, joining, leaving, and the reassignment of partitions.
 
-A member is one running process under a name. It holds one session, kept alive on the elapsed clock,
-for all its groups. Ownership carries a fencing token: what a member sends under an old token is
-refused, so a member that was paused beyond its session can no longer complete anything.
+A member is one named, running process. It has one session for all its groups, kept alive on the
+elapsed clock. Ownership carries a fencing token. Requests with an old token are rejected, so a
+member that was paused beyond its session cannot complete anything.
 
-In a group with a cooldown what nobody owns is given out at once, and partitions move between living
-members only when the last move is that long ago: a rolling restart takes nothing from the living.
+In a group with a cooldown, unowned partitions are assigned at once, but partitions move between
+live members only after the cooldown since the last move. So a rolling restart takes nothing from
+the running members.
 
-A member that starts in the place of another one names it when it joins. The other is leaving from
-then on: it keeps what it has until it has released it, and gets nothing more.
+A member that replaces another names it when it joins. The predecessor is then leaving: it keeps its
+partitions until it releases them, and gets no new ones.
 """
 
 from collections.abc import Sequence
@@ -57,11 +58,11 @@ REASSIGNED_PARTITIONS_MAX: Final = 4_096
 def join(
     apply: Apply, group: Any, member: Any, ttl_ms: Any, predecessor: Any = None
 ) -> int | Rejection:
-    """Make `member` share the group's partitions; returns its session's deadline.
+    """Add `member` to a group, and return the deadline of its session.
 
-    To join means "I start": joining again fences whatever ran under this name before, by new tokens
-    for the partitions that the member already owns. `predecessor` is the member, if it is still
-    there, that this one starts in the place of: it is asked to release all that it has.
+    Joining means that the process has started. Joining again fences the previous run under this
+    name, with new tokens for the partitions that it owns. `predecessor` is the member that this one
+    replaces. If it is still in the group, it is asked to release all its partitions.
     """
     problem = validate_name(member, "member")
     if problem is None and predecessor is not None:
@@ -78,9 +79,9 @@ def join(
     execute = apply.connection.execute
     deadline_ms = _deadline(apply, member)
     if deadline_ms is not None and deadline_ms <= apply.elapsed_ms:
-        # The session is over though nobody has cleared it away: it must not come back to life.
+        # The session has expired but is not deleted yet, and must not be revived.
         _leave_groups(apply, member, groups_of(apply.connection, member), left=False)
-        row = tables.load_group(apply.connection, group) or row  # leaving hands out tokens
+        row = tables.load_group(apply.connection, group) or row  # leaving issues tokens
     others = _members(apply.connection, row.id)
     if member not in others and len(others) >= MEMBERS_MAX:
         return Rejection("limit_exceeded", f"a group has at most {MEMBERS_MAX} members")
@@ -98,7 +99,7 @@ def join(
 
 
 def keepalive(apply: Apply, member: Any) -> int | Rejection:
-    """Prolong the session of `member` in all its groups; returns the new deadline."""
+    """Renew the session of `member` for all its groups, and return the new deadline."""
     deadline_ms = _deadline(apply, member)
     if deadline_ms is None or deadline_ms <= apply.elapsed_ms:
         shown = member if isinstance(member, str) else "?"
@@ -111,14 +112,14 @@ def keepalive(apply: Apply, member: Any) -> int | Rejection:
 
 
 def leave(apply: Apply, member: Any, group: Any = None) -> int | Rejection:
-    """Take a member that has checkpointed and stopped out of `group`, or of all its groups.
+    """Remove a member that has checkpointed and stopped from `group`, or from all its groups.
 
-    What it owned moves at once, what it had leased goes out again as if it never had. Returns how
-    many groups it left; a member unknown leaves none. Of very many groups it leaves the first here,
-    and its session is over: `expire` takes it out of the others, slice by slice.
+    Its partitions move at once, and its leased events are redelivered without counting. Returns how
+    many groups it left, 0 for an unknown member. With very many groups it leaves only the first
+    ones here and its session expires. `expire` then removes it from the others in slices.
     """
     if not isinstance(member, str):
-        return malformed("member: a text is needed")
+        return malformed("member: expected a string")
     groups = groups_of(apply.connection, member)
     if group is not None:
         groups = [row for row in groups if row.name == group]
@@ -137,12 +138,12 @@ def leave(apply: Apply, member: Any, group: Any = None) -> int | Rejection:
 
 
 def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
-    """Remove members whose session ended by `up_to_elapsed_ms`, a bounded number of memberships.
+    """Remove a bounded number of memberships whose session expired by `up_to_elapsed_ms`.
 
-    Returns how many memberships were removed; `next_deadline` tells whether more is due.
+    Returns how many were removed. `next_deadline` shows whether more are due.
     """
     if not is_count(up_to_elapsed_ms):
-        return malformed("up_to_elapsed_ms: an integer from 0 is needed")
+        return malformed("up_to_elapsed_ms: expected a non-negative integer")
     expired = apply.connection.execute(
         "SELECT member FROM group_sessions WHERE deadline_ms <= ? ORDER BY deadline_ms, member",
         (min(up_to_elapsed_ms, apply.elapsed_ms),),
@@ -162,9 +163,9 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
 
 
 def rebalance(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
-    """Move what waited for the end of a cooldown; returns of how many groups, a bounded number."""
+    """Rebalance a bounded number of groups whose cooldown has ended, and return how many."""
     if not is_count(up_to_elapsed_ms):
-        return malformed("up_to_elapsed_ms: an integer from 0 is needed")
+        return malformed("up_to_elapsed_ms: expected a non-negative integer")
     rows: list[Any] = apply.connection.execute(
         "SELECT g.* FROM group_moves AS m JOIN consumer_groups AS g ON g.id = m.group_id"
         " WHERE due_ms <= ? ORDER BY due_ms, g.id LIMIT ?",
@@ -176,13 +177,13 @@ def rebalance(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
 
 
 def next_deadline(connection: apsw.Connection) -> int | None:
-    """When the next session ends, on the elapsed clock; None when nobody has one."""
+    """Return when the next session expires, on the elapsed clock, or None."""
     value = connection.execute("SELECT min(deadline_ms) FROM group_sessions").get
     return None if value is None else int(value)
 
 
 def next_rebalance(connection: apsw.Connection) -> int | None:
-    """When the next cooldown that partitions wait for ends; None when none does."""
+    """Return when the next cooldown that delays a move ends, or None."""
     value = connection.execute("SELECT min(due_ms) FROM group_moves").get
     return None if value is None else int(value)
 
@@ -228,7 +229,7 @@ def _leaving(connection: apsw.Connection, group_id: int) -> list[str]:
 
 
 def _leave_groups(apply: Apply, member: str, groups: Sequence[Group], *, left: bool) -> None:
-    """Remove memberships, and the session with the last of them; `left`: it said so itself."""
+    """Remove memberships, and the session with the last one. `left`: the member asked to leave."""
     execute = apply.connection.execute
     for row in groups:
         execute("DELETE FROM group_members WHERE member = ? AND group_id = ?", (member, row.id))
@@ -243,14 +244,14 @@ def _leave_groups(apply: Apply, member: str, groups: Sequence[Group], *, left: b
 
 
 def _give_back(apply: Apply) -> None:
-    """Have what the leases held that just ended be delivered again: one bounded slice at once."""
+    """Release one bounded slice of the leases that have just ended, for redelivery."""
     due_ms = competing_leases.next_due(apply.connection)
     if due_ms is not None and due_ms <= apply.elapsed_ms:
         competing_leases.expire(apply, apply.elapsed_ms)
 
 
 def _disown(apply: Apply, row: Group, member: str) -> Group:
-    """Fence a member's former run: its partitions get new tokens, or go where they were going."""
+    """Fence a member's previous run: its partitions get new tokens, or finish a pending move."""
     connection = apply.connection
     competing_leases.end(apply, row.id, member, left=False)
     token = row.token
@@ -271,7 +272,7 @@ def _disown(apply: Apply, row: Group, member: str) -> Group:
 
 
 def _rebalance(apply: Apply, row: Group) -> None:
-    """Assign a group's partitions to the members that it has now."""
+    """Assign a group's partitions to its current members."""
     connection = apply.connection
     settings = group_settings.load(connection, row.id)
     if settings.is_competing:
@@ -299,12 +300,12 @@ def _rebalance(apply: Apply, row: Group) -> None:
         connection.execute(
             "INSERT OR REPLACE INTO group_moves VALUES(?, ?, ?)", (row.id, moved_ms, due_ms)
         )
-    else:  # it may have had one once
+    else:  # it may have had a cooldown before
         connection.execute("DELETE FROM group_moves WHERE group_id = ?", (row.id,))
 
 
 def _has_moved(before: Partition, after: Partition) -> bool:
-    """Whether a partition went, or is to go, from one member to another."""
+    """Check whether a partition has moved, or will move, between two members."""
     if after.next_owner not in (None, before.next_owner):
         return True
     return before.owner != after.owner and None not in (before.owner, after.owner)
