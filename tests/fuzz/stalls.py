@@ -244,9 +244,36 @@ async def oversized(ask: Ask) -> None:
     await ask("group.checkpoint", "g", "m", [], [[0, 1, [["txn", TXN]]]] * 9_000)
 
 
+async def leases(ask: Ask) -> None:
+    await ask("txn", [], [["job.submit", "q", "send", b""]] * 1_000)
+    await ask("group.join", "job.q", "m", HOUR_MS)
+    lease, _, leased, *_ = await ask("group.fetch", "job.q", "m", 1_000, 1 << 20)
+    ids = [event[0] for _, event in leased]
+    await ask("job.cancel", "q", ids, 1_000)
+    await ask("group.leave", "m")
+    await ask("txn", [], [["job.submit", "q", "send", b""]] * 1_000)
+    await ask("group.join", "job.q", "m", HOUR_MS)
+    lease, _, leased, *_ = await ask("group.fetch", "job.q", "m", 1_000, 1 << 20)
+    ids = [event[0] for _, event in leased]
+    await ask("group.settle", "job.q", "m", [[n, lease, "extend", HOUR_MS + n] for n in ids], [])
+    await ask("job.cancel", "q", ids, 1_000)
+    await ask("group.join", "job.q", "m", HOUR_MS)
+
+
+async def checkpoints(ask: Ask) -> None:
+    await ask("group.define", "g", "t", 1, "latest", 1)
+    await ask("group.join", "g", "m", HOUR_MS)
+    for _ in range(10):
+        first, count = await ask("publish_batch", [["t", None, b""]] * 1_000)
+    token = (await ask("group.describe", "g"))["partitions"][0]["token"]
+    last = first + count - 1
+    dead = [[revision, 1, "e"] for revision in range(last - 9_999, last + 1)]
+    await ask("group.checkpoint", "g", "m", [[0, token, last, [], False, 0, dead]], [])
+
+
 SCENARIOS = (
     keys, large_values, events, effects, queues, large_jobs, dead_letters, groups, schedules,
-    access, webhooks, oversized,
+    access, webhooks, oversized, leases, checkpoints,
 )  # fmt: skip
 
 
