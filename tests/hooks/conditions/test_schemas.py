@@ -155,7 +155,7 @@ def test_older_drafts_are_taken(draft: str) -> None:
         ({"schema": {}, "require": "true"}, "a rule has only one check"),
         ({"schema": {}, "operations": ["publish", "member"]}, '"member" writes no value'),
         ({"keys": "k" * 1_025}, "has 1,025 bytes; the limit is 1,024"),
-        ({"keys": "tremula/received/"}, "what clusters note for themselves"),
+        ({"keys": "tremula/received/"}, "are internal and cannot be vetoed"),
         ({"queues": "my mails"}, "no whitespace or control characters are allowed"),
         ({"reason": "no" * 300}, "has 600 bytes; the limit is 512"),
     ],
