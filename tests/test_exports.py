@@ -68,7 +68,7 @@ def test_what_python_cannot_do_is_said(tmp_path: Path) -> None:
     (tmp_path / "hooks" / "effects.py").touch()
     ran = run(tmp_path, "import hooks.effects\nfrom tremula import put")
     last = ran.stderr.splitlines()[-1]
-    assert last.startswith(f"ImportError: {tmp_path}/hooks/__init__.py stands in the way")
+    assert last.startswith(f"ImportError: {tmp_path}/hooks/__init__.py shadows a Tremula")
 
 
 def test_a_file_called_like_a_module_of_python_is_named(tmp_path: Path) -> None:
@@ -77,9 +77,7 @@ def test_a_file_called_like_a_module_of_python_is_named(tmp_path: Path) -> None:
     (tmp_path / "cluster.py").touch()
     ran = run(tmp_path, "from tremula import open_client")
     last = ran.stderr.splitlines()[-1]
-    assert last.startswith(
-        f"ImportError: {tmp_path}/queue.py stands in the way of a module of Python itself"
-    )
+    assert last.startswith(f"ImportError: {tmp_path}/queue.py shadows a standard library module")
 
 
 def test_what_tests_of_hooks_import(tmp_path: Path) -> None:

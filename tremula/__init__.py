@@ -9,7 +9,7 @@ is `tremula.testing`.
 
 from typing import TYPE_CHECKING
 
-from tremula.finding import find
+from tremula.shadowing import find
 
 if TYPE_CHECKING:
     from cluster import errors

@@ -3,7 +3,7 @@
 import sys
 from typing import TYPE_CHECKING
 
-from tremula.finding import find
+from tremula.shadowing import find
 
 if TYPE_CHECKING:
     from hooks.effects import *  # noqa: F403

@@ -5,7 +5,7 @@ from tremula.testing import Cluster, SimulatedCluster
 
 from typing import TYPE_CHECKING
 
-from tremula.finding import find
+from tremula.shadowing import find
 
 if TYPE_CHECKING:
     from simulation.testing import Attempt, Cluster, SimulatedCluster

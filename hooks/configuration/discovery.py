@@ -19,7 +19,6 @@ from typing import Final, NamedTuple, cast
 import tomli
 
 from hooks.configuration.assembly import HandlersFile, handlers_file
-from hooks.configuration.import_shadowing import import_named, spec_of
 from hooks.configuration.sections import (
     ENTRY_POINT,
     ENTRY_POINTS_GROUP,
@@ -32,6 +31,7 @@ from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.registry import Registry, is_marked, marked
 from pubsub.encoding import NotText, TooLarge, decode, read_whole
 from pubsub.topics import closest
+from tremula.shadowing import find_user_spec, import_user_module
 
 FILE_BYTES_MAX: Final = 1 << 20  # as of a node's file: a megabyte of handlers is some other file
 _FILES_PACKAGE: Final = (
@@ -72,7 +72,7 @@ def load_code(
     points = _entry_points(found, sources.entry_points)
     for name in sources.modules:
         on_load(name)
-        _attempt(found, name, partial(import_named, name))
+        _attempt(found, name, partial(import_user_module, name))
     for path in sources.files:
         on_load(path)
         _attempt(found, path, partial(_import_file, Path(path)))
@@ -218,7 +218,7 @@ def _reason(error: BaseException) -> str:
 def _file_of(name: str) -> str | None:
     """The file of a module that did not load, as far as one can know without loading it."""
     try:
-        spec = spec_of(name)
+        spec = find_user_spec(name)
     except (ImportError, ValueError, AttributeError):
         return None
     return spec.origin if spec is not None and spec.has_location else None

@@ -24,7 +24,6 @@ import trio
 
 from hooks.callables import is_async
 from hooks.configuration.discovery import load_code
-from hooks.configuration.import_shadowing import join_namesakes
 from hooks.configuration.sections import CodeSources
 from hooks.delivery import Delivery
 from hooks.execution.attempt import Exchange, Function, NotYet, Outcome, Succeeded, bounded
@@ -34,6 +33,7 @@ from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
 from hooks.ports import Clients, Origin
 from hooks.registry import HookContext, Registry
+from tremula.shadowing import share_with_folders
 
 _READ_BYTES = 64 * 1024
 _LATE_SECONDS = 0.1
@@ -410,7 +410,7 @@ def main() -> None:
     settings = more[0]
     sys.path += settings["paths"]
     try:
-        join_namesakes(settings["paths"])
+        share_with_folders(settings["paths"])
         on_load = partial(pipes.send, frames.LOADING)
         code = load_code(CodeSources(*settings["sources"]), on_load=on_load)
         registry = code.registry
