@@ -1,7 +1,7 @@
-"""Configuration of a node: read once at the start, checked as a whole, frozen afterwards.
+"""A node's configuration: read at startup, validated as a whole, and then immutable.
 
-Clients and Raft check addresses too. They get `cluster.config.address` alone: the rest knows the
-whole node, and is imported when somebody asks for it.
+Clients and Raft need only `cluster.config.address`. The other modules import much of the node, so
+they are loaded on first use.
 """
 
 from importlib import import_module

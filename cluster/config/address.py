@@ -1,8 +1,7 @@
-"""A `host:port` to listen on or to connect to: the one check of addresses, wherever they come from.
+"""Validate `host:port` addresses from configuration, options, client endpoints and the membership.
 
-Configuration, options, endpoints of a client and the replicated membership all have addresses.
-What passes here can be looked up and dialled without any error but an OSError: Python's codec for
-host names raises others. Whether a host of that name exists is for the network to say.
+Resolving or dialling an accepted address can raise only `OSError`; for other host names, Python's
+codec raises other errors. Whether the host exists is not checked.
 """
 
 import ipaddress
@@ -40,13 +39,13 @@ class Address(NamedTuple):
 
     @property
     def is_unspecified(self) -> bool:
-        """True for 0.0.0.0 and ::, which one listens on and cannot dial."""
+        """True for 0.0.0.0 and ::, which can be listened on but not dialled."""
         ip = ip_address(self.host)
         return ip is not None and ip.is_unspecified
 
 
 def parse_address(text: str) -> Address:
-    """`host:port` or `[ipv6]:port`; anything else is a ValueError whose text says what is wrong."""
+    """Parse `host:port` or `[ipv6]:port`, or raise `ValueError`."""
     if "://" in text:
         raise ValueError(f"expected host:port without {text.partition('://')[0]}://, got {text!r}")
     if "," in text:
@@ -64,7 +63,7 @@ def parse_address(text: str) -> Address:
 
 
 def checked_address(host: str, port: int) -> Address:
-    """The address of a host and a port that are known apart; a ValueError says what is wrong."""
+    """Validate a separate host and port, or raise `ValueError`."""
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     check_host(host)
@@ -74,7 +73,7 @@ def checked_address(host: str, port: int) -> Address:
 
 
 def check_host(host: str) -> None:
-    """A ValueError says what is wrong with a host name, or with an IP address without brackets."""
+    """Raise `ValueError` unless `host` is a host name or an IP address without brackets."""
     if ":" in host:
         if ip_address(host) is None:
             raise ValueError(f"{host!r} is no host name, and no IPv6 address like fe80::1%eth0")
@@ -90,7 +89,7 @@ def check_host(host: str) -> None:
     for label in labels:
         if wrong := _label_problem(label):
             raise ValueError(f"{host!r} is not a host name or an IP address: {wrong}")
-    # A name may end in a number too, as containers called web.1 do; it does not begin with one.
+    # A name may end in a number, like a container called web.1, unless it also starts with one.
     if name[0].isdigit() and labels[-1].isdigit() and (host[-1] == "." or ip_address(name) is None):
         raise ValueError(
             f"{host!r} is not an IPv4 address, which is four numbers from 0 to 255, like 127.0.0.1"
@@ -98,7 +97,7 @@ def check_host(host: str) -> None:
 
 
 def ip_address(host: str) -> IpAddress | None:
-    """The IP address that a host is written as; None for a name."""
+    """Parse a host as an IP address. Return None for a name."""
     if ":" not in host:
         return _ipv4(host)
     zone = host.partition("%")[2]
@@ -110,7 +109,7 @@ def ip_address(host: str) -> IpAddress | None:
 
 
 def _ipv4(host: str) -> ipaddress.IPv4Address | None:
-    """As the C library reads it (inet_aton): 127.1 and 0x7f.0.0.1 are 127.0.0.1 too."""
+    """Parse like inet_aton, for which 127.1 and 0x7f.0.0.1 also mean 127.0.0.1."""
     parts = host.split(".")
     if len(parts) > 4 or not all(part.isascii() and part.isalnum() for part in parts):
         return None
@@ -128,7 +127,7 @@ def _base(number: str) -> int:
 
 
 def _ascii(host: str) -> str:
-    """A name without its last dot, in the letters that name servers know."""
+    """Return the ASCII (IDNA) form of a name, without its trailing dot."""
     if not host.isascii() and len(host) <= NAME_CHARACTERS_MAX:
         try:
             host.encode("idna")  # what sockets and TLS do with it

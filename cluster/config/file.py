@@ -32,8 +32,8 @@ from pubsub.topics import closest
 ENVIRONMENT_PREFIX = "TREMULA__"
 NOTHING: Mapping[str, Any] = {}
 ANY_NODE: Mapping[str, Any] = {"node": {"name": "any", "data_dir": "any"}}
-"""The section that a file of [hooks] alone lacks (`load`)."""
-FILE_BYTES_MAX = 1 << 20  # a configuration of a megabyte is some other file
+"""A placeholder [node] section, for loading a file that has only [hooks]."""
+FILE_BYTES_MAX = 1 << 20  # a larger file is probably not a configuration
 
 
 def load(
@@ -42,8 +42,10 @@ def load(
     instead: Mapping[str, Any] = NOTHING,
     text: str | None = None,
 ) -> NodeConfig:
-    """Read and check everything; raises `ConfigError` with all problems. `instead` has sections for
-    a file that is only a part of a node's; `text` is what the file is going to say."""
+    """Load and validate a file, or raise `ConfigError` with all problems.
+
+    `instead` supplies sections that a partial file lacks. `text` replaces the content of the file.
+    """
     table, places = _tables(path, _read(path) if text is None else text)
     table = {**{name: dict(section) for name, section in instead.items()}, **table}
     problems = [*_override(table, environment, places), *_schemas(table, places)]
@@ -63,15 +65,15 @@ def load(
 def located(
     path: FilePath, problems: Iterable[Problem], environment: Mapping[str, str] = NOTHING
 ) -> ConfigError:
-    """The refusal of a file that had loaded: problems that showed only when it was used."""
+    """Return a `ConfigError` for problems that appeared only after the file had loaded."""
     _, places = _tables(path, _read(path))
     for _ in _override({}, environment, places):
-        pass  # it had loaded: there are no problems
+        pass  # the file has loaded before, so there are no problems
     return ConfigError(tuple(places.locate(problem) for problem in problems))
 
 
 def _tables(path: FilePath, text: str) -> tuple[dict[str, Any], _Places]:
-    """The sections of a file, with those of the file that it includes."""
+    """Return the sections of a file and of the file that it includes."""
     table, places = _table(path, text), _Places(path, key_lines(text))
     if (name := table.pop("include", None)) is None:
         return table, places
@@ -101,7 +103,7 @@ def _table(path: FilePath, text: str) -> dict[str, Any]:
 
 
 class _Places:
-    """Where each path was written: a line of a file, or a variable that overrides it."""
+    """Maps each key to its source: a line of a file, or an environment variable."""
 
     def __init__(self, file: FilePath, lines: dict[Path, int]) -> None:
         self._file = file
@@ -121,7 +123,7 @@ class _Places:
         return Located(f"{file}:{line}" if line else str(file), problem)
 
     def folder_of(self, section: str) -> FilePath:
-        """Where the file lies that has a section, or would have it."""
+        """Return the directory of the file that has a section; by default the main file's."""
         is_included = any(path[0] == section for path in self.of_included)
         file = self.included if self.included and is_included else self._file
         return file.absolute().parent
@@ -156,14 +158,14 @@ def _override(
         target = table.setdefault(section, {})
         if isinstance(target, dict):
             for name, longer in without_unit(_keys_of_section(section)).items():
-                if key in (name, longer):  # whichever of the two the file has
+                if key in (name, longer):  # the file may use either spelling
                     target.pop(name, None)
                     target.pop(longer, None)
             target[key] = _value(section, key, environment[variable])
 
 
 def _schemas(table: dict[str, Any], places: _Places) -> Iterator[Problem]:
-    """Put the schemas of veto rules in the place of the files that have them."""
+    """Replace the schema paths of veto rules with the content of those files."""
     hooks = table.get("hooks")
     rules = hooks.get("veto") if isinstance(hooks, dict) else None
     for number, rule in enumerate(rules if isinstance(rules, list) else ()):
@@ -193,7 +195,7 @@ def _value(section: str, name: str, text: str) -> object:
     try:
         return tomli.loads(f"value = {text}")["value"]
     except (tomli.TOMLDecodeError, RecursionError):
-        return text  # refused by its type, which then shows the text
+        return text  # the key's parser rejects it
 
 
 def _read_sections(table: Mapping[str, Any]) -> TableReader:

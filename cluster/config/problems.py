@@ -1,4 +1,4 @@
-"""What is wrong with a configuration: all of it at once, each with place, reason and remedy."""
+"""Configuration errors, each with its location, its reason and a suggested spelling."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Located:
-    """A problem and the place to look at: `FILE:LINE` or the name of an environment variable."""
+    """A problem and its location: `FILE:LINE` or an environment variable."""
 
     place: str
     problem: Problem
@@ -24,7 +24,7 @@ class Located:
 
 
 class ConfigError(Exception):
-    """The configuration was refused; `problems` has everything that is wrong with it."""
+    """The configuration is invalid. `problems` lists every error."""
 
     def __init__(self, problems: tuple[Located, ...]) -> None:
         super().__init__(problems)
@@ -35,7 +35,7 @@ class ConfigError(Exception):
 
 
 def dotted(path: Path) -> str:
-    """A path as people write it: `hooks.handlers[0].name`."""
+    """Format a key path, such as `hooks.handlers[0].name`."""
     text = ""
     for part in path:
         text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else part

@@ -1,8 +1,7 @@
-"""Checking hooks before a node has them: a node's file, a file of handlers, a folder, a module.
+"""Validate hooks without a node: a configuration file, a handler file, a directory or a module.
 
-What is checked is what a node does at its start, by the same code: files are parsed, Python code is
-imported by a handler host of its own, which is given its time and then killed, so that nothing of
-the user's code ever runs in the process that asks.
+The checks use the same code as a node at startup. Python code is imported by a separate handler
+host, which is killed afterwards or at a timeout, so user code never runs in the calling process.
 """
 
 import os
@@ -34,33 +33,33 @@ class _Code(NamedTuple):
 
 
 class Validated(NamedTuple):
-    """Everything that is wrong, and the names of what was found."""
+    """All problems, and the names of the handlers, schedules and veto rules that were found."""
 
     problems: list[Located]
     handlers: list[str]
     schedules: list[str]
-    warnings: list[str]  # what does nothing any more
+    warnings: list[str]  # settings that have no effect
     vetoes: Sequence[str] = ()
 
 
 def validate_path(path: Path, environment: Mapping[str, str]) -> Validated:
-    """What a node would find in what `path` names; without problems when it would take all of it.
+    """Validate `path` as a node would.
 
-    A folder is taken for the `directory` of [hooks], a *.py file for a module of it, a file with
-    [[handlers]] for one of its files. Any other file is one of a node, or its [hooks] alone (as for
-    `cluster dev --hooks`); `environment` overrides keys of it as at the start of a node. Blocks as
-    long as imports take, at most `host_start_ms_max`.
+    A directory is treated as the `directory` of [hooks], and a *.py file or a file with
+    [[handlers]] as one of its files. Any other file is a node's configuration, or only its [hooks]
+    (as for `cluster dev --hooks`); `environment` overrides its keys. Blocks while modules are
+    imported, for at most `host_start_ms_max`.
     """
     if path.is_dir():
         folder = str(path.absolute())
-        return _alone(HooksConfig(directory=folder), read_directory(folder), environment)
+        return _validate_alone(HooksConfig(directory=folder), read_directory(folder), environment)
     if path.suffix == ".py":
         file = str(path.absolute())
-        return _alone(HooksConfig(directory=file), Directory(modules=(file,)), environment)
+        return _validate_alone(HooksConfig(directory=file), Directory(modules=(file,)), environment)
     table = _table(path)
     if ("handlers" in table or "schedules" in table) and "node" not in table:
         listing = Directory(tables=(read_handlers_file(path),))
-        return _alone(HooksConfig(), listing, environment)
+        return _validate_alone(HooksConfig(), listing, environment)
     try:
         config = load(path, environment, NOTHING if "node" in table else ANY_NODE)
     except ConfigError as error:
@@ -69,7 +68,7 @@ def validate_path(path: Path, environment: Mapping[str, str]) -> Validated:
 
 
 def validate_hooks(path: Path, config: NodeConfig, environment: Mapping[str, str]) -> Validated:
-    """What a node would find in what the [hooks] of its file name: its directory, its code."""
+    """Validate the directory and the code that a configuration's [hooks] refers to."""
     hooks, limits = config.hooks, config.limits.hooks
     listing = read_directory(hooks.directory, limits)
     found = _assembly(hooks, listing, environment, (str(config.folder),), limits)
@@ -82,7 +81,7 @@ def validate_hooks(path: Path, config: NodeConfig, environment: Mapping[str, str
 
 
 def _table(path: Path) -> Mapping[str, object]:
-    """What stands in a file, to see what kind it is; its problems are told by who reads it then."""
+    """Read a file to detect its kind. Errors are reported later, when it is loaded."""
     try:
         with path.open("rb") as file:
             return tomli.loads(decode(read_whole(file, FILE_BYTES_MAX)))
@@ -90,8 +89,13 @@ def _table(path: Path) -> Mapping[str, object]:
         return {"node": {}}
 
 
-def _alone(config: HooksConfig, listing: Directory, environment: Mapping[str, str]) -> Validated:
-    """What the others of a node would bring along is not missing, unless a name is nearly right."""
+def _validate_alone(
+    config: HooksConfig, listing: Directory, environment: Mapping[str, str]
+) -> Validated:
+    """Validate a part in isolation.
+
+    A missing name may be defined elsewhere, so it is reported only if it looks like a misspelling.
+    """
     found = _assembly(config, listing, environment, (), DEFAULT_LIMITS)
     wrong = [each for each in found.problems if each.suggestion or not each.elsewhere]
     problems = [_located(problem) for problem in wrong]
@@ -121,7 +125,7 @@ def _assembly(
 
 
 def _located(problem: LoadProblem) -> Located:
-    """With its place, and with the name of what it is about where the place does not say that."""
+    """Add the location, and the name of the subject unless the location includes it."""
     place = problem.place or problem.name
     file, _, line = place.rpartition(":")  # or module and function
     says_all = problem.name in (place, line) or (file == problem.name and line.isdigit())
@@ -136,7 +140,7 @@ def _import(
     paths: Sequence[str],
     limits: HookLimits,
 ) -> _Code:
-    """What a handler host says of these sources before it would begin to serve."""
+    """Import the sources in a temporary handler host and return what it found."""
     settings = {
         "sources": list(sources), "paths": list(paths), "limits": asdict(limits), "client": None,
     }  # fmt: skip
@@ -144,7 +148,7 @@ def _import(
         [sys.executable, "-P", "-m", "hooks.handlers.host_main"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,  # what modules print is for the log of a node
+        stderr=subprocess.DEVNULL,  # only a running node logs the output of modules
         start_new_session=True,
         env={**environment, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
     )
@@ -154,22 +158,22 @@ def _import(
             output, _ = host.communicate(start, timeout=limits.host_start_ms_max / 1000)
         except subprocess.TimeoutExpired as expired:
             text = f"did not load in {limits.host_start_ms_max} ms"
-            return _answer(expired.output or b"", limits, text)
+            return _decode_output(expired.output or b"", limits, text)
         finally:
-            # The group outlives its leader where a module started something.
+            # Kill the whole group: a module may have started other processes.
             try:
                 os.killpg(host.pid, signal.SIGKILL)
             except ProcessLookupError:
                 pass
-    return _answer(output, limits, "the process in which it was imported ended")
+    return _decode_output(output, limits, "the process in which it was imported ended")
 
 
-def _answer(output: bytes, limits: HookLimits, otherwise: str) -> _Code:
-    """What the host said; `otherwise` is what is wrong with what it was at, if it said no more."""
+def _decode_output(output: bytes, limits: HookLimits, otherwise: str) -> _Code:
+    """Decode the host's output. If it ends early, report `otherwise` for the current source."""
     try:
         messages = list(frames.FrameReader(limits.host_frame_bytes_max).feed(output))
     except ValueError as error:
-        return _broken(f"the handler host sent rubbish: {error}")
+        return _broken(f"the handler host sent an invalid message: {error}")
     loading = "Python code"
     for message in messages:
         if message[0] == frames.LOADING:

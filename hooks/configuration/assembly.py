@@ -1,6 +1,5 @@
-"""The handlers that a node runs: those of its file, of the directory and of its Python code,
-without those that cannot be loaded. Deciding code: it is given what was found on disk.
-"""
+"""Combine the handlers of the configuration file, the hooks directory and Python code, and leave
+out those that cannot load. Pure code: the caller reads the files."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -32,7 +31,7 @@ from pubsub.topics import closest
 _FILE_KEYS: Final = ("handlers", "hooks", "schedules")
 
 Locate = Callable[[Path], str]
-"""Where in its file a key stands: FILE:LINE."""
+"""Returns the location of a key as FILE:LINE."""
 
 
 class Candidate(NamedTuple):
@@ -40,11 +39,11 @@ class Candidate(NamedTuple):
 
     handler: HandlerDefinition
     place: str
-    path: Path = ()  # in the node's own file
+    path: Path = ()  # in the node's configuration file
 
 
 class PlacedSchedule(NamedTuple):
-    """A schedule, and where it stands."""
+    """A schedule and its location."""
 
     schedule: DeclaredSchedule
     place: str
@@ -60,7 +59,7 @@ class HandlersFile(NamedTuple):
 
 
 class Assembly(NamedTuple):
-    """The handlers that this node can run, what it cannot, and the schedules that it declares."""
+    """The handlers that this node can run, the load problems, and the declared schedules."""
 
     handlers: tuple[HandlerDefinition, ...]
     problems: tuple[LoadProblem, ...]
@@ -68,12 +67,12 @@ class Assembly(NamedTuple):
 
     @property
     def fatal(self) -> tuple[LoadProblem, ...]:
-        """Why the node must not start; empty when it may."""
+        """The problems that prevent the node from starting."""
         return tuple(problem for problem in self.problems if problem.required)
 
 
 def as_problem(problem: LoadProblem) -> Problem:
-    """The problem with a path in the node's own file, for those who show its lines."""
+    """Convert a load problem to a problem with a path in the node's configuration file."""
     if problem.path:
         return Problem(problem.path, problem.text, problem.suggestion)
     return Problem(
@@ -82,7 +81,7 @@ def as_problem(problem: LoadProblem) -> Problem:
 
 
 def at_folder(handler: HandlerDefinition, folder: str) -> HandlerDefinition:
-    """The handler with its relative paths counted from `folder`, that of the file it stands in."""
+    """Return the handler with its relative paths resolved against `folder`."""
     settings = handler.settings
     return replace(handler, settings=settings and resolve_paths(settings, folder))
 
@@ -90,9 +89,10 @@ def at_folder(handler: HandlerDefinition, folder: str) -> HandlerDefinition:
 def handlers_file(
     path: str, table: Mapping[str, object], locate: Locate, limits: HookLimits = DEFAULT_LIMITS
 ) -> HandlersFile:
-    """What one file has: `[[handlers]]` and `[[schedules]]`, or `[[hooks.handlers]]` and
-    `[[hooks.schedules]]`. The only handler of a file may go without a name: it is called like the
-    file."""
+    """Parse `[[handlers]]` and `[[schedules]]`, with or without the `hooks.` prefix.
+
+    The name of a file's only handler defaults to the file name.
+    """
     problems = [
         _file_problem(path, locate, Problem((key,), "unknown key", closest(key, _FILE_KEYS)))
         for key in table
@@ -123,9 +123,9 @@ def handlers_file(
             problems += found
     schedules: list[PlacedSchedule] = []
     for at, tables in ((("schedules",), table), (("hooks", "schedules"), section)):
-        declared, wrong_ones = SCHEDULES.parse(tables.get("schedules", ()), at, limits)
+        declared, errors = SCHEDULES.parse(tables.get("schedules", ()), at, limits)
         schedules += [PlacedSchedule(each, locate((*at, each.number))) for each in declared]
-        problems += [_file_problem(path, locate, each) for each in wrong_ones]
+        problems += [_file_problem(path, locate, each) for each in errors]
     if not handlers and not schedules and not problems:
         problems.append(LoadProblem(name=path, text="has no [[handlers]] and no [[schedules]]"))
     return HandlersFile(path, tuple(handlers), tuple(problems), tuple(schedules))
@@ -161,11 +161,11 @@ def assemble(
     problems: Sequence[LoadProblem] = (),
     limits: HookLimits = DEFAULT_LIMITS,
 ) -> Assembly:
-    """Put together what was found; `problems` are those of the directory and of the Python code.
+    """Combine all sources. `problems` come from loading the directory and the Python code.
 
-    A function that a `[[handlers]]` table names is defined by that table alone. Of two handlers of
-    one name the first stays: that of the node's file, then those of the directory by the names of
-    their files, then those of the code in the order of its modules.
+    If a `[[handlers]]` table names a function, only that table defines the handler. If two handlers
+    have the same name, the first wins, in this order: the configuration file, the directory by file
+    name, then the code by module.
     """
     found = [_with_path(config, problem) for problem in problems]
     candidates = [
@@ -183,8 +183,8 @@ def assemble(
     ]
     named |= {_function_of(veto.handler) for veto in vetoes}
     without_code: list[LoadProblem] = []
-    _allowed(config, _with_function(vetoes, functions, without_code), without_code)
-    # the handler of such a problem would be registered as one
+    _drop_forbidden(config, _with_function(vetoes, functions, without_code), without_code)
+    # Drop `handler`, or the veto's code would be registered as a handler.
     found += [replace(problem, handler=None) for problem in without_code]
     candidates = _with_function(candidates, functions, found)
     for function in functions:
@@ -192,15 +192,15 @@ def assemble(
         found += wrong
         if function.handler_id not in named and not wrong:
             candidates += _decorated(function, found, limits)
-    candidates = _routable(config, candidates, found)
-    candidates = _allowed(config, candidates, found)
-    candidates = _single(candidates, found, limits)
-    candidates = _ordered(candidates, found)
+    candidates = _drop_unroutable(config, candidates, found)
+    candidates = _drop_forbidden(config, candidates, found)
+    candidates = _drop_duplicates(candidates, found, limits)
+    candidates = _drop_stuck(candidates, found)
     schedules = _schedules(config, files, found)
     if config.required:
         found = [replace(problem, required=True) for problem in found]
     elif any(problem.required and problem.elsewhere for problem in found):
-        # The missing part may be in what did not load: that is why the node does not start, too.
+        # The missing part may be in a source that failed to load, so report those as fatal too.
         unread = [replace(problem, required=True) for problem in found[: len(problems)]]
         found = [*unread, *found[len(problems) :]]
     handlers = tuple(candidate.handler for candidate in candidates)
@@ -210,7 +210,7 @@ def assemble(
 def _schedules(
     config: HooksConfig, files: Sequence[HandlersFile], found: list[LoadProblem]
 ) -> tuple[DeclaredSchedule, ...]:
-    """Each name once: the first stays, as with handlers."""
+    """Collect the schedules. As with handlers, the first of each name wins."""
     kept = {schedule.name: PlacedSchedule(schedule, "") for schedule in config.schedules}
     for schedule, place in (each for file in files for each in file.schedules):
         if schedule.name in kept:
@@ -223,7 +223,7 @@ def _schedules(
 
 
 def _with_path(config: HooksConfig, problem: LoadProblem) -> LoadProblem:
-    """A problem of the code with the key of the node's file that led to it."""
+    """Attach the configuration key that caused the failed import."""
     name = problem.name
     path: Path = ("hooks",)
     if name in config.modules:
@@ -266,8 +266,8 @@ def _with_function(
         wanted = _function_of(candidate.handler)
         if wanted is not None and wanted not in identifiers:
             text = f'no loaded module registers a function "{wanted}"'
-            meant = closest(wanted, identifiers)
-            missing = _left_out(candidate, text, meant, "handler_id")
+            suggestion = closest(wanted, identifiers)
+            missing = _left_out(candidate, text, suggestion, "handler_id")
             found.append(replace(missing, elsewhere=True))
         else:
             kept.append(candidate)
@@ -275,9 +275,11 @@ def _with_function(
 
 
 def _unknown_options(function: RegisteredFunction) -> list[LoadProblem]:
-    """What @hook was given and does not know: wrong also where a table defines the handler."""
+    """Report unknown @hook options, even if a table defines the handler."""
     return [
-        _of_decorator(function, f"{key}: @hook has no such option", closest(key, DECORATOR_KEYS))
+        _decorator_problem(
+            function, f"{key}: @hook has no such option", closest(key, DECORATOR_KEYS)
+        )
         for key in function.options
         if key not in DECORATOR_KEYS
     ]
@@ -286,11 +288,11 @@ def _unknown_options(function: RegisteredFunction) -> list[LoadProblem]:
 def _decorated(
     function: RegisteredFunction, found: list[LoadProblem], limits: HookLimits
 ) -> list[Candidate]:
-    """The handler that a decorator defines."""
+    """Parse the handler that a decorator defines."""
     name = function.handler_id
     if function.pattern is None and not function.options.keys() & {"pattern", "queue"}:
         text = "has no pattern, and no [[hooks.handlers]] names it"
-        found.append(replace(_of_decorator(function, text), elsewhere=True))
+        found.append(replace(_decorator_problem(function, text), elsewhere=True))
         return []
     table = {
         "name": name,
@@ -303,11 +305,11 @@ def _decorated(
     handler, problems = parse_handler(table, at, limits)
     for problem in problems:
         key = ".".join(str(part) for part in problem.path[len(at) :])
-        found.append(_of_decorator(function, f"{key}: {problem.message}", problem.suggestion))
+        found.append(_decorator_problem(function, f"{key}: {problem.message}", problem.suggestion))
     return [] if handler is None else [Candidate(handler, function.where, at)]
 
 
-def _of_decorator(
+def _decorator_problem(
     function: RegisteredFunction, text: str, suggestion: str | None = None
 ) -> LoadProblem:
     return LoadProblem(
@@ -324,7 +326,7 @@ def _path_of(function: RegisteredFunction) -> Path:
     return ("hooks", "modules", function.where)
 
 
-def _routable(
+def _drop_unroutable(
     config: HooksConfig, candidates: Sequence[Candidate], found: list[LoadProblem]
 ) -> list[Candidate]:
     kept: list[Candidate] = []
@@ -336,7 +338,7 @@ def _routable(
     return kept
 
 
-def _allowed(
+def _drop_forbidden(
     config: HooksConfig, candidates: Sequence[Candidate], found: list[LoadProblem]
 ) -> list[Candidate]:
     """Leave out the commands that this node may not run; another node may."""
@@ -350,11 +352,13 @@ def _allowed(
     return kept
 
 
-def _single(
+def _drop_duplicates(
     candidates: Sequence[Candidate], found: list[LoadProblem], limits: HookLimits
 ) -> list[Candidate]:
-    """Each name once, and not too many. Two handlers of one name would share one place in the log,
-    and each see half."""
+    """Drop duplicate names and handlers above the limit.
+
+    Two handlers with one name would share a cursor, and each would get half of the events.
+    """
     kept: dict[str, Candidate] = {}
     for candidate in candidates:
         name = candidate.handler.name
@@ -362,7 +366,7 @@ def _single(
             first = kept[name].place
             where = f"; the first is in {first}" if first else ""
             text = f'duplicate handler name "{name}"{where}'
-            # without `handler`: the name is that of the other one
+            # Drop `handler`: the name belongs to the first handler.
             found.append(replace(_left_out(candidate, text, key="name"), handler=None))
         elif len(kept) == limits.handlers_max:
             text = f"too many handlers; the limit is {limits.handlers_max}"
@@ -372,22 +376,24 @@ def _single(
     return list(kept.values())
 
 
-def _ordered(candidates: Sequence[Candidate], found: list[LoadProblem]) -> list[Candidate]:
-    """Leave out what waits for a handler that does not exist, or in a ring for itself. While
-    something else did not load, a name that nobody has may be the name of that."""
+def _drop_stuck(candidates: Sequence[Candidate], found: list[LoadProblem]) -> list[Candidate]:
+    """Drop handlers that wait for an unknown handler or in a cycle.
+
+    Unknown names are not checked if anything failed to load, because that source may define them.
+    """
     handlers = [candidate.handler for candidate in candidates]
     wrong: dict[str, tuple[str, str | None]] = {}
-    rings = cycles_of_after(handlers)
+    cycles = cycles_of_after(handlers)
     if not found:
         names = [handler.name for handler in handlers]
         wrong |= unknown_after(handlers, names)
-    for ring in rings:
-        for name in ring:
-            wrong[name] = (describe_cycle(ring), None)
+    for cycle in cycles:
+        for name in cycle:
+            wrong[name] = (describe_cycle(cycle), None)
     for candidate in candidates:
-        if told := wrong.get(candidate.handler.name):
-            text, meant = told
-            problem = _left_out(candidate, text, meant, "after")
-            in_ring = any(problem.name in ring for ring in rings)
-            found.append(replace(problem, elsewhere=not in_ring))
+        if reason := wrong.get(candidate.handler.name):
+            text, suggestion = reason
+            problem = _left_out(candidate, text, suggestion, "after")
+            in_cycle = any(problem.name in cycle for cycle in cycles)
+            found.append(replace(problem, elsewhere=not in_cycle))
     return [candidate for candidate in candidates if candidate.handler.name not in wrong]

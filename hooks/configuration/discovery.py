@@ -1,9 +1,8 @@
-"""Finding handlers: modules, the files of the directory, installed entry points.
+"""Find handlers in modules, in the hooks directory and in installed entry points.
 
-`load_code` imports Python code, so it runs where that may do no harm: in the handler host, in a
-program that embeds a node, or in the process that validates. `read_directory` only reads files and
-runs in the node. Neither raises for what is wrong with what it finds: each finding becomes a
-`LoadProblem`, and the rest is loaded.
+`load_code` imports user code, so it runs only in the handler host, in a program that embeds a node,
+or in a validation process. `read_directory` only reads files and runs in the node. Neither raises
+for a broken source: it becomes a `LoadProblem`, and the rest is loaded.
 """
 
 import importlib.util
@@ -33,30 +32,30 @@ from pubsub.encoding import NotText, TooLarge, decode, read_whole
 from pubsub.topics import closest
 from tremula.shadowing import find_user_spec, import_user_module
 
-FILE_BYTES_MAX: Final = 1 << 20  # as of a node's file: a megabyte of handlers is some other file
+FILE_BYTES_MAX: Final = 1 << 20  # the same limit as for a node's configuration file
 _FILES_PACKAGE: Final = (
-    "tremula_hooks_directory"  # no file can take the place of an installed module
+    "tremula_hooks_directory"  # keeps these files from shadowing installed modules
 )
-_TEXT_BYTES_MAX: Final = PROBLEM_BYTES_MAX // 2  # its name and its path come before it
+_TEXT_BYTES_MAX: Final = PROBLEM_BYTES_MAX // 2  # leaves room for the name and path
 _FRAMES_SHOWN: Final = 2
-_FILES_MAX: Final = 1_000  # that are watched
+_FILES_MAX: Final = 1_000  # watched for changes
 _INSTALLED: Final = (sys.prefix, sys.base_prefix)
 _OURS: Final = f"{Path(__file__).parents[1]}/"
 
 
 class FoundCode(NamedTuple):
-    """What `load_code` found."""
+    """The result of `load_code`."""
 
     registry: Registry
     problems: list[LoadProblem]
-    files: list[str]  # whose change may change what is found, also those that do not load
+    files: list[str]  # to watch for changes, including those that failed to load
 
 
 class Directory(NamedTuple):
-    """What is in the directory, in the order of the names."""
+    """The content of the hooks directory, sorted by file name."""
 
     modules: tuple[str, ...] = ()  # paths of *.py
-    tables: tuple[HandlersFile, ...] = ()  # what stands in the *.toml
+    tables: tuple[HandlersFile, ...] = ()  # the parsed *.toml files
     problems: tuple[LoadProblem, ...] = ()
 
 
@@ -65,8 +64,11 @@ def load_code(
     registry: Registry | None = None,
     on_load: Callable[[str], None] = lambda name: None,
 ) -> FoundCode:
-    """Import everything that `sources` names, in their order, and collect its @hook functions;
-    `on_load` is told the name of each before its code runs, for the case that it never ends."""
+    """Import the sources in order and collect their @hook functions.
+
+    `on_load` receives each name before its import, so that the caller can identify an import that
+    hangs.
+    """
     found = FoundCode(Registry() if registry is None else registry, [], [])
     known = set(sys.modules)
     points = _entry_points(found, sources.entry_points)
@@ -87,8 +89,7 @@ def load_code(
 
 
 def read_directory(directory: str | None, limits: HookLimits = DEFAULT_LIMITS) -> Directory:
-    """The files of `[hooks] directory`. Those that begin with "_" or "." are left alone: modules
-    may import them."""
+    """Read `[hooks] directory`. Skip files that start with "_" or "."; modules may import them."""
     if directory is None:
         return Directory()
     try:
@@ -111,9 +112,9 @@ def read_directory(directory: str | None, limits: HookLimits = DEFAULT_LIMITS) -
 
 
 def read_handlers_file(path: Path, limits: HookLimits = DEFAULT_LIMITS) -> HandlersFile:
-    """One *.toml file with [[handlers]] (or [[hooks.handlers]], as in a node's file)."""
+    """Read a *.toml file with [[handlers]] or [[hooks.handlers]]."""
     if path.exists() and not path.is_file():
-        return _unreadable(path, "is no plain file")  # to open a pipe would wait for its writer
+        return _unreadable(path, "is not a regular file")  # opening a pipe would block
     try:
         with path.open("rb") as file:
             text = decode(read_whole(file, FILE_BYTES_MAX))
@@ -142,10 +143,10 @@ def _unreadable(path: Path, text: str, place: str = "") -> HandlersFile:
 
 
 def _import_file(path: Path) -> ModuleType:
-    """A file of the directory as a module of its own package, whatever else has its name."""
+    """Import a file of the directory into a private package, so that its name cannot clash."""
     folder = str(path.parent)
     if folder not in sys.path:
-        sys.path.append(folder)  # for the files beside it that begin with "_"
+        sys.path.append(folder)  # for helper modules that start with "_"
     if _FILES_PACKAGE not in sys.modules:
         sys.modules[_FILES_PACKAGE] = ModuleType(_FILES_PACKAGE)
     name = f"{_FILES_PACKAGE}.{path.stem}"
@@ -178,7 +179,7 @@ def _entry_points(found: FoundCode, wanted: bool | tuple[str, ...]) -> list[Entr
 
 
 def _attempt(found: FoundCode, name: str, load: Callable[[], object]) -> None:
-    """Import one thing; whatever it raises is its problem, also an attempt to leave."""
+    """Import one source. Any exception, even `SystemExit`, becomes a `LoadProblem`."""
     try:
         loaded = load()
     except BaseException as error:
@@ -201,7 +202,7 @@ def _attempt(found: FoundCode, name: str, load: Callable[[], object]) -> None:
 
 
 def _reason(error: BaseException) -> str:
-    """What was raised, and where in the code of the user."""
+    """Describe an exception and its location in the user's code."""
     if isinstance(error, SyntaxError):
         return bounded(f"{type(error).__name__}: {error}", _TEXT_BYTES_MAX)  # on one line
     stack = traceback.extract_tb(error.__traceback__)
@@ -216,7 +217,7 @@ def _reason(error: BaseException) -> str:
 
 
 def _file_of(name: str) -> str | None:
-    """The file of a module that did not load, as far as one can know without loading it."""
+    """Return the file of a module without importing it, if possible."""
     try:
         spec = find_user_spec(name)
     except (ImportError, ValueError, AttributeError):
@@ -225,7 +226,7 @@ def _file_of(name: str) -> str | None:
 
 
 def _files_of(names: Iterable[str]) -> Iterator[str]:
-    """The files of imported modules that are the user's own: not the interpreter's, not ours."""
+    """Yield the files of imported modules that are not part of the installation."""
     for name in sorted(names):
         path = getattr(sys.modules.get(name), "__file__", None)
         if (

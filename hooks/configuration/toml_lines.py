@@ -1,8 +1,8 @@
-"""On which line of a TOML file each key stands.
+"""Find the line of each key in a TOML file.
 
-tomli says where a file is not TOML; it does not say where a value came from. This walks the text
-of a file that tomli has already accepted, and only follows its structure: tables, keys, arrays
-and inline tables. It may therefore assume valid input, and looks at no value.
+tomli reports the position of syntax errors, but not of values. This module scans text that tomli
+has accepted, so it assumes valid input. It follows tables, keys, arrays and inline tables, and
+skips values.
 """
 
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ def key_lines(text: str) -> dict[Path, int]:
 
 
 def line_of(lines: dict[Path, int], path: Path) -> int | None:
-    """The line of `path`, or of the nearest thing around it that stands in the file."""
+    """Return the line of `path`, or of its nearest ancestor that is in the file."""
     for length in range(len(path), 0, -1):
         if (line := lines.get(path[:length])) is not None:
             return line
@@ -133,7 +133,7 @@ class _Walk:
             self._at += 1
 
     def _skip_blank(self) -> bool:
-        """Go past spaces, line ends and comments; False at the end of the text."""
+        """Skip whitespace and comments. Return False at the end of the text."""
         while self._at < len(self._text):
             if self._text[self._at] in " \t\n\r":
                 self._at += 1

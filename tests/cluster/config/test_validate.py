@@ -52,7 +52,7 @@ def test_the_problems_of_a_node_come_with_their_lines(tmp_path: Path) -> None:
         "node.toml:5: hooks.modules.nobody_has_it: ModuleNotFoundError",
         "node.toml:6: hooks.directory.c.py: ZeroDivisionError",
         "node.toml:13: hooks.handlers[0].handler_id: no loaded module registers",
-        "hooks.d/a.toml:5: a: priority: a whole number",
+        "hooks.d/a.toml:5: a: priority: expected an integer",
         'hooks.d/b.toml:1: b: command "true" is not in allow_commands',
     ]
     assert len(problems) == len(expected), problems

@@ -62,7 +62,7 @@ def test_a_pipe_in_the_directory_is_not_waited_for(tmp_path: Path) -> None:
     """To open one would block the node until somebody writes into it."""
     os.mkfifo(tmp_path / "a.toml")
     (table,) = read_directory(str(tmp_path)).tables
-    assert [problem.text for problem in table.problems] == ["is no plain file"]
+    assert [problem.text for problem in table.problems] == ["is not a regular file"]
 
 
 def test_too_many_files_are_some_other_folder(tmp_path: Path) -> None:
@@ -79,7 +79,10 @@ def test_too_many_files_are_some_other_folder(tmp_path: Path) -> None:
         (b"a = = 1", "a.toml:1: is not TOML"),
         (b"\xff", "is not UTF-8 text"),
         (b"#" * (2**20 + 1), "is larger than 1048576 bytes"),
-        (b'[[handlers]]\npattern = "x"\ntype = "shel"', 'a.toml:3: type: one of "in_process"'),
+        (
+            b'[[handlers]]\npattern = "x"\ntype = "shel"',
+            'a.toml:3: type: expected one of "in_process"',
+        ),
     ],
 )
 def test_a_broken_file_says_its_line(tmp_path: Path, content: bytes, expected: str) -> None:
