@@ -126,8 +126,8 @@ class DiskFull(DefiniteError):
 
     def message(self) -> str:
         return (
-            f"the disks of {', '.join(self.nodes)} are nearly full: nothing is added until there "
-            "is room; reads, deletes and retention go on"
+            f"the disks of {', '.join(self.nodes)} are nearly full: writes are rejected until "
+            "space is freed; reads, deletes and retention still work"
         )
 
 
@@ -312,7 +312,7 @@ class Fenced(DefiniteError):
 
     def message(self) -> str:
         return (
-            f'event {self.revision} of group "{self.group}" is not this consumer\'s any more; '
+            f'event {self.revision} of group "{self.group}" no longer belongs to this consumer; '
             "it is delivered again"
         )
 
@@ -340,9 +340,7 @@ class NodeFault(DefiniteError):
     request: str
 
     def message(self) -> str:
-        return (
-            f"{self.request} met a fault of the node, whose log has the details: please report it"
-        )
+        return f"{self.request} hit a bug in the node; its log has the details: please report it"
 
 
 @dataclass(eq=False)
@@ -377,7 +375,7 @@ class LeaderChanged(OutcomeUnknown):
     kind = "leader_changed"
 
     def message(self) -> str:
-        return "the leader changed while the request was under way; it may have happened"
+        return "the leader changed while the request was in flight; it may have happened"
 
 
 @dataclass(eq=False)

@@ -10,7 +10,7 @@ from typing import Annotated, Any, ClassVar
 import typer
 
 from cluster.cli import coercion
-from cluster.cli.lazy_commands import Group
+from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Exit, Failure, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import with_units
@@ -18,7 +18,7 @@ from cluster.cli.version import version_line
 from cluster.terminal import protect_streams
 
 
-class _Commands(Group):
+class _Commands(LazyGroup):
     """The top-level commands. With `--json`, usage errors are printed as JSON too."""
 
     late: ClassVar = {

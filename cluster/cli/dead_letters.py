@@ -139,7 +139,7 @@ async def _show(
         cli.out.raw(_user_data(group, letter, event)[0])
         return
 
-    def people() -> None:
+    def print_text() -> None:
         cli.out.facts((name, value) for name, value in letter.items() if value is not None)
         if event is not None:
             cli.out.line(f"\n{event_line(event)}")
@@ -147,7 +147,7 @@ async def _show(
 
     failures = letter.pop("failures", [])  # older nodes omit this field
     shown = None if event is None else cloud_event(event, cluster_id)
-    cli.out.show({**letter, "failures": failures, "event": shown}, people)
+    cli.out.show({**letter, "failures": failures, "event": shown}, print_text)
     if event is None:
         cli.out.note("retention removed its event, so it can only be purged", style="yellow")
 

@@ -224,7 +224,7 @@ async def _welcome(out: Output, nodes: list[DevNode], cluster: DevCluster) -> No
         for node in nodes
     ]
 
-    def people() -> None:
+    def print_text() -> None:
         columns = ("node", "clients", "metrics", "process", "leader")
         out.table(columns, [[fact[column] for column in columns] for fact in facts])
         pid = next((fact["process"] for fact in facts if fact["leader"]), "PID")
@@ -233,7 +233,7 @@ async def _welcome(out: Output, nodes: list[DevNode], cluster: DevCluster) -> No
         out.line(f"Logs and data: {cluster.data}   Ctrl-C stops everything.\n")
 
     shown = {"ready": True, "data": cluster.data, "dashboard": nodes[0].dashboard, "nodes": facts}
-    out.show(shown, people)
+    out.show(shown, print_text)
     problems = {
         load_problem(item).partition(": ")[2] for item in load_problems
     }  # the same on every node

@@ -9,7 +9,7 @@ import typer
 
 from cluster.cli import event_files
 from cluster.cli.events import event_line, show_event
-from cluster.cli.lazy_commands import Group
+from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Failure
 from cluster.cli.patterns import check_pattern
 from cluster.cli.session import Cli, online
@@ -64,7 +64,7 @@ LocalOption = Annotated[
 ]
 
 
-class _Commands(Group):
+class _Commands(LazyGroup):
     late: ClassVar = {
         "replay": ("replays", "Deliver past events to a group again."),
         "replays": ("replays", "List running and recently finished replays."),

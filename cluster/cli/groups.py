@@ -154,7 +154,7 @@ async def _describe(cli: Cli, name: GroupName) -> None:
         group = await client.group(name).describe()
     row = summary(group, group["revision"])
 
-    def people() -> None:
+    def print_text() -> None:
         settings = {key: value for key, value in group["settings"].items() if key != "mode"}
         facts = {name: value for name, value in row.items() if name != "dead_letters"}  # duplicate
         cli.out.facts([*facts.items(), ("version", group["version"])])
@@ -171,7 +171,7 @@ async def _describe(cli: Cli, name: GroupName) -> None:
                 cli.out.line(f"\n{title}")
                 cli.out.table(tuple(rows[0]), [list(each.values()) for each in rows])
 
-    cli.out.show(row | group, people)
+    cli.out.show(row | group, print_text)
     if group["held"]:
         cli.out.note(f"held: its handler is disabled; {_enable_command(name)} resumes it")
 

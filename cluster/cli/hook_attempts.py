@@ -29,7 +29,7 @@ def attempt_row(attempt: dict[str, Any]) -> list[object]:
     ]
 
 
-def note_silent(cli: Cli, answers: list[Any], reached: list[Any], what: str) -> None:
+def warn_of_missing_nodes(cli: Cli, answers: list[Any], reached: list[Any], what: str) -> None:
     """Warn if some nodes did not respond. `what` says what is missing as a result."""
     if len(reached) < len(answers):
         missing = len(answers) - len(reached)

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from cluster.cli.event_store import cluster_id_of, parse_identifier
-from cluster.cli.hook_attempts import ATTEMPT_COLUMNS, attempt_row, note_silent
+from cluster.cli.hook_attempts import ATTEMPT_COLUMNS, attempt_row, warn_of_missing_nodes
 from cluster.cli.members import ask_all
 from cluster.cli.publish import json_value
 from cluster.cli.session import Cli, online
@@ -72,7 +72,7 @@ async def _explain(
         "nodes_answered": len(reached),
     }
     cli.out.show(shown, lambda: _show_explained(cli, shown, whole=handler is not None))
-    note_silent(cli, answers, reached, "their in-flight events are not shown")
+    warn_of_missing_nodes(cli, answers, reached, "their in-flight events are not shown")
 
 
 def _show_explained(cli: Cli, shown: dict[str, Any], *, whole: bool) -> None:

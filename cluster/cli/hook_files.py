@@ -90,7 +90,7 @@ def _events(
         known = document()
         known["events"] = [each for each in known["events"] if matches(each["topic"])]
 
-        def people() -> None:
+        def print_text() -> None:
             if len(types) == 1:
                 (only,) = types
                 out.line(f"{only.topic} (version {only.version}): {only.summary}\n")
@@ -99,6 +99,6 @@ def _events(
                 return
             out.table(EVENT_COLUMNS, [(each.topic, each.version, each.summary) for each in types])
 
-        out.show(known, people)
+        out.show(known, print_text)
 
     finish(out, run)

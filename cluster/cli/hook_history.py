@@ -11,7 +11,7 @@ import typer
 from cluster.cli.hook_attempts import (
     ATTEMPT_COLUMNS,
     attempt_row,
-    note_silent,
+    warn_of_missing_nodes,
 )
 from cluster.cli.members import ask_all
 from cluster.cli.names import HandlerName
@@ -130,7 +130,7 @@ def _show_tested(cli: Cli, total: dict[str, Any], *, run: bool) -> None:
         cli.out.table(ran, [_row(each, *ran) for each in total["runs"]])
         for each in total["runs"]:
             for effect, arguments in each["effects"]:
-                text = _shown(arguments, whole=not cli.out.people)
+                text = _shown(arguments, whole=not cli.out.is_interactive)
                 cli.out.line(f"  {each['revision']}: would {effect} {text}")
         if total["next_revision"] is not None:
             cli.out.note(
@@ -199,7 +199,7 @@ async def _history(
     )
     if not attempts:
         cli.out.note("no recent attempts; nodes forget them when they restart")
-    note_silent(cli, answers, reached, "their attempts are not included")
+    warn_of_missing_nodes(cli, answers, reached, "their attempts are not included")
 
 
 async def _replay(

@@ -97,7 +97,7 @@ async def _settings(
             await client.hooks.set_publish_topics(topics or ())
         found = await client.hooks.settings()
 
-    def people() -> None:
+    def print_text() -> None:
         cli.out.facts([("publish_topics", found["publish_topics"] or "all")])
         for item in found["differing"]:
             cli.out.note(
@@ -106,7 +106,7 @@ async def _settings(
         for item in found["load_problems"]:
             cli.out.note(load_problem(item), style="yellow")
 
-    cli.out.show(found, people)
+    cli.out.show(found, print_text)
 
 
 async def _registered(client: Client, name: str) -> dict[str, Any]:
@@ -116,6 +116,6 @@ async def _registered(client: Client, name: str) -> dict[str, Any]:
         raise Failure(
             f"handler {name} is not registered yet",
             hint="A node registers its handlers when it starts: try again.",
-            word="unknown_handler",
+            error_code="unknown_handler",
         )
     return found

@@ -7,9 +7,9 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
-from cluster.cli.hook_attempts import note_silent
+from cluster.cli.hook_attempts import warn_of_missing_nodes
 from cluster.cli.kv import value_bytes
-from cluster.cli.lazy_commands import Group
+from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.members import ask_all
 from cluster.cli.names import HandlerName
 from cluster.cli.output import Brief
@@ -52,7 +52,7 @@ _INFO_TABLES = (
 ALWAYS_SHOWN = ("partitions", "concurrency", "timeout_ms", "retry_count", "on_failure")
 
 
-class _Commands(Group):
+class _Commands(LazyGroup):
     late: ClassVar = {
         "enable": ("hook_switches", "Enable a disabled handler on every node."),
         "disable": ("hook_switches", "Disable a handler on every node."),
@@ -109,7 +109,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
     async with cli.client() as client:
         handler = await client.hooks.info(name)
 
-    def people() -> None:
+    def print_text() -> None:
         facts = {n: v for n, v in handler.items() if n not in _INFO_TABLES and v not in (None, [])}
         definition = with_durations(_worth_showing(handler["definition"]))
         del definition["name"]  # already shown as `handler`
@@ -127,7 +127,7 @@ async def _info(cli: Cli, name: HandlerName) -> None:
                 cli.out.line(f"\n{title}")
                 cli.out.table(tuple(rows[0]), _rows(rows, tuple(rows[0])))
 
-    cli.out.show(handler, people)
+    cli.out.show(handler, print_text)
 
 
 async def _metrics(
@@ -152,7 +152,7 @@ async def _metrics(
             wide=wide,
         ),
     )
-    note_silent(cli, answers, reached, "their attempts are not included")
+    warn_of_missing_nodes(cli, answers, reached, "their attempts are not included")
 
 
 async def _trigger(

@@ -160,7 +160,7 @@ async def _submit(
     }  # fmt: skip
     options: Any = {option: value for option, value in given.items() if value is not None}
     async with cli.writer(break_glass) as client:
-        if cli.out.people:
+        if cli.out.is_interactive:
             await _warn_of_similar_queue(cli, client, queue)
         job = await client.submit(queue, name, data, content_type=content_type_of(data), **options)
         fields = {"queue": queue, "id": job.id, "new": job.is_new}
@@ -214,7 +214,7 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
     async with cli.client() as client:
         job = await client.job(queue, identity).info()
 
-    def people() -> None:
+    def print_text() -> None:
         facts = {name: value for name, value in job.items() if value not in (None, [], {}, "")}
         failures, log = facts.pop("failures", []), facts.pop("log", None)
         policy = with_durations(facts.pop("policy", {}))
@@ -228,7 +228,7 @@ async def _show(cli: Cli, queue: QueueArgument, identity: IdArgument) -> None:
             cli.out.line("\nlog of the last attempt")
             _print_lines(cli.out, log)
 
-    cli.out.show(job, people)
+    cli.out.show(job, print_text)
 
 
 def print_attempts(out: Output, failures: Iterable[Mapping[str, Any]]) -> None:
@@ -330,7 +330,7 @@ async def _select_jobs(
             report(f"{len(found):,} so far")
     jobs = f"{count_of(len(found), 'job')} of {queue}"
     if found and not chosen.yes:
-        if not cli.out.people:
+        if not cli.out.is_interactive:
             raise Failure(f"this affects {jobs}; use --yes to confirm", code=Exit.USAGE)
         typer.confirm(f"{verb} {jobs}?", abort=True)
     return found
@@ -409,7 +409,11 @@ def _row(job: dict[str, Any]) -> list[object]:
 def _print_result(out: Output, result: object, fields: Mapping[str, object]) -> None:
     """Print the result of a job. A pipe gets bytes that are not text unchanged."""
     text = _text(result)
-    if isinstance(result, bytes) and text.encode() != result and not (out.people or out.as_json):
+    if (
+        isinstance(result, bytes)
+        and text.encode() != result
+        and not (out.is_interactive or out.as_json)
+    ):
         out.raw(result)
     else:
         out.say(text, {**fields, "result": result})

@@ -8,7 +8,7 @@ import typer
 
 from cluster.cli.bulk import write_all
 from cluster.cli.files import standard_input
-from cluster.cli.lazy_commands import Group
+from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import value_fields
 from cluster.cli.quantities import count_of, duration_option
@@ -36,7 +36,7 @@ Local = Annotated[
 ]
 
 
-class _Commands(Group):
+class _Commands(LazyGroup):
     late: ClassVar = {
         "list": ("keys", "List keys in order."),
         "watch": ("keys", "Print changes to keys as they happen."),
@@ -128,7 +128,7 @@ async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> No
     count = await client.count(prefix=prefix)
     keys = f"{count_of(count, 'key')} that begin{'s' if count == 1 else ''}"
     if count and not yes:
-        if not cli.out.people:
+        if not cli.out.is_interactive:
             raise Failure(f"{keys} with {prefix!r}; use --yes to delete them", code=Exit.USAGE)
         typer.confirm(f"Delete {keys} with {prefix!r}?", abort=True)
     deleted, after, more = 0, None, count > 0
@@ -152,7 +152,7 @@ def value_bytes(value: str | None, file: Path | None) -> bytes:
     except OSError as error:
         raise Failure(f"{source}: {error.strerror}") from None
     except TooLarge as error:
-        raise Failure(f"{source} {error}", word=LimitExceeded.kind) from None
+        raise Failure(f"{source} {error}", error_code=LimitExceeded.kind) from None
 
 
 def entry_fields(entry: Entry) -> dict[str, object]:

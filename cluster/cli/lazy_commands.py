@@ -41,7 +41,7 @@ class LazyCommand(TyperCommand):
         return command
 
 
-class Group(TyperGroup):
+class LazyGroup(TyperGroup):
     """A group with lazy commands. `late` maps each name to a module and a summary."""
 
     late: ClassVar[Mapping[str, tuple[str, str]]] = {}

@@ -74,7 +74,7 @@ async def _status(cli: Cli) -> None:
     """Show the status of each node in --endpoints. Exits with 4 if none knows a leader."""
     nodes = await probe_all(cli)
 
-    def people() -> None:
+    def print_text() -> None:
         answering = [node for node in nodes if "unreachable" not in node]
         cli.out.table(
             tuple(COLUMNS), [[node.get(field) for field in COLUMNS.values()] for node in answering]
@@ -89,7 +89,7 @@ async def _status(cli: Cli) -> None:
         for name, address in _not_asked(cli, answering):
             cli.out.note(f"{name} was not queried: add {address} to --endpoints")
 
-    cli.out.show({"nodes": nodes}, people)
+    cli.out.show({"nodes": nodes}, print_text)
     leaders = {node["leader"] for node in nodes if node.get("leader")}
     if not leaders:
         raise typer.Exit(4)
@@ -160,7 +160,7 @@ async def _remove(
         rows = await client.members()
     left = [row[0] for row in rows if row[3] == "voter" and row[0] != name]
     was_voter = [name, "voter"] in [[row[0], row[3]] for row in rows]
-    if was_voter and 0 < len(left) < VOTERS_SAFE and cli.out.people and not yes:
+    if was_voter and 0 < len(left) < VOTERS_SAFE and cli.out.is_interactive and not yes:
         then = f"Only {' and '.join(left)} will vote, and the cluster will stop if one fails"
         if len(left) == 1:
             then = f"{left[0]} will be the only voter, and the data will not be replicated"

@@ -158,7 +158,7 @@ def _recover(
             directory = DataDir.open_copy(path, name)
             found = look(directory)
             if not yes:
-                if not out.people:
+                if not out.is_interactive:
                     raise Failure("this cannot be undone; use --yes to confirm", code=Exit.USAGE)
                 typer.confirm(f"{_consequences(found)} Continue?", abort=True)
             found = recover(directory, str(own_address(checked)), lambda: os.urandom(8).hex())

@@ -41,8 +41,9 @@ class Exit(IntEnum):
 class Failure(Exception):
     """A command failed.
 
-    `code` is the exit code, and `word` the error code in JSON output (docs/reference/errors.md).
-    `happened` means that the write succeeded, but what the command waited for afterwards did not.
+    `code` is the exit code, and `error_code` the error code in JSON output
+    (docs/reference/errors.md). `happened` means that the write succeeded, but what the command
+    waited for afterwards did not.
     """
 
     def __init__(
@@ -51,18 +52,18 @@ class Failure(Exception):
         *,
         hint: str = "",
         code: Exit = Exit.DEFINITE_ERROR,
-        word: str | None = None,
+        error_code: str | None = None,
         happened: bool = False,
     ) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
         self.code = code
-        self.word = word or _WORDS[code]
+        self.error_code = error_code or _ERROR_CODES[code]
         self.outcome = "happened" if happened else _OUTCOMES.get(code, "did not happen")
 
 
-_WORDS = {
+_ERROR_CODES = {
     Exit.DEFINITE_ERROR: "failed",
     Exit.USAGE: "usage",
     Exit.UNKNOWN_OUTCOME: "unknown_outcome",
@@ -78,9 +79,9 @@ def failure_of(error: BaseException) -> Failure | None:
     if isinstance(error, Failure):
         return error
     if isinstance(error, ConfigError):
-        return Failure(str(error), code=Exit.USAGE, word="configuration")
+        return Failure(str(error), code=Exit.USAGE, error_code="configuration")
     if isinstance(error, CertificateError):
-        return Failure(str(error), code=Exit.USAGE, word="certificate")
+        return Failure(str(error), code=Exit.USAGE, error_code="certificate")
     if isinstance(error, Malformed) and error.__cause__ is not None:
         error = error.__cause__  # the request was never sent
         if not isinstance(error, UnicodeEncodeError):
@@ -91,7 +92,7 @@ def failure_of(error: BaseException) -> Failure | None:
             code = Exit.UNKNOWN_OUTCOME
         elif isinstance(error, _UNAVAILABLE):
             code = Exit.UNAVAILABLE
-        return Failure(error.message(), hint=_hint(error), code=code, word=error.code)
+        return Failure(error.message(), hint=_hint(error), code=code, error_code=error.code)
     if isinstance(error, UnicodeEncodeError) and error.reason == "surrogates not allowed":
         # Python represents undecodable bytes in arguments as surrogates.
         return Failure("an argument is not valid UTF-8", code=Exit.USAGE)
@@ -109,7 +110,7 @@ def report(failure: Failure, out: Output) -> None:
     if out.as_json:
         fields = {
             "error": failure.message,
-            "code": failure.word,
+            "code": failure.error_code,
             "exit": int(failure.code),
             "outcome": failure.outcome,
         }

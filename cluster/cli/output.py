@@ -42,7 +42,7 @@ class Output:
 
     def __init__(self, *, as_json: bool) -> None:
         self.as_json = as_json
-        self.people = sys.stdout.isatty() and not as_json
+        self.is_interactive = sys.stdout.isatty() and not as_json
 
     def show(self, value: object, human: Callable[[], None]) -> None:
         """Print `value` with `--json`, or else call `human`."""
@@ -81,8 +81,11 @@ class Output:
         not fit are omitted.
         """
         listed = list(rows)
-        texts = [list(columns), *([cell(v, whole=not self.people) for v in row] for row in listed)]
-        if not self.people:
+        texts = [
+            list(columns),
+            *([cell(v, whole=not self.is_interactive) for v in row] for row in listed),
+        ]
+        if not self.is_interactive:
             for row in texts:
                 _write_line(sys.stdout, "\t".join(text.replace("\t", " ") for text in row))
             return
@@ -103,12 +106,14 @@ class Output:
 
     def coloured(self, head: str, style: str, rest: str) -> None:
         """Print a line whose first word is coloured on a terminal."""
-        text = _styled(head, style if self.people else "") + escape(rest)
+        text = _styled(head, style if self.is_interactive else "") + escape(rest)
         _write_line(unfiltered(sys.stdout), text)
 
     def facts(self, pairs: Iterable[tuple[str, object]]) -> None:
         """Print one name and value per line."""
-        known = [(escape_line(name), cell(value, whole=not self.people)) for name, value in pairs]
+        known = [
+            (escape_line(name), cell(value, whole=not self.is_interactive)) for name, value in pairs
+        ]
         width = max(len(name) for name, _ in known)
         for name, text in known:
             self.line(f"{name:<{width}}  {text}")

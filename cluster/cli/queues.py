@@ -123,7 +123,7 @@ async def _remove(cli: Cli, queue: QueueArgument, yes: Yes = False) -> None:
         left = found["waiting"] + found["running"] + found["dead"]
         jobs = count_of(left, "unfinished job")
         if left and not yes:
-            if not cli.out.people:
+            if not cli.out.is_interactive:
                 raise Failure(f"{queue} has {jobs}; use --yes to remove it", code=Exit.USAGE)
             typer.confirm(f"{queue} has {jobs}. Remove it?", abort=True)
         while jobs_left := await client.request("queue.remove", [queue]):

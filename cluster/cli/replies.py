@@ -80,7 +80,7 @@ async def _wait(cli: Cli, identity: Identity, raw: Raw = False) -> None:
             raise Failure(
                 f"request {identity} has no reply yet",
                 hint="A reply may still arrive. Use --timeout 1m to wait longer.",
-                word="no_reply_yet",
+                error_code="no_reply_yet",
                 happened=True,
             ) from None
     _show(cli, reply, raw)
@@ -126,7 +126,7 @@ async def _answer(
         raise Failure(
             f"the reply to {identity} was not accepted",
             hint="The request already has a reply, has expired or does not exist.",
-            word="not_accepted",
+            error_code="not_accepted",
         )
     cli.out.say(f"answered {identity}", {"id": identity, "accepted": True})
 
@@ -136,7 +136,7 @@ def _show(cli: Cli, reply: Reply | None, raw: bool) -> None:
         raise Failure(
             "no reply before the timeout",
             hint="`cluster request listen` shows requests. Use --timeout 1m to wait longer.",
-            word="no_reply",
+            error_code="no_reply",
             happened=True,
         )
     if cli.out.as_json:

@@ -65,7 +65,7 @@ async def finish_write(
                 f"revision {revision} is written; handler {name} did not process it: "
                 f"{end.state.replace('_', ' ')}: {end.because}",
                 hint=f"`cluster hook explain {revision}` shows the details.",
-                word="not_handled",
+                error_code="not_handled",
                 happened=True,
             )
         ends[name] = end.state

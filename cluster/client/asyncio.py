@@ -47,7 +47,7 @@ from cluster.client.proxy import Proxy
 from cluster.client.requesting import TimeoutOptions
 from cluster.client.results import Event
 from cluster.client.schedules import Schedules
-from cluster.client.stop_signals import HEAR_EVERY_S
+from cluster.client.stop_signals import SIGNAL_POLL_S
 from cluster.client.tokens import Tokens
 from cluster.client.webhooks import Webhooks
 from cluster.client.worker_options import Function, Working
@@ -91,8 +91,8 @@ def _iterating(
 
 
 async def _wake_again() -> None:
-    while True:  # noqa: ASYNC110 - that the loop wakes is all that is needed
-        await asyncio.sleep(HEAR_EVERY_S)
+    while True:  # noqa: ASYNC110 - only wakes the loop
+        await asyncio.sleep(SIGNAL_POLL_S)
 
 
 class AsyncioDelivery(DeliveryFacade):
@@ -281,7 +281,7 @@ class AsyncioJobs(JobsFacade[AsyncioJob]):
 
     async def __anext__(self) -> AsyncioJob:
         """Complete the previous job unless it is settled, and wait for the next."""
-        return self._hand_out(await asyncio.wrap_future(self._begin(Jobs.__anext__)))
+        return self._wrap(await asyncio.wrap_future(self._begin(Jobs.__anext__)))
 
     async def __aenter__(self) -> Self:
         await asyncio.wrap_future(self._begin(Jobs.__aenter__))
@@ -416,7 +416,7 @@ class AsyncioClient(
             made = function(AsyncioJob(self._lifetime, portal, job))
             return await in_trio(asyncio.run_coroutine_threadsafe(made, loop))
 
-        with job_worker.told_to_stop(lambda: portal.soon(stop.set)):
+        with job_worker.on_stop_signal(lambda: portal.soon(stop.set)):
             begun = partial(job_worker.work, client, queue, functions, stop, how, call)
             hearing = asyncio.ensure_future(_wake_again())
             try:

@@ -45,7 +45,7 @@ from cluster.client.proxy import blocking, wait_for_result
 from cluster.client.requesting import TimeoutOptions
 from cluster.client.results import Event
 from cluster.client.schedules import Schedules
-from cluster.client.stop_signals import HEAR_EVERY_S
+from cluster.client.stop_signals import SIGNAL_POLL_S
 from cluster.client.tokens import Tokens
 from cluster.client.webhooks import Webhooks
 from cluster.client.worker_options import Function, Working
@@ -231,7 +231,7 @@ class BlockingJobs(JobsFacade[BlockingJob]):
 
     def __next__(self) -> BlockingJob:
         """Complete the previous job unless it is settled, and wait for the next."""
-        return self._hand_out(wait_for_result(self._begin(Jobs.__anext__)))
+        return self._wrap(wait_for_result(self._begin(Jobs.__anext__)))
 
     def __enter__(self) -> Self:
         wait_for_result(self._begin(Jobs.__aenter__))
@@ -361,9 +361,9 @@ class BlockingClient(
 
         portal, client = self._reach()
         stop = trio.Event()
-        with job_worker.told_to_stop(lambda: portal.soon(stop.set)):
+        with job_worker.on_stop_signal(lambda: portal.soon(stop.set)):
             begun = portal.call(partial(job_worker.work, client, queue, functions, stop, how))
-            wait_for_result(begun, HEAR_EVERY_S)
+            wait_for_result(begun, SIGNAL_POLL_S)
 
     def submit_many(
         self, jobs: Iterable[Effect], **wait: Unpack[TimeoutOptions]

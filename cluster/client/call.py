@@ -1,9 +1,7 @@
-"""One request of a client, from the first attempt to its one answer.
+"""One client request, from its first attempt to its result.
 
-What may be done about a failed attempt depends on two things only: whether the request can be
-repeated without harm, and whether an earlier attempt may have happened.
-
-May not: know connections or time.
+What to do after a failed attempt depends only on whether the request is safe to repeat, and whether
+an earlier attempt may have been applied. This module does not use connections or time.
 """
 
 from __future__ import annotations
@@ -32,35 +30,35 @@ SESSION_CLOSE = "session.close"
 SESSION_EXPIRED = "session_expired"
 REQUEST_TOO_OLD = "request_too_old"
 RESULT_FORGOTTEN = "result_forgotten"
-# What the retry window says about a repetition; the state machine did not look at the operation.
+# Rejections by the retry window. The state machine did not evaluate the operation.
 RETRY_WINDOW_REASONS = frozenset((SESSION_EXPIRED, REQUEST_TOO_OLD, RESULT_FORGOTTEN))
 
 Done = Callable[[Any], None]
 
 
 class Kind(Enum):
-    """What a repetition does."""
+    """The effect of repeating a request."""
 
-    READ = "read"  # nothing
-    MUTATION = "mutation"  # nothing, because (client_id, seq) is remembered by the cluster
-    OTHER = "other"  # perhaps something: it is sent again only if it certainly did not happen
+    READ = "read"  # none
+    MUTATION = "mutation"  # none, because the cluster deduplicates by (client_id, seq)
+    OTHER = "other"  # unknown, so it is resent only if it was certainly not applied
 
 
-# By these names in hot code: reading a member from its class costs ten times as much.
+# Aliases for hot paths: an attribute lookup on the enum costs ten times as much.
 READ, MUTATION, OTHER = Kind
 
 
 class Next(Enum):
     """What to do with a call whose attempt failed."""
 
-    FINISH = "finish"  # hand the error to the caller
-    RETRY = "retry"  # the same again, after a pause
-    RENEW_SEQ = "renew_seq"  # again under a new seq: this one is refused, and never happened
-    RENEW_SESSION = "renew_session"  # again in a new session, for the same reason
+    FINISH = "finish"  # return the error to the caller
+    RETRY = "retry"  # resend after a backoff
+    RENEW_SEQ = "renew_seq"  # resend with a new seq: this one was rejected and never applied
+    RENEW_SESSION = "renew_session"  # resend in a new session, for the same reason
 
 
 class Call:
-    """A request and what became of its attempts so far."""
+    """A request and the state of its attempts."""
 
     __slots__ = (
         "args", "attempts", "client_id", "deadline", "done", "kind", "last_error",
@@ -83,24 +81,24 @@ class Call:
         self.deadline = deadline
         self.trace = trace
         self.kind = _KINDS.get(name, OTHER)
-        self.client_id = 0  # Given with the first attempt, and then kept, as is `seq`.
+        self.client_id = 0  # assigned with `seq` at the first attempt, and then kept
         self.seq = 0
-        self.attempts = 0  # that failed
-        self.maybe_happened = False  # An attempt was sent whose outcome is not known.
+        self.attempts = 0  # failed attempts
+        self.maybe_happened = False  # an attempt with an unknown outcome was sent
         self.last_error: TremulaError | None = None
 
     def renew(self) -> None:
-        """No attempt has happened: the next one may be under another identity."""
+        """Allow a new (client_id, seq). Only valid if no attempt was applied."""
         self.client_id = self.seq = 0
 
 
 _KINDS = dict.fromkeys(READS, READ) | dict.fromkeys(MUTATIONS, MUTATION)
-# Opening a session twice leaves one that expires unused; closing twice is closing.
+# Opening a session twice only leaves an unused one to expire, and closing is idempotent.
 _KINDS |= {SESSION_OPEN: READ, SESSION_CLOSE: READ}
 
 
 def after_error(call: Call, error: TremulaError) -> tuple[Next, TremulaError]:
-    """What to do after an attempt was answered with `error`, and the error to finish with."""
+    """Return the next step after an attempt failed with `error`, and the error to report."""
     if isinstance(error, OutcomeUnknown):
         is_final = call.kind is OTHER or isinstance(error, ActionFault)
         return (Next.FINISH if is_final else Next.RETRY), error
@@ -111,10 +109,10 @@ def after_error(call: Call, error: TremulaError) -> tuple[Next, TremulaError]:
     if isinstance(error, Vetoed) or (
         isinstance(error, Rejected) and error.reason not in RETRY_WINDOW_REASONS
     ):
-        # The state machine's verdict on (client_id, seq): it holds for every attempt.
+        # The state machine's decision on (client_id, seq) holds for every attempt.
         return Next.FINISH, error
     if call.maybe_happened and isinstance(error, DiskFull):
-        return Next.RETRY, error  # only the state machine knows what became of the call
+        return Next.RETRY, error  # only the state machine knows the outcome
     if call.maybe_happened or error.code == RESULT_FORGOTTEN:
         return Next.FINISH, RetryRefused(error.code, error.message())
     if isinstance(error, Rejected):

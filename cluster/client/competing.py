@@ -1,12 +1,12 @@
-"""The events of a member of a competing group: fetched, settled, their leases extended.
+"""Fetch, settle and extend the leases of events for a member of a competing group.
 
-What the member has in hand, and when what is to be said, decides pubsub/consumer_groups/lease.py.
-One fetch is under way at a time, for as many as there is room for; the node parks it while there is
-nothing. One `group.settle` is under way, and what is settled meanwhile goes with the next.
+pubsub/consumer_groups/lease.py tracks the leased events and decides when to send what. One fetch is
+in flight at a time, sized to the free capacity; the node parks it while there are no events. One
+`group.settle` is in flight at a time, and later settlements go with the next.
 
-A fetch has an identity of its own (client_id, seq): the window of the client's other mutations must
-not wait for one that is parked. After an unknown outcome it is sent again under its number, at
-once and without parking, so that what the first attempt leased is not left lying.
+A fetch has its own (client_id, seq), so that a parked fetch does not block the window of the
+client's other mutations. After an unknown outcome it is resent at once with the same seq and
+without parking, to collect whatever the first attempt leased.
 """
 
 from __future__ import annotations
@@ -34,16 +34,18 @@ from pubsub.limits import FETCH_EVENTS_MAX, LEASE_MS_MIN
 
 FETCH_BYTES_MAX: Final = 1024 * 1024
 FETCH_WAIT_MS: Final = 10_000
-"""So long may the node park a fetch."""
+"""How long the node may park a fetch."""
 FETCH_ANSWER_MS: Final = 5_000
-"""So long may it take beyond that."""
+"""Additional time allowed for the response."""
 PAUSE_S: Final = 0.1
 PREFETCH: Final = 128
 
 
 def leased_events(prefetch: int | None, settings: dict[str, Any]) -> LeasedEvents[Waiter]:
-    """What a member may have in hand; `settings` are the group's. One that keeps up may have half
-    of what the group lends."""
+    """Create the lease tracker of a member from the group's `settings`.
+
+    Without `prefetch`, a member that keeps up may grow to half of the group's in-flight limit.
+    """
     return LeasedEvents(
         min(prefetch or PREFETCH, FETCH_EVENTS_MAX),
         int(settings["lease_ms"]) * 0.001,
@@ -61,7 +63,7 @@ class CompetingIntake:
         self._leased = leased
         self._ready: deque[Delivery] = deque()
         self._settling = False
-        self._under_way: list[Said[Waiter]] = []
+        self._in_flight: list[Said[Waiter]] = []
         self._fetching = False
         self._voided = 0  # how often the session was lost
         self._draining = False
@@ -85,14 +87,14 @@ class CompetingIntake:
         self._work.set()
 
     def void(self) -> None:
-        """See `Intake`; of what was settled the cluster knows whether it still counts."""
+        """See `Intake`. The cluster decides whether earlier settlements are still valid."""
         self._fetching = False
         self._voided += 1
         self._ready.clear()
         self._leased.void()
 
     def next_nowait(self) -> Delivery | None:
-        """See `Intake`. HOT."""
+        """See `Intake`. Hot path."""
         return self._ready.popleft() if self._ready else None
 
     @property
@@ -103,11 +105,11 @@ class CompetingIntake:
     def abandon(self) -> None:
         """See `Intake`."""
         self.void()
-        if self._client_id:  # Given back without waiting; else it expires in time.
+        if self._client_id:  # Close without waiting; otherwise the session expires.
             closing = [self._client_id]
             self._requesting.dispatcher.start("session.close", closing, lambda result: None)
         unsaid = self._leased.unsaid
-        for _, _, waiter in (*self._under_way, *unsaid):
+        for _, _, waiter in (*self._in_flight, *unsaid):
             if waiter is not None:
                 waiter.tell(ConnectionLost(CLOSED) if self._settling else Closed())
         unsaid.clear()
@@ -127,7 +129,7 @@ class CompetingIntake:
         return self._leased.holds(delivery.token, delivery.origin, now) and self._host.is_alive
 
     def settle(self, delivery: Delivery, verdict: Verdict | None, waiter: Waiter | None) -> None:
-        """See `Holder`. HOT."""
+        """See `Holder`. Hot path."""
         if verdict is None or verdict.error is None:
             self.answer(delivery, "ack", None, verdict, waiter)
         else:
@@ -156,7 +158,7 @@ class CompetingIntake:
         verdict: Verdict | None = None,
         waiter: Waiter | None = None,
     ) -> None:
-        """Say the last word about a delivery, as `group.settle` has it; raises Fenced. HOT."""
+        """Settle a delivery with a `group.settle` verdict. Raises Fenced. Hot path."""
         leased = self._leased
         item = [delivery.revision, delivery.token, word, argument]
         now = 0.0 if leased.unsaid else trio.current_time()
@@ -187,17 +189,18 @@ class CompetingIntake:
             started_at, voided = trio.current_time(), self._voided
             answer = await self._fetch()
             if isinstance(answer, TremulaError):
-                if voided == self._voided:  # Else it speaks of the session before.
+                if voided == self._voided:  # Otherwise the error is about the previous session.
                     self._host.lose_session(answer)
                 await trio.sleep(PAUSE_S)
             elif answer is not None and self._fetching:
                 if voided == self._voided:
                     self._take(started_at, *answer)
                 else:
-                    self._give_back(*answer)
+                    self._nack_all(*answer)
 
     async def _fetch(self) -> Any:
-        """The answer to one fetch, definite; None: nothing is known to be leased, ask again."""
+        """Return the definite response to one fetch, or None if no lease is known and a new fetch
+        is due."""
         if not self._client_id:
             try:
                 self._client_id = await self._requesting.request("session.open")
@@ -207,7 +210,7 @@ class CompetingIntake:
             self._seq = 0
         self._seq += 1
         wait_ms, events_max = FETCH_WAIT_MS, self._leased.room(trio.current_time())
-        self._work.set()  # what was settled goes in the same write, and in the same entry
+        self._work.set()  # send pending settlements in the same write and log entry
         while True:
             arguments = [
                 self._host.group, self._host.member, events_max, FETCH_BYTES_MAX, wait_ms, True,
@@ -220,7 +223,7 @@ class CompetingIntake:
                     identity=(self._client_id, self._seq),
                 )
             except OutcomeUnknown:
-                wait_ms = 0  # Whatever it leased is to be told now.
+                wait_ms = 0  # Collect whatever it leased now.
             except Rejected as error:
                 if error.code not in ("session_expired", "request_too_old", "result_forgotten"):
                     return error
@@ -239,11 +242,13 @@ class CompetingIntake:
         waited_ms: int,
         lease_ms: int | None = None,
     ) -> None:
-        """Take leased events in hand; the lease began no sooner than the node proposed it. How long
-        it is a node of the first release does not tell: as long as it was at the beginning."""
+        """Accept leased events. The lease started no earlier than the node proposed it.
+
+        Nodes of the first release omit `lease_ms`, so the initial duration is assumed.
+        """
         if not items:
             return
-        if lease_ms is not None:  # of an answer that was repeated nothing may be left
+        if lease_ms is not None:  # a repeated response may have no lease time left
             lease_s = max(lease_ms, LEASE_MS_MIN) * 0.001
             before, self._leased.lease_s = self._leased.lease_s, lease_s
             if self._leased.lease_s < before / 2:
@@ -252,19 +257,22 @@ class CompetingIntake:
         now = trio.current_time()
         lease = self._leased.take(token, started_at + waited_ms * 0.001, there, now)
         for attempt, fields, *original in items:
-            if isinstance(fields, int):  # Retention took it: there is nothing to handle.
+            # Retention removed the event, so there is nothing to handle.
+            if isinstance(fields, int):
                 self._say([fields, token, "ack", None])
                 continue
             delivery = Delivery(event_from_wire(fields), attempt, 0, token, self, lease)
             if original:
                 delivery.stand_for(event_from_wire(original[0]), original[1])
             self._ready.append(delivery)
-        self._host.tell_news()
+        self._host.notify()
 
-    def _give_back(self, token: int, deadline_ms: int, items: list[Any], *_: int) -> None:
-        """Handle nothing that was leased in a session that is lost: the answer to a repeated fetch
-        may be older than the new session, and somebody else has the events. What is leased after
-        all goes out again at once; of the rest the cluster refuses to hear."""
+    def _nack_all(self, token: int, deadline_ms: int, items: list[Any], *_: int) -> None:
+        """Nack everything that was leased in a lost session.
+
+        The response to a repeated fetch may predate the new session, and another member may have
+        the events. Those still leased are redelivered at once; the cluster rejects the other nacks.
+        """
         for _, fields, *_ in items:
             revision = fields if isinstance(fields, int) else fields[0]
             self._say([revision, token, "nack", [0, None]])
@@ -299,11 +307,11 @@ class CompetingIntake:
             if verdict is not None and verdict.operations is not None
         ]
         self._settling = True
-        self._under_way = batch
+        self._in_flight = batch
         arguments = [self._host.group, self._host.member, items, effects]
         answer, is_certain = await self._host.submit("group.settle", arguments)
         self._settling = False
-        self._under_way = []
+        self._in_flight = []
         if isinstance(answer, TremulaError):
             self._refused(batch, answer)
             return
@@ -324,10 +332,10 @@ class CompetingIntake:
                         error = self._host.fenced(revision, is_certain)
                 waiter.tell(error)
         if not self._leased.unsaid:
-            self._host.tell_news()
+            self._host.notify()
 
     def not_extended(self, revision: int, code: str) -> None:
-        """The cluster gives an event no more time. What is over shows by its lease."""
+        """Handle a refused lease extension. By default the lease simply expires."""
 
     def _refused(self, batch: list[Said[Waiter]], error: TremulaError) -> None:
         self.problem = error.message()

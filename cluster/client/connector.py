@@ -1,6 +1,6 @@
-"""Keeps a client connected to one of its endpoints, whichever answers.
+"""Keep a client connected to whichever of its endpoints responds.
 
-May not: know requests. The owner is told when a link is there and when it is gone.
+This module knows nothing about requests. It notifies its owner when a link comes up or is lost.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from cluster.security.tls import SPEAKS_TLS
 
 Endpoint = tuple[str, int]
 Endpoints = str | Iterable[str | Endpoint]
-"""Nodes as `--endpoints` takes them, "HOST:PORT,...", or one by one, also as (host, port)."""
+"""Node addresses: a "HOST:PORT,..." string, or an iterable of strings or (host, port) pairs."""
 
 ON_THIS_MACHINE: Final = "127.0.0.1:7470,127.0.0.1:7480,127.0.0.1:7490"
-"""Where `cluster dev` listens for clients, and a node whose file names no address."""
+"""The client ports of `cluster dev`. The first is also a node's default."""
 
 
 class Owner(LinkOwner, Protocol):
-    """Who uses the links."""
+    """The user of the connector's links."""
 
     def link_up(self, link: Link) -> None:
-        """A link is ready for requests."""
+        """Handle a link that is ready for requests."""
 
     def link_lost(self, link: Link) -> None:
-        """The link is closed; what was under way on it got no answer."""
+        """Handle a closed link. Its requests in flight got no response."""
 
     def turned_away(self, error: Unauthorized) -> None:
-        """No node takes this client as who it says it is."""
+        """Handle that no node accepts the client's credentials."""
 
 
 class Connector:
-    """Connects, and connects again, to one endpoint after the other."""
+    """Connects to the endpoints in turn, and reconnects after a failure."""
 
     def __init__(
         self,
@@ -55,8 +55,8 @@ class Connector:
         info: dict[str, object],
     ) -> None:
         self.endpoints = list(endpoints)
-        self.problem = "not connected yet"  # why there is no link, for people
-        self._full: dict[Endpoint, Overloaded] = {}  # nodes that had no place when last asked
+        self.problem = "not connected yet"  # why there is no link, for error messages
+        self._full: dict[Endpoint, Overloaded] = {}  # nodes that were at their connection limit
         self._network = network
         self._tls = tls
         self._options = options
@@ -65,16 +65,16 @@ class Connector:
 
     @property
     def names(self) -> list[str]:
-        """The endpoints, for people."""
+        """The endpoints as HOST:PORT strings."""
         return [f"{host}:{port}" for host, port in self.endpoints]
 
     @property
     def full(self) -> Overloaded | None:
-        """Why there is no link although a node is there: it serves as many clients as it may."""
+        """The error of a reachable node that is at its connection limit, if any."""
         return next(iter(self._full.values()), None)
 
     async def run(self, owner: Owner) -> None:
-        """Keep a link, until cancelled."""
+        """Maintain a link until cancelled."""
         failures = 0
         position = 0
         refusal: Unauthorized | None = None  # since the last link
@@ -87,8 +87,8 @@ class Connector:
             self._full.pop(endpoint, None)
             if isinstance(problem, Overloaded):
                 self._full[endpoint] = problem
-            # A link that lived for a while is replaced at once. One that failed early is not: a
-            # port that accepts and closes would be called in a loop.
+            # Replace a long-lived link at once, but back off after an early failure. Otherwise a
+            # port that accepts and closes would be dialled in a tight loop.
             lived = trio.current_time() - started_at > self._options.backoff_s_max
             failures = 0 if lived else failures + 1
             position += 1
@@ -103,17 +103,17 @@ class Connector:
                 await trio.sleep(self.backoff_s(failures))
 
     def backoff_s(self, failures: int) -> float:
-        """How long to wait after so many failures in a row: doubled each time, and scattered."""
+        """Return the exponential backoff, with jitter, after a number of consecutive failures."""
         longest = self._options.backoff_s * 2.0 ** min(failures - 1, 16)
         return min(longest, self._options.backoff_s_max) * (0.5 + 0.5 * self._random.random())
 
     async def _use(self, endpoint: Endpoint, owner: Owner) -> Any:
-        """Connect and serve until it is over; returns why it ended."""
+        """Connect and run the link until it closes. Return the reason."""
         try:
             session = await self._network.connect(*endpoint, self._tls)
         except OSError as error:
             return error.strerror or error
-        self.problem = "something is there, and has not greeted as a node does"
+        self.problem = "the port is open, but no node has sent a greeting"
         try:
             link = await self._greet(session, owner)
             owner.link_up(link)
@@ -135,7 +135,7 @@ class Connector:
 
 
 def parse_endpoints(endpoints: Endpoints) -> list[Endpoint]:
-    """Where the nodes are; a ValueError says what is wrong."""
+    """Parse node addresses. Raises ValueError."""
     given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     texts = [each if isinstance(each, str) else str(Address(*each)) for each in given]
     found: list[Endpoint] = [parse_address(text.strip()) for text in texts if text.strip()]

@@ -191,7 +191,7 @@ class Consumer:
         """See `Host`. Thread-safe."""
         return 0.0 if self._clock is None else self._clock.current_time()
 
-    def tell_news(self) -> None:
+    def notify(self) -> None:
         """See `Host`."""
         self._news.set()
 
@@ -233,7 +233,7 @@ class Consumer:
             self._requesting.consumers[self] = None
 
     async def _run(self) -> None:
-        assert self._scope is not None, "set by whoever starts it"
+        assert self._scope is not None, "set by `_start`"
         with self._scope:
             try:
                 await self._live()
@@ -319,12 +319,12 @@ class Consumer:
 
     def _renew(self, sent_at: float) -> None:
         self._lease.renew(sent_at)
-        self.tell_news()
+        self.notify()
 
     def _end(self, error: TremulaError) -> None:
         if self._ended is None:
             self._ended = error
-        self.tell_news()
+        self.notify()
 
     async def _wait_news(self) -> None:
         """Wait for the next state change."""

@@ -150,7 +150,7 @@ class Delivery:
         """Request a redelivery after `delay`, such as "10s", or after the group's backoff."""
         delay_ms = in_ms("delay", delay, delay_ms)
         if delay_ms is not None and not _is_within(delay_ms, 0, REDELIVERY_DELAY_MS_MAX):
-            raise Malformed(f"delay_ms: from 0 to {REDELIVERY_DELAY_MS_MAX}, got {delay_ms!r}")
+            raise Malformed(f"delay_ms: expected 0 to {REDELIVERY_DELAY_MS_MAX}, got {delay_ms!r}")
         text = None if error is None else _error_text(error)
         waiter = Waiter()
         self.holder.send_back(self, delay_ms, text, waiter)
@@ -171,7 +171,9 @@ class Delivery:
         """
         lease_ms = in_ms("lease", lease, lease_ms)
         if lease_ms is not None and not _is_within(lease_ms, LEASE_MS_MIN, LEASE_MS_MAX):
-            raise Malformed(f"lease_ms: from {LEASE_MS_MIN} to {LEASE_MS_MAX}, got {lease_ms!r}")
+            raise Malformed(
+                f"lease_ms: expected {LEASE_MS_MIN} to {LEASE_MS_MAX}, got {lease_ms!r}"
+            )
         await self.holder.extend(self, lease_ms)
 
 
@@ -197,7 +199,7 @@ def verdict_of(given: Iterable[Effect]) -> Verdict | None:
 def _error_text(error: object) -> str:
     """Shorten an error for storage. Lone surrogates, as in file names, cannot be sent."""
     if not isinstance(error, str):
-        raise Malformed(f"the error is a text, got {error!r}")
+        raise Malformed(f"error: expected a string, got {error!r}")
     return shorten(error, ERROR_BYTES_MAX)
 
 

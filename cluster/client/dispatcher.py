@@ -1,11 +1,10 @@
-"""Brings each call of a client to its one answer: queues, retries, deadlines.
+"""Drive each call of a client to its result: queues, retries and deadlines.
 
-Everything is decided synchronously. A call waits in a queue until it can be sent, is under way on
-the link, or pauses before its next attempt. Two tasks drive it: one keeps a link to some endpoint,
-one timer sleeps until the next thing that is due. No task per call.
+All decisions are synchronous. A call is queued, in flight on the link, or backing off. There is no
+task per call: one task maintains the link, and one timer sleeps until the next deadline.
 
-A mutation keeps its (client_id, seq) over all attempts, so that it applies once however often it
-is sent. When no attempt can have happened its error is definite; otherwise it is OutcomeUnknown.
+A mutation keeps its (client_id, seq) across attempts, so it is applied once however often it is
+sent. Its error is definite if no attempt can have been applied, and OutcomeUnknown otherwise.
 """
 
 from __future__ import annotations
@@ -53,10 +52,10 @@ from cluster.errors import (
 
 
 class Resumable(Protocol):
-    """A subscription that goes on over links."""
+    """A subscription that survives reconnects."""
 
     def link_up(self, link: Link) -> None:
-        """Subscribe on this link, from where the reader is."""
+        """Subscribe on this link, from the reader's position."""
 
     def link_lost(self) -> None:
         """Wait for the next link."""
@@ -65,24 +64,24 @@ class Resumable(Protocol):
         """See `Sink`."""
 
     def client_closed(self) -> None:
-        """There will be no link any more."""
+        """Handle that there will be no further link."""
 
 
 class Dispatcher:
-    """The engine of a client; `run` drives it."""
+    """The core of a client. `run` drives it."""
 
     def __init__(self, connector: Connector, options: ClientOptions) -> None:
         self.options = options
         self.link: Link | None = None
-        self.problem = ""  # that ended it
+        self.problem = ""  # the error that closed the client
         self._connector = connector
         self._closed = False
         self._depth = forks.depth()
         self._attempt_timeout_ms = int(options.attempt_timeout_ms)
         self._in_flight_max = options.requests_in_flight_max
         self._large_bytes_max = options.large_bytes_in_flight_max
-        # Calls that wait: for a link, and new mutations also for a session and room in the window.
-        # Those that have their number already come first: the window is full until they are done.
+        # Calls wait for a link. New mutations also wait for a session and a slot in the window.
+        # Calls that already have a seq go first, because the window cannot advance without them.
         self._numbered: deque[Call] = deque()
         self._queued: deque[Call] = deque()
         self._queued_mutations: deque[Call] = deque()
@@ -91,10 +90,10 @@ class Dispatcher:
         self._pauses = 0  # breaks ties in the heap
         self._window = Window(options.mutations_in_flight_max)
         self._opening: Call | None = None
-        self._refusal: TremulaError | None = None  # the last one that will pass
+        self._refusal: TremulaError | None = None  # the most recent temporary error
         self._refused_at = -inf
         self._subscriptions: dict[Resumable, None] = {}
-        self._next_deadline = inf  # no call ends before this
+        self._next_deadline = inf  # no call times out before this
         self._wake_at = inf
         self._timer: trio.CancelScope | None = None
 
@@ -107,12 +106,12 @@ class Dispatcher:
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> None:
-        """Start a request; `done(result or TremulaError)` is called exactly once, maybe at once.
+        """Start a request. `done(result or TremulaError)` is called exactly once, possibly at once.
 
-        With an `identity` of its own, (client_id, seq), a mutation takes no place in the window: it
-        may wait at the node for long. Whoever gave it repeats it after an unknown outcome.
+        A mutation with its own `identity`, (client_id, seq), takes no slot in the window, so it may
+        wait at the node for long. The caller must repeat it after an unknown outcome.
 
-        HOT: what need not wait is sent past the queues.
+        Hot path: a call that need not wait bypasses the queues.
         """
         if timeout_ms is None:
             timeout_ms = self.options.timeout_ms
@@ -123,7 +122,7 @@ class Dispatcher:
             done(Overloaded("queue of the client", self.options.requests_waiting_max))
         else:
             link = self.link
-            # while a chunk is worked off its time is near enough, and costs nothing
+            # While a chunk is processed, its arrival time is accurate enough and costs nothing.
             now = link.received_at if link is not None and link.corked else trio.current_time()
             deadline = now + timeout_ms * 0.001
             if deadline < self._next_deadline:
@@ -138,7 +137,7 @@ class Dispatcher:
                 self._send_queued()
 
     def subscribe(self, subscription: Resumable) -> None:
-        """Keep a subscription open on whatever link there is."""
+        """Keep a subscription open across links."""
         self._subscriptions[subscription] = None
         if self._closed:
             subscription.client_closed()
@@ -151,24 +150,24 @@ class Dispatcher:
         self._subscriptions.pop(subscription, None)
 
     async def run(self) -> None:
-        """Drive everything until cancelled; then answer what is still open."""
+        """Run until cancelled, and then fail all unfinished calls."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_time)
                 nursery.start_soon(self._connector.run, self)
-        except BaseExceptionGroup as group:  # An error of ours, or of what it was given.
+        except BaseExceptionGroup as group:  # a bug here or in a callback
             self.problem = explain(group)
             raise
         finally:
             self._close()
 
     def farewell(self) -> None:
-        """Give the session back, without waiting for it; otherwise it expires in time."""
+        """Close the session without waiting. Otherwise it expires."""
         if self.link is not None and self._window.client_id:
             self.link.tell_now(SESSION_CLOSE, [self._window.client_id])
 
     def link_up(self, link: Link) -> None:
-        """The connector has a link."""
+        """Resume subscriptions and queued calls on a new link."""
         self.link = link
         for subscription in list(self._subscriptions):
             self._expect_answer(link)
@@ -176,7 +175,7 @@ class Dispatcher:
         self._send_queued()
 
     def link_lost(self, link: Link) -> None:
-        """What was under way may have happened; repeat what can be repeated, in its order."""
+        """Requeue in order the calls that are safe to repeat, and fail the others."""
         self.link = None
         calls = list(link.pending.values())
         link.pending.clear()
@@ -192,7 +191,7 @@ class Dispatcher:
                 self._finish(call, ConnectionLost(link.session.close_reason or ""))
 
     def turned_away(self, error: Unauthorized) -> None:
-        """Nobody waits for a link who would not get one."""
+        """Fail all waiting calls and subscriptions, because no link will be granted."""
         waiting = [call for queue in self._queues for call in queue]
         for queue in self._queues:
             queue.clear()
@@ -203,8 +202,8 @@ class Dispatcher:
             subscription.take_end(error.to_wire())
 
     def answered(self, call: Call, value: Any) -> None:
-        """A result arrived on the link. HOT."""
-        if call.kind is MUTATION:  # this and the next are `_finish`, without another call
+        """Handle a result. Hot path."""
+        if call.kind is MUTATION:  # `_finish`, inlined
             self._window.release(call)
         call.done(value)
         if call.attempts and self.link is not None:
@@ -213,7 +212,7 @@ class Dispatcher:
             self._send_queued()
 
     def refused(self, call: Call, error: list[Any]) -> None:
-        """An error arrived on the link."""
+        """Handle an error response."""
         self._failed(call, from_wire(error))
         self._send_queued()
 
@@ -223,7 +222,7 @@ class Dispatcher:
         call.done(result)
 
     def _failed(self, call: Call, error: TremulaError) -> None:
-        """An attempt was answered with an error: finish, or go on."""
+        """Finish or retry a call whose attempt failed."""
         then, error = after_error(call, error)
         if then is Next.FINISH:
             self._finish(call, error)
@@ -247,7 +246,7 @@ class Dispatcher:
         self._wake(at)
 
     def _consider_leaving(self, error: TremulaError) -> None:
-        """A node that stops, or has only refused for a while, is left for another endpoint."""
+        """Switch endpoints if the node is stopping, or has only returned errors for a while."""
         link = self.link
         if link is None:
             return
@@ -266,12 +265,12 @@ class Dispatcher:
         return self._numbered if call.seq else self._queued_mutations
 
     def _put_back(self, calls: list[Call]) -> None:
-        """Let calls that were sent before wait in front of new ones."""
+        """Requeue calls ahead of new ones."""
         for call in reversed(calls):
             self._queue_of(call).appendleft(call)
 
     def _send_queued(self) -> None:
-        """Send what can be sent now, each kind in the order in which it came."""
+        """Send all calls that can be sent now, each queue in order."""
         link = self.link
         if link is None:
             return
@@ -285,7 +284,10 @@ class Dispatcher:
             self._open_session(link)
 
     def _send(self, link: Link, call: Call) -> bool:
-        """Send one attempt; False if it must wait: for room, a session or a link. HOT."""
+        """Send one attempt.
+
+        Return False if it must wait for capacity, a session or a link. Hot path.
+        """
         pending = link.pending
         if len(pending) >= self._in_flight_max or link.large_bytes >= self._large_bytes_max:
             return False
@@ -303,13 +305,13 @@ class Dispatcher:
             timeout_ms = int(left_ms)
         try:
             link.send(call, timeout_ms)
-        except (Malformed, LimitExceeded) as error:  # One call's own: the client's others go on.
+        except (Malformed, LimitExceeded) as error:  # This fails only one call.
             self._failed(call, error)
         return True
 
     def _open_session(self, link: Link) -> None:
         if self._opening is None:
-            # Those who wait for the session have deadlines; it needs none of its own.
+            # The waiting calls have deadlines, so this one needs none.
             timeout_ms = self.options.attempt_timeout_ms
             call = Call(SESSION_OPEN, [], self._session_opened, timeout_ms, inf, None)
             self._opening = call
@@ -321,7 +323,8 @@ class Dispatcher:
         if not isinstance(result, TremulaError):
             self._window.client_id = result
         else:
-            # No session is to be had, so nothing that waits for one was sent: as definite as it is.
+            # Without a session, none of the waiting mutations was sent, so the error applies as it
+            # is.
             waiting = list(self._queued_mutations)
             self._queued_mutations.clear()
             for call in waiting:
@@ -330,7 +333,7 @@ class Dispatcher:
             self._send_queued()
 
     def _expect_answer(self, link: Link) -> None:
-        """The node owes us something from now on: its silence counts from here."""
+        """Start measuring the node's silence, if the link was idle."""
         if not link.is_active:
             link.received_at = trio.current_time()
             self._wake(link.received_at + self.options.ping_after_s)
@@ -342,7 +345,7 @@ class Dispatcher:
                 self._timer.deadline = at
 
     async def _watch_time(self) -> None:
-        """One timer for everything that is due at some time."""
+        """Run the single timer for deadlines, backoffs and pings."""
         while True:
             with trio.CancelScope(deadline=self._wake_at) as self._timer:
                 await trio.sleep_forever()
@@ -350,7 +353,7 @@ class Dispatcher:
             self._wake_at = inf
             now = trio.current_time()
             if now >= self._next_deadline:
-                self._give_up_overdue(now)
+                self._expire_calls(now)
             rested: list[Call] = []
             while self._pausing and self._pausing[0][0] <= now:
                 rested.append(heapq.heappop(self._pausing)[2])
@@ -359,8 +362,8 @@ class Dispatcher:
             self._send_queued()
             self._wake(self._next_time())
 
-    def _give_up_overdue(self, now: float) -> None:
-        """End every call whose deadline has passed, wherever it is."""
+    def _expire_calls(self, now: float) -> None:
+        """Fail every call whose deadline has passed."""
         ended: list[tuple[Call, TremulaError]] = []
         if self.link is not None:
             pending = self.link.pending
@@ -378,12 +381,15 @@ class Dispatcher:
         self._pausing = [pause for pause in pauses if pause[2].deadline > now]
         heapq.heapify(self._pausing)
         self._next_deadline = min((call.deadline for call in self._calls()), default=inf)
-        for call, error in ended:  # Last, because what is called back may start new calls.
+        for call, error in ended:  # Last, because a callback may start new calls.
             self._finish(call, error)
 
     def _unsent(self, call: Call, now: float) -> TremulaError:
-        """Why a call that is not under way at its deadline ends. What was never sent waited for a
-        session, or behind others: what these were told holds for it as well."""
+        """Return the error for a call that is not in flight at its deadline.
+
+        A call that was never sent waited for a session or behind other calls, so their error
+        applies to it too.
+        """
         if call.maybe_happened:
             return Timeout(call.timeout_ms)
         if call.last_error is not None:
@@ -402,11 +408,11 @@ class Dispatcher:
         return Overloaded("requests under way of the client", self.options.mutations_in_flight_max)
 
     def _check_silence(self, now: float) -> None:
-        """A node that does not even answer a ping is left for another endpoint."""
+        """Ping a silent node, and switch endpoints if it stays silent."""
         link = self.link
         if link is not None and link.is_active:
             heard_at = link.received_at
-            # sums, as in `_next_time`: a difference can be a hair short, for ever
+            # Add, as `_next_time` does. A difference could round down and never reach the limit.
             if now >= heard_at + self._silence_s_max(link):
                 link.session.close(f"the node was silent for {now - heard_at:.1f} s")
             elif now >= heard_at + self.options.ping_after_s and not link.pinged:
@@ -417,7 +423,7 @@ class Dispatcher:
         return options.silence_s_max + link.large_bytes / options.line_bytes_per_s_min
 
     def _next_time(self) -> float:
-        """When something is due next, after everything that is due was done."""
+        """Return when the timer must fire next, after all due work is done."""
         times = [self._next_deadline]
         times += [at for at, _, _ in self._pausing[:1]]
         link = self.link
@@ -427,7 +433,7 @@ class Dispatcher:
         return min(times)
 
     def _calls(self) -> Iterator[Call]:
-        """Every call that has no result yet."""
+        """Yield every unfinished call."""
         if self.link is not None:
             yield from self.link.pending.values()
         for queue in self._queues:
@@ -435,8 +441,10 @@ class Dispatcher:
         yield from (call for _, _, call in self._pausing)
 
     def _close(self) -> None:
-        """Nothing is sent any more; what was may have happened, all else did not. There is no link
-        any more."""
+        """Fail all calls after the link is gone.
+
+        Only those that were sent have an unknown outcome.
+        """
         self._closed = True
         calls = list(self._calls())
         for queue in self._queues:

@@ -203,7 +203,7 @@ class JobsFacade(Held[Jobs], Generic[J]):
         """The member name in the queue's group."""
         return self._target.worker
 
-    def _hand_out(self, job: Job) -> J:
+    def _wrap(self, job: Job) -> J:
         return self._job(self._lifetime, self._portal, job)
 
 

@@ -1,7 +1,7 @@
-"""Whether a client is used in the process that it was opened in.
+"""Detect that a client is used in a forked child of the process that opened it.
 
-A fork copies neither the thread of a client nor its right to its connection: what a child wrote
-there would break into the requests of its parent.
+A fork does not copy the client's thread, and the child must not use the connection: its writes
+would corrupt the parent's requests.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ FORKED: Final = (
     "this process was forked from the one that opened it; open a client, or its consumer, here"
 )
 
-_forks = [0]  # between the first process of the program and this one
+_forks = [0]  # forks between the program's first process and this one
 
 
 def depth() -> int:
-    """A number that differs between a process and those that it was forked from. HOT: to ask the
-    system for the process's id takes ten times as long."""
+    """Return a number that differs between a process and its ancestors.
+
+    Hot path: `os.getpid()` takes ten times as long.
+    """
     return _forks[0]
 
 

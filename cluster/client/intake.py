@@ -1,4 +1,4 @@
-"""What a consumer and the two ways of getting events need of each other."""
+"""The interfaces between a consumer and its intake, which is partitioned or competing."""
 
 from __future__ import annotations
 
@@ -9,55 +9,57 @@ from cluster.errors import TremulaError
 
 
 class Host(Protocol):
-    """The consumer, as its intake sees it."""
+    """The consumer, as its intake uses it."""
 
     group: str
     member: str
 
     @property
     def is_alive(self) -> bool:
-        """Whether the member's session certainly goes on."""
+        """Whether the member's session is certainly still valid."""
 
     def now(self) -> float:
-        """The client's clock."""
+        """Return the time on the client's clock."""
 
-    def tell_news(self) -> None:
-        """There may be something to hand out, or all was written down."""
+    def notify(self) -> None:
+        """Wake the consumer: deliveries may be ready, or all settlements are committed."""
 
     def lose_session(self, error: TremulaError) -> None:
-        """The cluster says that this is no member (any more)."""
+        """Report that the cluster does not know this member."""
 
     def fenced(self, revision: int, is_certain: bool) -> TremulaError:
-        """What becomes of an ack that was refused, and maybe applied by an earlier attempt."""
+        """Return the error for a rejected ack, which an earlier attempt may have applied."""
 
     async def submit(self, name: str, arguments: list[Any]) -> tuple[Any, bool]:
-        """A mutation, repeated until the answer is definite: the result or an error of the state
-        machine, and whether no earlier attempt can have been applied."""
+        """Repeat a mutation until the response is definite.
+
+        Return the result or error, and whether it is certain that no earlier attempt was applied.
+        """
 
 
 class Intake(Protocol):
-    """One of the two ways of getting events."""
+    """The source of a consumer's events."""
 
-    problem: str | None  # why the cluster does not take what was settled, for people
+    problem: str | None  # why the cluster does not accept settlements
 
     def begin(self) -> None:
-        """The member has joined: ask for events."""
+        """Start requesting events, after the member has joined."""
 
     def end(self) -> None:
-        """Ask for no more events; what was handed out can still be settled."""
+        """Stop requesting events. Deliveries in flight can still be settled."""
 
     def void(self) -> None:
-        """The session is lost: nothing in hand is this member's any more."""
+        """Invalidate all deliveries in flight, because the session is lost."""
 
     def next_nowait(self) -> Delivery | None:
-        """What to hand out next."""
+        """Return the next buffered delivery, or None."""
 
     @property
     def is_flushed(self) -> bool:
-        """Whether the cluster has everything that was settled."""
+        """Whether all settlements are committed."""
 
     async def run(self) -> None:
-        """Do what takes time, until cancelled."""
+        """Run the background work until cancelled."""
 
     def abandon(self) -> None:
-        """Nobody writes down any more what was settled: tell those who wait."""
+        """Fail all waiters, because their settlements will not be sent."""

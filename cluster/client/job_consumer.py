@@ -1,13 +1,13 @@
-"""The jobs of a queue, one after the other, for a program that works on them.
+"""Iterate over the jobs of a queue as a worker.
 
     async for job in client.jobs("mail"):
         await send(job.payload())
 
-The previous job is completed when the next is asked for. If the loop is left before that, the job
-has failed: with the exception that ended the block of the iterator or of the client, if it is one.
+Requesting the next job completes the previous one. Leaving the loop earlier fails the job, with the
+exception that ended the block of the iterator or client, if there was one.
 
-A worker is a member of the queue's group and comes back by itself when it has lost its session. It
-has few jobs ahead, and gives back what it does not come to.
+A worker is a member of the queue's group, and rejoins if it loses its session. It prefetches few
+jobs, and releases those that it does not start soon.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ CREDITS: Final = 64
 CONCURRENCY_MAX: Final = 1_000
 LEAVE_S: Final = 1.0
 IDLE_S: Final = 0.5
-"""A job that waits so long for its worker goes back to the others."""
+"""A prefetched job that waits this long is released to other workers."""
 
 
 class _JobIntake(CompetingIntake):
-    """Fetches jobs, and no more than the worker comes to."""
+    """Fetches no more jobs than the worker can start soon."""
 
     def __init__(self, requesting: Requesting, worker: _Worker, leased: LeasedJobs[Waiter]) -> None:
         super().__init__(requesting, worker, leased)
         self._worker = worker
         self._jobs = leased
-        self._moved_at = 0.0  # when a job came, or the worker asked for one
+        self._moved_at = 0.0  # when a job last arrived or was requested
 
     def next_nowait(self) -> Delivery | None:
         """See `Intake`."""
@@ -59,41 +59,41 @@ class _JobIntake(CompetingIntake):
         """See `Intake`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(super().run)
-            nursery.start_soon(self._give_back_idle)
-            nursery.start_soon(self._hear_of_cancels)
+            nursery.start_soon(self._release_idle)
+            nursery.start_soon(self._watch_cancellations)
 
     def not_extended(self, revision: int, code: str) -> None:
         """See `CompetingIntake`."""
         if code == CANCELLED:
             self._worker.cancel(revision)
 
-    def give_back(self) -> None:
-        """Let others have what was not begun, and fetch nothing until the worker asks again."""
+    def release(self) -> None:
+        """Release the jobs that were not started, and stop fetching until the next request."""
         self._jobs.rest()
         while self._ready:
             try:
                 self.answer(self._ready.pop(), "later", 0)
             except Fenced:
-                pass  # Somebody else has it already.
+                pass  # Another worker already has it.
 
     def took(self, seconds: float) -> None:
-        """The worker spent so long on a job."""
+        """Record how long a job took."""
         self._jobs.took(seconds)
 
     def _take(self, *answer: Any) -> None:
         self._moved_at = trio.current_time()
         super()._take(*answer)
 
-    async def _give_back_idle(self) -> None:
-        """The worker is busy with others, or with something else: somebody else may be free."""
+    async def _release_idle(self) -> None:
+        """Release prefetched jobs while this worker is busy, since another may be free."""
         while True:
             await trio.sleep(IDLE_S / 2)
             if not self._ready or trio.current_time() < self._moved_at + IDLE_S:
                 continue
-            self.give_back()
+            self.release()
 
-    async def _hear_of_cancels(self) -> None:
-        """Without this a worker hears of them when it asks for more time."""
+    async def _watch_cancellations(self) -> None:
+        """Subscribe to cancellations. Otherwise they are noticed only at a lease extension."""
         dispatcher = self._requesting.dispatcher
         try:
             async with Subscription(dispatcher, CANCELLING, "latest", CREDITS) as events:
@@ -111,8 +111,8 @@ class _Worker(Consumer):
     ) -> None:
         super().__init__(requesting, QUEUE_PREFIX + queue, member, auto_ack=False)
         self.queue = queue
-        self.in_hand: dict[Delivery, trio.Event] = {}  # set when a job is cancelled
-        self.settled = trio.Event()  # the next one
+        self.in_flight: dict[Delivery, trio.Event] = {}  # set when a job is cancelled
+        self.settled = trio.Event()  # set at the next settlement
         self._concurrency = concurrency
 
     # --- JobHolder ---
@@ -120,13 +120,13 @@ class _Worker(Consumer):
     def say(
         self, job: Job, word: str, argument: object, verdict: Verdict | None, waiter: Waiter | None
     ) -> None:
-        """See `JobHolder`. HOT."""
-        if job.delivery in self.in_hand:
-            del self.in_hand[job.delivery]
+        """See `JobHolder`. Hot path."""
+        if job.delivery in self.in_flight:
+            del self.in_flight[job.delivery]
             self.settled.set()
             self.settled = trio.Event()
         intake = job.delivery.holder
-        assert isinstance(intake, _JobIntake), "whatever this worker has came by it"
+        assert isinstance(intake, _JobIntake), "a worker has only a job intake"
         intake.took(trio.current_time() - job.started_at)
         intake.answer(job.delivery, word, argument, verdict, waiter)
 
@@ -149,50 +149,52 @@ class _Worker(Consumer):
             log.warning("the progress of %r was not recorded: %s", job, error)
             return not job.cancelling.is_set()
 
-    # --- its own ---
+    # --- other methods ---
 
     def cancel(self, identity: int) -> None:
-        """Somebody cancelled a job: if it is here, its work is to end."""
-        for delivery, cancelling in self.in_hand.items():
+        """Signal the cancellation of a job, if this worker has it."""
+        for delivery, cancelling in self.in_flight.items():
             if delivery.revision == identity:
                 cancelling.set()
 
     def end_all(self, error: BaseException | None = None, *, is_done: bool) -> None:
-        """Say what follows for the jobs in hand that have no last word; see `Job.end_nowait`."""
-        for delivery, cancelling in list(self.in_hand.items()):
+        """Settle all unsettled jobs in flight; see `Job.end_nowait`."""
+        for delivery, cancelling in list(self.in_flight.items()):
             Job(delivery, self, cancelling).end_nowait(error, is_done=is_done)
 
     async def leave_later(self) -> None:
-        """Nobody has the iterator or a job of it any more. If an error did that, the block of the
-        client is left with it meanwhile, and tells."""
+        """Close after a delay, because the iterator and its jobs were garbage collected.
+
+        If an exception caused that, it leaves the client's block meanwhile and becomes the reason.
+        """
         await trio.sleep(LEAVE_S)
         await self.aclose()
 
     def rest(self) -> None:
-        """Take no jobs until somebody asks for one."""
+        """Stop fetching until the next job is requested."""
         if isinstance(self._intake, _JobIntake):
-            self._intake.give_back()
+            self._intake.release()
 
     async def aclose(self) -> None:
-        """See `Consumer`; what is in hand has failed, if it is not the worker that was stopped."""
+        """See `Consumer`. Jobs in flight fail, unless the worker itself was stopped."""
         self.end_all(self.ended_by, is_done=False)
         await super().aclose()
 
     async def _describe(self) -> dict[str, Any]:
-        """See `Consumer`; a queue begins with its first worker."""
+        """See `Consumer`. The first worker creates the queue."""
         try:
             return await super()._describe()
         except Rejected as error:
             if error.code != "unknown_group":
                 raise
-        await self._note_new()
+        await self._warn_of_similar_queue()
         answer, _ = await self.submit("queue.define", [self.queue])
         if isinstance(answer, TremulaError):
             raise answer
         return await super()._describe()
 
-    async def _note_new(self) -> None:
-        """Say it where another queue may have been meant."""
+    async def _warn_of_similar_queue(self) -> None:
+        """Warn if the new queue's name resembles an existing one."""
         try:
             await self._requesting.request("queue.show", [self.queue])
         except TremulaError as error:
@@ -205,7 +207,7 @@ class _Worker(Consumer):
 
 
 class Jobs:
-    """An asynchronous iterator of jobs; use it as `async with` to leave in good order."""
+    """An async iterator of jobs. Use `async with` to leave gracefully."""
 
     def __init__(
         self,
@@ -221,10 +223,10 @@ class Jobs:
         self._concurrency = concurrency
         self._worker = _Worker(requesting, queue, worker, concurrency)
         self._nursery = requesting.nursery
-        self._token: trio.lowlevel.TrioToken | None = None  # somebody asked for a job
+        self._token: trio.lowlevel.TrioToken | None = None  # set once a job was requested
 
     def __del__(self) -> None:
-        """A loop was left, and the program goes on: its last job must not stay in hand for ever."""
+        """Release the last job if the loop was left while the program keeps running."""
         if self._token is not None and not self._worker.is_closed:
             try:
                 self._token.run_sync_soon(self._nursery.start_soon, self._worker.leave_later)
@@ -233,31 +235,34 @@ class Jobs:
 
     @property
     def worker(self) -> str:
-        """The name under which it is a member of the queue's group."""
+        """The member name in the queue's group."""
         return self._worker.member
 
     def __aiter__(self) -> Jobs:
         return self
 
     async def __anext__(self) -> Job:
-        """The next job. With a `concurrency` of 1 it completes the one before; with more it waits
-        while so many are in hand, each of which needs its own last word."""
+        """Wait for the next job.
+
+        With a `concurrency` of 1, this completes the previous job. With more, it waits while that
+        many are in flight, and each must be settled explicitly.
+        """
         if self._concurrency == 1:
             self._worker.end_all(is_done=True)
         return await self.take()
 
     async def take(self) -> Job:
-        """The next job, without a word about the one before."""
+        """Wait for the next job without settling the previous one."""
         worker = self._worker
-        while len(worker.in_hand) >= self._concurrency:
+        while len(worker.in_flight) >= self._concurrency:
             await worker.settled.wait()
         self._token = trio.lowlevel.current_trio_token()
         delivery = await worker.__anext__()
-        cancelling = worker.in_hand[delivery] = trio.Event()
+        cancelling = worker.in_flight[delivery] = trio.Event()
         return Job(delivery, worker, cancelling, self)
 
     def rest(self) -> None:
-        """Take nothing until the next one is asked for."""
+        """Stop fetching until the next job is requested."""
         self._worker.rest()
 
     async def __aenter__(self) -> Jobs:
@@ -274,5 +279,5 @@ class Jobs:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Write down what was said, give back what was not begun, and leave."""
+        """Commit settlements, release the jobs that were not started, and leave the group."""
         await self._worker.aclose()

@@ -32,7 +32,7 @@ log: Final = logging.getLogger("tremula.jobs")
 POLICY_PREFIX: Final = "job-"
 """The prefix of headers that pass submission options to the worker."""
 ATTEMPT_HEADER: Final = POLICY_PREFIX + "timeout_ms"
-LEFT: Final = "its worker went on without a word about it"
+LEFT: Final = "the worker moved on without settling the job"
 
 
 class JobHolder(Protocol):
@@ -178,10 +178,10 @@ class Job:
         """Report progress and add a line to the job's log. Return False if it was cancelled."""
         if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
             raise Malformed(f"percent: from 0 to 100, got {percent!r}")
-        goes_on = await self._holder.note(self, percent, f"{text}\n" if text else "")
-        if not goes_on:
+        is_active = await self._holder.note(self, percent, f"{text}\n" if text else "")
+        if not is_active:
             self.cancelling.set()
-        return goes_on
+        return is_active
 
     async def __aenter__(self) -> Job:
         return self
@@ -226,12 +226,12 @@ class Job:
 def error_text(error: str | BaseException) -> str:
     """Format an error for storage: for an exception, its type, message and last frames."""
     if isinstance(error, BaseException):
-        told = TracebackException.from_exception(error)
-        summary = "".join(told.format_exception_only()).strip()
-        lines = "".join(told.stack.format()[-3:]).rstrip()
+        details = TracebackException.from_exception(error)
+        summary = "".join(details.format_exception_only()).strip()
+        lines = "".join(details.stack.format()[-3:]).rstrip()
         error = f"{summary}\n{lines}" if lines else summary
     if not isinstance(error, str):
-        raise Malformed(f"the error is a text or an exception, got {error!r}")
+        raise Malformed(f"error: expected a string or an exception, got {error!r}")
     return shorten(error, ERROR_BYTES_MAX)
 
 

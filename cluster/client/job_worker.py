@@ -1,15 +1,15 @@
-"""Running functions for the jobs of a queue.
+"""Run functions for the jobs of a queue.
 
     client.work("mail", {"send": send, "digest": digest}, concurrency=4)
 
-A function gets the job. What it returns is the result of the job; effects, alone or in a list, are
-applied with its end. An exception fails the attempt; `GiveUp` fails the job, and
-`Snooze` has it come again later.
+A function receives the job. Its return value is the result; effects, alone or in a list, are
+applied when the job completes. An exception fails the attempt, `GiveUp` fails the job, and `Snooze`
+reschedules it.
 
-An attempt ends before its function does when it takes too long, when its worker may have lost the
-job, and when a job that was cancelled, or a worker that was told to go, has had its time. Async
-functions are cancelled then. In a thread `Stopped` is raised, which cannot reach a function that
-sits in a call outside of Python: it is left behind, and keeps its place until it returns.
+An attempt is stopped early when it times out, when the worker may have lost the lease, or when the
+grace period after a cancellation or shutdown ends. Async functions are then cancelled, and
+`Stopped` is raised in threads. It cannot interrupt a call outside Python; such a function is
+abandoned, and occupies its slot until it returns.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from cluster.client.job_consumer import Jobs
 from cluster.client.job_facade import BlockingJob
 from cluster.client.job_handle import Job, log
 from cluster.client.requesting import Requesting, in_ms
-from cluster.client.stop_signals import told_to_stop
+from cluster.client.stop_signals import on_stop_signal
 from cluster.client.worker_options import Function, Working
 from cluster.errors import Fenced, Malformed, TremulaError, sole
 from hooks.callables import NotRun, call_blocking, is_async, leaves, resolve, validate_callable
@@ -39,7 +39,7 @@ from pubsub.consumer_groups.lease import EventsLease
 from pubsub.durations import show_duration
 from pubsub.topics import did_you_mean
 
-__all__ = ["Stopped", "told_to_stop", "work"]
+__all__ = ["Stopped", "on_stop_signal", "work"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -47,13 +47,13 @@ T = TypeVar("T")
 Functions = Function | Mapping[str, Function]
 Call = Callable[[Function, Job], Awaitable[object]]
 
-LOOK_EVERY_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 MARGIN_S: Final = 0.5
-"""An attempt ends so long before somebody else may begin the next, and never sooner than the last
-eighth of its lease: more time is asked for when half of that is over."""
+"""An attempt is stopped this long before its lease expires, but only within the last eighth of the
+lease, because an extension is requested at half time."""
 GRACE: Final = "5s"
 LAST_S: Final = 1.0
-"""So long may a function take to end after it was stopped."""
+"""Time allowed for a function to exit after it was stopped."""
 TIMEOUT: Final = "timeout"
 CANCELLED: Final = "cancelled"
 LOST: Final = "lost"
@@ -62,19 +62,19 @@ _BLOCKING_METHODS: Final = [name for name in vars(BlockingJob) if not name.start
 
 
 class Stopped(BaseException):
-    """Raised inside a function whose job is not its any more. Clean up, and let it pass."""
+    """Raised inside a function that no longer owns its job. Clean up, and let it propagate."""
 
 
 class _Attempt:
-    """A function at work."""
+    """One running function."""
 
     __slots__ = ("asked_at", "because", "due", "job", "margin_s", "scope")
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self.scope = trio.CancelScope()
-        self.because: str | None = None  # it was ended
-        self.asked_at: float | None = None  # to end by itself
+        self.because: str | None = None  # why it was stopped
+        self.asked_at: float | None = None  # when the grace period started
         lease = job.delivery.origin
         assert isinstance(lease, EventsLease), "see `CompetingIntake`"
         self.margin_s = min(MARGIN_S, lease.length / 8)
@@ -83,23 +83,23 @@ class _Attempt:
 
 
 class Work:
-    """The jobs of one call of `work`."""
+    """The state of one call of `work`."""
 
     def __init__(
         self, jobs: Jobs, functions: Functions, call: Call, concurrency: int, grace_s: float
     ) -> None:
-        """`call` calls async functions: those of trio, or of the program's own loop."""
+        """`call` runs async functions, under trio or on the program's own event loop."""
         self._jobs = jobs
         self._functions = functions
         self._call = call
         self._grace_s = grace_s
-        self._places = trio.Semaphore(concurrency)
+        self._slots = trio.Semaphore(concurrency)
         self._attempts: dict[_Attempt, None] = {}
         self._idle: list[_Thread] = []
         self._stopped_at: float | None = None
 
     async def run(self, stop: trio.Event) -> None:
-        """Work until `stop`, and then until the last job is done or given back."""
+        """Work until `stop` is set and the last job is settled or released."""
         try:
             async with self._jobs, trio.open_nursery() as watching:
                 watching.start_soon(self._watch)
@@ -107,7 +107,7 @@ class Work:
                     with trio.CancelScope() as taking:
                         working.start_soon(self._end_taking, stop, taking)
                         while True:
-                            await self._places.acquire()
+                            await self._slots.acquire()
                             working.start_soon(self._attempt, await self._jobs.take())
                 watching.cancel_scope.cancel()
         except BaseExceptionGroup as group:
@@ -125,7 +125,7 @@ class Work:
     async def _attempt(self, job: Job) -> None:
         attempt = _Attempt(job)
         self._attempts[attempt] = None
-        keeps_place = False
+        keeps_slot = False
         try:
             with attempt.scope:
                 function = self._function_of(job)
@@ -137,10 +137,12 @@ class Work:
                     try:
                         returned = await thread.run(partial(call_blocking, function, in_thread))
                     finally:
-                        keeps_place = thread.is_running
-                        if keeps_place:
-                            log.error("%r goes on in a call that cannot be stopped", job)
-                            thread.when_over = self._places.release
+                        keeps_slot = thread.is_running
+                        if keeps_slot:
+                            log.error(
+                                "%r is still running in a call that cannot be interrupted", job
+                            )
+                            thread.when_over = self._slots.release
                         if thread.is_stopped:
                             thread.end()
                         else:
@@ -150,22 +152,22 @@ class Work:
                 await self._complete(job, returned)
             if attempt.scope.cancelled_caught:
                 self._end(attempt)
-        except SystemExit as error:  # which would make a poison of the job
+        except SystemExit as error:  # would otherwise kill every worker that takes the job
             job.end_nowait(RuntimeError(f"the function called sys.exit({error.code!r})"))
         except GiveUp as error:
-            await _told(job.give_up(error), job)
+            await _log_errors(job.give_up(error), job)
         except Snooze as error:
-            await _told(job.snooze(delay_ms=error.delay_ms), job)
+            await _log_errors(job.snooze(delay_ms=error.delay_ms), job)
         except Exception as error:
             job.end_nowait(error)
             log.error("%r failed", job, exc_info=error)
         except BaseException as error:
-            job.end_nowait(error)  # the worker ends, and the attempt does not count
+            job.end_nowait(error)  # the worker is exiting, so the attempt does not count
             raise
         finally:
             del self._attempts[attempt]
-            if not keeps_place:
-                self._places.release()
+            if not keeps_slot:
+                self._slots.release()
 
     async def _await(self, function: Function, job: Job) -> object:
         """Call `function` on the program's event loop, and await whatever it returns."""
@@ -195,23 +197,23 @@ class Work:
             job.complete_nowait(returned)
         except Fenced:
             log.warning("%r was lost: another worker has it", job)
-        except TremulaError as error:  # the work is done: to do it again would not help
+        except TremulaError as error:  # the work is done, and repeating it would not help
             if any(isinstance(value, Effect) for value in leaves(returned)):
                 raise NotRun(
                     "effects inside a result are not applied: return only effects, or call"
                     " job.complete(result, effects)"
                 ) from None
             log.warning("%r is done, its result is not kept: %s", job, error)
-            await _told(job.progress(None, f"the result is not kept: {error}"), job)
+            await _log_errors(job.progress(None, f"the result is not kept: {error}"), job)
             job.end_nowait()
 
     def _end(self, attempt: _Attempt) -> None:
-        """Say what became of an attempt whose function was stopped."""
+        """Settle the job of an attempt that was stopped."""
         job, because = attempt.job, attempt.because
         log.warning("%r was stopped: %s", job, because)
         if because in (STOPPED, LOST):
-            # As for any worker that ends, it does not count. Of a job that is lost the cluster does
-            # not hear; but the place among those in hand is free.
+            # As for any exiting worker, the attempt does not count. The cluster ignores this for a
+            # lost job, but it frees the slot.
             job.end_nowait(SystemExit())
         elif because == TIMEOUT:
             job.end_nowait(TimeoutError(f"no end after {show_duration(job.timeout_ms or 0)}"))
@@ -219,9 +221,9 @@ class Work:
             job.end_nowait(InterruptedError("it was cancelled"))
 
     async def _watch(self) -> None:
-        """End the attempts whose time is over."""
+        """Stop attempts that have run out of time."""
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await trio.sleep(POLL_INTERVAL_S)
             now = trio.current_time()
             for attempt in list(self._attempts):
                 if attempt.because is None:
@@ -246,7 +248,7 @@ class Work:
 
 
 class _Thread:
-    """Runs functions, one after the other. Once one was stopped it runs no other."""
+    """Runs functions one at a time. It is not reused after a function was stopped."""
 
     def __init__(self) -> None:
         self.is_running = False
@@ -261,7 +263,7 @@ class _Thread:
         self._thread.start()
 
     async def run(self, function: Callable[[], object]) -> object:
-        """What the function returns."""
+        """Run a function in the thread and return its result."""
         self.is_running = True
         self._over = trio.Event()
         self._result = self._error = None
@@ -281,7 +283,7 @@ class _Thread:
         return self._result
 
     def end(self) -> None:
-        """Run nothing more."""
+        """Let the thread exit."""
         self._work.put(None)
 
     def _run(self) -> None:
@@ -292,7 +294,7 @@ class _Thread:
                 except BaseException as error:
                     self._error = error
                 self._token.run_sync_soon(self._finish)
-        except Stopped:  # came just after the function had ended
+        except Stopped:  # raised just after the function returned
             self._token.run_sync_soon(self._finish)
         except trio.RunFinishedError:
             pass  # The client is closed.
@@ -306,7 +308,7 @@ class _Thread:
 
 
 class _JobInThread(BlockingJob):
-    """A job for a function in a thread; its calls are made where the client runs."""
+    """A job for a function in a thread. Its calls run in the client's trio loop."""
 
     _async_job: Any = None
 
@@ -361,7 +363,7 @@ async def work(
     """See `cluster.client.Client.work`."""
     each = functions.values() if isinstance(functions, Mapping) else [functions]
     if not each or not all(map(callable, each)):
-        raise Malformed("work: a function is needed, or a dictionary of them by names of jobs")
+        raise Malformed("work: expected a function, or a mapping from job names to functions")
     for function in each:
         if problem := validate_callable(function):
             raise Malformed(f"work: {function!r} {problem}")
@@ -376,7 +378,7 @@ async def in_this_loop(function: Function, job: Job) -> object:
     return await function(job)
 
 
-async def _told(answer: Awaitable[object], job: Job) -> None:
+async def _log_errors(answer: Awaitable[object], job: Job) -> None:
     try:
         await answer
     except TremulaError as error:

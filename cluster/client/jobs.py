@@ -241,7 +241,7 @@ class Queueing(Requesting):
         """Submit many `submit(...)` effects, in atomic batches of 500."""
         waiting, handles = [*jobs], list[JobHandle]()
         if any(name != "job.submit" for name, *_ in waiting):
-            raise Malformed("submit_many: effects submit(...) are needed, and no others")
+            raise Malformed("submit_many: expected only submit(...) effects")
         for part in _transactions(items(waiting)):
             _, results = await self.request("txn", [[], part, []], **wait)
             handles += [
@@ -287,7 +287,7 @@ class Queueing(Requesting):
         from cluster.client import job_worker
 
         stop, token = trio.Event(), trio.lowlevel.current_trio_token()
-        with job_worker.told_to_stop(lambda: token.run_sync_soon(stop.set)):
+        with job_worker.on_stop_signal(lambda: token.run_sync_soon(stop.set)):
             await job_worker.work(self, queue, functions, stop, how)
 
 

@@ -1,9 +1,7 @@
-"""A client of programs without trio, from its opening to its close.
+"""The lifetime of a blocking or asyncio client.
 
-A fork leaves the client's thread behind. So the first call in a child opens the client again: with
-gunicorn and its like, one that was opened before the workers serves in each of them.
-
-May not: know what is called.
+A fork does not copy the client's thread, so the first call in a child reopens the client. A client
+opened before gunicorn starts its workers therefore works in each of them.
 """
 
 from __future__ import annotations
@@ -16,17 +14,17 @@ from cluster.client.portal import Portal
 
 
 class Lifetime:
-    """What all parts of one client hold: when nobody holds it any more, the client closes."""
+    """Shared by all parts of a client. The client closes when this is garbage collected."""
 
     def __init__(self, make: Callable[[], Portal]) -> None:
-        """`make` makes a portal, once for each process that uses the client."""
+        """`make` creates a portal, once per process that uses the client."""
         self._make = make
         self._lock = threading.Lock()
         self._portal: Portal | None = None
 
     @property
     def portal(self) -> Portal:
-        """The portal of this process, which is started for whoever asks first."""
+        """The portal of this process, started on first use."""
         portal = self._portal
         if portal is None or portal.is_left_behind:
             with self._lock:
@@ -39,11 +37,11 @@ class Lifetime:
         return portal
 
     def close(self, error: BaseException | None = None) -> None:
-        """Close the client, because of an error or for no such reason; waits for that."""
+        """Close the client and wait for it. `error` is the cause, if any."""
         self.portal.stop(error)
 
     def __del__(self) -> None:
         if self._portal is not None and self._portal.is_open:
-            self._portal.end_soon()  # first: a warning may be an error
+            self._portal.end_soon()  # first, because the warning may be raised as an error
             message = "a client of Tremula was dropped and not closed: use `with`, or its `close()`"
             warnings.warn(message, ResourceWarning, stacklevel=2, source=self)

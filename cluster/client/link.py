@@ -1,10 +1,9 @@
-"""One connection of a client: it multiplexes requests and subscriptions over one session. HOT.
+"""One client connection, which multiplexes requests and subscriptions. Hot path.
 
-A lone request leaves at once. Requests that are made in one pass of the scheduler leave in one
-write: those made while a received chunk is worked off when it is done, all others when the sender
-task, woken by the first of them, gets its turn.
+A single request is sent at once. Requests made in one scheduler pass share one write: those made
+while a received chunk is processed go out after it, and others when the sender task runs.
 
-May not: retry, or know endpoints.
+This module does not retry and knows nothing about endpoints.
 """
 
 from __future__ import annotations
@@ -37,44 +36,47 @@ from cluster.protocol import (
 )
 
 LARGE_BYTES = EACH_BYTES_MAX
-"""Of a request that is counted by its bytes; there may be a thousand smaller ones."""
+"""Requests above this size count against the byte limit.
+
+A thousand smaller ones may be in flight.
+"""
 _FINAL = (OK, ERROR)
 _ENVELOPE_VALUES = 12  # at most, in [id, name, args, meta] and in meta
 
 _pack: Callable[[Any], bytes] = msgpack.Packer(autoreset=True).pack
-# What it raises for arguments that it cannot carry, such as an integer of more than 64 bits or a
-# text with half of a surrogate pair.
+# Errors for arguments that msgpack cannot encode, such as an integer above 64 bits or a string with
+# a lone surrogate.
 _UNPACKABLE = (TypeError, ValueError, OverflowError)
 
 
 class Sink(Protocol):
-    """Where the responses of a subscription go."""
+    """The receiver of a subscription's responses."""
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """Events in the form of the wire."""
+        """Receive events in wire format."""
 
     def take_bookmark(self, revision: int) -> None:
-        """Everything up to this revision was delivered."""
+        """Record that everything up to this revision was delivered."""
 
     def take_change(self, kind: str, partition: int, token: int) -> None:
-        """A partition was assigned, is to be released, or is lost (streams of groups only)."""
+        """Handle that a partition was assigned, must be released, or was lost (groups only)."""
 
     def take_end(self, error: list[Any] | None) -> None:
-        """The node ended the stream."""
+        """Handle the end of the stream."""
 
 
 class Owner(Protocol):
-    """Who is told what became of the calls."""
+    """The receiver of call results."""
 
     def answered(self, call: Call, value: Any) -> None:
-        """The result of a call arrived."""
+        """Handle a result."""
 
     def refused(self, call: Call, error: list[Any]) -> None:
-        """An error arrived instead."""
+        """Handle an error response."""
 
 
 async def greet(session: Session, info: dict[str, object]) -> dict[str, Any]:
-    """Exchange greetings; returns the node's facts, raises its refusal or ProtocolViolation."""
+    """Exchange greetings and return the node's details. Raises its error or ProtocolViolation."""
     session.send_nowait(protocol.client_greeting(info))
     reader = protocol.greeting_reader()
     while chunk := await session.receive():
@@ -85,42 +87,43 @@ async def greet(session: Session, info: dict[str, object]) -> dict[str, Any]:
 
 
 class Link:
-    """A greeted session, the calls under way on it, and its subscriptions."""
+    """An established session with its calls in flight and its subscriptions."""
 
     def __init__(self, session: Session, facts: dict[str, Any], owner: Owner, now: float) -> None:
         self.session = session
         self.facts = facts
         self.pending: dict[int, Call] = {}
         self.sinks: dict[int, Sink] = {}
-        self.received_at = now  # also the moment from which an answer is waited for
-        self.written_at = -inf  # when the last mutation was answered with its result
-        self.refusing_since: float | None = None  # that will pass, and nothing refused was served
+        self.received_at = now  # also the start of the current wait for a response
+        self.written_at = -inf  # when a mutation last succeeded
+        self.refusing_since: float | None = None  # start of a run of temporary errors
         self.pinged = False
         self.request_bytes_max = int(facts.get("request_bytes_max", 0)) or 2**31
         self._values_max = int(facts.get("request_values_max", 0)) or 2**31
-        self.large_bytes = 0  # of large requests without an answer
-        self._large: dict[int, int] = {}  # the bytes of each
+        self.large_bytes = 0  # of large requests in flight
+        self._large: dict[int, int] = {}  # their sizes by request ID
         self._owner = owner
         self._next_id = 1
         self._unsent: list[bytes] = []
-        self._series: Series | None = None  # follows what is unsent
+        self._series: Series | None = None  # is sent after `_unsent`
         self.watches_prefixes = bool(facts.get("watches_prefixes"))
-        self._in_series = frozenset(facts.get("series") or ())  # names that the node takes in one
-        self.corked = False  # a received chunk is worked off: what is sent waits for its end
+        # requests that the node accepts in a series
+        self._in_series = frozenset(facts.get("series") or ())
+        self.corked = False  # a received chunk is being processed, so sends wait
         self._sender = trio.lowlevel.ParkingLot()
         self.flush_soon: Callable[[], object] = self._sender.unpark
-        """Has `flush` called in this pass of the scheduler, or of the loop around it."""
+        """Schedules `flush` in this pass of the scheduler, or of the host event loop."""
 
     @property
     def is_active(self) -> bool:
-        """True while the node owes us something."""
+        """Whether any response is expected."""
         return bool(self.pending or self.sinks)
 
     def send(self, call: Call, timeout_ms: int) -> None:
-        """Send a call, whose answer is of use for so long. HOT.
+        """Send a call with the given timeout. Hot path.
 
-        Raises Malformed for arguments that cannot be sent, and LimitExceeded for more bytes or
-        items than the node accepts; then nothing was sent.
+        Raises Malformed for arguments that cannot be encoded, and LimitExceeded for more bytes or
+        items than the node accepts. Nothing is sent in either case.
         """
         request_id = self._next_id
         is_first = not self._unsent and self._series is None
@@ -139,7 +142,7 @@ class Link:
         self._next_id = request_id + 1
         self.pending[request_id] = call
         if not self.corked:
-            self._leave(is_first)
+            self._schedule_flush(is_first)
 
     def _send_in_series(self, request_id: int, call: Call, timeout_ms: int) -> None:
         packed = _pack(call.args)
@@ -178,18 +181,20 @@ class Link:
             self._series = None
 
     def ping(self) -> None:
-        """Ask for a sign of life."""
+        """Send a ping."""
         self.pinged = True
         self._queue(_pack((self._take_id(), "ping", (), None)))
 
     def tell_now(self, name: str, args: list[Any]) -> None:
-        """Send a request whose answer nobody waits for, at once: the link is about to end."""
+        """Send a request at once and ignore its response. Used just before the link closes."""
         self._queue(_pack((self._take_id(), name, args, None)))
         self.flush()
 
     def open_sink(self, sink: Sink, args: list[Any], name: str = "subscribe") -> int:
-        """Start a stream; returns the id for `grant` and `close_sink`. One that cannot be asked
-        for ends at once."""
+        """Start a stream, and return its ID for `grant` and `close_sink`.
+
+        If the request cannot be sent, the stream ends at once.
+        """
         request_id = self._take_id()
         try:
             data = _pack((request_id, name, args, None))
@@ -234,7 +239,7 @@ class Link:
                 self.pinged = False
                 self.corked = True
                 try:
-                    # Each value that is complete now ended in this chunk: there are no more.
+                    # Every complete value ended in this chunk, so its length bounds their number.
                     for response in reader.take(len(chunk)):
                         try:
                             request_id, status, value = response
@@ -261,11 +266,11 @@ class Link:
             self.session.close(f"protocol violation of the node: {violation.error}")
 
     def forget(self, request_id: Any) -> None:
-        """A request was answered, or given up: its bytes do not count any more."""
+        """Stop counting the bytes of a request that has finished or timed out."""
         self.large_bytes -= self._large.pop(request_id, 0)
 
     def _take_results(self, first_id: int, results: list[Any]) -> None:
-        """Of a series. HOT."""
+        """Dispatch the results of a series. Hot path."""
         if type(results) is not list:
             raise ProtocolViolation(Malformed("the results of a series are an array"))
         take, answered = self.pending.pop, self._owner.answered
@@ -275,7 +280,7 @@ class Link:
                 answered(call, result)
 
     def _take(self, request_id: Any, status: Any, value: Any) -> None:
-        """Everything but the result of a call."""
+        """Dispatch any response other than a call result."""
         if status in _FINAL:
             call = self.pending.pop(request_id, None)
             if call is not None:
@@ -286,7 +291,7 @@ class Link:
                 sink.take_end(value if status == ERROR else None)
             elif request_id == NO_REQUEST:
                 self.session.close(f"the node closed the connection: {value}")
-            # Else a ping, or a call that was given up in the meantime.
+            # Otherwise it is a ping, or a call that has timed out.
             return
         sink = self.sinks.get(request_id)
         if sink is not None and status == EVENTS:
@@ -297,7 +302,7 @@ class Link:
             sink.take_change(*value)
 
     def _take_id(self) -> int:
-        self._close_series()  # its ids follow each other
+        self._close_series()  # the IDs in a series must be consecutive
         request_id = self._next_id
         self._next_id = request_id + 1
         return request_id
@@ -306,18 +311,17 @@ class Link:
         is_first = not self._unsent and self._series is None
         self._unsent.append(data)
         if not self.corked:
-            self._leave(is_first)
+            self._schedule_flush(is_first)
 
-    def _leave(self, is_first: bool) -> None:
-        """See to it that what was queued, perhaps as the first, leaves in this pass of the
-        scheduler."""
+    def _schedule_flush(self, is_first: bool) -> None:
+        """Make sure that queued data is sent in this scheduler pass."""
         if len(self.pending) <= 1:
-            self.flush()  # a lone request gains nothing from waiting for company
+            self.flush()  # a single request gains nothing from batching
         elif is_first:
             self.flush_soon()
 
     def flush(self) -> None:
-        """Send what was queued."""
+        """Send all queued data."""
         self._close_series()
         unsent = self._unsent
         if unsent:

@@ -1,13 +1,13 @@
-"""What a member of a partitioned group has in hand: deliveries, cursors, checkpoints.
+"""The deliveries, cursors and checkpoints of a member of a partitioned group.
 
-The node streams what belongs to the partitions that the member owns; cursors
-(pubsub/consumer_groups/cursor.py) turn acks into floors and completions; one checkpoint is under
-way at a time, and what is settled meanwhile goes with the next. A new link begins at the confirmed
-floors: what is in hand comes again and is dropped here, so the user gets nothing twice from one
-consumer.
+The node streams the events of the partitions that the member owns. Cursors
+(pubsub/consumer_groups/cursor.py) turn acks into floors and completions. One checkpoint is in
+flight at a time, and later settlements go with the next. A new link resumes at the confirmed
+floors; events still in flight arrive again and are dropped here, so one consumer never yields an
+event twice.
 
-A partition that is to be released hands out nothing more: what is in hand is waited for, and the
-checkpoint that settles the last of it gives the partition up.
+A partition that must be released yields no more events. The checkpoint that settles its last
+delivery releases it.
 """
 
 from __future__ import annotations
@@ -41,15 +41,18 @@ from pubsub.consumer_groups.cursor import Budget, Cursor, Row, Verdict
 from pubsub.consumer_groups.failures import Failure, joined, size_of, to_wire
 
 LINGER_S: Final = 0.05
-"""An ack that nobody waits for may wait so long for company: it is what a crash hands out again."""
+"""How long an ack that nobody awaits may wait for a batch. After a crash it is redelivered."""
 CHECKPOINT_EVENTS: Final = 1_000
-"""With so many settled a checkpoint goes at once."""
+"""This many settlements trigger a checkpoint at once."""
 UNCONFIRMED_MAX: Final = 8_192
-"""With so many settled that the cluster has not confirmed nothing more is handed out: without a
-majority a node goes on sending what it has, and a crash of the program repeats all of it."""
+"""Delivery stops at this many unconfirmed settlements.
+
+A node without a majority keeps sending what it has, and all of it is redelivered if the program
+crashes.
+"""
 CHECKPOINT_BYTES_MAX: Final = 2 * 1024 * 1024
 FLOORS_EVERY_S: Final = 5.0
-"""Floors that moved over events of others are written so often: retention waits for them."""
+"""How often floors that only passed unrelated events are committed. Retention waits for them."""
 REFUSED_PAUSE_S: Final = 0.05
 FULL_PAUSE_S: Final = 1.0
 NACKED: Final = "nacked"
@@ -61,7 +64,7 @@ class PartitionedIntake:
     def __init__(
         self, dispatcher: Dispatcher, host: Host, prefetch: int, *, tells_failures: bool
     ) -> None:
-        """`tells_failures`: the cluster keeps them with dead letters."""
+        """`tells_failures`: whether the cluster stores the failure history with dead letters."""
         self.ready: deque[Delivery] = deque()
         self.cursors: dict[int, Cursor] = {}
         self.problem: str | None = None
@@ -72,17 +75,18 @@ class PartitionedIntake:
         self._link: Link | None = None
         self._id = 0
         self._next_number = 1
-        self._spent = 0  # credits used up and not granted again
-        self._position = 0  # everything up to here of what is read was received on this link
-        self._mentioned: dict[int, None] | None = None  # until a new link has told all that is held
+        self._spent = 0  # credits used and not yet granted again
+        self._position = 0  # this link has delivered everything up to here
+        # partitions that a new link has confirmed so far
+        self._mentioned: dict[int, None] | None = None
         self._waiters: dict[tuple[Cursor, int], Waiter] = {}
         self._settled = 0  # events that wait for a checkpoint
-        self._room = UNCONFIRMED_MAX  # for them, beside the checkpoint that is under way
+        self._room = UNCONFIRMED_MAX  # their limit, less the checkpoint in flight
         self._settled_at = inf
         self._floors_at = trio.current_time() + FLOORS_EVERY_S
         self._ahead = True
-        self._released: dict[Cursor, None] = {}  # given up, as far as this member is concerned
-        self._sent_back = RedeliveryQueue()
+        self._released: dict[Cursor, None] = {}  # released, as far as this member knows
+        self._redeliveries = RedeliveryQueue()
         self._is_subscribed = False
         self._draining = False
         self._work = trio.Event()
@@ -91,35 +95,35 @@ class PartitionedIntake:
     # --- Intake ---
 
     def begin(self) -> None:
-        """The member has joined: ask for what it owns."""
+        """See `Intake`."""
         if not self._is_subscribed:
             self._is_subscribed = True
             self._dispatcher.subscribe(self)
 
     def end(self) -> None:
-        """Ask for nothing more; what was handed out can still be settled."""
+        """See `Intake`."""
         if self._is_subscribed:
             self._is_subscribed = False
             self._dispatcher.unsubscribe(self)
         if self._link is not None:
             self._link.close_sink(self._id)
             self._link = None
-        self._fold()
+        self._advance_cursors()
         self._draining = True
         self._work.set()
 
     def void(self) -> None:
-        """The session is lost: nothing in hand is this member's any more."""
+        """See `Intake`."""
         self.end()
         self._draining = False
         for number in list(self.cursors):
             self._lose(number)
 
     def next_nowait(self) -> Delivery | None:
-        """What to hand out next. HOT."""
+        """See `Intake`. Hot path."""
         while self.ready and self._settled < self._room:
             delivery = self.ready.popleft()
-            if self._sent_back and self._sent_back.holds(delivery):
+            if self._redeliveries and self._redeliveries.holds(delivery):
                 self._work.set()
                 continue
             return delivery
@@ -140,7 +144,7 @@ class PartitionedIntake:
         self.cursors.clear()
 
     async def run(self) -> None:
-        """Write down what is settled and deliver again what was sent back, until cancelled."""
+        """Send checkpoints and redeliver nacked events until cancelled."""
         while True:
             now = trio.current_time()
             self._deliver_again(now)
@@ -148,7 +152,7 @@ class PartitionedIntake:
             if due <= now:
                 await self._checkpoint(now)
                 continue
-            due = min(due, self._sent_back.next_at)
+            due = min(due, self._redeliveries.next_at)
             self._work = trio.Event()
             with trio.CancelScope(deadline=due):
                 await self._work.wait()
@@ -160,7 +164,7 @@ class PartitionedIntake:
         return self.cursors.get(delivery.partition) is delivery.origin and self._host.is_alive
 
     def settle(self, delivery: Delivery, verdict: Verdict | None, waiter: Waiter | None) -> None:
-        """See `Holder`. HOT."""
+        """See `Holder`. Hot path."""
         cursor = self.cursors.get(delivery.partition)
         if cursor is not delivery.origin or delivery.is_settled or cursor is None:
             raise Fenced(self._host.group, delivery.revision)
@@ -175,11 +179,11 @@ class PartitionedIntake:
             self._settled_at = trio.current_time()
         self._settled += 1
         self._free(1)
-        if self._sent_back:
+        if self._redeliveries:
             self._work.set()
-            if behind := self._sent_back.settled(delivery):
+            if behind := self._redeliveries.settled(delivery):
                 self.ready.extendleft(reversed(behind))
-                self._host.tell_news()
+                self._host.notify()
         is_last = cursor.releasing and not cursor.open
         if waiter or self._settled == 1 or self._settled >= CHECKPOINT_EVENTS or is_last:
             self._work.set()
@@ -187,8 +191,10 @@ class PartitionedIntake:
     def send_back(
         self, delivery: Delivery, delay_ms: int | None, error: str | None, waiter: Waiter
     ) -> None:
-        """See `Holder`. The partition is this member's, so it delivers the event again itself; what
-        follows under the same key waits for that."""
+        """See `Holder`. This member owns the partition, so it redelivers the event itself.
+
+        Later events with the same key wait for that.
+        """
         cursor = self.cursors.get(delivery.partition)
         if cursor is not delivery.origin or delivery.is_settled or cursor is None:
             raise Fenced(self._host.group, delivery.revision)
@@ -200,7 +206,7 @@ class PartitionedIntake:
             now = trio.current_time()
             again = delivery.again()
             again.failures = _failures(delivery, error or NACKED, now)
-            self._sent_back.add(again, now + (delay_ms or 0) * 0.001)
+            self._redeliveries.add(again, now + (delay_ms or 0) * 0.001)
         self._work.set()
         waiter.tell(None)
 
@@ -208,8 +214,10 @@ class PartitionedIntake:
         if not self._tells_failures:
             return verdict
         now = trio.current_time()
-        told = _failures(delivery, error, now)
-        return verdict._replace(failures=to_wire(told, int(now * 1000)), size_bytes=size_of(told))
+        failures = _failures(delivery, error, now)
+        return verdict._replace(
+            failures=to_wire(failures, int(now * 1000)), size_bytes=size_of(failures)
+        )
 
     async def extend(self, delivery: Delivery, lease_ms: int | None) -> None:
         """See `Holder`."""
@@ -224,11 +232,12 @@ class PartitionedIntake:
         held = sum(len(cursor.open) for cursor in self.cursors.values())
         self._link = link
         self._next_number = 1
-        self._fold()
+        self._advance_cursors()
         self._position = 0
         self._mentioned = {}
         granted = max(0, self._prefetch - held)
-        self._spent = self._prefetch - held - granted  # what is in hand beyond it, if any
+        # negative if more than the prefetch is in flight
+        self._spent = self._prefetch - held - granted
         arguments = [self._host.group, self._host.member, granted]
         self._id = link.open_sink(self, arguments, "group.consume")
 
@@ -243,7 +252,7 @@ class PartitionedIntake:
     # --- Sink ---
 
     def take_events(self, first_number: int, events: list[Any]) -> None:
-        """See `Sink`; an event is `[partition, token, event]`. HOT."""
+        """See `Sink`; an event is `[partition, token, event]`. Hot path."""
         if first_number != self._next_number and self._link is not None:
             self._link.session.close(f"event {self._next_number} of a group is missing")
             return
@@ -267,10 +276,10 @@ class PartitionedIntake:
         self._position = events[-1][2][0]
         if unwanted:
             self._free(unwanted)
-        self._host.tell_news()
+        self._host.notify()
 
     def take_bookmark(self, revision: int) -> None:
-        """See `Sink`. The first one of a link says that all partitions were mentioned."""
+        """See `Sink`. The first bookmark of a link follows the assignment of all its partitions."""
         if self._mentioned is not None:
             mentioned, self._mentioned = self._mentioned, None
             for number in list(self.cursors):
@@ -281,7 +290,7 @@ class PartitionedIntake:
 
     def take_change(self, kind: str, partition: int, token: int) -> None:
         """See `Sink`."""
-        self._fold()
+        self._advance_cursors()
         self._position = 0
         cursor = self.cursors.get(partition)
         if kind == ASSIGNED:
@@ -295,7 +304,7 @@ class PartitionedIntake:
         elif cursor is not None and cursor.token == token:
             if kind == RELEASING:
                 cursor.releasing = True
-                self._let_go(cursor, forget=True)
+                self._drop_undelivered(cursor, forget=True)
             else:
                 self._lose(partition)
         self._work.set()
@@ -311,10 +320,10 @@ class PartitionedIntake:
         if isinstance(problem, TremulaError):
             self._host.lose_session(problem)
 
-    # --- what is in hand ---
+    # --- deliveries in flight ---
 
-    def _fold(self) -> None:
-        """What was read on this link counts for every partition that is read."""
+    def _advance_cursors(self) -> None:
+        """Advance every active partition to the position of this link."""
         if self._position:
             for cursor in self.cursors.values():
                 if not cursor.releasing:
@@ -325,16 +334,16 @@ class PartitionedIntake:
         if cursor is None:
             return
         self._released.pop(cursor, None)
-        self._let_go(cursor, forget=False)
+        self._drop_undelivered(cursor, forget=False)
         self._settled -= len(cursor.settled)
-        self._host.tell_news()
+        self._host.notify()
         self._free(len(cursor.open))
         sent = cursor.sent.revisions if cursor.sent is not None else {}
         for key in [key for key in self._waiters if key[0] is cursor and key[1] not in sent]:
             self._waiters.pop(key).tell(Fenced(self._host.group, key[1]))
 
-    def _let_go(self, cursor: Cursor, *, forget: bool) -> None:
-        """Keep nothing of a partition that the user was not given."""
+    def _drop_undelivered(self, cursor: Cursor, *, forget: bool) -> None:
+        """Drop the deliveries of a partition that the user has not received."""
 
         def kept(delivery: Delivery) -> bool:
             if delivery.origin is not cursor:
@@ -344,7 +353,7 @@ class PartitionedIntake:
 
         dropped: list[int] = []
         self.ready = deque(filter(kept, self.ready))
-        for delivery in self._sent_back.drop(cursor.number):
+        for delivery in self._redeliveries.drop(cursor.number):
             kept(delivery)
         if forget:
             cursor.forget(dropped)
@@ -357,14 +366,14 @@ class PartitionedIntake:
             self._spent = 0
 
     def _deliver_again(self, now: float) -> None:
-        if due := self._sent_back.due(now):
+        if due := self._redeliveries.due(now):
             self.ready.extendleft(reversed(due))
-            self._host.tell_news()
+            self._host.notify()
 
     # --- checkpoints ---
 
     def _due(self) -> float:
-        """When the next checkpoint is due."""
+        """Return when the next checkpoint is due."""
         if self._settled and (
             self._waiters or self._settled >= CHECKPOINT_EVENTS or self._draining
         ):
@@ -380,7 +389,7 @@ class PartitionedIntake:
         return min(due, self._settled_at + LINGER_S) if self._settled else due
 
     def _floors_due(self) -> bool:
-        """Whether some floor may be ahead of what the cluster has."""
+        """Return whether any floor may be ahead of the committed one."""
         return any(
             not (cursor.open or cursor.sent or cursor in self._released)
             and cursor.reached > cursor.floor
@@ -388,7 +397,7 @@ class PartitionedIntake:
         )
 
     async def _checkpoint(self, now: float) -> None:
-        self._fold()
+        self._advance_cursors()
         floors_due = now >= self._floors_at or self._draining
         if floors_due:
             self._floors_at = now + FLOORS_EVERY_S
@@ -404,11 +413,11 @@ class PartitionedIntake:
             self._settled = sum(len(cursor.settled) for cursor in self.cursors.values())
             if self._settled or not floors_due:
                 await trio.sleep(REFUSED_PAUSE_S)
-            self._host.tell_news()
+            self._host.notify()
             return
-        under_way = sum(len(row.revisions) for row in rows.values())
-        self._settled -= under_way
-        self._room = UNCONFIRMED_MAX - under_way
+        in_flight = sum(len(row.revisions) for row in rows.values())
+        self._settled -= in_flight
+        self._room = UNCONFIRMED_MAX - in_flight
         self._settled_at = now
         arguments = [
             self._host.group,
@@ -436,12 +445,12 @@ class PartitionedIntake:
                 for revision in row.revisions:
                     self._tell(cursor, revision, refused.get((cursor.number, revision)))
         if self.ready or not self._settled:
-            self._host.tell_news()
+            self._host.notify()
 
     async def _refused(
         self, rows: dict[Cursor, Row], error: TremulaError, is_certain: bool
     ) -> None:
-        """The checkpoint as a whole was not applied: what it carried waits again."""
+        """Handle a rejected checkpoint. Its settlements wait for the next one."""
         for cursor, row in rows.items():
             cursor.refused()
             if self.cursors.get(cursor.number) is cursor:
@@ -457,7 +466,7 @@ class PartitionedIntake:
         elif error.code in ("unknown_group", "malformed", "wrong_mode"):
             self._host.lose_session(error)
             await trio.sleep(REFUSED_PAUSE_S)
-        else:  # Fenced: the stream is about to say which partition was lost.
+        else:  # Fenced: the stream will report which partition was lost.
             await trio.sleep(REFUSED_PAUSE_S)
 
     def _tell(self, cursor: Cursor, revision: int, error: TremulaError | None) -> None:
@@ -467,5 +476,5 @@ class PartitionedIntake:
 
 
 def _failures(delivery: Delivery, error: str, now: float) -> tuple[Failure, ...]:
-    """What was said of an event so far, and now."""
+    """Return an event's failure history with the new failure added."""
     return joined(delivery.failures, Failure(delivery.attempt, None, int(now * 1000), error))

@@ -1,10 +1,7 @@
-"""The client in a thread of its own, for programs that do not run under trio.
+"""Run the trio client in its own thread, for programs that do not use trio.
 
-A portal runs trio and one `Client` in a thread, takes calls from any other thread, and gives each a
-`concurrent.futures.Future`. What is waited for in the thread is a task there; a future that is
-cancelled cancels it.
-
-May not: know what is called.
+A portal accepts calls from any thread and returns a `concurrent.futures.Future` for each. Every
+call is a trio task, and cancelling its future cancels the task.
 """
 
 from __future__ import annotations
@@ -33,21 +30,21 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 Host = Callable[[Callable[[], Awaitable[None]]], Callable[[], object]]
-"""Begins to run an async function under trio. What it returns waits for the end, elsewhere."""
+"""Starts an async function under trio, and returns a function that waits for it to finish."""
 
 BATCH_MAX: Final = 64
-"""What has arrived crosses between the threads together, as far as this."""
+"""The maximum number of items that cross between threads at once."""
 
 
 def own_thread(function: Callable[[], Awaitable[None]]) -> Callable[[], object]:
-    """A `Host`."""
+    """Run the function in a new thread. This is the default `Host`."""
     thread = threading.Thread(target=trio.run, args=(function,), name="tremula-client", daemon=True)
     thread.start()
     return thread.join
 
 
 class Portal:
-    """One client in one thread. `start` it, `call` it from anywhere, `stop` it."""
+    """One client in one thread. `call` may be used from any thread between `start` and `stop`."""
 
     def __init__(
         self,
@@ -58,7 +55,7 @@ class Portal:
         network: Callable[[trio.Nursery], Dialer] | None = None,
         host: Host = own_thread,
     ) -> None:
-        """`network` makes another one than the machine's, for the life of a nursery."""
+        """`network` replaces the real network for the lifetime of a nursery."""
         self._open = partial(open_client, endpoints, tls=tls, options=options)
         self._network = network
         self._client: Client | None = None
@@ -68,31 +65,31 @@ class Portal:
         self._started: Future[None] = Future()
         self._depth = forks.depth()
         self._waiting: deque[tuple[Callable[[], object], Future[Any] | None]] = deque()
-        self._is_called = False  # the thread knows that something waits for it
-        self._is_over = False
+        self._is_woken = False  # the thread has been woken for waiting calls
+        self._is_closed = False
         self._host = host
-        self._wait: Callable[[], object] = lambda: None  # for its end
+        self._wait: Callable[[], object] = lambda: None  # waits for the thread to exit
 
     @property
     def client(self) -> Client:
-        """The client; only what runs in the portal's thread may touch it."""
+        """The client. Use it only in the portal's thread."""
         if self._client is None or self._nursery is None or self.is_left_behind:
             raise self._closed()
         return self._client
 
     @property
     def is_open(self) -> bool:
-        """Whether it takes calls."""
-        return not self._is_over and self._started.done() and self._depth == forks.depth()
+        """Whether the portal accepts calls."""
+        return not self._is_closed and self._started.done() and self._depth == forks.depth()
 
     @property
     def is_left_behind(self) -> bool:
-        """Whether it is open in a process from which this one was forked."""
-        return not self._is_over and self._depth != forks.depth()
+        """Whether the portal belongs to a parent of this forked process."""
+        return not self._is_closed and self._depth != forks.depth()
 
     def start(self) -> Future[None]:
-        """Start the thread; the future is done when the client takes calls."""
-        atexit.register(self.stop)  # what was acked is written down though nobody closed the client
+        """Start the thread. The future completes when the client accepts calls."""
+        atexit.register(self.stop)  # commit acks even if the client is never closed
         self._wait = self._host(self._run)
         return self._started
 
@@ -103,33 +100,35 @@ class Portal:
         return future
 
     def soon(self, function: Callable[[], object], future: Future[Any] | None = None) -> None:
-        """Run a function in the portal's thread, soon; `future` is told if the portal is closed."""
+        """Schedule a function in the portal's thread. `future` fails if the portal is closed."""
         try:
             if self._token is None or self.is_left_behind:
                 raise Closed
             self._waiting.append((function, future))
-            if not self._is_called:  # one wake-up for all that come at a time
-                self._is_called = True
+            if not self._is_woken:  # one wake-up for a whole burst of calls
+                self._is_woken = True
                 self._token.run_sync_soon(self._catch_up)
         except Closed:
             if future is not None:
                 future.set_exception(self._closed())
         except trio.RunFinishedError:
-            self._is_called = False  # before all that wait are told: who comes later finds out
+            self._is_woken = False  # reset first, so that later callers see the error too
             while self._waiting:
-                with suppress(IndexError):  # another thread may be at the same
+                with suppress(IndexError):  # another thread may be draining too
                     _, waiting = self._waiting.popleft()
                     if waiting is not None:
-                        _tell(waiting, error=self._closed())
+                        _resolve(waiting, error=self._closed())
 
     def _catch_up(self) -> None:
-        self._is_called = False  # before it looks: what comes later calls again
+        self._is_woken = False  # reset first, so that later calls wake the thread again
         while self._waiting:
             self._waiting.popleft()[0]()
 
     def settle_soon(self, delivery: Delivery, effects: list[Effect]) -> None:
-        """Ack in the portal's thread, soon; what is lost by then comes again anyway. What is wrong
-        with the effects is raised here."""
+        """Schedule an ack in the portal's thread. Invalid effects raise here.
+
+        A delivery that is lost in the meantime is redelivered.
+        """
         verdict = verdict_of(effects) if effects else None
 
         def ack() -> None:
@@ -137,13 +136,15 @@ class Portal:
                 try:
                     delivery.holder.settle(delivery, verdict, None)
                 except TremulaError:
-                    pass  # Fenced: as for everything that is not acked.
+                    pass  # Fenced: the event is redelivered.
 
         self.soon(ack)
 
     def stop(self, error: BaseException | None = None) -> None:
-        """Let consumers leave, close the client, and end the thread; waits for that. `error`: what
-        made the program end it."""
+        """Close the consumers and the client, and wait for the thread.
+
+        `error` is the cause, if any.
+        """
         if error is not None and self._client is not None:
             self.soon(partial(blame, self._client, error))
         self.end_soon()
@@ -151,7 +152,7 @@ class Portal:
             self._wait()
 
     def end_soon(self) -> None:
-        """The same without waiting."""
+        """Start to stop, without waiting."""
         if self._stop is not None:
             self.soon(self._stop.set)
 
@@ -164,8 +165,9 @@ class Portal:
             if self._nursery is None:
                 raise self._closed()
             self._nursery.start_soon(self._work, function, future)
-        except (Closed, RuntimeError):  # The latter: the client fails, and its nursery just ended.
-            _tell(future, error=self._closed())
+        # RuntimeError: the client failed and its nursery just closed.
+        except (Closed, RuntimeError):
+            _resolve(future, error=self._closed())
 
     async def _work(self, function: Callable[[], Awaitable[T]], future: Future[T]) -> None:
         try:
@@ -174,15 +176,15 @@ class Portal:
                 try:
                     result = await function()
                 except Exception as error:
-                    _tell(future, error=error)
+                    _resolve(future, error=error)
                 else:
-                    _tell(future, result=result)
+                    _resolve(future, result=result)
         finally:
             if not future.done():
-                _tell(future, error=self._closed())
+                _resolve(future, error=self._closed())
 
     def _abandon(self, scope: trio.CancelScope, future: Future[Any]) -> None:
-        """Whoever waited has gone: so may the work."""
+        """Cancel the task if its future was cancelled."""
         if future.cancelled():
             self.soon(scope.cancel)
 
@@ -199,7 +201,7 @@ class Portal:
             if not self._started.done():
                 self._started.set_exception(sole(error))
         finally:
-            self._is_over = True
+            self._is_closed = True
             atexit.unregister(self.stop)
 
     async def _serve(self, network: Dialer | None, stop: trio.Event) -> None:
@@ -215,8 +217,8 @@ class Portal:
                 self._nursery = None
 
 
-def _tell(future: Future[Any], *, result: Any = None, error: Exception | None = None) -> None:
-    """Answer, unless whoever asked is gone."""
+def _resolve(future: Future[Any], *, result: Any = None, error: Exception | None = None) -> None:
+    """Complete a future, unless it was cancelled."""
     if future.cancelled() or not future.set_running_or_notify_cancel():
         return
     if error is not None:
@@ -226,36 +228,36 @@ def _tell(future: Future[Any], *, result: Any = None, error: Exception | None = 
 
 
 class Source(Protocol[T_co]):
-    """What is iterated in the portal's thread."""
+    """An iterator that runs in the portal's thread."""
 
     async def __anext__(self) -> T_co:
-        """The next item."""
+        """Wait for the next item."""
 
     def next_nowait(self) -> T_co | None:
-        """The next item that has arrived."""
+        """Return the next buffered item, or None."""
 
 
 class Arrivals(Generic[T]):
-    """Items of a `Source` on their way to another thread, many at a time."""
+    """Transfers the items of a `Source` to another thread in batches."""
 
     def __init__(self, portal: Portal, make: Callable[[], Source[T]]) -> None:
-        """`make` makes the source, in the portal's thread, before anything that is asked later."""
+        """`make` creates the source in the portal's thread, before any later call runs."""
         self._portal = portal
         self._sources: list[Source[T]] = []
         portal.soon(lambda: self._sources.append(make()))
         self._items: deque[T] = deque()
 
     def pop(self) -> T | None:
-        """The next item that is here."""
+        """Return the next buffered item, or None."""
         return self._items.popleft() if self._items else None
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is on its way."""
+        """Whether no item is buffered."""
         return not self._items
 
     def refill(self) -> Future[None]:
-        """Wait until there is an item, or raise what ended the source."""
+        """Fetch at least one item. The future fails with the error that ended the source."""
         return self._portal.call(self._refill)
 
     async def _refill(self) -> None:

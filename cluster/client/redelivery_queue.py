@@ -1,9 +1,9 @@
-"""Events of a partitioned group that were sent back, and what waits behind them. No clock.
+"""The nacked events of a partitioned group, and the events that wait behind them.
 
-An event that was sent back comes again when its pause is over, no earlier one of its key still
-pauses, and those that came again before it are settled; what follows under the key waits for all of
-them. So a key stays in order, however many of its events a program takes at once and sends back,
-and no other key waits.
+A nacked event is redelivered once its delay has passed, no earlier event of its key is still
+delayed, and earlier redeliveries are settled. Later events of the key wait for all of them. Each
+key therefore stays in order, however many of its events are in flight, and no other key waits. This
+module does not read the clock.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from operator import itemgetter
 from cluster.client.delivery import Delivery
 
 Order = tuple[int, str]
-"""Partition, and key or topic: what is to stay in order."""
+"""The unit of ordering: the partition, and the key or topic."""
 
 
 class _Key:
-    """One key of which something was sent back."""
+    """The state of a key that has nacked events."""
 
     __slots__ = ("behind", "out", "pausing")
 
     def __init__(self) -> None:
-        self.pausing: list[tuple[int, float, Delivery]] = []  # by revision: (revision, until, it)
-        self.out: dict[int, None] = {}  # revisions that came again and are not settled
+        self.pausing: list[tuple[int, float, Delivery]] = []  # (revision, until, delivery), sorted
+        self.out: dict[int, None] = {}  # revisions that were redelivered and are not settled
         self.behind: deque[Delivery] = deque()
 
     def pause(self, delivery: Delivery, until: float) -> None:
@@ -36,29 +36,29 @@ class _Key:
 
 
 class RedeliveryQueue:
-    """What of one member's deliveries was sent back. False as long as nothing was."""
+    """The nacked deliveries of one member. It is falsy while there are none."""
 
     def __init__(self) -> None:
         self._keys: dict[Order, _Key] = {}
-        self._times: list[tuple[float, Order]] = []  # a heap; some are of what is no longer here
+        self._times: list[tuple[float, Order]] = []  # a heap, which may have stale entries
 
     def __bool__(self) -> bool:
         return bool(self._keys)
 
     @property
     def next_at(self) -> float:
-        """When `due` is to be asked next."""
+        """When to call `due` next."""
         return self._times[0][0] if self._times else inf
 
     def add(self, delivery: Delivery, until: float) -> None:
-        """It is to come again, not before `until`."""
+        """Schedule a redelivery, not before `until`."""
         order = _order(delivery)
         key = self._keys.setdefault(order, _Key())
         key.pause(delivery, until)
         self._wait_for_first(order, key)
 
     def due(self, now: float) -> list[Delivery]:
-        """What comes again now, each key in its order."""
+        """Return the deliveries that are due, in order within each key."""
         found: list[Delivery] = []
         while self._times and self._times[0][0] <= now:
             key = self._keys.get(heapq.heappop(self._times)[1])
@@ -71,7 +71,8 @@ class RedeliveryQueue:
         return found
 
     def holds(self, delivery: Delivery) -> bool:
-        """Keep a delivery that is not to be handed out before others of its key."""
+        """Hold a delivery back if it must wait for others of its key, and return whether it
+        does."""
         order = _order(delivery)
         key = self._keys.get(order)
         if key is None:
@@ -80,13 +81,13 @@ class RedeliveryQueue:
             key.behind.append(delivery)
             return True
         if key.pausing and key.pausing[0][0] < delivery.revision:
-            key.pause(delivery, 0.0)  # one before it was sent back once more
+            key.pause(delivery, 0.0)  # an earlier event was nacked again
             self._wait_for_first(order, key)
             return True
         return False
 
     def settled(self, delivery: Delivery) -> deque[Delivery]:
-        """Who may go on now that this one is settled."""
+        """Record a settlement, and return the deliveries that it unblocks."""
         order = _order(delivery)
         key = self._keys.get(order)
         if key is None or delivery.attempt == 1:
@@ -98,12 +99,12 @@ class RedeliveryQueue:
         return self._keys.pop(order).behind
 
     def _wait_for_first(self, order: Order, key: _Key) -> None:
-        """Only the first of a key can come next, and nothing before what is out is settled."""
+        """Schedule the key's first event, unless a redelivery is still unsettled."""
         if key.pausing and not key.out:
             heapq.heappush(self._times, (key.pausing[0][1], order))
 
     def drop(self, partition: int) -> list[Delivery]:
-        """Forget a partition; returns what was kept of it."""
+        """Forget a partition, and return its held deliveries."""
         found: list[Delivery] = []
         for order in [order for order in self._keys if order[0] == partition]:
             key = self._keys.pop(order)

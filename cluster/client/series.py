@@ -1,8 +1,8 @@
-"""Requests that a client makes in one go and sends as one (ADR 0013). HOT.
+"""Send consecutive requests as one message (ADR 0013). Hot path.
 
-What surrounds a small request costs its client, and the node that reads it, more than it does
-itself. A series has requests of one name and session, whose ids and numbers follow each other; each
-is answered for itself, or all at once.
+The envelope of a small request costs the client and the node more than its content. A series holds
+requests with the same name and session, and with consecutive IDs and seqs. The node responds to
+them individually or all at once.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _HEADER_BYTES = 5  # of an array
 
 
 class Series:
-    """Requests that have not left yet, the first one under `first_id`."""
+    """Unsent requests, starting with the ID `first_id`."""
 
     __slots__ = (
         "_bytes_left", "_client_id", "_first_id", "_first_seq", "_name", "_next_seq", "_packed",
@@ -45,7 +45,10 @@ class Series:
         return self._bytes_left <= 0
 
     def add(self, call: Call, timeout_ms: int, packed: bytes) -> bool:
-        """Add the next request, whose packed arguments these are; False if it does not belong."""
+        """Append a request with its packed arguments.
+
+        Return False if it does not fit the series.
+        """
         if (
             call.seq != self._next_seq
             or call.name != self._name
@@ -61,7 +64,7 @@ class Series:
         return True
 
     def encode(self) -> bytes:
-        """The request that stands for all of them."""
+        """Encode the series as one request."""
         packed = self._packed
         meta = self._client_id, self._first_seq, self._timeout_ms
         if len(packed) == 1:

@@ -1,4 +1,4 @@
-"""The signals by which a worker is told to go: SIGTERM, and Ctrl-C."""
+"""The signals that stop a worker: SIGTERM and SIGINT."""
 
 from __future__ import annotations
 
@@ -10,27 +10,32 @@ from types import FrameType
 from typing import Any
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
-HEAR_EVERY_S = 0.25
-"""So often must the main thread do something while it waits: Python calls `stop` there, and wakes
-nobody for that if the signal came to another thread, as one may after a SIGCONT."""
+SIGNAL_POLL_S = 0.25
+"""How often the waiting main thread must wake up.
+
+Python runs signal handlers there, and does not wake it if another thread received the signal, as
+may happen after SIGCONT.
+"""
 
 
 @contextmanager
-def told_to_stop(stop: Callable[[], object]) -> Iterator[None]:
-    """Call `stop`, in the main thread, at the first signal; the next one does what it did before.
-    Elsewhere than in the main thread nobody hears of signals: nothing happens."""
+def on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
+    """Call `stop` in the main thread at the first signal, and then restore the previous handlers.
+
+    Outside the main thread this does nothing.
+    """
     before: dict[int, Any] = {}
 
     def restore() -> None:
         while before:
             signal.signal(*before.popitem())
 
-    def heard(number: int, frame: FrameType | None) -> None:
+    def handle(number: int, frame: FrameType | None) -> None:
         restore()
         stop()
 
     if threading.current_thread() is threading.main_thread():
-        before |= {number: signal.signal(number, heard) for number in SIGNALS}
+        before |= {number: signal.signal(number, handle) for number in SIGNALS}
     try:
         yield
     finally:

@@ -141,12 +141,12 @@ class Subscription:
         self._next_number += len(events)
         for fields in events:
             self._received.append(event_from_wire(fields))
-        self._go_on_at(events[-1][0] + 1)
+        self._resume_at(events[-1][0] + 1)
         self._news.set()
 
     def take_bookmark(self, revision: int) -> None:
         """See `Sink`."""
-        self._go_on_at(revision + 1)
+        self._resume_at(revision + 1)
         if self._received and isinstance(self._received[-1], int):
             self._received[-1] = revision
         elif self._received:
@@ -168,7 +168,7 @@ class Subscription:
         self._dispatcher.unsubscribe(self)
         self._end(problem)
 
-    def _go_on_at(self, revision: int) -> None:
+    def _resume_at(self, revision: int) -> None:
         self._start = ["earliest", revision] if self._takes_what_is_left else revision
 
     def _spend(self) -> None:

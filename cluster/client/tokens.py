@@ -118,5 +118,5 @@ def _lifetime_ms(expires: str | None) -> int | None:
         return 0
     lifetime_ms = in_ms("expires", expires, None)
     if lifetime_ms == 0:
-        raise Malformed(f'expires: a time like 90d is needed, or "{NEVER}"')
+        raise Malformed(f'expires: expected a duration like 90d, or "{NEVER}"')
     return lifetime_ms

@@ -1,10 +1,8 @@
-"""The identity of a client's mutations: one session, and a seq for each, given in order.
+"""Assign (client_id, seq) to a client's mutations.
 
-The cluster remembers the last results of a session, so a mutation may be sent again as long as its
-seq is among them. What is bounded here is therefore the distance to the oldest unanswered seq, and
-not only the number under way.
-
-May not: send anything, or give a seq to a call that already has one.
+The cluster remembers the last results of a session, so a mutation can be resent while its seq is
+among them. The window therefore limits the distance to the oldest unanswered seq, not just the
+number in flight. It sends nothing, and never renumbers a call.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ from cluster.client.call import Call
 
 
 class Window:
-    """The session of a client, 0 while it has none, and its unanswered mutations."""
+    """A client's session (0 if it has none) and its unanswered mutations."""
 
     __slots__ = ("_distance_max", "_end", "_next_seq", "_unanswered", "client_id")
 
@@ -21,12 +19,14 @@ class Window:
         self.client_id = 0
         self._distance_max = distance_max
         self._next_seq = 1
-        self._end = 0  # a seq below it has room; looked up anew only when it is reached
-        self._unanswered: dict[int, Call] = {}  # by seq, which is also their order
+        self._end = 0  # seqs below this fit; recomputed only when it is reached
+        self._unanswered: dict[int, Call] = {}  # in seq order
 
     def identify(self, call: Call) -> bool:
-        """Give `call` its (client_id, seq); False without a session, or while the window is full.
-        HOT."""
+        """Assign (client_id, seq).
+
+        Return False without a session or if the window is full. Hot path.
+        """
         client_id, seq = self.client_id, self._next_seq
         if seq >= self._end:
             self._end = next(iter(self._unanswered), seq) + self._distance_max
@@ -38,10 +38,10 @@ class Window:
         return True
 
     def release(self, call: Call) -> None:
-        """`call` will not be sent again under its seq."""
+        """Free the seq of a call that will not be resent with it."""
         self._unanswered.pop(call.seq, None)
 
     def forget_session(self, client_id: int) -> None:
-        """The cluster does not know this session any more."""
+        """Drop a session that the cluster no longer knows."""
         if self.client_id == client_id:
             self.client_id = 0

@@ -1,4 +1,4 @@
-"""The measuring side of `cluster bench`."""
+"""The measurement code of `cluster bench`."""
 
 import json
 from collections.abc import AsyncIterator
@@ -46,7 +46,7 @@ from tests.hooks.workbench import ListLog, attempt, definition
 
 @given(st.lists(st.floats(0, 1e6), min_size=1, max_size=50), st.floats(0.1, 100.0))
 def test_percentile_is_the_nearest_rank(times: list[float], percent: float) -> None:
-    """At least the asked share of all times is not above it, and no smaller time has that."""
+    """It is the smallest sample that covers at least the requested share of samples."""
     ordered = sorted(times)
     found = percentile(ordered, percent)
     share = 100.0 * sum(time <= found for time in ordered) / len(ordered)
@@ -55,8 +55,8 @@ def test_percentile_is_the_nearest_rank(times: list[float], percent: float) -> N
     assert 100.0 * len(smaller) / len(ordered) < percent
 
 
-def test_nodes_that_nobody_named() -> None:
-    """The leader serves though only a follower was named; followers though only the leader was."""
+def test_finds_nodes_that_are_not_in_the_endpoints() -> None:
+    """The leader is found through a follower, and followers through the leader."""
     told = {"a": "a.example:1", "b": "b.example:2"}
     follower = {"node": "b", "leader": "a", "term": 3, "client_addresses": told}
     leader = {**follower, "node": "a"}
@@ -72,7 +72,7 @@ def test_nodes_that_nobody_named() -> None:
 
 
 def test_summary_has_percentiles_in_milliseconds() -> None:
-    """A thousand times from 1 to 1000 ms have the percentiles that one expects."""
+    """Samples from 1 to 1000 ms give the expected percentiles."""
     latencies = Latencies()
     for number in range(1, 1001):
         latencies.add(number / 1000)
@@ -88,7 +88,7 @@ SENT = [one for one in WORKLOADS if one not in (*CONSUME, HANDLE, REACT, SEND, *
 @pytest.mark.parametrize("workload", SENT)
 @pytest.mark.parametrize("batch", [1, 3])
 def test_requests_have_the_shape_of_the_protocol(workload: str, batch: int) -> None:
-    """Each workload makes its own request, on keys of its own, the same for the same seed."""
+    """Each workload sends its own request type on its own keys, reproducibly for a seed."""
     plan = Plan(workload=workload, batch=batch, keys=10, value_bytes=20)
     make = Requests(plan, Random(1)).maker()
     name, args = make()
@@ -103,15 +103,15 @@ def test_requests_have_the_shape_of_the_protocol(workload: str, batch: int) -> N
 
 
 @pytest.mark.parametrize(("workload", "at"), [("watch", 1), ("deliver", 2)])
-def test_what_a_reader_gets_names_the_write_that_it_comes_from(workload: str, at: int) -> None:
-    """The value begins with the mark of its write and has the size that was asked for."""
+def test_a_value_identifies_its_write(workload: str, at: int) -> None:
+    """The value starts with the marker of its write and has the requested size."""
     marked = Requests(Plan(workload=workload, keys=3, value_bytes=20), Random(1)).marked()
     values = [marked(number.to_bytes(MARK_BYTES, "big"), number)[1][at] for number in range(5)]
     assert [int.from_bytes(value[:MARK_BYTES], "big") for value in values] == list(range(5))
     assert {len(value) for value in values} == {20}
 
 
-def test_reads_are_of_keys_that_exist() -> None:
+def test_reads_use_existing_keys() -> None:
     """Before a get workload runs, all of its keys are written."""
     requests = Requests(Plan(workload="get", keys=1200), Random(1))
     written = [put[1] for _, (puts,) in requests.preload() for put in puts]
@@ -119,8 +119,8 @@ def test_reads_are_of_keys_that_exist() -> None:
     assert Requests(Plan(workload="put"), Random(1)).preload() == []
 
 
-def test_what_is_consumed_is_published_before() -> None:
-    """So many events as were asked for, in batches, over more keys than a group has members."""
+def test_events_are_published_before_they_are_consumed() -> None:
+    """The requested number is published in batches, over more keys than a group has members."""
     requests = Requests(Plan(workload="competing", events=1_201, value_bytes=20), Random(1))
     batches = requests.preload()
     assert [name for name, _ in batches] == ["publish_batch"] * 3
@@ -130,7 +130,7 @@ def test_what_is_consumed_is_published_before() -> None:
 
 
 class SlowAndSlower:
-    """A client whose requests take 1 s and 3 s by turns; every fifth then ends with an error."""
+    """A client whose requests alternately take 1 s and 3 s. Every fifth fails."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
@@ -155,7 +155,7 @@ class SlowAndSlower:
 async def test_each_request_of_a_closed_loop_is_timed_on_its_own(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever the order of the answers is; after an error as many are under way as before."""
+    """The order of responses does not matter, and an error does not reduce the depth."""
     monkeypatch.setattr(driving, "perf_counter", trio.current_time)
     client = SlowAndSlower(nursery)
 
@@ -170,14 +170,14 @@ async def test_each_request_of_a_closed_loop_is_timed_on_its_own(
     assert result.requests + sum(result.errors.values()) == next(client.numbers) - 5
 
 
-def test_plans_have_names_that_tell_them_apart() -> None:
-    """No two lines of the suite read the same."""
+def test_plan_names_are_unique() -> None:
+    """No two rows of the suite have the same name."""
     plans = (*SUITE, *HOOK_SUITE)
     assert len({plan.name for plan in plans}) == len(plans)
 
 
-def test_what_is_handled_goes_to_the_handler_and_is_not_marked() -> None:
-    """The handler of the benchmark is for this topic, and does nothing with these events."""
+def test_the_handle_workload_sends_unmarked_events_to_the_handler() -> None:
+    """The benchmark handler matches the topic, and returns no effects for these events."""
     batches = Requests(Plan(workload=HANDLE, events=700), Random(1)).preload()
     events = [event for _, (items,) in batches for event in items]
     assert len(events) == 700
@@ -186,7 +186,7 @@ def test_what_is_handled_goes_to_the_handler_and_is_not_marked() -> None:
 
 
 async def _returned(content_type: str | None) -> list[Any]:
-    """What the benchmark's handler returns for an event."""
+    """Return the benchmark handler's result for an event."""
     registry = Registry().collect([hook])
     handler = definition(name=hook.HANDLER, pattern=hook.TOPIC, handler_id=hook.HANDLER)
     data = (b"7", content_type, None)
@@ -196,8 +196,8 @@ async def _returned(content_type: str | None) -> list[Any]:
     return [effect.to_wire() for effect in outcome.effects]
 
 
-async def test_the_handler_tells_when_it_was_started() -> None:
-    """Of a marked event it publishes the mark and the moment; of another one nothing."""
+async def test_the_handler_reports_its_start_time() -> None:
+    """It publishes the marker and the time for a marked event, and nothing for others."""
     before = monotonic()
     ((name, arguments),) = await _returned(hook.MARKED)
     assert (name, arguments[0]) == ("publish", hook.SEEN)
@@ -207,8 +207,8 @@ async def test_the_handler_tells_when_it_was_started() -> None:
     assert await _returned(None) == []
 
 
-def test_an_event_counts_when_both_its_moments_are_known() -> None:
-    """In either order; one whose answer is an error, and one of the warm-up, do not count."""
+def test_an_event_counts_once_both_timestamps_are_known() -> None:
+    """They may arrive in either order. Failed and warm-up events do not count."""
     meter = Meter()
     marks = Marks(meter)
     marks.send("warm-up")(None)
@@ -228,8 +228,8 @@ def test_an_event_counts_when_both_its_moments_are_known() -> None:
     assert marks.to_start.summary_ms()["max"] <= meter.latencies.summary_ms()["max"]
 
 
-def test_the_measuring_ends_when_nothing_is_missing() -> None:
-    """What is sent after the end does not count and is not waited for."""
+def test_the_measurement_ends_when_all_events_arrived() -> None:
+    """Events sent after the end are neither counted nor awaited."""
     meter = Meter()
     marks = Marks(meter)
     meter.on = True

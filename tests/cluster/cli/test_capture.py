@@ -1,4 +1,4 @@
-"""Rules of capture from the command line, against a real node, and what readers see then."""
+"""Capture rules from the command line, and their effect on readers, against a real node."""
 
 import json
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ SEED = '[[hooks.capture]]\nprefix = "seeded/"\nmode = "none"\n'
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A running cluster of one, whose file has a rule."""
+    """Run a single node whose configuration has a capture rule."""
     with running_node(tmp_path_factory.mktemp("node"), SEED) as address:
         yield address
 
@@ -23,7 +23,7 @@ def on(endpoint: str, *arguments: str) -> Ran:
 
 
 def test_rules_are_set_listed_and_deleted(endpoint: str) -> None:
-    """A rule is there from the moment that the command has ended."""
+    """A rule applies as soon as the command exits."""
     ran = on(endpoint, "hook", "capture", "set", "a/", "truncated", "--bytes", "2KiB", "--json")
     assert ran.json == {"prefix": "a/", "mode": "truncated", "changed": True}
     again = on(endpoint, "hook", "capture", "set", "a/", "truncated", "--bytes", "2048")
@@ -44,18 +44,16 @@ def test_rules_are_set_listed_and_deleted(endpoint: str) -> None:
         (("delete", "nothing/"), 'there is no rule of capture for "nothing/"'),
     ],
 )
-def test_what_makes_no_sense_is_refused(
+def test_invalid_rules_are_rejected(
     endpoint: str, arguments: tuple[str, ...], complaint: str
 ) -> None:
-    """With what is wrong with it."""
+    """The error names the problem."""
     ran = on(endpoint, "hook", "capture", *arguments)
     assert ran.code != 0
     assert complaint in " ".join(ran.err.replace("│", " ").split())
 
 
-def test_everything_that_shows_events_shows_one_without_its_value(
-    endpoint: str, tmp_path: Path
-) -> None:
+def test_all_readers_omit_an_uncaptured_value(endpoint: str, tmp_path: Path) -> None:
     """Read, query, watch and export: the size and the mode in place of the value, and no
     stumbling; the store has the value."""
     assert on(endpoint, "hook", "capture", "set", "s/", "hash").code == 0

@@ -1,4 +1,4 @@
-"""Commands that need no cluster, and what holds for all commands."""
+"""Commands that need no cluster, and behaviour common to all commands."""
 
 import json
 import os
@@ -26,7 +26,7 @@ from tests.cluster.cli_node import every_command, run
 
 
 def test_every_command_has_help_and_json() -> None:
-    """Each command explains itself, and each one with a result offers --json."""
+    """Every command has a help text, and every command with a result has --json."""
     for name, command in every_command().items():
         assert command.help, name
         options = {option for parameter in command.params for option in parameter.opts}
@@ -34,7 +34,7 @@ def test_every_command_has_help_and_json() -> None:
 
 
 def test_no_cluster_is_a_usage_error_that_says_how_to_get_one(tmp_path: Path) -> None:
-    """Without endpoints and without a dev cluster a command says what to do, with exit code 2."""
+    """Without endpoints or a dev cluster, a command exits with 2 and a hint."""
     refused = run("kv", "get", "x", environment={"XDG_STATE_HOME": str(tmp_path)})
     assert refused.code == 2
     assert "`cluster dev`" in refused.err
@@ -55,18 +55,18 @@ def test_no_cluster_is_a_usage_error_that_says_how_to_get_one(tmp_path: Path) ->
     ],
 )
 def test_usage_errors_are_exit_code_2(arguments: tuple[str, ...], reason: str) -> None:
-    """What makes no sense is refused before anything is sent."""
+    """Invalid arguments are rejected before anything is sent."""
     refused = run(*arguments)
     assert refused.code == 2
     assert reason in refused.err
 
 
 def _sample(error: type[TremulaError]) -> TremulaError:
-    """An error with something in each field."""
+    """Build an error with a value in every field."""
     return error(*["1" for _ in field_names(error)])
 
 
-def test_exit_codes_say_what_may_be_concluded() -> None:
+def test_exit_codes_reflect_the_outcome() -> None:
     """Every error has an exit code: unknown outcomes 3, unavailable 4, other definite ones 1."""
     for kind, error in REGISTRY.items():
         failure = failure_of(_sample(error))
@@ -81,7 +81,7 @@ def test_exit_codes_say_what_may_be_concluded() -> None:
 
 
 def test_certificates_from_the_command_line(tmp_path: Path) -> None:
-    """`certs init` and `certs issue` write files and say which; a second init refuses."""
+    """`certs init` and `certs issue` print the files that they write. A second init fails."""
     made = run("certs", "init", str(tmp_path), "--json")
     assert Path(made.json["certificate"]).exists()
     issued = run("certs", "issue", "a", "--host", "127.0.0.1", "--dir", str(tmp_path), "--json")
@@ -90,8 +90,8 @@ def test_certificates_from_the_command_line(tmp_path: Path) -> None:
     assert (again.code, "exists already" in again.err) == (2, True)
 
 
-def test_certs_issue_takes_hosts_as_people_write_them(tmp_path: Path) -> None:
-    """Ports and commas are understood; what is no host is refused, and makes no file."""
+def test_certs_issue_accepts_ports_and_lists_of_hosts(tmp_path: Path) -> None:
+    """An invalid host is rejected, and no file is created."""
     run("certs", "init", str(tmp_path))
     hosts = ("--host", "10.0.0.1:7471, [::1]:7471", "--host", "a.example")
     assert run("certs", "issue", "a", *hosts, "--dir", str(tmp_path)).code == 0
@@ -103,7 +103,7 @@ def test_certs_issue_takes_hosts_as_people_write_them(tmp_path: Path) -> None:
 
 
 def test_config_check_tries_the_certificate(tmp_path: Path) -> None:
-    """With --files: a certificate that other nodes would refuse is a problem before they do."""
+    """With --files, a certificate that other nodes would reject is reported."""
     run("certs", "init", str(tmp_path))
     run("certs", "issue", "b", "--host", "127.0.0.1", "--dir", str(tmp_path))
     file = tmp_path / "node.toml"
@@ -117,7 +117,7 @@ def test_config_check_tries_the_certificate(tmp_path: Path) -> None:
 
 
 def test_config_check_lists_all_problems(tmp_path: Path) -> None:
-    """`config check` prints every problem and ends with 2; --files also looks at the machine."""
+    """It exits with 2. With --files it also checks referenced files."""
     file = tmp_path / "node.toml"
     file.write_text('[node]\nname = "a"\ndata_dri = "d"\n[raft]\nheartbeat_ms = "x"\n')
     refused = run("config", "check", str(file))
@@ -137,8 +137,8 @@ def test_config_check_lists_all_problems(tmp_path: Path) -> None:
     ]
 
 
-def test_config_check_looks_into_the_directory_of_hooks(tmp_path: Path) -> None:
-    """With --files: handlers and modules in hooks.d that would not load, and what they lack."""
+def test_config_check_validates_the_hooks_directory(tmp_path: Path) -> None:
+    """With --files, handlers and modules in hooks.d that would not load are reported."""
     file, folder = tmp_path / "node.toml", tmp_path / "hooks.d"
     folder.mkdir()
     file.write_text('[node]\nname = "a"\ndata_dir = "d"\n[hooks]\ndirectory = "hooks.d"\n')
@@ -155,8 +155,8 @@ def test_config_check_looks_into_the_directory_of_hooks(tmp_path: Path) -> None:
     assert "handler a: command no-such-program" in problems[-1]
 
 
-def test_a_user_without_a_home_has_no_note(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Commands do without, and `cluster dev` is told that none can be written."""
+def test_a_user_without_a_home_has_no_dev_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reading finds no cluster, and writing raises an error."""
 
     def homeless() -> Path:
         raise RuntimeError("Could not determine home directory.")
@@ -169,8 +169,8 @@ def test_a_user_without_a_home_has_no_note(monkeypatch: pytest.MonkeyPatch) -> N
         dev_file.write_dev_file(path, cluster)
 
 
-def test_dev_note_counts_only_while_its_process_lives(tmp_path: Path) -> None:
-    """Commands find a running dev cluster, and forget one whose process is gone."""
+def test_the_dev_file_is_ignored_after_its_process_exits(tmp_path: Path) -> None:
+    """Commands find a running dev cluster, and ignore one that has exited."""
     path = dev_file.dev_file_path({"XDG_STATE_HOME": str(tmp_path)})
     own = DevCluster(pid=os.getpid(), data="d", endpoints=["127.0.0.1:1"], http=[])
     assert dev_file.read_dev_file(path) is None
@@ -200,14 +200,14 @@ def test_dev_note_counts_only_while_its_process_lives(tmp_path: Path) -> None:
     ],
 )
 def test_cells_are_readable_and_harmless(value: object, text: str) -> None:
-    """Whatever a key holds, a terminal gets one printable line."""
+    """Any value is shown as one printable line."""
     assert cell(value) == text
 
 
-def test_a_table_is_cut_at_a_terminal_and_nowhere_else(
+def test_tables_are_truncated_only_on_a_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A pipe gets the whole text, on one line, and the whole value; people get the beginning."""
+    """A pipe gets whole values on one line; a terminal gets their beginning."""
     text, value = "it failed\n" + "x" * 300, b"y" * 300
     rows = [("key", Brief(text), Brief(value, 60), value, [value])]
     out = Output(as_json=False)
@@ -215,7 +215,7 @@ def test_a_table_is_cut_at_a_terminal_and_nowhere_else(
     whole = "it failed\\n" + "x" * 300
     line = "\t".join(["key", whole, *["y" * 300] * 3])
     assert capsys.readouterr().out.splitlines()[1] == line
-    out.people = True
+    out.is_interactive = True
     monkeypatch.setenv("NO_COLOR", "1")
     out.table(("key", "error"), [row[:2] for row in rows])
     assert capsys.readouterr().out.split() == ["key", "error", "key", "it", "failed…"]
@@ -224,14 +224,14 @@ def test_a_table_is_cut_at_a_terminal_and_nowhere_else(
     assert [cell(Brief(None)), cell(Brief(""))] == ["-", ""]
 
 
-def test_people_get_the_columns_that_fit_and_whole_values(
+def test_a_terminal_gets_the_columns_that_fit(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first ones are those that matter; a long key moves only its own row aside."""
+    """Important columns come first, and a long key shifts only its own row."""
     monkeypatch.setenv("COLUMNS", "30")
     monkeypatch.setenv("NO_COLOR", "1")
     out = Output(as_json=False)
-    out.people = True
+    out.is_interactive = True
     key = "k" * 60
     rows = [(1, "a" * 20, key), (23, "b", "k")]
     out.table(("count", "kind", "key"), rows, first=("key", "count"), wide=False)
@@ -242,14 +242,14 @@ def test_people_get_the_columns_that_fit_and_whole_values(
     assert capsys.readouterr().out.splitlines()[0] == "key  count  kind"
 
 
-def test_long_values_are_cut_for_people_and_whole_for_programs() -> None:
+def test_long_values_are_truncated_in_tables_but_not_in_json() -> None:
     """A table shows the beginning of a long value and its size; JSON has all of it."""
     assert readable(b"x" * 300, characters_max=10) == "xxxxxxxxxx… (300 bytes)"
     assert value_fields(b"x" * 300) == {"value": "x" * 300}
 
 
 def test_metrics_of_handlers_are_summed_over_nodes() -> None:
-    """Attempts add up over the nodes; what the cluster counts is taken from the newest answer."""
+    """Attempts are summed, and cluster counters come from the newest response."""
 
     def row(completed: int, attempts: int) -> dict[str, object]:
         local = {**dict.fromkeys(LOCAL_COUNTERS, 0), "attempts": attempts, "succeeded": attempts,
@@ -262,7 +262,7 @@ def test_metrics_of_handlers_are_summed_over_nodes() -> None:
 
 
 def test_an_output_is_utf_8_in_any_locale(tmp_path: Path) -> None:
-    """What is exported in one place is read in another."""
+    """An export can be read on a machine with another locale."""
     file = tmp_path / "Zoë.toml"
     file.write_text("")
     ran = subprocess.run(
@@ -275,8 +275,8 @@ def test_an_output_is_utf_8_in_any_locale(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="there is no device that is full")
-def test_an_output_that_takes_nothing_is_told_in_a_sentence() -> None:
-    """A full disk behind `>`: what was asked for may be done, and nobody could read its end."""
+def test_a_full_output_device_is_reported_without_a_traceback() -> None:
+    """The request may have succeeded although its result could not be written."""
     with open("/dev/full", "w") as full:
         ran = subprocess.run(
             [sys.executable, "-m", "cluster.cli", "hook", "events"],

@@ -1,4 +1,4 @@
-"""What `cluster doctor` makes of the answers of several nodes."""
+"""How `cluster doctor` compares the responses of several nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MEMBERS = [[name, f"uid-{name}", f"{name}:7471", "voter"] for name in "abc"]
 
 
 def node(name: str, **facts: Any) -> dict[str, Any]:
-    """A node's status, as far as it is looked at."""
+    """Build the status fields that the checks use."""
     return {
         "node": name, "uid": f"uid-{name}", "endpoint": f"{name}:7470", "role": "follower",
         "leader": "b", "cluster_id": "c1", "version": "1", "applied_index": 9, "commit_index": 9,
@@ -23,8 +23,8 @@ def wrong(*nodes: dict[str, Any]) -> list[Finding]:
     return [finding for finding in agreement(list(nodes)) if finding.level != "ok"]
 
 
-def test_a_node_that_was_removed_says_nothing_of_the_cluster() -> None:
-    """It is named once; that its leader, state and place in the log differ is no finding."""
+def test_a_removed_node_is_excluded_from_comparisons() -> None:
+    """It is reported once. Its different leader, state and log position are not."""
     left = [member for member in MEMBERS if member[0] != "a"]
     others = [node("b", members=left), node("c", members=left)]
     old = node("a", leader=None, digest="old", applied_index=9, version="0")
@@ -35,14 +35,14 @@ def test_a_node_that_was_removed_says_nothing_of_the_cluster() -> None:
     ]
 
 
-def test_one_that_came_back_without_its_data_is_another() -> None:
-    """Its name is a member's, and it is not that member."""
+def test_a_node_that_lost_its_data_is_not_the_same_member() -> None:
+    """It has a member's name, but another identity."""
     (finding,) = wrong(node("a", uid="new", leader=None), node("b"), node("c"))
     assert finding.detail == "a: the others have removed it"
 
 
 def test_nodes_with_other_time_zones_are_named() -> None:
-    """Older nodes do not say what they have."""
+    """Older nodes do not report their time zone data."""
     assert (
         wrong(node("a", time_zone_data="2026a"), node("b", time_zone_data="2026a"), node("c")) == []
     )
@@ -50,7 +50,7 @@ def test_nodes_with_other_time_zones_are_named() -> None:
     assert finding.detail == "time zone data differs: a says 2024b, b says 2026a"
 
 
-def test_without_a_leader_nobody_is_removed() -> None:
-    """Whose word would count?"""
+def test_without_a_leader_no_node_counts_as_removed() -> None:
+    """No node's member list is authoritative then."""
     nodes = [node(name, leader=None, members=[]) for name in "abc"]
     assert wrong(*nodes) == []

@@ -1,4 +1,4 @@
-"""`cluster event ...` against one real node: its index, its queries, files of events."""
+"""`cluster event ...` against a real node: queries, traces, export and import."""
 
 import json
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from tests.cluster.cli_node import Ran, run, running_node
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The client port of a node with some events."""
+    """Run a node with some events, and yield its client address."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         for number in range(30):
             done = run(
@@ -29,15 +29,15 @@ def on(endpoint: str, *arguments: str, stdin: str = "") -> Ran:
 
 
 def found(endpoint: str, *options: str) -> list[str]:
-    """The keys of the events that a query prints."""
+    """Return the keys of the events that a query prints."""
     ran = on(endpoint, "event", "query", "--json", *options)
     assert ran.code == 0, ran.err
     return [json.loads(line).get("subject", "") for line in ran.out.splitlines()]
 
 
 @pytest.mark.slow
-def test_events_are_found_by_what_they_have(endpoint: str) -> None:
-    """By key, topic, correlation; the newest first unless asked otherwise."""
+def test_events_are_found_by_their_fields(endpoint: str) -> None:
+    """Queries filter by key, topic and correlation, and print the newest first by default."""
     assert found(endpoint, "--key", "order-7") == ["order-7"]
     kind = ["--pattern", "orders.kind-1", "--correlation-id", "chain-1"]
     assert found(endpoint, *kind) == ["order-19", "order-16", "order-13", "order-10"]
@@ -48,15 +48,15 @@ def test_events_are_found_by_what_they_have(endpoint: str) -> None:
     assert found(endpoint, "--until", "1h", "--pattern", "orders.>") == []
 
 
-def test_a_limit_that_cuts_says_so(endpoint: str) -> None:
-    """Nobody takes a page for the whole."""
+def test_a_truncated_result_is_reported(endpoint: str) -> None:
+    """A partial result must not look complete."""
     ran = on(endpoint, "event", "query", "--pattern", "orders.>", "--limit", "3")
     assert len(ran.out.splitlines()) == 3
     assert "--all" in ran.err
 
 
 def test_an_event_is_shown_whole(endpoint: str) -> None:
-    """By its revision; one that is not there is a failure."""
+    """`event get` prints an event by revision, and fails for a missing one."""
     ran = on(endpoint, "event", "query", "--key", "order-7", "--json")
     revision = int(json.loads(ran.out)["sequence"])
     shown = on(endpoint, "event", "get", str(revision))
@@ -68,7 +68,7 @@ def test_an_event_is_shown_whole(endpoint: str) -> None:
 
 
 def test_a_trace_shows_all_events_of_a_correlation(endpoint: str) -> None:
-    """By the id, or by any event of it."""
+    """The trace is found by its correlation ID or by any of its events."""
     by_id = on(endpoint, "event", "trace", "chain-2")
     assert [f"order-{n}" in by_id.out for n in (19, 20, 29)] == [False, True, True]
     ran = on(endpoint, "event", "query", "--key", "order-25", "--json")
@@ -78,13 +78,13 @@ def test_a_trace_shows_all_events_of_a_correlation(endpoint: str) -> None:
 
 
 def test_wrong_options_are_refused(endpoint: str) -> None:
-    """A time that is none, a pattern that can match nothing."""
+    """An invalid time and a pattern that can never match are usage errors."""
     assert on(endpoint, "event", "query", "--since", "soon").code == 2
     assert on(endpoint, "event", "query", "--pattern", "a..b").code == 2
 
 
-def test_an_export_that_cannot_be_written_is_told(endpoint: str, tmp_path: Path) -> None:
-    """A folder that is not there, and a file that is: neither is written to."""
+def test_an_unwritable_export_file_is_reported(endpoint: str, tmp_path: Path) -> None:
+    """Nothing is written to a missing directory or an existing file."""
     there = tmp_path / "there"
     there.write_text("kept")
     for file in (tmp_path / "no" / "such", there):
@@ -95,7 +95,7 @@ def test_an_export_that_cannot_be_written_is_told(endpoint: str, tmp_path: Path)
 
 
 def test_an_export_is_imported_once(endpoint: str, tmp_path: Path) -> None:
-    """The user's events come again as they were, the cluster's own do not, nothing comes twice."""
+    """User events are republished unchanged and only once. System events are skipped."""
     file = tmp_path / "events.ndjson"
     done = on(endpoint, "event", "export", "--file", str(file), "--pattern", ">")
     assert done.code == 0, done.err
@@ -118,8 +118,8 @@ def test_an_export_is_imported_once(endpoint: str, tmp_path: Path) -> None:
         assert len(chain.out.splitlines()) == 10
 
 
-def test_two_events_of_one_id_are_two_if_they_differ(endpoint: str) -> None:
-    """An array as well as lines; the same event twice is one, and numbers stay as they were."""
+def test_different_events_with_the_same_id_are_both_imported(endpoint: str) -> None:
+    """Arrays work like lines, duplicates are dropped, and numbers keep their form."""
     event = {"specversion": "1.0", "id": "7", "source": "test", "type": "import.twice"}
     events = [{**event, "data": n} for n in ("N", "other", "other")]
     text = json.dumps(events, indent=1).replace('"N"', '{"price": 10.00}')
@@ -130,7 +130,7 @@ def test_two_events_of_one_id_are_two_if_they_differ(endpoint: str) -> None:
 
 
 def test_a_bad_line_stops_an_import_with_its_number(endpoint: str) -> None:
-    """What stands before it is published."""
+    """The lines before it are published."""
     good = {"specversion": "1.0", "id": "1", "source": "test", "type": "import.bad", "data": 1}
     ran = on(endpoint, "event", "import", "-", stdin=json.dumps(good) + "\nnonsense\n")
     assert ran.code == 1

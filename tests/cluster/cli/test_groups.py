@@ -21,7 +21,7 @@ Command = Callable[..., Ran]
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A node that runs for all tests of this file."""
+    """Run a node for all tests of this file."""
     folder: Path = tmp_path_factory.mktemp("node")
     with running_node(folder) as address:
         yield address
@@ -29,13 +29,13 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 def cluster(endpoint: str) -> Command:
-    """Runs a command against it."""
+    """Return a function that runs a command against the node."""
     return lambda *arguments: run(*arguments, "--endpoints", endpoint)
 
 
 @pytest.mark.parametrize("mode", ["partitioned", "competing"])
-def test_a_group_from_its_definition_to_its_end(cluster: Command, mode: str) -> None:
-    """Create, consume, look at it, pause, seek, skip, delete."""
+def test_the_lifecycle_of_a_group(cluster: Command, mode: str) -> None:
+    """Create, consume, describe, pause, seek, skip and delete."""
     made = cluster("group", "create", f"g-{mode}", f"{mode}.>", "--mode", mode, "--json")
     floor = made.json["floor"]
     for number in range(3):
@@ -69,8 +69,8 @@ def test_a_group_from_its_definition_to_its_end(cluster: Command, mode: str) -> 
     assert "`cluster group list` shows all groups" in ran.err
 
 
-def test_what_makes_no_sense_is_refused_before_it_is_sent(cluster: Command) -> None:
-    """A mode, a pattern, a name, a list of pauses, a start."""
+def test_invalid_arguments_are_rejected_locally(cluster: Command) -> None:
+    """This covers the mode, pattern, name, backoff and start position."""
     for arguments in (
         ("g", "a.>", "--mode", "shared"),
         ("g", "a..b"),
@@ -84,7 +84,7 @@ def test_what_makes_no_sense_is_refused_before_it_is_sent(cluster: Command) -> N
 
 
 def test_ctrl_c_leaves_the_group_at_once(cluster: Command, endpoint: str) -> None:
-    """Nobody waits for the end of a session: what was printed is acked, the member is gone."""
+    """Printed events are acked and the member leaves, without waiting for its session to expire."""
     assert cluster("group", "create", "c", "c.>").code == 0
     command = [sys.executable, "-m", "cluster.cli", "group", "consume", "c", "-e", endpoint]
     environment = os.environ | {"PYTHONUNBUFFERED": "1"}
@@ -94,7 +94,7 @@ def test_ctrl_c_leaves_the_group_at_once(cluster: Command, endpoint: str) -> Non
         stderr=subprocess.PIPE,
         text=True,
         env=environment,
-        # Who runs the tests in the background has shells that ignore Ctrl-C.
+        # Shells of background test runs ignore Ctrl-C.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     ) as process:
         try:
@@ -140,7 +140,7 @@ app()
 
 
 def test_ctrl_c_spares_the_tasks_of_the_client() -> None:
-    """Wherever it strikes, the connection is still there for leaving in good order."""
+    """Whenever the signal arrives, the connection stays open for a graceful exit."""
     ran = subprocess.run(
         [sys.executable, "-c", INTERRUPTED, "-e", "127.0.0.1:1"],
         capture_output=True,
@@ -152,8 +152,8 @@ def test_ctrl_c_spares_the_tasks_of_the_client() -> None:
     assert (ran.returncode, ran.stdout) == (130, "lives on\n"), ran.stderr
 
 
-def test_a_group_that_is_not_there_is_near_another(cluster: Command) -> None:
-    """The answer names that one, and how the groups of handlers are called."""
+def test_an_unknown_group_gets_a_suggestion(cluster: Command) -> None:
+    """The error names the similar group, and the hint explains handler group names."""
     assert cluster("group", "create", "billing", "a.>").code == 0
     for arguments in (("group", "describe"), ("dlq", "list")):
         ran = cluster(*arguments, "biling")

@@ -56,7 +56,7 @@ command = ["sleep", "3"]
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A running cluster of one, whose handlers have joined their groups."""
+    """Run a single node whose handlers have joined their groups."""
     folder = tmp_path_factory.mktemp("node")
     (folder / "cli_hooks_module.py").write_text(MODULE)
     with running_node(folder, HOOKS) as address:
@@ -93,26 +93,26 @@ def _put(endpoint: str, key: str) -> int:
 def test_a_write_can_wait_for_its_handler(
     endpoint: str, arguments: tuple[str, ...], code: int, told: str
 ) -> None:
-    """What became of the event is said in words and by the exit code."""
+    """Both the message and the exit code report the outcome."""
     ran = _on(endpoint, *arguments)
     assert (ran.code, told in ran.out + ran.err) == (code, True), ran
 
 
-def test_what_is_written_is_not_said_not_to_have_happened(endpoint: str) -> None:
-    """A program that repeats what did not happen must not write it twice."""
+def test_a_committed_write_is_never_reported_as_not_applied(endpoint: str) -> None:
+    """A program that retries failed writes would write it twice."""
     ran = _on(endpoint, "kv", "put", "b/1", "x", "--wait-for", "audit", "--json")
     error = json.loads(ran.err)
     assert (ran.code, error["code"], error["outcome"]) == (1, "not_handled", "happened")
 
 
-def test_a_name_that_no_handler_has_is_refused_before_anything_is_written(endpoint: str) -> None:
-    """A typing error must not leave a write behind that nobody waits for."""
+def test_an_unknown_handler_is_rejected_before_the_write(endpoint: str) -> None:
+    """A typo must not leave a write behind."""
     assert _on(endpoint, "kv", "put", "never", "x", "--wait-for", "adit").code == 1
     assert _on(endpoint, "kv", "get", "never").code == 1
 
 
-def test_explain_says_why_and_where(endpoint: str) -> None:
-    """For every handler one row; the clause that is false; the attempts of one handler."""
+def test_explain_shows_the_reason_and_the_stage(endpoint: str) -> None:
+    """It prints a row per handler, the false clause, and the attempts of one handler."""
     revision = _put(endpoint, "b/2")
     ran = _on(endpoint, "hook", "explain", str(revision))
     rows = {line.split("\t")[0]: line.split("\t") for line in ran.out.splitlines()}
@@ -130,8 +130,8 @@ def test_explain_says_why_and_where(endpoint: str) -> None:
     assert running["handlers"][0]["stage"] in ("unread", "queued", "running")
 
 
-def test_explain_takes_an_events_id_and_made_up_events(endpoint: str) -> None:
-    """What CloudEvents show as id is as good as the revision; another cluster's is refused."""
+def test_explain_accepts_event_ids_and_hypothetical_events(endpoint: str) -> None:
+    """A CloudEvents ID works like a revision. One of another cluster is rejected."""
     cluster_id = _on(endpoint, "status", "--json").json["nodes"][0]["cluster_id"]
     revision = _put(endpoint, "a/3")
     told = _on(endpoint, "hook", "explain", f"{cluster_id}-{revision}", "--json").json
@@ -147,8 +147,8 @@ def test_explain_takes_an_events_id_and_made_up_events(endpoint: str) -> None:
     assert _on(endpoint, "hook", "explain", "1", "--key", "k").code == 2
 
 
-def test_a_handler_is_tried_on_history(endpoint: str, tmp_path: Path) -> None:
-    """As it is, as a file has it, and for real with its effects thrown away."""
+def test_a_handler_is_tested_on_past_events(endpoint: str, tmp_path: Path) -> None:
+    """With the active definition, with one from a file, and with --run, which discards effects."""
     first, last = _put(endpoint, "a/4"), _put(endpoint, "b/4")
     span = f"{first}..{last}"
     counts = _on(endpoint, "hook", "test", "audit", "--against", span, "--json").json["counts"]
@@ -171,7 +171,7 @@ def test_a_handler_is_tried_on_history(endpoint: str, tmp_path: Path) -> None:
 
 
 def test_history_names_the_attempts_that_failed(endpoint: str) -> None:
-    """The newest first, with when, where and why."""
+    """They are listed newest first, with the time, node and error."""
     _on(endpoint, "pub", "orders.made", "{}", "--key", "bad", "--wait-for", "note_order")
     newest = _on(endpoint, "hook", "history", "note_order", "--json").json["attempts"][0]
     assert (newest["outcome"], newest["node"]) == ("error", "solo")
@@ -187,7 +187,7 @@ def test_history_names_the_attempts_that_failed(endpoint: str) -> None:
 
 
 def test_a_handler_is_disabled_and_enabled(endpoint: str) -> None:
-    """Its events wait; what is so already is no error; a near name is named."""
+    """Its events wait. Repeating a command is no error, and a typo gets a suggestion."""
     disabled = _on(endpoint, "hook", "disable", "audit", "--reason", "for a test")
     assert (disabled.code, disabled.out) == (0, "audit is disabled\n")
     assert _on(endpoint, "hook", "disable", "audit").out == "audit was already disabled\n"
@@ -205,10 +205,8 @@ def test_a_handler_is_disabled_and_enabled(endpoint: str) -> None:
     assert "has handler" in _on(endpoint, "hook", "forget", "audit").err
 
 
-def test_a_trigger_of_a_users_topic_is_what_pub_would_publish(
-    endpoint: str, tmp_path: Path
-) -> None:
-    """Any bytes, from everywhere that `pub` takes them, in the name of whoever asks."""
+def test_a_trigger_on_a_user_topic_behaves_like_pub(endpoint: str, tmp_path: Path) -> None:
+    """It accepts any bytes from the same sources as `pub`, and runs as the caller."""
     file = tmp_path / "payload"
     file.write_bytes(b"\xff\x00")
     for given, stdin, content_type in (
@@ -260,10 +258,10 @@ def test_a_trigger_of_a_users_topic_is_what_pub_would_publish(
         (("enabel", "audit"), 2, "usage"),
     ],
 )
-def test_what_is_wrong_is_told_programs_in_a_word(
+def test_json_errors_have_a_code(
     endpoint: str, arguments: tuple[str, ...], code: int, word: str
 ) -> None:
-    """One JSON value with the exit code and a code to branch on, and the nearest name."""
+    """The error is one JSON value with the exit code, the error code and a suggestion."""
     offline = arguments[0] in ("events", "enabel")
     ran = run("hook", *arguments, "--json", *([] if offline else ["--endpoints", endpoint]))
     told = json.loads(ran.err)
@@ -273,8 +271,8 @@ def test_what_is_wrong_is_told_programs_in_a_word(
     assert len(told["error"]) < 300
 
 
-def test_a_pause_outlives_that_its_handler_is_disabled(endpoint: str) -> None:
-    """Each verb ends what it began, and says what still holds the handler."""
+def test_a_pause_survives_disabling_and_enabling(endpoint: str) -> None:
+    """Each command undoes only its counterpart, and reports what still holds the handler."""
     assert _on(endpoint, "group", "pause", "hook.stuck").code == 0
     assert _on(endpoint, "hook", "disable", "stuck").code == 0
     assert _state(endpoint) == "disabled, paused"
@@ -299,8 +297,8 @@ def _state(endpoint: str) -> str:
     return str(_on(endpoint, "hook", "info", "stuck", "--json").json["state"])
 
 
-def test_what_reaches_handlers_is_a_setting_of_the_cluster(endpoint: str) -> None:
-    """Set, shown, said by explain, and taken back."""
+def test_publish_topics_is_a_cluster_setting(endpoint: str) -> None:
+    """It can be set, shown and reset, and `explain` reports it."""
     try:
         chosen = _on(endpoint, "hook", "settings", "--publish-topics", "hooks.cluster.*")
         assert chosen.out == "publish_topics  hooks.cluster.*\n"
@@ -313,8 +311,8 @@ def test_what_reaches_handlers_is_a_setting_of_the_cluster(endpoint: str) -> Non
     assert _on(endpoint, "hook", "settings", "--publish-topics", "orders.>").code == 2
 
 
-def test_a_handler_gets_a_range_again(endpoint: str) -> None:
-    """The replay of its group: what matches is handled once more, as an event of its own."""
+def test_a_range_is_replayed_to_a_handler(endpoint: str) -> None:
+    """Each matching event is handled once more, as a new event."""
     ran = _on(endpoint, "hook", "replay", "note_order", "1..", "--key", "o0", "--wait")
     assert (ran.code, ran.out.endswith(": 1 event\n")) == (0, True)
     query = ("event", "query", "--pattern", "hooks.group.event_replayed", "--limit", "1", "--json")
@@ -326,8 +324,8 @@ def test_a_handler_gets_a_range_again(endpoint: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_range_that_retention_took_is_not_handed_out_in_silence(endpoint: str) -> None:
-    """Wholly gone is an error, partly gone a note; who asks for what there is gets that."""
+def test_a_replay_reports_events_removed_by_retention(endpoint: str) -> None:
+    """A range that is gone is an error, and a partial one a warning. "earliest" gets neither."""
     revisions = [
         _on(endpoint, "pub", "orders.made", "{}", "--key", f"g{number}", "--json").json["revision"]
         for number in range(4)
@@ -364,7 +362,7 @@ def test_a_range_that_retention_took_is_not_handed_out_in_silence(endpoint: str)
 
 
 def test_the_catalogue_needs_no_cluster() -> None:
-    """All of it, one type with its fields, and what is misspelt."""
+    """It lists all types, shows the fields of one, and rejects a misspelt one."""
     listed = run("hook", "events").out
     assert "hooks.kv.write_committed\t" in listed
     assert (
@@ -376,7 +374,7 @@ def test_the_catalogue_needs_no_cluster() -> None:
 
 
 def test_handlers_are_validated_before_a_node_has_them(tmp_path: Path) -> None:
-    """A file of handlers, a module, a folder; what is wrong is listed, with exit code 2."""
+    """Files, modules and directories are checked. Problems are listed with exit code 2."""
     good = '[[handlers]]\nname = "h"\npattern = "orders.*"\ntype = "shell"\ncommand = ["cat"]\n'
     (tmp_path / "good.toml").write_text(good)
     assert run("hook", "validate", str(tmp_path / "good.toml")).code == 0
@@ -390,8 +388,8 @@ def test_handlers_are_validated_before_a_node_has_them(tmp_path: Path) -> None:
     assert run("hook", "validate", str(tmp_path / "nothing.toml")).code == 2
 
 
-def test_blocking_clients_have_the_same(endpoint: str) -> None:
-    """Waiting, switching and asking from a program."""
+def test_the_blocking_client_has_the_handler_methods(endpoint: str) -> None:
+    """A program can wait for, enable, disable and inspect handlers."""
     host, _, port = endpoint.rpartition(":")
     address: Endpoint = (host, int(port))
     with blocking.open_client([address]) as client:
@@ -411,8 +409,8 @@ def test_blocking_clients_have_the_same(endpoint: str) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in REQUESTS if name.startswith("hooks.")])
-def test_arguments_of_a_wrong_shape_are_an_answer(endpoint: str, name: str) -> None:
-    """Whatever a client sends, the node refuses it by name and goes on."""
+def test_malformed_arguments_get_an_error_response(endpoint: str, name: str) -> None:
+    """The node rejects anything invalid and keeps running."""
     host, _, port = endpoint.rpartition(":")
     wrong: list[list[Any]] = [[[1], {1: 2}, [], []], [1.5, "x", -1, 7], [None] * 9]
     if any(not argument.is_optional for argument in REQUESTS[name].arguments):
@@ -427,7 +425,7 @@ def test_arguments_of_a_wrong_shape_are_an_answer(endpoint: str, name: str) -> N
 
 
 def test_a_condition_is_shown_once_for_all_groups(capsys: pytest.CaptureFixture[str]) -> None:
-    """With scope node a handler has a group for each node, and one condition."""
+    """A handler with node scope has a group per node, but only one condition."""
     rows = [
         {"handler": "h", "group": f"hook.h@{node}", "stage": "no_match", "node": node,
          "decision": "filter", "clauses": [["event.hops > 1", False]], "because": None,
@@ -442,14 +440,14 @@ def test_a_condition_is_shown_once_for_all_groups(capsys: pytest.CaptureFixture[
 
 
 def test_doctor_shows_brackets_as_they_are(capsys: pytest.CaptureFixture[str]) -> None:
-    """A reason with the place of an error, or the name of a section, is no markup."""
+    """Brackets in error positions and section names are not markup."""
     detail = "a: /d/x.py: ZeroDivisionError [/d/x.py:1 <module>], see [hooks.shell]"
     _show(Output(as_json=False), [Finding("handlers", "problem", detail)])
     assert capsys.readouterr().out == f"problem   handlers: {detail}\n"
 
 
-def test_doctor_names_what_is_wrong_with_handlers() -> None:
-    """A problem of a node, dead letters, a handler that nobody has, a file that did not load."""
+def test_doctor_reports_handler_problems() -> None:
+    """It reports node errors, dead letters, orphaned handlers and files that failed to load."""
     sound = {"handler": "h", "problem": None, "state": "enabled", "members": 1,
              "dead_letters_held": 0, "scope": "cluster"}  # fmt: skip
     settings: dict[str, Any] = {"load_problems": [], "differing": []}

@@ -1,4 +1,4 @@
-"""What a command imports: its processor time is that of its imports."""
+"""The modules that a command imports, which dominate its CPU time."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ import pytest
 
 from tests.real.ports import free_ports
 
-MODULES_MAX = 380  # without ours and trio's a bare Python has some 70
+MODULES_MAX = 380  # a bare Python has about 70
 """Modules that only servers, handlers or rare commands need."""
 SLOW = (
     "pydantic", "cryptography", "rich", "apsw", "importlib.metadata", "cel", "hooks.execution",
@@ -16,7 +16,7 @@ SLOW = (
 
 
 def _imported(*arguments: str) -> set[str]:
-    """The modules that are there when the command has ended."""
+    """Return the modules that are loaded when the command exits."""
     code = (
         "import atexit, sys; atexit.register(lambda: print(*sys.modules, file=sys.stderr));"
         f"sys.argv = ['cluster', *{arguments!r}]; from cluster.cli import main; main()"
@@ -29,7 +29,7 @@ def _imported(*arguments: str) -> set[str]:
     "command", [("kv", "get", "k"), ("kv", "put", "k", "v"), ("pub", "a.b", "1")]
 )
 def test_a_short_command_imports_no_server(command: tuple[str, ...]) -> None:
-    """It asks, and ends: here of nobody, which is told without a large library too."""
+    """Even the error for an unreachable node needs no large library."""
     nobody = f"127.0.0.1:{free_ports().client}"
     imported = _imported(*command, "--endpoints", nobody, "--timeout", "0.1")
     assert "cluster.client.client" in imported
@@ -38,11 +38,11 @@ def test_a_short_command_imports_no_server(command: tuple[str, ...]) -> None:
 
 
 def test_the_version_needs_no_command_line() -> None:
-    """Scripts ask for it again and again."""
+    """Scripts call `--version` often."""
     assert "typer" not in _imported("--version")
 
 
 @pytest.mark.parametrize("arguments", [("--help",), ("kv", "--help")])
-def test_help_imports_no_command_that_it_only_names(arguments: tuple[str, ...]) -> None:
+def test_help_does_not_import_the_commands_that_it_lists(arguments: tuple[str, ...]) -> None:
     """Completion reads the same lists."""
     assert "cluster.cli.transfer" not in _imported(*arguments)

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A running cluster of one."""
+    """Run a single node."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         yield address
 
@@ -35,7 +35,7 @@ def _submit(endpoint: str, queue: str, *arguments: str) -> str:
 
 
 def test_the_life_of_a_job(endpoint: str) -> None:
-    """Submitted, listed, shown, moved, cancelled."""
+    """Submit, list, show, move and cancel."""
     made = _on(
         endpoint, "job", "submit", "life", "send", '{"to": "ann"}', "--delay", "1h", "--tag", "x",
         "--backoff", "1s,10s", "--time-limit", "30s", "--unique", "1h",
@@ -65,8 +65,8 @@ def test_the_life_of_a_job(endpoint: str) -> None:
     assert (waited.code, "is cancelled" in waited.err) == (1, True)
 
 
-def test_many_jobs_after_a_count(endpoint: str) -> None:
-    """What fits is counted first, and without a terminal --yes is needed."""
+def test_bulk_changes_need_confirmation(endpoint: str) -> None:
+    """Matching jobs are counted first. Without a terminal, --yes is required."""
     for number in range(3):
         _submit(endpoint, "many", "a" if number else "b")
     asked = _on(endpoint, "job", "cancel", "many", "--name", "a")
@@ -80,8 +80,8 @@ def test_many_jobs_after_a_count(endpoint: str) -> None:
     assert "`cluster queue list` shows all" in _on(endpoint, "job", "list", "many").err
 
 
-def test_a_terminal_shows_how_far_it_is(endpoint: str) -> None:
-    """While jobs are looked for, and while they are changed."""
+def test_a_terminal_shows_progress(endpoint: str) -> None:
+    """Progress is shown while jobs are searched and while they are changed."""
     _submit(endpoint, "shown", "a")
     ours, its = pty.openpty()
     command = ["job", "cancel", "shown", "--all", "--yes", "--endpoints", endpoint]
@@ -99,7 +99,7 @@ def test_a_terminal_shows_how_far_it_is(endpoint: str) -> None:
 
 
 def test_a_queue_and_its_options(endpoint: str) -> None:
-    """Set, shown as they were written, and set back."""
+    """Options are set, shown as they were written, and reset."""
     said = _on(endpoint, "queue", "set", "options", "--rate", "100/1m", "--lease", "1m")
     assert "rate          100/1m" in said.out
     assert "lease         1m" in said.out
@@ -121,8 +121,8 @@ def test_a_queue_and_its_options(endpoint: str) -> None:
         (["--concurrency", "3"], "concurrency_key"),
     ],
 )
-def test_what_is_wrong_is_said(endpoint: str, arguments: list[str], told: str) -> None:
-    """Before anything happens."""
+def test_invalid_arguments_are_reported(endpoint: str, arguments: list[str], told: str) -> None:
+    """The error comes before any change."""
     refused = _on(endpoint, "job", "submit", "wrong", "a", *arguments)
     assert (refused.code, told in refused.err) == (1, True), refused.err
 
@@ -137,8 +137,8 @@ print(os.environ["TREMULA_JOB_NAME"], said)
 """
 
 
-def test_a_worker_of_commands(endpoint: str) -> None:
-    """What a command prints is the result, and the end of what it says of errors is kept."""
+def test_a_worker_runs_a_command_for_each_job(endpoint: str) -> None:
+    """Standard output becomes the result, and the tail of standard error is kept."""
     _on(endpoint, "queue", "set", "work", "--max-attempts", "1")
     worker = [
         sys.executable, "-m", "cluster.cli", "job", "work", "work", "--concurrency", "2",
@@ -165,13 +165,13 @@ def test_a_worker_of_commands(endpoint: str) -> None:
 
 
 def test_a_worker_without_a_command(endpoint: str) -> None:
-    """Takes no job."""
+    """It takes no job."""
     refused = run("job", "work", "none", "--endpoints", endpoint, "--", "no-such-command")
     assert (refused.code, "'no-such-command' not found" in refused.err) == (2, True)
 
 
 def test_dead_jobs_are_dead_letters(endpoint: str) -> None:
-    """Under the name of their queue, each with its attempts."""
+    """They are listed under their queue's name, with their attempts."""
     host, _, port = endpoint.rpartition(":")
     with open_client([(host, int(port))]) as client, client.jobs("dead") as jobs:
         client.queue("dead").define(max_attempts=2, backoff=["0s"])
@@ -195,7 +195,7 @@ def test_dead_jobs_are_dead_letters(endpoint: str) -> None:
 
 
 def test_a_schedule_submits_jobs(endpoint: str) -> None:
-    """From the command line; a job says for which time it is."""
+    """Each job carries its scheduled time."""
     add = ("schedule", "add", "digest", "@daily", "--job")
     assert "like mail/send" in _on(endpoint, *add, "mail").err
     assert _on(endpoint, *add, "slots/digest", "--payload", '{"to": "all"}').code == 0

@@ -1,4 +1,4 @@
-"""Commands against a real node: what they print, for people and programs, and how they end."""
+"""The text output, JSON output and exit codes of commands against a real node."""
 
 import json
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from tests.cluster.cli_node import Ran, run, running_node
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A running cluster of one."""
+    """Run a single node."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         yield address
 
@@ -34,7 +34,7 @@ def test_put_get_delete_round_trip(endpoint: str) -> None:
 
 
 def test_values_from_input_and_files_are_kept_byte_for_byte(endpoint: str, tmp_path: Path) -> None:
-    """`-` reads standard input, `--file` a file; bytes that are no text come out as base64."""
+    """`-` reads standard input and `--file` a file. Binary values are base64 in JSON."""
     assert _on(endpoint, "kv", "put", "k2", "-", stdin="a\nb").code == 0
     assert _on(endpoint, "kv", "get", "k2", "--raw").out == "a\nb"
     (tmp_path / "binary").write_bytes(b"\xff\x00")
@@ -43,7 +43,7 @@ def test_values_from_input_and_files_are_kept_byte_for_byte(endpoint: str, tmp_p
 
 
 def test_wrong_revision_says_what_to_do(endpoint: str) -> None:
-    """A compare that fails is a definite error with code, hint and exit code 1."""
+    """A failed comparison is a definite error with a code, a hint and exit code 1."""
     _on(endpoint, "kv", "put", "k3", "x")
     refused = _on(endpoint, "kv", "put", "k3", "y", "--expected-revision", "0", "--json")
     error = json.loads(refused.err)
@@ -82,7 +82,7 @@ def test_publish_and_subscribe(endpoint: str) -> None:
 
 
 def test_watch_shows_only_the_prefix(endpoint: str) -> None:
-    """`kv watch` passes over the changes of other keys."""
+    """`kv watch` skips changes to other keys."""
     first = _on(endpoint, "kv", "put", "w/1", "a", "--json").json["revision"]
     _on(endpoint, "kv", "put", "other", "b")
     _on(endpoint, "kv", "put", "w/2", "c")
@@ -91,7 +91,7 @@ def test_watch_shows_only_the_prefix(endpoint: str) -> None:
 
 
 def test_reserved_topics_and_bad_patterns_are_refused(endpoint: str) -> None:
-    """What can never work is said before anything is sent, or refused by name."""
+    """Invalid patterns are rejected locally, and reserved topics by the node."""
     reserved = _on(endpoint, "pub", "hooks.kv.x", "y")
     assert (reserved.code, "are reserved" in reserved.err) == (1, True)
     assert _on(endpoint, "pub", "a..b", "y").code == 2
@@ -100,7 +100,7 @@ def test_reserved_topics_and_bad_patterns_are_refused(endpoint: str) -> None:
 
 
 def test_status_and_members(endpoint: str) -> None:
-    """`status` has a row for each endpoint, those that do not answer included."""
+    """`status` reports every endpoint, including unreachable ones."""
     status = _on(f"{endpoint},127.0.0.1:1", "status", "--timeout", "0.5", "--json")
     first, second = status.json["nodes"]
     assert (first["node"], first["role"], status.code) == ("solo", "leader", 0)
@@ -109,7 +109,7 @@ def test_status_and_members(endpoint: str) -> None:
 
 
 def test_doctor_finds_a_healthy_cluster_healthy(endpoint: str) -> None:
-    """Nothing is a problem in a fresh cluster, and an unreachable node is one."""
+    """A new cluster has no problems, and an unreachable node is one."""
     healthy = _on(endpoint, "doctor", "--json")
     levels = {finding["check"]: finding["level"] for finding in healthy.json["findings"]}
     assert (levels["node"], levels["packages"], healthy.code) == ("ok", "ok", 0)
@@ -118,7 +118,7 @@ def test_doctor_finds_a_healthy_cluster_healthy(endpoint: str) -> None:
 
 
 def test_import_is_resumable_and_export_reads_back(endpoint: str, tmp_path: Path) -> None:
-    """A file is written once, a second run knows, and an export can be imported again."""
+    """A second import of the same file writes nothing, and an export can be imported."""
     file = tmp_path / "in.ndjson"
     file.write_text("".join(f'{{"key": "i/{n}", "value": {{"n": {n}}}}}\n' for n in range(250)))
     first = _on(endpoint, "kv", "import", str(file), "--batch", "20", "--json")
@@ -136,7 +136,7 @@ def test_import_is_resumable_and_export_reads_back(endpoint: str, tmp_path: Path
 
 
 def test_bad_line_stops_an_import_with_its_number(endpoint: str, tmp_path: Path) -> None:
-    """Everything before the bad line is kept; once it is mended the import goes on there."""
+    """Records before the bad line are kept, and the import resumes there once it is fixed."""
     file = tmp_path / "in.ndjson"
     file.write_text('{"key": "b/1", "value": 1}\n{"key": "b/2"}\n')
     stopped = _on(endpoint, "kv", "import", str(file), "--batch", "1")
@@ -147,7 +147,7 @@ def test_bad_line_stops_an_import_with_its_number(endpoint: str, tmp_path: Path)
 
 
 def test_a_backup_is_imported_in_spite_of_a_veto_rule(endpoint: str, tmp_path: Path) -> None:
-    """By --break-glass, keys as well as events; the import goes on where the rule stopped it."""
+    """--break-glass works for keys and events, and the import resumes where the rule stopped it."""
     keys, events = tmp_path / "keys.ndjson", tmp_path / "events.ndjson"
     keys.write_text('{"key": "glass/1", "value": 1}\n{"key": "glass/2", "value": 0}\n')
     assert _on(endpoint, "pub", "glass.broken", "0").code == 0
@@ -166,7 +166,7 @@ def test_a_backup_is_imported_in_spite_of_a_veto_rule(endpoint: str, tmp_path: P
 
 
 def test_a_veto_rule_may_ask_a_program(endpoint: str) -> None:
-    """By the topic of its requests. The rule that comes first is the one that is heard of."""
+    """The rule sends requests to a topic. The error names the first rule that rejects."""
     asked = _on(endpoint, "veto", "set", "asked", "--ask", "checks.it", "--keys", "asked/")
     assert asked.code == 0, asked.err
     assert '"asked" refuses it: no answer' in _on(endpoint, "kv", "put", "asked/1", "x").err
@@ -177,7 +177,7 @@ def test_a_veto_rule_may_ask_a_program(endpoint: str) -> None:
         assert _on(endpoint, "veto", "remove", name).code == 0
 
 
-def test_the_file_of_another_night_is_another_import(endpoint: str, tmp_path: Path) -> None:
+def test_a_replaced_file_is_a_new_import(endpoint: str, tmp_path: Path) -> None:
     """After an import was finished, a file that begins in another way is imported from its start,
     and of one that grew only what is new."""
     file = tmp_path / "nightly.csv"
@@ -195,8 +195,8 @@ def test_the_file_of_another_night_is_another_import(endpoint: str, tmp_path: Pa
     assert ran.out == "2 records: 1 written, 1 unchanged\n"
 
 
-def test_an_export_keeps_the_end_of_a_key(endpoint: str, tmp_path: Path) -> None:
-    """A service that is dead by then does not come back for ever."""
+def test_an_export_keeps_the_expiry_of_a_key(endpoint: str, tmp_path: Path) -> None:
+    """Otherwise an expired service registration would come back permanently."""
     _on(endpoint, "kv", "put", "ttl/a", "up", "--ttl-ms", "3600000")
     (before,) = _on(endpoint, "kv", "list", "ttl/", "--json").json["entries"]
     file = tmp_path / "ttl.ndjson"
@@ -248,7 +248,7 @@ def test_bench_has_members_take_every_event_once(endpoint: str, workload: str) -
 
 
 def test_bench_of_jobs_completes_all_of_them(endpoint: str) -> None:
-    """Each workload ends when its jobs have, and leaves no queue behind."""
+    """Each workload ends when its jobs have finished, and leaves no queue behind."""
     options = ("--events", "1200", "--connections", "2", "--seconds", "0.3", "--warm-up", "0.05")
     *rates, start = _on(endpoint, "bench", "jobs", *options, "--json").json["results"]
     assert [result["requests"] for result in rates] == [1200] * 3
@@ -258,8 +258,8 @@ def test_bench_of_jobs_completes_all_of_them(endpoint: str) -> None:
 
 
 @pytest.mark.slow
-def test_bench_of_hooks_says_what_its_nodes_lack(endpoint: str) -> None:
-    """Without the handler nothing is published, and the way to get one is named."""
+def test_bench_of_hooks_reports_a_missing_handler(endpoint: str) -> None:
+    """Nothing is published, and the hint says how to add the handler."""
     refused = _on(endpoint, "bench", "hooks")
     assert refused.code == 1
     assert 'this cluster has no handler "bench"' in refused.err
@@ -269,7 +269,7 @@ def test_bench_of_hooks_says_what_its_nodes_lack(endpoint: str) -> None:
 
 @pytest.mark.slow
 def test_bench_of_hooks_measures_both_ways(tmp_path: Path) -> None:
-    """With the file that the hint names, every event is handled and every mark comes back."""
+    """With the file from the hint, every event is handled and every marker returns."""
     configuration = Path(__file__).parents[3] / "configs" / "bench-hooks.toml"
     options = ("--events", "700", "--seconds", "0.5", "--warm-up", "0.1", "--json")
     with running_node(tmp_path, configuration.read_text()) as address:
@@ -282,14 +282,14 @@ def test_bench_of_hooks_measures_both_ways(tmp_path: Path) -> None:
 
 
 def test_unreachable_cluster_is_exit_code_4() -> None:
-    """Nothing happened and the cluster cannot serve: 4, with what to do next."""
+    """The error comes with a hint."""
     refused = run("kv", "get", "x", "--endpoints", "127.0.0.1:1", "--timeout", "0.3")
     assert refused.code == 4
     assert "cluster dev" in refused.err
 
 
-def test_keys_of_a_prefix_are_deleted_when_somebody_says_yes(endpoint: str) -> None:
-    """A script that does not is told how many there are, and nothing happens."""
+def test_deleting_a_prefix_needs_confirmation(endpoint: str) -> None:
+    """Without --yes, a script gets the key count and nothing is deleted."""
     for key in ("gone/1", "gone/2", "kept"):
         _on(endpoint, "kv", "put", key, "x")
     refused = _on(endpoint, "kv", "delete", "--prefix", "gone/")
@@ -299,6 +299,6 @@ def test_keys_of_a_prefix_are_deleted_when_somebody_says_yes(endpoint: str) -> N
     assert _on(endpoint, "kv", "get", "kept").out == "x\n"
 
 
-def test_leadership_of_the_leader_is_not_handed_over(endpoint: str) -> None:
-    """It is said that nothing was to be done."""
+def test_transferring_to_the_leader_does_nothing(endpoint: str) -> None:
+    """The output says so."""
     assert _on(endpoint, "leader", "transfer", "solo").out == "solo is already the leader\n"

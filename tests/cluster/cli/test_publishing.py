@@ -19,7 +19,7 @@ TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A running cluster of one."""
+    """Run a single node."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         yield address
 
@@ -28,21 +28,21 @@ def _on(endpoint: str, *arguments: str) -> Ran:
     return run(*arguments, "--endpoints", endpoint)
 
 
-def test_a_message_id_is_one_event(endpoint: str) -> None:
-    """The same command twice has one revision."""
+def test_a_message_id_deduplicates_events(endpoint: str) -> None:
+    """Running the command twice prints the same revision."""
     once = _on(endpoint, "pub", "m.t", "1", "--message-id", "a", "--json").json
     assert _on(endpoint, "pub", "m.t", "1", "--message-id", "a", "--json").json == once
 
 
-def test_an_expectation_that_fails_says_what_to_do(endpoint: str) -> None:
-    """A definite error with a hint."""
+def test_a_failed_expectation_has_a_hint(endpoint: str) -> None:
+    """It is a definite error."""
     assert _on(endpoint, "pub", "e.t", "1", "--expected-last-revision", "0").code == 0
     refused = _on(endpoint, "pub", "e.t", "1", "--expected-last-revision", "0")
     assert (refused.code, "Read the current value" in refused.err) == (1, True)
 
 
-def test_what_an_event_belongs_to_is_in_its_cloud_event(endpoint: str) -> None:
-    """Schema version, correlation id and traceparent come out as they went in."""
+def test_metadata_appears_in_the_cloud_event(endpoint: str) -> None:
+    """The schema version, correlation ID and traceparent are unchanged."""
     revision = _on(
         endpoint, "pub", "c.t", "{}", "--schema-version", "2", "--correlation-id", "c",
         "--traceparent", TRACEPARENT, "--json",
@@ -54,8 +54,8 @@ def test_what_an_event_belongs_to_is_in_its_cloud_event(endpoint: str) -> None:
     assert "schema_version=2" in line
 
 
-def test_a_delayed_event_comes_out(endpoint: str) -> None:
-    """A subscriber sees it, and the list does not have it any more."""
+def test_a_delayed_event_is_published(endpoint: str) -> None:
+    """A subscriber receives it, and it is no longer listed."""
     first = _on(endpoint, "pub", "d.t", "x", "--json").json["revision"]
     identity = _on(endpoint, "pub", "d.t", "late", "--delay", "1ms", "--json").json["id"]
     seen = _on(endpoint, "sub", "d.t", "--from", str(first + 1), "--count", "1", "--json").json
@@ -65,7 +65,7 @@ def test_a_delayed_event_comes_out(endpoint: str) -> None:
 
 
 def test_a_delayed_event_is_cancelled(endpoint: str) -> None:
-    """Once; a second time nothing is there."""
+    """A second cancellation finds nothing."""
     said = _on(endpoint, "pub", "d.never", "x", "--at", "2999-01-01T00:00Z", "--json")
     assert said.code == 1, "that is more than ten years away"
     assert _on(endpoint, "pub", "d.never", "x", "--delay", "1d").out.startswith("delayed ")
@@ -79,7 +79,7 @@ def test_a_delayed_event_is_cancelled(endpoint: str) -> None:
 
 
 def test_topics_are_listed(endpoint: str) -> None:
-    """Those that match, with the revision of the newest event; a limit is said."""
+    """Matching topics are listed with their newest revision. Truncation is reported."""
     for topic in ("l.a", "l.b", "l.c"):
         revision = _on(endpoint, "pub", topic, "x", "--json").json["revision"]
     listed = _on(endpoint, "topic", "list", "l.*", "--json").json
@@ -105,13 +105,13 @@ def test_topics_are_listed(endpoint: str) -> None:
         ("delayed", "cancel", "x"),
     ],
 )
-def test_what_makes_no_sense_is_wrong_usage(endpoint: str, arguments: tuple[str, ...]) -> None:
+def test_invalid_arguments_are_usage_errors(endpoint: str, arguments: tuple[str, ...]) -> None:
     """Exit code 2, and nothing is sent."""
     assert _on(endpoint, *arguments).code == 2
 
 
 def test_a_pattern_that_can_never_match_is_refused(endpoint: str) -> None:
-    """Nobody but the cluster publishes below hooks: the nearest right one is named."""
+    """Only the cluster publishes under "hooks.", so the closest valid topic is suggested."""
     refused = _on(endpoint, "sub", "hooks.kv.write_commited", "--count", "1")
     assert refused.code == 2
     assert "hooks.kv.write_committed" in refused.err
@@ -128,10 +128,10 @@ def test_a_pattern_that_can_never_match_is_refused(endpoint: str) -> None:
         ("*.kv.*", ""),
     ],
 )
-async def test_a_topic_that_nobody_published_to_is_noted(
+async def test_an_unused_topic_gets_a_warning(
     capsys: pytest.CaptureFixture[str], pattern: str, note: str
 ) -> None:
-    """It may be published to later, so this is no error; people are told what is near."""
+    """It is no error, since events may come later. A similar topic is suggested."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.publish("invoices.created", b"")
         await client.publish("orders.created", b"")
@@ -154,10 +154,10 @@ async def test_a_topic_that_nobody_published_to_is_noted(
         ("*.kv.>", False),
     ],
 )
-async def test_who_asks_for_what_the_setting_keeps_is_told(
+async def test_a_pattern_hidden_by_publish_topics_gets_a_warning(
     endpoint: str, capsys: pytest.CaptureFixture[str], pattern: str, is_noted: bool
 ) -> None:
-    """Of a pattern that it silences wholly people are told by what, and where the events are."""
+    """The warning names the setting, and says where to find the events."""
     note = f'publish_topics hides every event that matches "{pattern}" from subscribers'
     async with open_client([parse_address(endpoint)]) as client:
         await warn_if_unpublished(Output(as_json=False), client, Pattern(pattern))

@@ -17,7 +17,7 @@ from tests.cluster.trimmed import wait_until_trimmed
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A running cluster of one."""
+    """Run a single node."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         yield address
 
@@ -35,7 +35,7 @@ def _request(endpoint: str, name: str, *arguments: Any) -> Any:
 
 
 def _give_up(endpoint: str, group: str, payloads: list[str]) -> list[int]:
-    """Publish to a topic of the group's own, and let a member give every event up."""
+    """Publish to the group's topic, and dead-letter every event."""
     _request(endpoint, "group.define", group, f"{group}.>", 1, "latest", 1)
     _request(endpoint, "group.join", group, "m", 60_000)
     revisions = [
@@ -50,8 +50,9 @@ def _give_up(endpoint: str, group: str, payloads: list[str]) -> list[int]:
     return revisions
 
 
-def test_a_rule_is_set_shown_at_work_and_deleted(endpoint: str) -> None:
-    """The newest events stay, readers from before are told, and the table says what went."""
+def test_a_rule_is_set_applied_and_deleted(endpoint: str) -> None:
+    """The newest events stay, lagging readers get an error, and the table shows what was
+    removed."""
     revisions = [
         _on(endpoint, "pub", "kept.few", str(number), "--json").json["revision"]
         for number in range(5)
@@ -75,8 +76,8 @@ def test_a_rule_is_set_shown_at_work_and_deleted(endpoint: str) -> None:
     assert (gone.code, json.loads(gone.err)["code"]) == (1, "unknown_rule")
 
 
-def test_the_cap_is_set_and_taken_away(endpoint: str) -> None:
-    """It stands last in the list."""
+def test_the_cap_is_set_and_removed(endpoint: str) -> None:
+    """It is listed last."""
     assert _on(endpoint, "retention", "cap", "--max-bytes", "10GiB").code == 0
     assert "(whole log)\t-\t-\t10GiB" in _on(endpoint, "retention", "list").out
     assert _on(endpoint, "retention", "cap", "--off").out == "the whole log has no cap\n"
@@ -99,13 +100,13 @@ def test_the_cap_is_set_and_taken_away(endpoint: str) -> None:
         ("event", "replay", "g", "--from", "1", "--pattern", "a..b"),
     ],
 )
-def test_nonsense_is_wrong_usage(endpoint: str, arguments: tuple[str, ...]) -> None:
+def test_invalid_arguments_are_usage_errors(endpoint: str, arguments: tuple[str, ...]) -> None:
     """Exit code 2, and nothing was done."""
     assert _on(endpoint, *arguments).code == 2
 
 
-def test_a_letter_is_looked_at_edited_and_given_back(endpoint: str, tmp_path: Path) -> None:
-    """From the list to the redrive, for people and for programs."""
+def test_a_dead_letter_is_shown_edited_and_redriven(endpoint: str, tmp_path: Path) -> None:
+    """Each step is checked as text and as JSON."""
     first, second, third = _give_up(endpoint, "mend", ["one", '{"a": 1}', "three"])
     table = _on(endpoint, "dlq", "list", "mend").out.splitlines()
     assert table[0].startswith("revision\ttopic\tkey")
@@ -148,7 +149,7 @@ def test_a_letter_is_looked_at_edited_and_given_back(endpoint: str, tmp_path: Pa
     assert _on(endpoint, "dlq", "list", "mend", "--json").json == {"letters": [], "more": False}
 
 
-def test_letters_are_thrown_away(endpoint: str) -> None:
+def test_dead_letters_are_purged(endpoint: str) -> None:
     """Some by revision, the rest with --all."""
     first, *_ = _give_up(endpoint, "waste", ["1", "2", "3"])
     assert _on(endpoint, "dlq", "purge", "waste", str(first)).out == "1 purged\n"
@@ -158,7 +159,7 @@ def test_letters_are_thrown_away(endpoint: str) -> None:
 
 
 def test_a_replay_is_started_watched_and_cancelled(endpoint: str) -> None:
-    """Events come again, marked; one that is slow can be stopped."""
+    """Events are redelivered with a mark, and a slow replay can be cancelled."""
     _request(endpoint, "group.define", "again", "again.>", 1, "latest", 1)
     revisions = [
         _on(endpoint, "pub", "again.x", str(number), "--json").json["revision"]
@@ -184,7 +185,7 @@ def test_a_replay_is_started_watched_and_cancelled(endpoint: str) -> None:
 
 
 def test_sizes_are_shown_in_the_largest_unit_that_fits() -> None:
-    """In binary units, without a rest."""
+    """The unit is binary and divides the size."""
     assert [show_size(size) for size in (7, 2048, 3 << 20, 0)] == ["7B", "2KiB", "3MiB", "0B"]
 
 
@@ -196,7 +197,7 @@ def test_sizes_are_shown_in_the_largest_unit_that_fits() -> None:
         ("--max-bytes", "5MiBs", "a size like 1000"),
     ],
 )
-def test_quantities_without_a_meaning_are_refused(option: str, value: str, reason: str) -> None:
-    """A number of an unknown unit is no duration; and the words say what is possible."""
+def test_invalid_quantities_are_rejected(option: str, value: str, reason: str) -> None:
+    """An unknown unit is an error that says what is accepted."""
     refused = run("retention", "set", "a.>", option, value)
     assert (refused.code, reason in refused.err) == (2, True)

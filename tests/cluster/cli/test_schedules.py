@@ -13,7 +13,7 @@ from tests.waiting import until_sync
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A running cluster of one."""
+    """Run a single node."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         yield address
 
@@ -22,8 +22,8 @@ def _on(endpoint: str, *arguments: str) -> Ran:
     return run(*arguments, "--endpoints", endpoint)
 
 
-def test_a_schedule_of_a_file(tmp_path: Path) -> None:
-    """It is there from the start, and goes with its entry."""
+def test_a_schedule_from_a_configuration_file(tmp_path: Path) -> None:
+    """It exists from the start, and only its configuration entry can remove it."""
     entry = '[[hooks.schedules]]\nname = "{}"\nwhen = "{}"\npublish = "ticks.now"\n'
     listed = "schedule", "list", "--json"
     with running_node(tmp_path, entry.format("tick", "1s") + entry.format("tock", "1h")) as address:
@@ -39,7 +39,7 @@ def test_a_schedule_of_a_file(tmp_path: Path) -> None:
 
 
 def test_a_crontab_becomes_schedules_and_handlers(endpoint: str, tmp_path: Path) -> None:
-    """Again it changes what has changed, and names what is gone."""
+    """A second import updates changed lines and reports deleted ones."""
     crontab, handlers = tmp_path / "crontab", tmp_path / "cron.toml"
     crontab.write_bytes(
         b"\xef\xbb\xbfPATH=/bin\r\n0 2 * * * /opt/backup.sh\r\n@daily tidy\r\n61 * * * * x"
@@ -64,7 +64,7 @@ def test_a_crontab_becomes_schedules_and_handlers(endpoint: str, tmp_path: Path)
 
 
 def test_a_schedule_fires_by_itself(endpoint: str) -> None:
-    """Its event says which firing it is of."""
+    """Its event identifies the firing."""
     added = _on(endpoint, "schedule", "add", "tick", "1s", "--publish", "ticks.now", "--times", "2")
     assert added.out.splitlines()[0] == "added: tick"
     assert len(added.out.splitlines()) == 4, "a title and two times"
@@ -75,7 +75,7 @@ def test_a_schedule_fires_by_itself(endpoint: str) -> None:
 
 
 def test_the_life_of_a_schedule(endpoint: str) -> None:
-    """Added, shown, run by hand, filled in, paused, resumed, changed and removed."""
+    """Add, show, run, backfill, pause, resume, change and remove."""
     add = ("schedule", "add", "nightly", "30 2 * * *", "--zone", "America/New_York")
     added = _on(endpoint, *add, "--put", "due", "--payload", "yes")
     assert (added.code, len(added.out.splitlines())) == (0, 7)
@@ -104,8 +104,10 @@ def test_the_life_of_a_schedule(endpoint: str) -> None:
         (["2001-01-01T00:00", "--publish", "a"], "nothing would ever happen"),
     ],
 )
-def test_what_would_never_fire_is_refused(endpoint: str, arguments: list[str], told: str) -> None:
-    """Before anything is stored."""
+def test_a_schedule_that_never_fires_is_rejected(
+    endpoint: str, arguments: list[str], told: str
+) -> None:
+    """Nothing is stored."""
     refused = _on(endpoint, "schedule", "add", "never", *arguments)
     assert refused.code != 0
     assert told in refused.err

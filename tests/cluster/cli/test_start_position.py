@@ -1,4 +1,4 @@
-"""Times, durations and places in the log, as people write them."""
+"""Parsing and formatting of times, durations and log positions."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ NOW_MS = 1_700_000_000_000
     ],
 )
 def test_a_start_is_a_word_a_revision_a_time_or_an_age(text: str, start: object) -> None:
-    """Each becomes what the protocol takes."""
+    """Each is converted to its protocol form."""
     assert parse_start(text, NOW_MS) == start
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "yesterday", "10 m", "2023-13-01", "1e3"])
-def test_anything_else_is_refused_in_words(text: str) -> None:
-    """And the words say what is possible."""
+def test_other_input_is_rejected(text: str) -> None:
+    """The error says what is accepted."""
     with pytest.raises(typer.BadParameter, match="latest"):
         parse_start(text, NOW_MS)
 
 
-def test_a_day_that_ends_a_range_belongs_to_it() -> None:
-    """All of it; a time of day is exact."""
+def test_an_end_date_includes_the_whole_day() -> None:
+    """A time of day stays exact."""
     morning = parse_time("2026-01-31")
     assert morning is not None
     assert parse_time("2026-01-31", is_end=True) == parse_time("2026-02-01T00:00", is_end=True) - 1
@@ -48,7 +48,7 @@ def test_a_day_that_ends_a_range_belongs_to_it() -> None:
 
 
 def test_a_time_has_its_day_unless_that_is_today() -> None:
-    """What is shown can be typed again."""
+    """The output is valid input."""
     old = parse_time("2026-01-31T12:00:05")
     assert old is not None
     assert show_time(old) == "2026-01-31 12:00:05.000"
@@ -58,7 +58,7 @@ def test_a_time_has_its_day_unless_that_is_today() -> None:
 
 
 def test_options_of_earlier_releases_still_count_milliseconds() -> None:
-    """Scripts have them; what stands behind -- is nobody's option."""
+    """Scripts still use them. Words after -- are not rewritten."""
     old = ["--ttl-ms", "5", "--delay-ms=7", "--backoff-ms", "1,20", "--", "--ttl-ms", "5"]
     new = ["--ttl", "5ms", "--delay=7ms", "--backoff", "1ms,20ms", "--", "--ttl-ms", "5"]
     assert [*with_units(old)] == new

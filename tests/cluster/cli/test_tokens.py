@@ -14,7 +14,7 @@ from tests.cluster.cli_node import Ran, run, running_node
 
 @pytest.fixture
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A running cluster of one."""
+    """Run a single node."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         yield address
 
@@ -24,7 +24,7 @@ def _on(endpoint: str, *arguments: str) -> Ran:
 
 
 def test_the_secret_stands_alone_on_standard_output(endpoint: str) -> None:
-    """A script keeps it; what people must know stands beside."""
+    """A script can capture it. Notes go to standard error."""
     made = _on(endpoint, "token", "create", "ci", "--grant", "keys.read:app")
     assert made.code == 0, made.err
     assert take_apart(made.out.removesuffix("\n")) is not None
@@ -34,7 +34,7 @@ def test_the_secret_stands_alone_on_standard_output(endpoint: str) -> None:
 
 
 def test_the_life_of_a_token(endpoint: str) -> None:
-    """Made, looked at, changed, rotated and revoked, by somebody who may."""
+    """An administrator creates, shows, changes, rotates and revokes it."""
     admin = _on(endpoint, "token", "create", "anna", "--role", "admin", "--expires", "never").out
 
     def ask(*arguments: str) -> Ran:
@@ -70,7 +70,7 @@ def test_the_life_of_a_token(endpoint: str) -> None:
 
 
 def test_tokens_from_a_program(endpoint: str) -> None:
-    """All that the commands do has a method, and a token says who a program is."""
+    """Every command has a client method, and a token authenticates a program."""
     with blocking.open_client(endpoint) as client:
         first = client.tokens.create("anna", roles=["admin"], expires="never")
         assert first["is_first"]
@@ -102,8 +102,10 @@ def test_tokens_from_a_program(endpoint: str) -> None:
         (("role", "set", "admin", "--grant", "observe"), "take another name"),
     ],
 )
-def test_what_is_wrong_is_said(endpoint: str, arguments: tuple[str, ...], told: str) -> None:
-    """With the nearest right thing; nothing is made."""
+def test_invalid_arguments_are_reported(
+    endpoint: str, arguments: tuple[str, ...], told: str
+) -> None:
+    """The error has a suggestion, and nothing is created."""
     refused = _on(endpoint, *arguments)
     assert refused.code != 0
     assert told in " ".join(refused.err.split())

@@ -1,4 +1,4 @@
-"""Webhooks from the command line, against a real node and a receiver of the test's own."""
+"""Webhooks from the command line, against a real node and a local receiver."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ OPENED = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\n'
 
 @pytest.fixture
 def endpoint(tmp_path: Path) -> Iterator[str]:
-    """A running cluster of one."""
+    """Run a single node."""
     with running_node(tmp_path, OPENED) as address:
         yield address
 
 
 @pytest.fixture
 def receiver() -> Iterator[Receiver]:
-    """Who says what is wrong with each request."""
+    """Run a receiver that validates each request."""
     with receiving(answering(422, b"no such order")) as found:
         yield found
 
 
 def test_the_life_of_a_webhook(endpoint: str, receiver: Receiver, tmp_path: Path) -> None:
-    """Made, tried out, looked at, changed and deleted; the secret stands alone, once."""
+    """Create, test, show, change and delete. The secret is printed once, on its own."""
     (tmp_path / "token").write_text("sesame\n")
 
     def ask(*arguments: str, code: int = 0) -> Ran:
@@ -80,7 +80,7 @@ def test_the_life_of_a_webhook(endpoint: str, receiver: Receiver, tmp_path: Path
     ],
 )
 def test_a_wrong_setting_makes_no_webhook(endpoint: str, setting: str, said: str) -> None:
-    """The answer names it, and what was probably meant."""
+    """The error names the setting and suggests a correction."""
     url = "http://127.0.0.1:9/hook"
     ran = run("webhook", "create", url, "--events", "orders.>", "--set", setting, "-e", endpoint)
     assert ran.code == 1
@@ -88,8 +88,8 @@ def test_a_wrong_setting_makes_no_webhook(endpoint: str, setting: str, said: str
     assert run("webhook", "list", "--json", "-e", endpoint).json == {"webhooks": []}
 
 
-def test_settings_are_toml_or_texts() -> None:
-    """People need not quote what has no other meaning."""
+def test_settings_are_toml_or_plain_strings() -> None:
+    """Unambiguous strings need no quotes."""
     given = ["timeout=5s", "batch_max=10", "form=cloudevents", "retry_pauses=['1s']", "filter="]
     assert _settings([*given, "headers.X-A=1", "headers.X-B=b"]) == {
         "timeout": "5s", "batch_max": 10, "form": "cloudevents", "retry_pauses": ["1s"],
@@ -100,10 +100,10 @@ def test_settings_are_toml_or_texts() -> None:
 def test_a_terminal_gets_no_line_that_is_too_long(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However long an address, a reason or an error is; `--wide` has all of it."""
+    """Long URLs, reasons and errors are truncated unless `--wide` is given."""
     monkeypatch.setenv("COLUMNS", "80")
     out = Output(as_json=False)
-    out.people = True
+    out.is_interactive = True
     long = "http://a.example/" + "a" * 2_000
     webhook = {
         "webhook": "ep_shop", "events": "orders.>", "enabled": False, "last": None,
