@@ -131,13 +131,15 @@ def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4096
 
 
-def test_what_retention_took_is_said_aloud(tmp_path: Path) -> None:
-    """With the revision from which on nothing is missing; there a reader begins anew."""
+def test_a_reader_behind_retention_gets_compacted(tmp_path: Path) -> None:
+    """The error names the first retained revision, from which the reader continues."""
     (port,) = free_port_numbers(1)
     with running_node(tmp_path) as endpoint, open_client(endpoint) as client:
         written = write(client, "live", b"x", 1_000)
         client.request("retention.cap", [100])
         until_sync(lambda: client.event(written[0]) is None)
+        # Retention works in slices. Stop it, or it could overtake a reader for a second time.
+        client.request("retention.cap", [1 << 40])
         with gateway_process(endpoint, f"127.0.0.1:{port}"):
             refused = Api(port)("GET", "/events/stream?pattern=live&after=1")
             assert (refused.status, refused.json["kind"]) == (410, "compacted")
