@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
-from typing import Any
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -21,12 +20,12 @@ from cluster.errors import TremulaError
 from cluster.gateway import openapi, pages, problems, reference
 from cluster.gateway.arguments import arguments_of
 from cluster.gateway.call import PREFIX, STREAM_PATH, Call, answer
-from cluster.gateway.checking import expected_by
+from cluster.gateway.checking import RouteValidator
 from cluster.gateway.headers import header
 from cluster.gateway.incoming_webhooks import Receiver
 from cluster.gateway.middleware import Door
 from cluster.gateway.nodes import Nodes
-from cluster.gateway.routes import BYTES, ROUTES, Route
+from cluster.gateway.routes import ROUTES, Route
 from cluster.gateway.service import Service
 from cluster.gateway.sockets import Socket
 from cluster.gateway.trio_guest import guest
@@ -61,7 +60,7 @@ def make_app(service: Service, nodes: Nodes) -> Door:
             await websocket.send_denial_response(problems.of_error(error))
 
     async def describe(_: Request) -> Response:
-        return answer(openapi.document())
+        return answer(await asyncio.to_thread(openapi.document))
 
     app = _Application(
         routes=[
@@ -116,6 +115,7 @@ class _Endpoint:
 
     def __init__(self, route: Route, service: Service) -> None:
         self._route = route
+        self._validator = RouteValidator(route)
         self._service = service
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -124,7 +124,7 @@ class _Endpoint:
             async with self._service.caller(request) as caller:
                 call = Call(request, self._service, caller)
                 try:
-                    response = await _answer(self._route, call)
+                    response = await _answer(self._route, self._validator, call)
                 finally:
                     call.over()
                 await response(scope, receive, send)
@@ -134,30 +134,22 @@ class _Endpoint:
             pass  # in the midst of its body
 
 
-async def _answer(route: Route, call: Call) -> Response:
-    expected = expected_by(route)
-    if call.query or expected.needed_query:
-        expected.check_query(call.query)
-    expected.check_head(call.request.scope)
+async def _answer(route: Route, validator: RouteValidator, call: Call) -> Response:
+    if call.query or validator.required_query:
+        validator.check_query(call.query)
+    validator.check_head(call.request.scope)
     call.body = await call.read_body()  # on every route: nothing is done for half a request
-    if route.body != BYTES and (call.body or expected.needed):
+    if route.body is not bytes and (call.body or validator.required_fields):
         content_type = header(call.request, b"content-type") or ""
-        call.fields = await call.decode(expected.decode_fields, call.body, content_type)
+        call.fields = await call.decode(validator.decode_fields, call.body, content_type)
     if not isinstance(route.serves, str):
         return await route.serves(call)
     texts = {**call.query, **call.path}
     arguments = await call.decode(arguments_of, route.serves, call.fields, texts)
-    return answer(_named(await call.ask(route.serves, *arguments), route.result))
-
-
-def _named(value: Any, result: str) -> object:
-    """A value with the names that its row has for it; a `*` says that it is a list of such."""
-    names = result.removeprefix("*").split()
-    if result.startswith("*"):
-        return [dict(zip(names, each, strict=False)) for each in value]
-    if not names:
-        return value
-    return dict(zip(names, value if len(names) > 1 else [value], strict=False))
+    result = await call.ask(route.serves, *arguments)
+    if route.row_type is not None:
+        result = [dict(zip(route.row_type._fields, row, strict=False)) for row in result]
+    return answer({route.result: result} if route.result else result)
 
 
 def _not_served(scope: Scope, error: HTTPException) -> Response:

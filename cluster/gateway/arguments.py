@@ -1,105 +1,114 @@
-"""From what an HTTP request says to the arguments of a request of the cluster.
+"""Convert the path, query and JSON body of an HTTP request to the arguments of a native request.
 
-The names are those of cluster/requests.py, in the path, the query or a JSON body. An effect is an
-object with one member, `{"put": {"key": "a", "value": "1"}}`.
+The names are those of the request table. An effect is an object with one member:
+`{"put": {"key": "a", "value": "1"}}`.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from functools import cache
+from typing import Annotated, Any, Final, get_args, get_origin
 
 from cluster.errors import Malformed
+from cluster.gateway import schemas
 from cluster.gateway.bodies import bytes_of, dumps
 from cluster.protocol import INTEGER_MAX, LINEARIZABLE
-from cluster.requests import REQUESTS, Argument, Kind
+from cluster.requests import REQUESTS, Argument
+from cluster.requests.types.common import Effects, Level
+from cluster.requests.validation import check_names, without_null
 from pubsub.topics import did_you_mean
 
-HAS_LEVEL: Final = (Kind.READ, Kind.PAGE, Kind.SEARCH)
-_BYTES: Final = ("payload", "value")
-_NUMBERS: Final = ("revision", "id")
-"""Of operations, whose arguments have no types in the table: the state machine checks them."""
-_TRUTH: Final = {"": True, "true": True, "1": True, "false": False, "0": False}
+EFFECTS: Final = tuple(name for name, row in REQUESTS.items() if row.effect)
+_BOOLEANS: Final = {"": True, "true": True, "1": True, "false": False, "0": False}
+
+
+@cache
+def json_fields(name: str) -> dict[str, Argument]:
+    """Return the fields by which HTTP clients give the arguments of a request."""
+    row = REQUESTS[name]
+    fields = {}
+    for each in row.arguments:
+        fields[each.name] = each
+        if each.type is bytes:
+            fields[each.name] = each._replace(type=schemas.Payload)
+            encoding = f"{each.name}_encoding"
+            fields[encoding] = Argument(encoding, schemas.Encoding, True)
+        elif each.type is Effects:
+            fields[each.name] = each._replace(type=schemas.Effects)
+        elif each.name == "key" and name.startswith("publish"):  # most events have none
+            fields[each.name] = each._replace(is_optional=True)
+    if row.has_level:
+        fields["level"] = Argument("level", Level, True)
+    return fields
 
 
 def arguments_of(
     name: str, fields: Mapping[str, Any], texts: Mapping[str, str] | None = None
 ) -> list[Any]:
-    """The arguments of the request `name`. `fields` have their JSON types; `texts`, of a query or a
-    path, get those of the table."""
-    row = REQUESTS[name]
+    """Return the arguments of a request from JSON `fields` and the `texts` of a path or query."""
+    row, known = REQUESTS[name], json_fields(name)
     texts = texts or {}
-    known = [argument.name for argument in row.arguments]
-    taken = {*known, *(f"{each}_encoding" for each in known if each in _BYTES)}
-    if row.kind in HAS_LEVEL:
-        taken.add("level")
-    for given in (*fields, *texts):
-        if given not in taken:
-            has = f"; there are {', '.join(known)}" if known else ""
-            raise Malformed(f'there is no "{given}" here{did_you_mean(given, known) or has}')
-    if name.startswith("publish"):
-        fields = {"key": None, **fields}  # most events have none
-    found = [_argument(argument, fields, texts) for argument in row.arguments]
-    if row.kind in HAS_LEVEL:
-        return [*found, texts.get("level", fields.get("level", LINEARIZABLE))]
-    while found and found[-1] is None:
-        found.pop()
-    return found
+    required = (each.name for each in known.values() if not each.is_optional)
+    check_names({**fields, **texts}, known, required)
+    values = [_argument(each, fields, texts) for each in row.arguments]
+    if row.has_level:
+        return [*values, texts.get("level", fields.get("level", LINEARIZABLE))]
+    while values and values[-1] is None:
+        values.pop()
+    return values
 
 
 def effects_of(effects: Any) -> list[list[Any]]:
-    """Operations that are applied together."""
+    """Convert effects from JSON to `[name, arguments]` pairs."""
     if not isinstance(effects, list):
-        raise Malformed("effects: a list is needed")
-    found = []
+        raise Malformed("effects must be a list")
+    operations = []
     for effect in effects:
         if not isinstance(effect, dict) or len(effect) != 1:
-            raise Malformed('effects: each is an object like {"put": {"key": "a", "value": "1"}}')
+            raise Malformed('an effect must be an object like {"put": {"key": "a", "value": "1"}}')
         ((name, fields),) = effect.items()
-        row = REQUESTS.get(name)
-        if row is None or not row.effect or not isinstance(fields, dict):
-            known = [each.name for each in REQUESTS.values() if each.effect]
-            hint = did_you_mean(name, known) or f"; there are {', '.join(known)}"
-            raise Malformed(f'effects: "{name}" is none{hint}')
-        found.append([name, arguments_of(name, fields)])
-    return found
+        if name not in EFFECTS:
+            hint = did_you_mean(name, EFFECTS) or f"; expected one of {', '.join(EFFECTS)}"
+            raise Malformed(f'unknown effect "{name}"{hint}')
+        if not isinstance(fields, dict):
+            raise Malformed(f'the arguments of the effect "{name}" must be an object')
+        operations.append([name, arguments_of(name, fields)])
+    return operations
 
 
 def number(text: str) -> int:
-    """An integer from 0 on, as it stands in a query."""
+    """Parse a non-negative integer of a path or query, or raise ValueError."""
     if not (text.isascii() and text.isdigit()) or (value := int(text)) > INTEGER_MAX:
         raise ValueError(text)
     return value
 
 
-def truth(text: str) -> bool:
-    """Yes or no, as it stands in a query; a name alone says yes. KeyError: neither."""
-    return _TRUTH[text]
+def scalar_type(argument: Argument) -> Any:
+    """Return the type of a path or query parameter without its annotations."""
+    hint = without_null(argument.type)
+    return get_args(hint)[0] if get_origin(hint) is Annotated else hint
 
 
-_TYPES: Final[dict[str, tuple[Callable[[str], Any], str]]] = {
-    "count": (number, "an integer from 0"),
-    "boolean": (truth, "true or false"),
-}
+def parse_text(name: str, scalar: Any, text: str) -> Any:
+    """Convert a path or query parameter to its type. A flag without a value is true."""
+    try:
+        return number(text) if scalar is int else _BOOLEANS[text] if scalar is bool else text
+    except (ValueError, KeyError):
+        expected = "a non-negative integer" if scalar is int else "true or false"
+        raise Malformed(f'{name} must be {expected}, got "{text}"') from None
 
 
 def _argument(argument: Argument, fields: Mapping[str, Any], texts: Mapping[str, str]) -> Any:
     name = argument.name
-    if name in fields:
-        if name in _BYTES:
-            return bytes_of(fields, name)
-        return effects_of(fields[name]) if name == "effects" else _setting(name, fields[name])
     if name in texts:
-        is_number = not argument.type and name in _NUMBERS
-        read, needed = _TYPES.get("count" if is_number else argument.type, (str, ""))
-        try:
-            return read(texts[name])
-        except (ValueError, KeyError):
-            raise Malformed(f'{name}: {needed} is needed, not "{texts[name]}"') from None
-    if not argument.is_optional:
-        raise Malformed(f"{name} is missing")
-    return None
+        return parse_text(name, scalar_type(argument), texts[name])
+    if name not in fields:
+        return None
+    if argument.type is bytes:
+        return bytes_of(fields, name)
+    return effects_of(fields[name]) if argument.type is Effects else _setting(name, fields[name])
 
 
 def _setting(name: str, value: Any) -> Any:

@@ -11,8 +11,7 @@ from urllib.parse import unquote
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cluster.errors import Malformed
-from cluster.gateway.arguments import number, truth
+from cluster.gateway.arguments import parse_text
 from cluster.gateway.bodies import JSON, dumps, plain
 from cluster.gateway.callers import Caller
 from cluster.gateway.headers import headers_of, parse_query
@@ -51,12 +50,7 @@ class Call(Received):
     def count(self, name: str, default: int | None = None) -> int | None:
         """A number of the query."""
         text = self.query.get(name)
-        if text is None:
-            return default
-        try:
-            return number(text)
-        except ValueError:
-            raise Malformed(f'{name}: an integer from 0 is needed, not "{text}"') from None
+        return default if text is None else parse_text(name, int, text)
 
     def revision(self) -> int:
         """That of the path."""
@@ -64,15 +58,12 @@ class Call(Received):
 
     def number(self, name: str) -> int:
         """A number of the path."""
-        text = self.path[name]
-        try:
-            return number(text)
-        except ValueError:
-            raise Malformed(f'a {name} is a number, not "{text}"') from None
+        value: int = parse_text(name, int, self.path[name])
+        return value
 
     def flag(self, name: str) -> bool:
         """Whether the query says `name`, `name=true` or `name=1`."""
-        return truth(self.query.get(name, "false"))
+        return bool(parse_text(name, bool, self.query.get(name, "false")))
 
     @property
     def level(self) -> str:

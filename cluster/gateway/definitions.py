@@ -10,13 +10,10 @@ from starlette.responses import Response
 from cluster.errors import Malformed, TremulaError
 from cluster.gateway.bodies import JSON, bytes_of
 from cluster.gateway.call import Call, answer
+from cluster.gateway.schemas import JobContent
 from hooks.jobs import options as job_options
 
-GROUP: Final = (
-    "pattern", "mode", "start", "partitions", "version", "protected", "cooldown", "lease",
-    "max_deliveries", "backoff", "max_in_flight", "ordered",
-)  # fmt: skip
-JOB: Final = ("name", "payload", "payload_encoding", "content_type", "headers")
+_CONTENT: Final = JobContent.__annotations__.keys()
 
 
 async def submit(call: Call) -> Response:
@@ -29,7 +26,7 @@ async def submit(call: Call) -> Response:
 def _job_arguments(fields: dict[str, Any]) -> list[Any]:
     name, is_text = fields["name"], isinstance(fields.get("payload"), str | None)
     payload = b"" if fields.get("payload") is None else bytes_of(fields, "payload")
-    given = {option: value for option, value in fields.items() if option not in JOB}
+    given = {option: value for option, value in fields.items() if option not in _CONTENT}
     try:
         options = job_options.of_job(given, name, payload)
     except ValueError as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from http import HTTPStatus
-from typing import Final
 
 from starlette.responses import Response
 
@@ -13,11 +12,7 @@ from cluster.client.results import event_from_wire
 from cluster.gateway.arguments import number
 from cluster.gateway.call import Call, answer
 from cluster.gateway.problems import problem
-
-FILTERS: Final = (
-    "pattern", "key", "actor", "correlation_id", "causation_id",
-    "from_revision", "to_revision", "from_ms", "to_ms",
-)  # fmt: skip
+from cluster.gateway.schemas import SearchFilter
 
 
 async def publish(call: Call) -> Response:
@@ -73,7 +68,7 @@ async def search(call: Call) -> Response:
     """`GET /events/search`: events by what they have in common."""
     wanted = {
         name: call.count(name) if name.endswith(("revision", "_ms")) else call.query[name]
-        for name in FILTERS
+        for name in SearchFilter.__annotations__
         if name in call.query
     }
     for name in ("correlation_id", "causation_id"):

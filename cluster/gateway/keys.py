@@ -86,8 +86,6 @@ def _txn_arguments(fields: dict[str, Any]) -> list[Any]:
 
 
 def _compares(given: dict[str, Any]) -> Iterator[list[Any]]:
-    if given.keys() - {"revision", "value", "value_encoding"} != {"key"}:
-        raise Malformed('if: each is {"key": ..., "revision": ...} or {"key": ..., "value": ...}')
     if "value" in given:
         yield [given["key"], "value", "=", bytes_of(given, "value")]
     if "revision" in given or "value" not in given:

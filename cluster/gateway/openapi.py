@@ -1,52 +1,112 @@
-"""The description of the API for programs, made from its table."""
+"""Generate the OpenAPI document from the route table and the types of the request table."""
 
 from __future__ import annotations
 
 import re
+from functools import cache
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, get_type_hints
 
-from cluster.gateway.arguments import HAS_LEVEL
+from cluster.gateway import schemas
+from cluster.gateway.arguments import EFFECTS, json_fields
 from cluster.gateway.bodies import JSON, PROBLEM
 from cluster.gateway.call import PREFIX
-from cluster.gateway.routes import BYTES, ROUTES, STREAM, Route
-from cluster.gateway.schemas import HEADERS, NAMED, Schema, of_argument, of_result, or_null
+from cluster.gateway.routes import PLACEHOLDER, ROUTES, STREAM, Route
 from cluster.gateway.streams import NDJSON, SSE
-from cluster.requests import REQUESTS, Argument, Request, parsed
+from cluster.requests import Argument
+from cluster.requests.schema import REFERENCE, NativeSchema, Schema, schemas_of
+from cluster.requests.types.common import TraceId
+from cluster.requests.validation import without_null
 from cluster.version import VERSION
 
 MEANINGS: Final[dict[int, str]] = {
-    304: "The value is still the one that `If-None-Match` names.",
-    400: "The request is wrong. `detail` has the nearest right thing.",
-    401: "The token is missing, wrong or over.",
-    403: "Not for this caller: `detail` names the grant that would do. Or for nobody at all.",
-    404: "There is no such thing.",
-    409: "The state is another one than the request takes for granted.",
-    410: "Retention took what was asked for.",
-    412: "The key or the topic is at another revision, which the answer names.",
-    413: "Something is larger than [its limit](limits.md).",
+    304: "The value still has the ETag in `If-None-Match`.",
+    400: "The request is invalid. `detail` says what to correct.",
+    401: "The token is missing, invalid or expired.",
+    403: "The caller lacks the grant named in `detail`, or the operation is not allowed at all.",
+    404: "The resource does not exist.",
+    409: "The request conflicts with the current state.",
+    410: "Retention has removed the requested events.",
+    412: "The key or topic is at another revision, which the response names.",
+    413: "The request exceeds [a limit](limits.md).",
     415: "The body has a content coding, or is JSON in an unsupported charset.",
-    421: "This API is not served under that host name.",
-    429: "Too much at once. Nothing happened; try again after `Retry-After`.",
+    421: "The API is not served under this host name.",
+    429: "Too many requests. Nothing happened; retry after `Retry-After`.",
     431: "The headers are too large.",
-    503: "The cluster cannot serve now. Nothing happened; try again after `Retry-After`.",
-    504: "There was no answer in time. It may have happened.",
+    503: "The cluster is unavailable. Nothing happened; retry after `Retry-After`.",
+    504: "The request timed out. It may have taken effect.",
     507: "The disks of the cluster are full. Nothing happened.",
 }
-"""What statuses say, each in one sentence."""
+"""The meaning of each status."""
 EVERYWHERE: Final = (400, 401, 403, 413, 415, 421, 429, 431, 503, 504)
-"""Statuses that every route may answer with."""
-_BINARY: Final[Schema] = {"type": "string", "format": "binary"}
-_LEVEL: Final = parsed("level?")
-_NAME: Final = re.compile(r"{(\w+)(:path)?}")
+"""Statuses that every route may return."""
+_RAW: Final = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+_ENCODING: Final[Schema] = {"enum": ["utf-8", "base64"], "type": "string"}
 _LINK: Final = re.compile(r"\[([^]]*)\]\([^)]*\)")
 
 
+class _JsonSchema(NativeSchema):
+    """Describes bytes as `bodies.plain` encodes them: a string, with its encoding beside it."""
+
+    def bytes_schema(self, schema: Any) -> Schema:
+        return _object({"value": {"type": "string"}, "value_encoding": _ENCODING})
+
+    def typed_dict_schema(self, schema: Any) -> Schema:
+        result = super().typed_dict_schema(schema)
+        fields, as_object = result["properties"], self.bytes_schema(None)
+        for name, field in list(fields.items()):
+            options = field.get("anyOf", [field])
+            if as_object in options:
+                others = [each for each in options if each not in (as_object, {"type": "string"})]
+                text = {"type": "string"}
+                fields[name] = {**field, "anyOf": [text, *others]} if others else text
+                fields[f"{name}_encoding"] = _ENCODING
+        return result
+
+
+class _Builder:
+    """Collects the types of the document, because pydantic names their schemas all at once."""
+
+    def __init__(self) -> None:
+        self._pending: list[tuple[Any, Schema]] = []
+
+    def schema(self, hint: Any) -> Schema:
+        """Return a schema that `finish` fills in."""
+        self._pending.append((hint, {}))
+        return self._pending[-1][1]
+
+    def fields(self, fields: list[Argument]) -> Schema:
+        """Return the schema of a JSON object whose optional fields may be null."""
+        properties = {
+            each.name: self.schema(each.type | None if each.is_optional else each.type)
+            for each in fields
+        }
+        required = [each.name for each in fields if not each.is_optional]
+        return {**_object(properties), "required": required, "additionalProperties": False}
+
+    def finish(self) -> dict[str, Schema]:
+        """Fill in the schemas, and return the named ones."""
+        filled, named = schemas_of({hint: hint for hint, _ in self._pending}, _JsonSchema)
+        for hint, schema in self._pending:
+            schema.update(filled[hint])
+        return named
+
+
+@cache
 def document() -> dict[str, Any]:
-    """OpenAPI 3.1."""
+    """Return the OpenAPI 3.1 document."""
+    builder = _Builder()
     paths: dict[str, Any] = {}
     for route in ROUTES:
-        paths.setdefault(path_of(route), {})[route.method.lower()] = _operation(route)
+        paths.setdefault(path_of(route), {})[route.method.lower()] = _operation(route, builder)
+    effects = {name: builder.fields([*json_fields(name).values()]) for name in EFFECTS}
+    builder.schema(schemas.Problem)
+    named = builder.finish()
+    named[schemas.JsonEffect.__name__] = {
+        "description": 'One operation, such as `{"put": {"key": "a", "value": "1"}}`.',
+        "type": "object", "properties": effects, "additionalProperties": False,
+        "minProperties": 1, "maxProperties": 1,
+    }  # fmt: skip
     return {
         "openapi": "3.1.0",
         "info": {"title": "Tremula", "version": VERSION, "license": {"name": "Apache-2.0"}},
@@ -55,145 +115,101 @@ def document() -> dict[str, Any]:
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            "schemas": NAMED,
-            "responses": {_title(status): _refusal(status) for status in MEANINGS},
+            "schemas": named,
+            "responses": {_title(status): _error_response(status) for status in MEANINGS},
         },
     }
 
 
+def operation_of(route: Route) -> dict[str, Any]:
+    """Return the OpenAPI operation of a route."""
+    operation: dict[str, Any] = document()["paths"][path_of(route)][route.method.lower()]
+    return operation
+
+
 def path_of(route: Route) -> str:
-    """The path as people read it."""
-    return _NAME.sub(r"{\1}", route.path)
-
-
-def in_path(route: Route) -> tuple[Argument, ...]:
-    """Names that stand in the path."""
-    row = _request(route)
-    types = {each.name: each for each in row.arguments} if row else {}
-    names = [name for name, _ in _NAME.findall(route.path)]
-    return tuple(types.get(name) or Argument(name, "", False) for name in names)
-
-
-def in_query(route: Route) -> tuple[Argument, ...]:
-    """Names that the query may have."""
-    row = _request(route)
-    if row is None:
-        return parsed(route.query)
-    if route.method != "GET":
-        return ()
-    return (*_besides_path(route, row), *(_LEVEL if row.kind in HAS_LEVEL else ()))
-
-
-def in_body(route: Route) -> tuple[Argument, ...]:
-    """Members of the JSON object that it takes."""
-    row = _request(route)
-    if row is None:
-        return () if route.body == BYTES else parsed(route.body)
-    if route.method == "GET":
-        return ()
-    found = _besides_path(route, row)
-    is_raw = any(each.name == "payload" for each in found)
-    return (*found, *parsed("payload_encoding?")) if is_raw else found
+    """Return the path of a route without Starlette's converters."""
+    return PLACEHOLDER.sub(r"{\1}", route.path)
 
 
 def errors_of(route: Route) -> list[int]:
-    """All statuses of problems that it may answer with."""
+    """Return all error statuses of a route."""
     own = [int(status) for status in route.errors.split()]
     return sorted({*EVERYWHERE, *own, *(() if route.method == "GET" else (507,))})
 
 
-def _request(route: Route) -> Request | None:
-    return REQUESTS[route.serves] if isinstance(route.serves, str) else None
+def identifier(route: Route) -> str:
+    """Return the operationId, which names the method in generated clients."""
+    words = re.findall(r"\w+", PLACEHOLDER.sub(r"by_\1", route.path))
+    return "_".join((route.method.lower(), *words))
 
 
-def _besides_path(route: Route, row: Request) -> tuple[Argument, ...]:
-    there = {name for name, _ in _NAME.findall(route.path)}
-    return tuple(each for each in row.arguments if each.name not in there)
-
-
-def _operation(route: Route) -> dict[str, Any]:
-    placed = (("path", in_path(route)), ("query", in_query(route)))
+def _operation(route: Route, builder: _Builder) -> dict[str, Any]:
     parameters = [
         {
-            "name": each.name, "in": place, "required": not each.is_optional,
-            "schema": of_argument(each),
+            "name": each.name, "in": location, "required": not each.is_optional,
+            "schema": builder.schema(str if each.type is TraceId else without_null(each.type)),
         }
-        for place, arguments in placed
-        for each in arguments
+        for location, group in (("path", route.path_parameters), ("query", route.query_parameters))
+        for each in group
     ]  # fmt: skip
     parameters += [
-        {"name": name, "in": "header", "schema": HEADERS[name]} for name in route.headers.split()
+        {"name": name, "in": "header", "schema": schemas.HEADERS[name]}
+        for name in route.headers.split()
     ]
-    done = {status: _answer(route) for status in route.done.split()}
-    refused = {
+    success = {"description": "Success.", "content": _response(route, builder)}
+    errors = {
         str(status): {"$ref": f"#/components/responses/{_title(status)}"}
         for status in errors_of(route)
     }
-    found = {
+    operation = {
         "operationId": identifier(route),
         "summary": route.summary,
         "tags": [route.path.split("/")[1]],
         "parameters": parameters,
-        "responses": {**done, **refused},
+        "responses": {**dict.fromkeys(route.done.split(), success), **errors},
     }
-    if content := _taken(route):
-        is_needed = any(not each.is_optional for each in in_body(route))
-        found["requestBody"] = {"content": content, "required": is_needed}
-    return found
-
-
-def _taken(route: Route) -> dict[str, Any]:
-    """The bodies that it takes."""
-    if route.body == BYTES:
-        raw = {"application/octet-stream": {"schema": _BINARY}}
-        return {JSON: {"schema": {}}, **raw} if route.method == "POST" else raw
-    members = in_body(route)
-    if not members:
-        return {}
-    fields = {
-        each.name: or_null(of_argument(each)) if each.is_optional else of_argument(each)
-        for each in members
-    }
-    needed = [each.name for each in members if not each.is_optional]
-    schema: Schema = {"type": "object", "properties": fields, "additionalProperties": False}
-    return {JSON: {"schema": {**schema, "required": needed} if needed else schema}}
-
-
-def _answer(route: Route) -> dict[str, Any]:
-    """What it answers when it is done."""
-    if route.gives == STREAM:
-        text = {"schema": {"type": "string"}}
-        return {
-            "description": "Events, until either side ends it.",
-            "content": {SSE: text, NDJSON: text},
+    if route.body is bytes:
+        content = {JSON: {"schema": {}}, **_RAW} if route.method == "POST" else _RAW
+        operation["requestBody"] = {"content": content, "required": False}
+    elif route.body_fields:
+        body = builder.fields(route.body_fields)
+        operation["requestBody"] = {
+            "content": {JSON: {"schema": body}},
+            "required": bool(body["required"]),
         }
-    if route.gives == BYTES:
-        raw = {"application/octet-stream": {"schema": _BINARY}}
-        content = {**raw, JSON: {"schema": {"$ref": "#/components/schemas/Key"}}}
-        return {"description": "The value.", "content": content}
-    schema: Schema = {"type": "object"}
-    if route.gives:
-        schema = {"$ref": f"#/components/schemas/{route.gives}"}
-    elif route.result:
-        schema = of_result(route.result)
-    content = {JSON: {"schema": schema}}
-    if route.gives == "Keys":  # a page, or with `key` one value
-        content["application/octet-stream"] = {"schema": _BINARY}
-    return {"description": "It is done.", "content": content}
+    return operation
+
+
+def _response(route: Route, builder: _Builder) -> dict[str, Any]:
+    """Return the content of a successful response, by media type."""
+    if route.gives == STREAM:
+        return {each: {"schema": {"type": "string"}} for each in (SSE, NDJSON)}
+    hint = route.gives or route.request.result
+    if hint is bytes:
+        return _RAW
+    if route.row_type is not None:
+        fields = get_type_hints(route.row_type, include_extras=True)
+        row = _object({name: builder.schema(each) for name, each in fields.items()})
+        schema = {"type": "array", "items": row}
+    else:
+        schema = builder.schema(hint)
+    content = {JSON: {"schema": _object({route.result: schema}) if route.result else schema}}
+    if hint is schemas.Key:
+        return {**_RAW, **content}
+    return {**content, **_RAW} if hint is schemas.Keys else content  # with `key`, it is one value
+
+
+def _object(properties: dict[str, Schema]) -> Schema:
+    return {"type": "object", "properties": properties, "required": [*properties]}
 
 
 def _title(status: int) -> str:
     return HTTPStatus(status).phrase.title().replace(" ", "")
 
 
-def _refusal(status: int) -> dict[str, Any]:
-    found: dict[str, Any] = {"description": _LINK.sub(r"\1", MEANINGS[status])}
+def _error_response(status: int) -> dict[str, Any]:
+    response: dict[str, Any] = {"description": _LINK.sub(r"\1", MEANINGS[status])}
     if status >= HTTPStatus.BAD_REQUEST:
-        found["content"] = {PROBLEM: {"schema": {"$ref": "#/components/schemas/Problem"}}}
-    return found
-
-
-def identifier(route: Route) -> str:
-    """Its name in generated clients."""
-    words = re.findall(r"\w+", _NAME.sub(r"by_\1", route.path))
-    return "_".join((route.method.lower(), *words))
+        response["content"] = {PROBLEM: {"schema": {"$ref": f"{REFERENCE}Problem"}}}
+    return response

@@ -1,11 +1,12 @@
-"""The reference for people, `/api/v1/docs`: one page, made from the table of routes.
+"""Render the OpenAPI document as the reference page `/api/v1/docs`.
 
-It has the sheet of the dashboard and its policy, needs no script to be read, and nothing from
-outside.
+The page uses the dashboard's style sheet and security policy. It needs no script and loads nothing
+from other sites.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import re
 from collections.abc import Iterable, Iterator
@@ -18,11 +19,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from cluster.gateway import openapi, pages
+from cluster.gateway.bodies import JSON
 from cluster.gateway.call import PREFIX
 from cluster.gateway.pages import HEADERS, TYPES
-from cluster.gateway.routes import BYTES, ROUTES, STREAM, Route
-from cluster.gateway.schemas import NAMED, Schema, of_argument, of_result
-from cluster.requests import Argument
+from cluster.gateway.routes import ROUTES, STREAM, Route
+from cluster.requests import reference
+from cluster.requests.schema import REFERENCE, Schema, description_of, type_name
 
 PLACE: Final = f"{PREFIX}/docs"
 TITLES: Final = {
@@ -33,41 +35,13 @@ TITLES: Final = {
     "status": "Status", "members": "Members", "whoami": "Who am I",
     "webhooks": "Webhooks", "vetoes": "Veto rules", "certificates": "Certificates",
 }  # fmt: skip
-GRANTS: Final = {
-    "": "",
-    "range()": "keys.read:PREFIX",
-    "txn()": "keys.read and keys.write for the keys of both branches",
-    "respond()": "topics.respond for the topic of the request",
-    "subscribe()": "topics.read:PATTERN",
-    "read()": "topics.read:PATTERN",
-    "query()": "topics.read:PATTERN",
-    "all_events()": "topics.read:> and keys.read:",
-    "explain()": "observe, topics.read:> and keys.read:",
-    "group.define()": "groups.use:GROUP and topics.read for its old and new pattern",
-    "group.manage()": "groups.use:GROUP",
-    "groups()": "groups.use for the replay's group",
-    "job.move()": "jobs.manage for both queues",
-    "group.read()": "groups.use:GROUP and topics.read for its pattern",
-    "group.work()": "groups.use:GROUP and topics.read for its pattern",
-    "complete()": "the same as for fetch, and what the effects need",
-    "letter.edit()": "groups.use:GROUP, and topics.read and topics.publish for its pattern",
-    "schedule()": "schedules.write:NAME and what the effects need",
-    "schedules()": "schedules.read:*",
-    "webhook()": "handlers and topics.read for its pattern",
-    "webhook.create()": "handlers and topics.read for its pattern",
-    "webhook.answer()": "webhooks.answers",
-    "webhook.test()": "handlers and webhooks.answers",
-}
-"""Permissions of cluster/requests.py that are no plain grants, as docs/guides/access.md writes
-them."""
-_WORDS: Final = {"string": "text", "array": "list", "boolean": "true or false"}
 _CODE: Final = re.compile(r"`([^`]+)`")
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
 
 
 async def serve(request: Request) -> Response:
     """`GET /api/v1/docs`."""
-    content = page()
+    content = await asyncio.to_thread(page)
     etag = f'"{hashlib.sha256(content).hexdigest()[:24]}"'
     headers = {**HEADERS, "ETag": etag}
     if request.headers.get("if-none-match") == etag:
@@ -102,12 +76,12 @@ def page() -> bytes:
 <main id="content" tabindex="-1">
 <h1>HTTP API</h1>
 <section class="card">
-<p>The examples run in a shell once it knows the address. Capitals, like REVISION, stand for what an
-earlier answer said.</p>
+<p>To run the examples, set the address in your shell. Replace words in capitals, such as REVISION,
+with values from earlier responses.</p>
 <pre>api=http://127.0.0.1:7473{PREFIX}</pre>
 <p>Once the cluster has tokens, each request needs one:</p>
 <pre>curl -H "Authorization: Bearer $TREMULA_TOKEN" $api/whoami</pre>
-<p>For programs the same is in <a href="openapi.json">openapi.json</a>.</p>
+<p>The same reference is available as <a href="openapi.json">openapi.json</a>.</p>
 </section>
 {chapters}
 <h2 id="errors">Errors</h2>
@@ -119,13 +93,10 @@ earlier answer said.</p>
 
 
 def grant_of(route: Route) -> str:
-    """What its caller must be granted, as `cluster token create --grant` takes it."""
+    """Return the grant that the caller needs, as `cluster token create --grant` takes it."""
     if route.path.startswith("/queues/") and route.permission == "group.work()":
         return "jobs.work:QUEUE"
-    if route.permission.endswith("()") or not route.permission:
-        return GRANTS[route.permission]
-    action, _, where = route.permission.partition(" ")
-    return f"{action}:{where.upper()}" if where else action
+    return reference.grant_of(route.permission)
 
 
 def _part(route: Route) -> str:
@@ -144,8 +115,8 @@ def _route(route: Route) -> str:
     own = [status for status in openapi.errors_of(route) if str(status) in route.errors.split()]
     needs = f"<code>{escape(grant_of(route))}</code>"
     if route.request.also:
-        needs += "; also the grants for the state behind the name (docs/guides/access.md)"
-    facts = [("answer", _result(route)), ("needs", needs)]
+        needs += ", and grants for the state it refers to"
+    facts = [("response", _result(route)), ("permission", needs)]
     if own:
         facts.append(("errors", "; ".join(f"{status}: {_meaning(status)}" for status in own)))
     shown = "".join(
@@ -162,57 +133,48 @@ def _route(route: Route) -> str:
 
 
 def _arguments(route: Route) -> Iterator[tuple[str, str, str]]:
-    """Name, place and type of everything that the request may say."""
-    places = (
-        ("path", openapi.in_path(route)),
-        ("query", openapi.in_query(route)),
-        ("body", openapi.in_body(route)),
-    )
-    for place, arguments in places:
-        for argument in arguments:
-            yield _name(argument), place, _type(of_argument(argument))
-    for name in route.headers.split():
-        yield f"<code>{name}</code>", "header", "text"
-    if route.body == BYTES:
-        yield "the body", "", "bytes, as they are"
+    """Yield the name, location and type of each input."""
+    operation = openapi.operation_of(route)
+    for each in operation["parameters"]:
+        yield _name(each["name"], each.get("required", False)), each["in"], _type(each["schema"])
+    if route.body is bytes:
+        yield "the body", "", "raw bytes"
+    elif route.body_fields:
+        body = operation["requestBody"]["content"][JSON]["schema"]
+        for name, schema in body["properties"].items():
+            yield _name(name, name in body["required"]), "body", _type(schema)
 
 
-def _name(argument: Argument) -> str:
-    needed = "" if argument.is_optional else ' <span class="quiet">needed</span>'
-    return f"<code>{escape(argument.name)}</code>{needed}"
+def _name(name: str, is_required: bool) -> str:
+    note = ' <span class="quiet">required</span>' if is_required else ""
+    return f"<code>{escape(name)}</code>{note}"
 
 
 def _type(schema: Schema) -> str:
-    """A schema in a few words."""
-    if "description" in schema and "type" not in schema:
-        return _prose(schema["description"])
-    if "enum" in schema:
-        return ", ".join(f"<code>{escape(str(each))}</code>" for each in schema["enum"])
-    if "anyOf" in schema:
-        return " or ".join(map(_type, schema["anyOf"]))
-    kinds = schema.get("type", "anything")
-    words = [_WORDS.get(kind, kind) for kind in ([kinds] if isinstance(kinds, str) else kinds)]
-    about = f": {_prose(schema['description'])}" if "description" in schema else ""
-    return f"{' or '.join(words)}{about}"
+    """Describe a schema, with the field names of the object that it contains."""
+    inner = schema.get("anyOf", [schema])[0]
+    inner = inner.get("items", inner)
+    if "$ref" in inner:
+        inner = openapi.document()["components"]["schemas"][inner["$ref"].removeprefix(REFERENCE)]
+    names = ", ".join(f"`{name}`" for name in inner.get("properties", ()))
+    parts = type_name(schema), names, description_of(schema)
+    return _prose(": ".join(filter(None, parts)))
 
 
 def _result(route: Route) -> str:
-    """The names that an answer has."""
-    if route.gives in (BYTES, STREAM):
-        return "bytes, as they are" if route.gives == BYTES else "events"
-    schema = NAMED[route.gives] if route.gives else of_result(route.result) if route.result else {}
-    names = schema.get("properties", {})
-    listed = ", ".join(f"<code>{escape(name)}</code>" for name in names)
-    return listed or ("a list" if schema.get("type") == "array" else "an object")
+    content = openapi.operation_of(route)["responses"][route.done.split()[0]]["content"]
+    if JSON in content:
+        return _type(content[JSON]["schema"])
+    return "a stream of events" if route.gives == STREAM else "raw bytes"
 
 
 def _errors() -> str:
     rows = [(str(status), _meaning(status)) for status in openapi.MEANINGS if status >= 400]
     told = (
         "An error is <code>application/problem+json</code>. Its <code>outcome</code> says whether "
-        "the request happened, <code>kind</code> and <code>code</code> what was wrong."
+        "the request took effect; <code>kind</code> and <code>code</code> identify the error."
     )
-    return f"<p>{told}</p>{_table('Statuses', ('status', 'says'), rows)}"
+    return f"<p>{told}</p>{_table('Statuses', ('status', 'meaning'), rows)}"
 
 
 def _meaning(status: int) -> str:

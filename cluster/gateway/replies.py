@@ -13,7 +13,6 @@ from starlette.responses import Response
 
 from cluster.client.request_reply import LATE_MS
 from cluster.errors import Malformed, Timeout, TremulaError
-from cluster.gateway.arguments import number
 from cluster.gateway.call import Call, answer
 from hooks.effects import REPLY_MS
 
@@ -46,21 +45,14 @@ async def ask(call: Call) -> Response:
 async def fetch(call: Call) -> Response:
     """`GET /requests/ID`: the reply, which is there once."""
     wait_ms = (call.count("wait", 0) or 0) * 1_000
-    return await _reply(call, _identity(call), max(wait_ms, LOOK_MS))
+    return await _reply(call, call.number("id"), max(wait_ms, LOOK_MS))
 
 
 async def respond(call: Call) -> Response:
     """`POST /requests/ID/reply`: the body is the reply."""
     body, content_type = call.body, call.request.headers.get("content-type")
-    accepted = await call.client.respond(_identity(call), body, content_type=content_type)
+    accepted = await call.client.respond(call.number("id"), body, content_type=content_type)
     return answer({"accepted": accepted})
-
-
-def _identity(call: Call) -> int:
-    try:
-        return number(call.path["id"])
-    except ValueError:
-        raise Malformed(f'the id of a request is a number, not "{call.path["id"]}"') from None
 
 
 async def _reply(call: Call, identity: int, timeout_ms: int) -> Response:

@@ -1,16 +1,16 @@
-"""Every route of the HTTP API: one row each. OpenAPI, the reference and the tests with `curl` come
-from this table.
+"""The route table of the HTTP API. Validation, OpenAPI and the reference derive from it.
 
-A row either names a function of its own or a request of the cluster (cluster/requests.py), whose
-arguments then stand under their names in the path, the query or a JSON body. What a row says of
-arguments by itself has the notation of that table, and cluster/gateway/schemas.py has the types
-that are not named.
+A row names either a request of the request table, whose arguments and result it then inherits, or a
+function with types from `schemas.py`.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final, get_args, get_origin
 
 from starlette.responses import Response
 
@@ -25,307 +25,323 @@ from cluster.gateway import (
     webhooks,
     workers,
 )
+from cluster.gateway import schemas as t
+from cluster.gateway.arguments import json_fields
 from cluster.gateway.call import Call
-from cluster.requests import REQUESTS, Request
-from hooks.jobs.options import JobOptions, QueueOptions
+from cluster.requests import REQUESTS, Argument, Request
+from cluster.requests.types.jobs import Queue
+from cluster.requests.validation import fields_of
 
-Answer = Callable[[Call], Awaitable[Response]]
-
-BYTES: Final = "bytes"
-"""A body as it is, in a request or an answer."""
 STREAM: Final = "stream"
+PLACEHOLDER: Final = re.compile(r"{(\w+)(:path)?}")
 
 
-class Route(NamedTuple):
+@dataclass(frozen=True)
+class Route:
     """One method of one path below /api/v1."""
 
     method: str
     path: str
-    serves: Answer | str  # a function, or the name of a request
-    summary: str
-    example: str  # what `curl` is told; capitals stand for what an earlier answer said
-    asks: str = ""  # the request that its function sends, where that is not `serves`
-    query: str = ""  # names that it takes, where no request has them
-    headers: str = ""  # those that change what it does
-    body: str = ""  # the members of its JSON body, where no request has them; or BYTES
-    result: str = ""  # the names of what the request answers with, if it is no object
-    gives: str = ""  # the schema of the answer, where `result` does not say it
-    done: str = "200"  # the statuses of an answer
-    errors: str = ""  # statuses that not every route may answer with
+    serves: Callable[[Call], Awaitable[Response]] | str  # a function, or the name of a request
+    example: str  # arguments for `curl`; a word in capitals is a value from an earlier response
+    about: str = ""  # the summary, if the description of the request does not fit
+    asks: str = ""  # the request that the function sends
+    parameters: Any = None  # the function's query, and path parameters that the request lacks
+    headers: str = ""  # the request headers that it honours
+    body: Any = None  # the function's JSON body, or `bytes`
+    result: str = ""  # the field that holds the request's result, if that is a scalar
+    gives: Any = None  # the response if it is not the request's result: a type, `bytes` or STREAM
+    done: str = "200"  # the statuses of success
+    errors: str = ""  # error statuses besides those of every route
 
     @property
     def request(self) -> Request:
-        """The row of the request that it sends."""
+        """The request that it sends."""
         return REQUESTS[self.serves if isinstance(self.serves, str) else self.asks]
 
     @property
+    def summary(self) -> str:
+        """What the route does."""
+        return self.about or self.request.description
+
+    @property
     def permission(self) -> str:
-        """What its caller must be granted."""
+        """The permission that the caller needs."""
         return self.request.permission
+
+    @property
+    def path_parameters(self) -> list[Argument]:
+        """The parameters in the path."""
+        known = {each.name: each for each in (*self.request.arguments, *_fields(self.parameters))}
+        return [known[name] for name, _ in PLACEHOLDER.findall(self.path)]
+
+    @property
+    def query_parameters(self) -> list[Argument]:
+        """The parameters in the query."""
+        return self._inputs(self.parameters, inherits=self.method == "GET")
+
+    @property
+    def body_fields(self) -> list[Argument]:
+        """The fields of the JSON body."""
+        return self._inputs(self.body, inherits=self.method != "GET")
+
+    @cached_property
+    def row_type(self) -> Any:
+        """The NamedTuple of a result that is a list of arrays. HTTP returns those as objects."""
+        result = self.gives or self.request.result
+        item = get_args(result)[0] if get_origin(result) is list else None
+        return item if hasattr(item, "_fields") else None
+
+    def _inputs(self, declared: Any, *, inherits: bool) -> list[Argument]:
+        fields = _fields(declared)
+        if inherits and isinstance(self.serves, str):
+            fields = tuple(json_fields(self.serves).values())
+        in_path = {each.name for each in self.path_parameters}
+        return [each for each in fields if each.name not in in_path]
+
+
+def _fields(declared: Any) -> tuple[Argument, ...]:
+    return () if declared in (None, bytes) else fields_of(declared)
 
 
 # fmt: off
 ROUTES: Final = (
-    Route("GET", "/kv", keys.read, "A page of the keys that begin with a prefix; with `key` the "
-          "value of that key.", '"$api/kv?prefix=gre&limit=100"', asks="range",
-          query="prefix? after:text? limit? keys_only? level? key?",
-          headers="If-Match If-None-Match", gives="Keys", errors="304 404 412"),
-    Route("GET", "/kv/{key:path}", keys.read, "A value as it is; with `Accept: application/json` "
-          "its revisions, too. The ETag is its revision.", "$api/kv/greeting", asks="get",
-          query="level?", headers="If-Match If-None-Match", gives=BYTES, errors="304 404 412"),
-    Route("PUT", "/kv/{key:path}", keys.write, "Write a key. `If-Match` and `If-None-Match: *` "
-          "make it conditional.", "-X PUT --data-binary hello $api/kv/greeting", asks="put",
-          query="ttl_ms?", headers="If-Match If-None-Match", body=BYTES, gives="Written",
+    Route("GET", "/kv", keys.read, '"$api/kv?prefix=gre&limit=100"',
+          about="List the keys with a prefix, or read the value of `key`.", asks="range",
+          parameters=t.KeysQuery, headers="If-Match If-None-Match", gives=t.Keys,
+          errors="304 404 412"),
+    Route("GET", "/kv/{key:path}", keys.read, "$api/kv/greeting",
+          about="Read a value, or with `Accept: application/json` the key with its revisions. The "
+          "ETag is the revision.", asks="get", parameters=t.ReadQuery,
+          headers="If-Match If-None-Match", gives=t.Key, errors="304 404 412"),
+    Route("PUT", "/kv/{key:path}", keys.write, "-X PUT --data-binary hello $api/kv/greeting",
+          about="Write a key. `If-Match` and `If-None-Match: *` make the write conditional.",
+          asks="put", parameters=t.TtlQuery, headers="If-Match If-None-Match", body=bytes,
+          gives=t.Written, errors="412"),
+    Route("DELETE", "/kv/{key:path}", keys.delete, "-X DELETE $api/kv/greeting",
+          about="Delete a key.", asks="delete", headers="If-Match If-None-Match", gives=t.Deleted,
           errors="412"),
-    Route("DELETE", "/kv/{key:path}", keys.delete, "Delete a key.", "-X DELETE $api/kv/greeting",
-          asks="delete", headers="If-Match If-None-Match", gives="Deleted", errors="412"),
-    Route("PUT", "/kv", keys.write, "The same with the key in the query, for proxies that tidy "
-          "paths up.", '-X PUT --data-binary hello "$api/kv?key=a//b"', asks="put",
-          query="key ttl_ms?", headers="If-Match If-None-Match", body=BYTES, gives="Written",
+    Route("PUT", "/kv", keys.write, '-X PUT --data-binary hello "$api/kv?key=a//b"',
+          about="Write the key named in the query, for proxies that normalize paths.", asks="put",
+          parameters=t.KeyTtlQuery, headers="If-Match If-None-Match", body=bytes, gives=t.Written,
           errors="412"),
-    Route("DELETE", "/kv", keys.delete, "The same with the key in the query.",
-          '-X DELETE "$api/kv?key=a//b"', asks="delete", query="key",
-          headers="If-Match If-None-Match", gives="Deleted", errors="412"),
-    Route("POST", "/txn", keys.transact, "If all conditions hold do one thing, else another.",
-          '-d \'{"if": [{"key": "stock", "revision": 0}], '
-          '"then": [{"put": {"key": "stock", "value": "9"}}]}\' $api/txn',
-          asks="txn", body="if? then? else?", gives="Transacted", errors="404 409 412"),
-    Route("GET", "/topics", events.topics, "The topics that were published to.", "$api/topics",
-          asks="topics.list", query="after:text? limit? level?", gives="Topics"),
-    Route("POST", "/topics/{topic}", events.publish, "Publish the body. A repetition with the same "
-          "`Idempotency-Key` is answered with the first one's revision.",
-          "-H 'Idempotency-Key: o7' -H 'Content-Type: application/json' -d '{\"id\": 7}' "
-          "$api/topics/orders.created", asks="publish",
-          query="key? delay_ms? expected_last_revision?", headers="Idempotency-Key", body=BYTES,
-          gives="Published", done="201 202", errors="409 412"),
-    Route("GET", "/events", events.page, "What follows a revision; waits up to `wait` seconds for "
-          "something to come.", '"$api/events?after=0&pattern=orders.*&wait=30"',
-          asks="events.read", query="after? pattern? limit? wait? level?", gives="EventPage",
-          errors="410"),
-    Route("GET", "/events/stream", streams.stream, "Events as they happen: server-sent events, or "
-          "a JSON object a line with `Accept: application/x-ndjson`. With `requests=true` those "
-          "that wait for a reply.",
-          '-N --max-time 1 "$api/events/stream?pattern=orders.*"', asks="subscribe",
-          query="pattern? after? requests?", headers="Last-Event-ID", gives=STREAM, errors="410"),
-    Route("GET", "/events/search", events.search, "Events by what they have in common.",
-          '"$api/events/search?pattern=orders.*&descending=true"', asks="events.query",
-          query="pattern? key? actor? correlation_id? causation_id? from_revision? to_revision?"
-          " from_ms? to_ms? cursor? limit? descending? level?", gives="Found"),
-    Route("GET", "/events/{revision}", events.one, "One event.", "$api/events/REVISION",
-          asks="events.get", query="level?", gives="Event", errors="404"),
-    Route("GET", "/events/{revision}/handlers", nodes.explain, "What every handler makes of an "
-          "event, and where it is.", "$api/events/REVISION/handlers", asks="hooks.explain",
-          errors="404 410"),
-    Route("GET", "/traces/{correlation_id}", events.trace, "Everything that belongs to an event.",
-          "$api/traces/REVISION", asks="events.trace", query="limit? level?", gives="Trace"),
-
-    Route("POST", "/requests/{topic}", replies.ask, "Publish the body and wait for the first reply "
-          "to it. 202: it may still come, and `GET` waits on.",
-          "-d apples $api/requests/prices.get", asks="emit", query="key? wait? timeout_ms?",
-          headers="Idempotency-Key", body=BYTES, gives="Replied", done="200 202", errors="409"),
-    Route("GET", "/requests/{id}", replies.fetch, "The reply to a request of one's own, for "
-          "fifteen seconds after the first look; null if nobody answered in time.",
-          "$api/requests/REQUEST",
-          asks="reply.wait", query="wait?", gives="Replied", done="200 202"),
-    Route("POST", "/requests/{id}/reply", replies.respond, "Answer a request. The first reply is "
-          "accepted.", "-d 1.20 $api/requests/REQUEST/reply", asks="respond", body=BYTES,
+    Route("DELETE", "/kv", keys.delete, '-X DELETE "$api/kv?key=a//b"',
+          about="Delete the key named in the query.", asks="delete", parameters=t.KeyQuery,
+          headers="If-Match If-None-Match", gives=t.Deleted, errors="412"),
+    Route("POST", "/txn", keys.transact,
+          '-d \'{"if": [{"key": "stock", "revision": 0}], "then": [{"put": {"key": "stock", '
+          '"value": "9"}}]}\' $api/txn',
+          about="Apply `then` if all conditions hold, and otherwise `else`.", asks="txn",
+          body=t.Transaction, gives=t.Transacted, errors="404 409 412"),
+    Route("GET", "/topics", events.topics, "$api/topics",
+          about="List the topics that clients have published to.", asks="topics.list",
+          parameters=t.PageQuery, gives=t.Topics),
+    Route("POST", "/topics/{topic}", events.publish,
+          '-H \'Idempotency-Key: o7\' -H \'Content-Type: application/json\' -d \'{"id": 7}\' '
+          "$api/topics/orders.created",
+          about="Publish the body. A retry with the same `Idempotency-Key` returns the original "
+          "revision.", asks="publish", parameters=t.PublishQuery, headers="Idempotency-Key",
+          body=bytes, gives=t.Published, done="201 202", errors="409 412"),
+    Route("GET", "/events", events.page, '"$api/events?after=0&pattern=orders.*&wait=30"',
+          about="Read the events after a revision, waiting up to `wait` seconds for the first.",
+          asks="events.read", parameters=t.EventsQuery, gives=t.EventPage, errors="410"),
+    Route("GET", "/events/stream", streams.stream,
+          '-N --max-time 1 "$api/events/stream?pattern=orders.*"',
+          about="Stream events as server-sent events, or as JSON lines with `Accept: "
+          "application/x-ndjson`.", asks="subscribe", parameters=t.StreamQuery,
+          headers="Last-Event-ID", gives=STREAM, errors="410"),
+    Route("GET", "/events/search", events.search,
+          '"$api/events/search?pattern=orders.*&descending=true"',
+          about="Search for events by their fields.", asks="events.query", parameters=t.SearchQuery,
+          gives=t.Found),
+    Route("GET", "/events/{revision}", events.one, "$api/events/REVISION", about="Read one event.",
+          asks="events.get", parameters=t.ReadQuery, gives=t.Event, errors="404"),
+    Route("GET", "/events/{revision}/handlers", nodes.explain, "$api/events/REVISION/handlers",
+          about="Explain how each handler processes an event.", asks="hooks.explain",
+          parameters=t.RevisionPath, gives=t.EventStages, errors="404 410"),
+    Route("GET", "/traces/{correlation_id}", events.trace, "$api/traces/REVISION",
+          about="List the events with a correlation id.", asks="events.trace",
+          parameters=t.TraceQuery, gives=t.Trace),
+    Route("POST", "/requests/{topic}", replies.ask, "-d apples $api/requests/prices.get",
+          about="Publish the body and wait for the first reply. After 202, poll with `GET`.",
+          asks="emit", parameters=t.RequestQuery, headers="Idempotency-Key", body=bytes,
+          gives=t.Replied, done="200 202", errors="409"),
+    Route("GET", "/requests/{id}", replies.fetch, "$api/requests/REQUEST",
+          about="Wait for the reply to your own request. It is kept for 15 seconds after the "
+          "first read, and is null if the request expired.", asks="reply.wait",
+          parameters=t.WaitQuery, gives=t.Replied, done="200 202"),
+    Route("POST", "/requests/{id}/reply", replies.respond, "-d 1.20 $api/requests/REQUEST/reply",
+          about="Reply to a request. Only the first reply is accepted.", asks="respond", body=bytes,
           result="accepted"),
-
-    Route("GET", "/replays", "replay.list", "Replays under way, and those that ended lately.",
-          "$api/replays", gives="List"),
-    Route("DELETE", "/replays/{id}", "replay.cancel", "Stop a replay. What was handed out stays "
-          "so.", "-X DELETE $api/replays/REPLAY", result="changed", errors="404"),
-
-    Route("GET", "/groups", "group.list", "The consumer groups, by name.", "$api/groups",
-          gives="List"),
-    Route("GET", "/groups/{group}", "group.describe", "Everything about a consumer group.",
-          "$api/groups/billing", errors="404"),
-    Route("PUT", "/groups/{group}", definitions.define_group, "Define a consumer group.",
+    Route("GET", "/replays", "replay.list", "$api/replays"),
+    Route("DELETE", "/replays/{id}", "replay.cancel", "-X DELETE $api/replays/REPLAY",
+          about="Cancel a replay. Events already replayed stay delivered.", result="changed",
+          errors="404"),
+    Route("GET", "/groups", "group.list", "$api/groups"),
+    Route("GET", "/groups/{group}", "group.describe", "$api/groups/billing", errors="404"),
+    Route("PUT", "/groups/{group}", definitions.define_group,
           '-X PUT -d \'{"pattern": "orders.>", "mode": "competing", "start": "earliest"}\' '
-          "$api/groups/billing", asks="group.define",
-          body="pattern " + " ".join(f"{name}?" for name in definitions.GROUP[1:]), result="floor",
-          errors="409 410"),
-    Route("DELETE", "/groups/{group}", "group.remove", "Forget a consumer group.",
-          "-X DELETE $api/groups/billing", result="removed", errors="404 409"),
-    Route("POST", "/groups/{group}/pause", "group.pause", "Hand out nothing until `resume`.",
-          "-X POST $api/groups/billing/pause", result="changed", errors="404"),
-    Route("POST", "/groups/{group}/resume", "group.resume", "Hand out events again.",
-          "-X POST $api/groups/billing/resume", result="changed", errors="404 409"),
-    Route("POST", "/groups/{group}/seek", "group.seek", "Go to another place of the log.",
+          "$api/groups/billing", about="Create or change a consumer group.", asks="group.define",
+          body=t.GroupDefinition, result="floor", errors="409 410"),
+    Route("DELETE", "/groups/{group}", "group.remove", "-X DELETE $api/groups/billing",
+          result="removed", errors="404 409"),
+    Route("POST", "/groups/{group}/pause", "group.pause", "-X POST $api/groups/billing/pause",
+          result="changed", errors="404"),
+    Route("POST", "/groups/{group}/resume", "group.resume", "-X POST $api/groups/billing/resume",
+          result="changed", errors="404 409"),
+    Route("POST", "/groups/{group}/seek", "group.seek",
           '-d \'{"start": "earliest"}\' $api/groups/billing/seek', result="floor",
           errors="404 409 410"),
-    Route("POST", "/groups/{group}/replays", "replay.start", "Hand out a part of the log to a "
-          "group again, without moving it.", '-d \'{"from_revision": LETTER, "options": '
-          "{\"rate_per_s\": 100}}' $api/groups/billing/replays", result="id", errors="404 409"),
-    Route("POST", "/groups/{group}/fetch", workers.fetch, "Lease events to a member, which joins "
-          "with its first fetch.", '-d \'{"member": "w1", "wait": 30}\' $api/groups/billing/fetch',
-          asks="group.fetch", body="member limit? wait?", gives="Fetched", errors="404 409"),
-    Route("POST", "/groups/{group}/settle", workers.settle, "Answer for what was fetched.",
+    Route("POST", "/groups/{group}/replays", "replay.start",
+          '-d \'{"from_revision": LETTER, "options": {"rate_per_s": 100}}\' '
+          "$api/groups/billing/replays", result="id", errors="404 409"),
+    Route("POST", "/groups/{group}/fetch", workers.fetch,
+          '-d \'{"member": "w1", "wait": 30}\' $api/groups/billing/fetch',
+          about="Lease events to a member, which joins with its first fetch.", asks="group.fetch",
+          body=t.Fetch, gives=t.Fetched, errors="404 409"),
+    Route("POST", "/groups/{group}/settle", workers.settle,
           '-d \'{"member": "w1", "answers": [{"receipt": "RECEIPT", "verdict": "ack"}]}\' '
-          "$api/groups/billing/settle", asks="group.settle", body="member answers",
-          gives="Settled", errors="404 409"),
-    Route("GET", "/groups/{group}/letters", "dlq.list", "The dead letters of a group.",
-          "$api/groups/billing/letters", gives="List", errors="404"),
+          "$api/groups/billing/settle", about="Acknowledge fetched events.", asks="group.settle",
+          body=t.Settle, gives=t.Settled, errors="404 409"),
+    Route("GET", "/groups/{group}/letters", "dlq.list", "$api/groups/billing/letters",
+          errors="404"),
     Route("GET", "/groups/{group}/letters/{revision}", events.letter,
-          "A dead letter and its event.", "$api/groups/billing/letters/LETTER", asks="dlq.show",
-          query="level?", errors="404"),
-    Route("PUT", "/groups/{group}/letters/{revision}", "dlq.edit", "Change what is redriven.",
+          "$api/groups/billing/letters/LETTER", about="Describe a dead letter with its event.",
+          asks="dlq.show", gives=t.DeadLetterDetails, parameters=t.ReadQuery, errors="404"),
+    Route("PUT", "/groups/{group}/letters/{revision}", "dlq.edit",
           '-X PUT -d \'{"payload": {"id": 8}}\' $api/groups/billing/letters/LETTER',
           result="changed", errors="404 409"),
-    Route("POST", "/groups/{group}/redrive", "dlq.redrive", "Give dead letters back to the group.",
-          '-d \'{"revisions": [LETTER]}\' $api/groups/billing/redrive',
-          result="*revision redriven_as", errors="404 409"),
-    Route("POST", "/groups/{group}/discard", "group.discard", "Delete dead letters.",
+    Route("POST", "/groups/{group}/redrive", "dlq.redrive",
+          '-d \'{"revisions": [LETTER]}\' $api/groups/billing/redrive', errors="404 409"),
+    Route("POST", "/groups/{group}/discard", "group.discard",
           '-d \'{"revisions": [LETTER]}\' $api/groups/billing/discard', result="discarded",
           errors="404"),
-
-    Route("GET", "/queues", "queue.list", "The queues of jobs.", "$api/queues", gives="List"),
-    Route("GET", "/queues/{queue}", "queue.show", "A queue, its options and its jobs in numbers.",
-          "$api/queues/mail", errors="404"),
-    Route("PUT", "/queues/{queue}", definitions.define_queue, "Change the options that are named.",
-          "-X PUT -d '{\"rate\": \"100/1m\"}' $api/queues/mail", asks="queue.define",
-          body=" ".join(f"{name}?" for name in QueueOptions.__annotations__)),
-    Route("DELETE", "/queues/{queue}", "queue.remove", "Remove a queue, a thousand jobs at a time: "
-          "it is gone when none is left.", "-X DELETE $api/queues/mail", result="left",
+    Route("GET", "/queues", "queue.list", "$api/queues"),
+    Route("GET", "/queues/{queue}", "queue.show", "$api/queues/mail", errors="404"),
+    Route("PUT", "/queues/{queue}", definitions.define_queue,
+          '-X PUT -d \'{"rate": "100/1m"}\' $api/queues/mail',
+          about="Create a queue, or change the given options.", asks="queue.define",
+          body=t.QueueDefinition, gives=Queue),
+    Route("DELETE", "/queues/{queue}", "queue.remove", "-X DELETE $api/queues/mail", result="left",
           errors="404 409"),
-    Route("GET", "/queues/{queue}/jobs", jobs.page, "The jobs of a queue that fit, by id.",
-          '"$api/queues/mail/jobs?state=dead"', asks="job.list",
-          query=" ".join(f"{name}?" for name in (*jobs.FILTERS, "after", "limit", "level")),
-          gives="List", errors="404"),
-    Route("POST", "/queues/{queue}/jobs", definitions.submit, "Submit a job.",
+    Route("GET", "/queues/{queue}/jobs", jobs.page, '"$api/queues/mail/jobs?state=dead"',
+          asks="job.list", parameters=t.JobsQuery, errors="404"),
+    Route("POST", "/queues/{queue}/jobs", definitions.submit,
           '-d \'{"name": "send", "payload": {"to": "ann"}, "tags": ["news"]}\' '
-          "$api/queues/mail/jobs", asks="job.submit",
-          body="name " + " ".join(f"{name}?" for name in (*definitions.JOB[1:],
-                                                           *JobOptions.__annotations__)),
-          gives="Submitted", done="200 201", errors="409"),
-    Route("GET", "/queues/{queue}/jobs/{id}", "job.show", "Everything about a job.",
-          "$api/queues/mail/jobs/JOB", errors="404"),
-    Route("POST", "/queues/{queue}/cancel", "job.cancel", "Cancel jobs.",
-          "-d '{\"ids\": [JOB]}' $api/queues/mail/cancel", result="cancelled", errors="404"),
-    Route("POST", "/queues/{queue}/retry", "job.retry", "Let jobs start now.",
-          "-d '{\"ids\": [JOB]}' $api/queues/mail/retry", result="retried", errors="404 409"),
-    Route("POST", "/queues/{queue}/change", "job.change", "Give jobs another priority or time.",
+          "$api/queues/mail/jobs", about="Submit a job.", asks="job.submit", body=t.JobSubmission,
+          gives=t.Submitted, done="200 201", errors="409"),
+    Route("GET", "/queues/{queue}/jobs/{id}", "job.show", "$api/queues/mail/jobs/JOB",
+          errors="404"),
+    Route("POST", "/queues/{queue}/cancel", "job.cancel",
+          '-d \'{"ids": [JOB]}\' $api/queues/mail/cancel', result="cancelled", errors="404"),
+    Route("POST", "/queues/{queue}/retry", "job.retry",
+          '-d \'{"ids": [JOB]}\' $api/queues/mail/retry', result="retried", errors="404 409"),
+    Route("POST", "/queues/{queue}/change", "job.change",
           '-d \'{"ids": [JOB], "options": {"priority": "high"}}\' $api/queues/mail/change',
           result="changed", errors="404"),
-    Route("POST", "/queues/{queue}/move", "job.move", "Give jobs to another queue.",
+    Route("POST", "/queues/{queue}/move", "job.move",
           '-d \'{"ids": [JOB], "to": "urgent"}\' $api/queues/mail/move', result="moved",
           errors="404 409"),
-    Route("POST", "/queues/{queue}/fetch", workers.fetch, "Lease jobs to a worker.",
-          '-d \'{"member": "w1", "wait": 30}\' $api/queues/mail/fetch', asks="group.fetch",
-          body="member limit? wait?", gives="Fetched", errors="404 409"),
-    Route("POST", "/queues/{queue}/settle", workers.settle, "Answer for jobs that were fetched.",
-          '-d \'{"member": "w1", "answers": [{"receipt": "RECEIPT", "verdict": "ack", '
-          '"result": "sent"}]}\' $api/queues/mail/settle', asks="group.settle",
-          body="member answers", gives="Settled", errors="404 409"),
-
-    Route("GET", "/schedules", "schedule.list", "The schedules, by name.", "$api/schedules",
-          gives="List"),
-    Route("GET", "/schedules/{name}", "schedule.show", "A schedule, and where it is defined.",
-          "$api/schedules/nightly", errors="404"),
-    Route("GET", "/schedules/{name}/next", "schedule.next", "Its next times.",
-          "$api/schedules/nightly/next", gives="Times", errors="404"),
-    Route("PUT", "/schedules/{name}", "schedule.add", "Add a schedule, or change it.",
-          '-X PUT -d \'{"timing": {"when": "30 2 * * *", "zone": "Europe/Riga"}, '
-          '"effects": [{"publish": {"topic": "reports.due", "payload": ""}}]}\' '
-          "$api/schedules/nightly", result="is_new", errors="404 409"),
-    Route("DELETE", "/schedules/{name}", "schedule.remove", "Remove a schedule.",
-          "-X DELETE $api/schedules/nightly", result="removed", errors="404 409"),
-    Route("POST", "/schedules/{name}/pause", "schedule.pause", "Let nothing fire until `resume`.",
+    Route("POST", "/queues/{queue}/fetch", workers.fetch,
+          '-d \'{"member": "w1", "wait": 30}\' $api/queues/mail/fetch',
+          about="Lease jobs to a worker.", asks="group.fetch", parameters=t.QueuePath, body=t.Fetch,
+          gives=t.Fetched, errors="404 409"),
+    Route("POST", "/queues/{queue}/settle", workers.settle,
+          '-d \'{"member": "w1", "answers": [{"receipt": "RECEIPT", "verdict": "ack", "result": '
+          '"sent"}]}\' $api/queues/mail/settle', about="Complete, fail or extend fetched jobs.",
+          asks="group.settle", parameters=t.QueuePath, body=t.Settle, gives=t.Settled,
+          errors="404 409"),
+    Route("GET", "/schedules", "schedule.list", "$api/schedules"),
+    Route("GET", "/schedules/{name}", "schedule.show", "$api/schedules/nightly", errors="404"),
+    Route("GET", "/schedules/{name}/next", "schedule.next", "$api/schedules/nightly/next",
+          errors="404"),
+    Route("PUT", "/schedules/{name}", "schedule.add",
+          '-X PUT -d \'{"timing": {"when": "30 2 * * *", "zone": "Europe/Riga"}, "effects": '
+          '[{"publish": {"topic": "reports.due", "payload": ""}}]}\' $api/schedules/nightly',
+          result="is_new", errors="404 409"),
+    Route("DELETE", "/schedules/{name}", "schedule.remove", "-X DELETE $api/schedules/nightly",
+          result="removed", errors="404 409"),
+    Route("POST", "/schedules/{name}/pause", "schedule.pause",
           "-X POST $api/schedules/nightly/pause", result="changed", errors="404"),
-    Route("POST", "/schedules/{name}/resume", "schedule.resume", "Let it fire again.",
+    Route("POST", "/schedules/{name}/resume", "schedule.resume",
           "-X POST $api/schedules/nightly/resume", result="changed", errors="404"),
-    Route("POST", "/schedules/{name}/run", "schedule.run", "Do now what it does.",
-          "-X POST $api/schedules/nightly/run", result="times", errors="404 409"),
-
-    Route("GET", "/handlers", "hooks.list", "The handlers of events.", "$api/handlers",
-          gives="List"),
-    Route("GET", "/handlers/{handler}", "hooks.info", "Everything about a handler.",
-          "$api/handlers/charge_card", errors="404"),
-    Route("GET", "/handlers/{handler}/history", nodes.history, "Its last attempts.",
-          "$api/handlers/charge_card/history", asks="hooks.history", query="limit?", errors="404"),
-    Route("POST", "/handlers/{handler}/enable", "hook.enable", "Let it go on.",
+    Route("POST", "/schedules/{name}/run", "schedule.run", "-X POST $api/schedules/nightly/run",
+          result="times", errors="404 409"),
+    Route("GET", "/handlers", "hooks.list", "$api/handlers"),
+    Route("GET", "/handlers/{handler}", "hooks.info", "$api/handlers/charge_card", errors="404"),
+    Route("GET", "/handlers/{handler}/history", nodes.history, "$api/handlers/charge_card/history",
+          about="List the recent attempts of a handler on all nodes.", asks="hooks.history",
+          gives=t.HandlerHistory, parameters=t.LimitQuery, errors="404"),
+    Route("POST", "/handlers/{handler}/enable", "hook.enable",
           "-X POST $api/handlers/charge_card/enable", result="changed", errors="404 409 410"),
-    Route("POST", "/handlers/{handler}/disable", "hook.disable", "Start nothing more of it.",
+    Route("POST", "/handlers/{handler}/disable", "hook.disable",
           '-d \'{"reason": "the bank is closed"}\' $api/handlers/charge_card/disable',
           result="changed", errors="404"),
-
-    Route("GET", "/webhooks", "webhook.list", "The webhooks of the cluster, by id.",
-          "$api/webhooks", gives="List"),
-    Route("POST", "/webhooks", "webhook.create", "Send the events of a pattern to a receiver. The "
-          "answer has the secret, this once.",
+    Route("GET", "/webhooks", "webhook.list", "$api/webhooks"),
+    Route("POST", "/webhooks", "webhook.create",
           '-d \'{"definition": {"url": "http://127.0.0.1:5000/hook", "pattern": "orders.>"}, '
           '"options": {"name": "press"}}\' $api/webhooks', errors="404 409"),
-    Route("GET", "/webhooks/{webhook}", "webhook.show", "A webhook, and how it is.",
-          "$api/webhooks/ep_shop", errors="404"),
-    Route("PUT", "/webhooks/{webhook}", "webhook.update", "Change the keys that are named.",
+    Route("GET", "/webhooks/{webhook}", "webhook.show", "$api/webhooks/ep_shop", errors="404"),
+    Route("PUT", "/webhooks/{webhook}", "webhook.update",
           '-X PUT -d \'{"definition": {"timeout": "5s"}}\' $api/webhooks/ep_shop',
           errors="404 409"),
-    Route("POST", "/webhooks/{webhook}/rotate", "webhook.rotate", "Give it a new secret; the old "
-          "one signs as well for a while.", "-X POST $api/webhooks/ep_shop/rotate",
+    Route("POST", "/webhooks/{webhook}/rotate", "webhook.rotate",
+          "-X POST $api/webhooks/ep_shop/rotate", errors="404 409"),
+    Route("POST", "/webhooks/{webhook}/test", "webhook.test", "-X POST $api/webhooks/ep_shop/test",
           errors="404 409"),
-    Route("POST", "/webhooks/{webhook}/test", "webhook.test", "Send an event that is in no log.",
-          "-X POST $api/webhooks/ep_shop/test", errors="404 409"),
-    Route("GET", "/webhooks/{webhook}/deliveries", "webhook.deliveries", "Its last attempts, the "
-          "newest first.", "$api/webhooks/ep_shop/deliveries", gives="List", errors="404"),
-    Route("GET", "/webhooks/{webhook}/deliveries/{number}/answer", webhooks.answer, "The beginning "
-          "of what the receiver said.", "$api/webhooks/ep_shop/deliveries/DELIVERY/answer",
-          asks="webhook.answer", gives=BYTES, errors="404"),
-    Route("POST", "/webhooks/{webhook}/resend", "webhook.resend", "Send one event again.",
+    Route("GET", "/webhooks/{webhook}/deliveries", "webhook.deliveries",
+          "$api/webhooks/ep_shop/deliveries", errors="404"),
+    Route("GET", "/webhooks/{webhook}/deliveries/{number}/answer", webhooks.answer,
+          "$api/webhooks/ep_shop/deliveries/DELIVERY/answer", asks="webhook.answer", gives=bytes,
+          errors="404"),
+    Route("POST", "/webhooks/{webhook}/resend", "webhook.resend",
           '-d \'{"revision": REVISION}\' $api/webhooks/ep_shop/resend', errors="404 409"),
-    Route("POST", "/webhooks/{webhook}/recover", "webhook.recover", "Send everything again that "
-          "was given up since a time.", '-d \'{"since_ms": 0}\' $api/webhooks/ep_shop/recover',
-          errors="404 409"),
-    Route("POST", "/webhooks/{webhook}/enable", "webhook.enable", "Let it go on where it stopped.",
+    Route("POST", "/webhooks/{webhook}/recover", "webhook.recover",
+          '-d \'{"since_ms": 0}\' $api/webhooks/ep_shop/recover', errors="404 409"),
+    Route("POST", "/webhooks/{webhook}/enable", "webhook.enable",
           "-X POST $api/webhooks/ep_shop/enable", errors="404 409 410"),
-    Route("POST", "/webhooks/{handler}/disable", "hook.disable", "Send nothing until `enable`.",
-          "-X POST $api/webhooks/ep_shop/disable", result="changed", errors="404"),
-    Route("DELETE", "/webhooks/{webhook}", "webhook.delete", "Forget it with its secrets.",
-          "-X DELETE $api/webhooks/ep_press", result="deleted", errors="404"),
-
-    Route("GET", "/vetoes", "veto.list", "The rules that may refuse what is written, by name.",
-          "$api/vetoes", gives="List"),
-    Route("POST", "/vetoes", "veto.set", "Make a rule, or change it.", '-d \'{"rule": {"name": '
-          '"totals", "keys": "bills/", "require": "json.total > 0"}}\' $api/vetoes',
-          result="changed", errors="409"),
-    Route("POST", "/vetoes/{name}/disable", "veto.disable", "Ask it no more.",
-          "-X POST $api/vetoes/totals/disable", result="changed", errors="404"),
-    Route("POST", "/vetoes/{name}/enable", "veto.enable", "Ask it again.",
-          "-X POST $api/vetoes/totals/enable", result="changed", errors="404"),
-    Route("DELETE", "/vetoes/{name}", "veto.remove", "Remove a rule that a request made.",
-          "-X DELETE $api/vetoes/totals", result="removed", errors="404"),
-
-    Route("GET", "/tokens", "token.list", "The tokens and certificates that have rights of their "
-          "own, by name.", "$api/tokens", gives="List"),
-    Route("GET", "/tokens/{name}", "token.show", "What a token may do, and for how long.",
-          "$api/tokens/shop", errors="404"),
-    Route("POST", "/tokens", "token.create", "Make a token. The answer has its text, this once.",
+    Route("POST", "/webhooks/{handler}/disable", "hook.disable",
+          "-X POST $api/webhooks/ep_shop/disable", about="Disable a webhook. Its events wait.",
+          result="changed", errors="404"),
+    Route("DELETE", "/webhooks/{webhook}", "webhook.delete", "-X DELETE $api/webhooks/ep_press",
+          result="deleted", errors="404"),
+    Route("GET", "/vetoes", "veto.list", "$api/vetoes"),
+    Route("POST", "/vetoes", "veto.set",
+          '-d \'{"rule": {"name": "totals", "keys": "bills/", "require": "json.total > 0"}}\' '
+          "$api/vetoes", result="changed", errors="409"),
+    Route("POST", "/vetoes/{name}/disable", "veto.disable", "-X POST $api/vetoes/totals/disable",
+          result="changed", errors="404"),
+    Route("POST", "/vetoes/{name}/enable", "veto.enable", "-X POST $api/vetoes/totals/enable",
+          result="changed", errors="404"),
+    Route("DELETE", "/vetoes/{name}", "veto.remove", "-X DELETE $api/vetoes/totals",
+          result="removed", errors="404"),
+    Route("GET", "/tokens", "token.list", "$api/tokens"),
+    Route("GET", "/tokens/{name}", "token.show", "$api/tokens/shop", errors="404"),
+    Route("POST", "/tokens", "token.create",
           '-d \'{"name": "press", "roles": ["reader"]}\' $api/tokens', errors="404 409"),
-    Route("PUT", "/tokens/{name}", "token.change", "Give it other rights, or another end.",
+    Route("PUT", "/tokens/{name}", "token.change",
           '-X PUT -d \'{"grants": ["keys.read:site/"]}\' $api/tokens/shop', result="changed",
           errors="404 409"),
-    Route("DELETE", "/tokens/{name}", "token.revoke", "Take all rights from it, at once.",
-          "-X DELETE $api/tokens/press", result="revoked", errors="404 409"),
-    Route("POST", "/tokens/{name}/rotate", "token.rotate", "Give it a new secret; the old one "
-          "works on for a while.", "-X POST $api/tokens/shop/rotate", errors="404 409"),
-    Route("GET", "/roles", "role.list", "Named lists of grants.", "$api/roles", gives="List"),
-    Route("PUT", "/roles/{name}", "role.set", "Define a role.",
+    Route("DELETE", "/tokens/{name}", "token.revoke", "-X DELETE $api/tokens/press",
+          result="revoked", errors="404 409"),
+    Route("POST", "/tokens/{name}/rotate", "token.rotate", "-X POST $api/tokens/shop/rotate",
+          errors="404 409"),
+    Route("GET", "/roles", "role.list", "$api/roles"),
+    Route("PUT", "/roles/{name}", "role.set",
           '-X PUT -d \'{"grants": ["observe", "keys.read:orders/"]}\' $api/roles/support',
           result="is_new", errors="409"),
-    Route("DELETE", "/roles/{name}", "role.remove", "Remove a role.",
-          "-X DELETE $api/roles/support", result="removed", errors="404 409"),
-    Route("GET", "/certificates/default-role", "certificate_role.show", "The role of certificates "
-          "that have no entry of their own.", "$api/certificates/default-role"),
-    Route("PUT", "/certificates/default-role", "certificate_role.set", "Set that role. With `none` "
-          "such certificates need a token.",
+    Route("DELETE", "/roles/{name}", "role.remove", "-X DELETE $api/roles/support",
+          result="removed", errors="404 409"),
+    Route("GET", "/certificates/default-role", "certificate_role.show",
+          "$api/certificates/default-role"),
+    Route("PUT", "/certificates/default-role", "certificate_role.set",
           '-X PUT -d \'{"role": "admin"}\' $api/certificates/default-role', result="changed",
           errors="404"),
-
-    Route("GET", "/health", nodes.health, "Every node, and what `cluster doctor` finds.",
-          "$api/health", asks="status"),
-    Route("GET", "/status", "status", "What the node that answers says of itself.", "$api/status"),
-    Route("GET", "/members", "members", "The nodes that belong to the cluster.", "$api/members",
-          result="*name uid address role client"),
-    Route("GET", "/whoami", "whoami", "Who one is with this token, and what one may do.",
-          "$api/whoami"),
+    Route("GET", "/health", nodes.health, "$api/health",
+          about="Return the status of every node, and the findings of `cluster doctor`.",
+          asks="status", gives=t.Health),
+    Route("GET", "/status", "status", "$api/status"),
+    Route("GET", "/members", "members", "$api/members"),
+    Route("GET", "/whoami", "whoami", "$api/whoami"),
 )
 # fmt: on

@@ -1,212 +1,400 @@
-"""The types of the HTTP API: what arguments are, by their names, and what routes answer with.
-
-A name means the same in every route. What a client sends is checked by those who take it
-(cluster/gateway/arguments.py, the port, the state machine); tests hold this description against
-them.
+"""The types of the HTTP API that differ from those of the request table: query parameters, JSON
+bodies and responses. The class names are the schema names in OpenAPI.
 """
 
-from __future__ import annotations
+from typing import Annotated, Any, Final, Literal, NotRequired, Required
 
-from collections.abc import Mapping
-from typing import Any, Final
+from pydantic import Field
+from typing_extensions import TypedDict
 
-from cluster.requests import Argument
-from pubsub.jobs.states import PRIORITIES
+from cluster.requests.types import groups, handlers, jobs, nodes
+from cluster.requests.types.common import (
+    AfterId,
+    AfterName,
+    Check,
+    Count,
+    Doc,
+    Duration,
+    Headers,
+    Level,
+    Limit,
+    More,
+    Start,
+    Time,
+    TraceId,
+    closed,
+)
 from pubsub.limits import MESSAGE_ID_BYTES_MAX
 
-Schema = dict[str, Any]
+Encoding = Literal["utf-8", "base64"]
+Payload = Annotated[Any, Doc("A string is stored as it is, and any other value as JSON.")]
+Wait = Annotated[int, Field(ge=0, le=60), Doc("Seconds to wait if there is no result yet.")]
+Pattern = Annotated[str, Doc("A topic pattern such as `orders.*`.")]
+After = Annotated[Count, Doc("Return events after this revision.")]
 
-TEXT: Final[Schema] = {"type": "string"}
-COUNT: Final[Schema] = {"type": "integer", "minimum": 0, "maximum": 2**63 - 1}
-TRUTH: Final[Schema] = {"type": "boolean"}
-OBJECT: Final[Schema] = {"type": "object"}
-ANYTHING: Final[Schema] = {}
-TEXTS: Final[Schema] = {"type": "array", "items": TEXT}
-COUNTS: Final[Schema] = {"type": "array", "items": COUNT}
-_ENCODING: Final[Schema] = {"enum": ["utf-8", "base64"]}
-_TIMES: Final[Schema] = {"anyOf": [TEXTS, TEXT]}
-_EFFECTS: Final[Schema] = {
-    "type": "array",
-    "items": {"type": "object", "minProperties": 1, "maxProperties": 1},
-    "description": 'Each like {"put": {"key": "a", "value": "1"}}.',
-}
-_OF_TYPES: Final[dict[str, Schema]] = {
-    "count": COUNT,
-    "boolean": TRUTH,
-    "text": TEXT,
-    "pattern": TEXT,
-    "options": OBJECT,
-}
-
-_COUNTS: Final = (
-    "revision", "id", "limit", "after", "cursor", "number", "ttl_ms", "delay_ms", "grace_ms",
-    "expected_last_revision", "from_revision", "to_revision", "from_ms", "to_ms", "version",
-    "partitions", "max_deliveries", "max_in_flight", "concurrency", "unique_ms", "timeout_ms",
-    "max_attempts", "max_age_ms", "at_ms", "lease_ms", "keep_ms", "losses_max",
-    "lifetime_ms", "overlap_ms",
-)  # fmt: skip
-_TRUTHS: Final = ("keys_only", "requests", "descending", "ordered", "protected")
-_OTHERS: Final[dict[str, Schema]] = {
-    "wait": {**COUNT, "maximum": 60, "description": "Seconds to wait if there is nothing yet."},
-    "level": {"enum": ["linearizable", "local"]},
-    "revisions": COUNTS,
-    "ids": COUNTS,
-    "options": OBJECT,
-    "grants": TEXTS,
-    "roles": TEXTS,
-    "backoff_ms": COUNTS,
-    "effects": _EFFECTS,
-    "then": _EFFECTS,
-    "else": _EFFECTS,
-    "if": {
-        "type": "array",
-        "items": {
-            "type": "object",
-            "properties": {
-                "key": TEXT,
-                "revision": COUNT,
-                "value": TEXT,
-                "value_encoding": _ENCODING,
-            },
-            "required": ["key"],
-        },
-    },
-    "answers": {"type": "array", "items": {"$ref": "#/components/schemas/Settlement"}},
-    "start": {
-        "description": '"earliest", "latest", ["time", MILLISECONDS] or the first revision to read.'
-    },
-    "mode": {"enum": ["partitioned", "competing"]},
-    "payload": {"description": "Text, or any other JSON, which then stands for itself."},
-    "payload_encoding": _ENCODING,
-    "headers": {"type": "object", "additionalProperties": TEXT},
-    "priority": {"enum": [*PRIORITIES]},
-    "if_exists": {"enum": ["return", "refuse", "replace", "reschedule", "cancel"]},
-    "unique": {"type": ["string", "boolean"]},
-    "tags": _TIMES,
-    "backoff": _TIMES,
-}
-HEADERS: Final[dict[str, Schema]] = {
+HEADERS: Final[dict[str, dict[str, Any]]] = {
     "If-Match": {"type": "string", "pattern": '^"[0-9]{1,18}"$', "description": "An ETag."},
     "If-None-Match": {"type": "string", "description": "An ETag, or `*` for a write."},
     "Idempotency-Key": {"type": "string", "minLength": 1, "maxLength": MESSAGE_ID_BYTES_MAX},
     "Last-Event-ID": {"type": "string", "pattern": "^[0-9]{1,18}$"},
 }
-_BY_NAME: Final[Mapping[str, Schema]] = {
-    **dict.fromkeys(_COUNTS, COUNT),
-    **dict.fromkeys(_TRUTHS, TRUTH),
-    **_OTHERS,
-}
 
 
-def of_argument(argument: Argument) -> Schema:
-    """What is taken under a name."""
-    return _OF_TYPES.get(argument.type) or _BY_NAME.get(argument.name, TEXT)
+class JsonEffect(TypedDict):
+    """Stands for the schema that `openapi.py` derives from the request table."""
 
 
-def or_null(schema: Schema) -> Schema:
-    """The same, or nothing."""
-    kind = schema.get("type")
-    if isinstance(kind, str):
-        return {**schema, "type": [kind, "null"]}
-    return schema if not schema or kind else {"anyOf": [schema, {"type": "null"}]}
+Effects = list[JsonEffect]
+
+# Path and query parameters
 
 
-def _object(**properties: Schema) -> Schema:
-    """An object that has all of these; a name with an underscore at its end may be missing."""
-    needed = [name for name in properties if not name.endswith("_")]
-    named = {name.removesuffix("_"): schema for name, schema in properties.items()}
-    return {"type": "object", "properties": named, "required": needed}
+class ReadQuery(TypedDict, total=False):
+    level: Level
 
 
-def _list(name: str) -> Schema:
-    return {"type": "array", "items": {"$ref": f"#/components/schemas/{name}"}}
+class LimitQuery(TypedDict, total=False):
+    limit: Limit
 
 
-_NUMBER: Final[Schema] = {"type": "integer"}
-_NUMBER_OR_NULL: Final = or_null(_NUMBER)
-_TEXT_OR_NULL: Final = or_null(TEXT)
-_EVENT: Final[dict[str, Schema]] = {
-    "revision": _NUMBER,
-    "topic": TEXT,
-    "key": _TEXT_OR_NULL,
-    "time_ms": _NUMBER,
-    "actor": _TEXT_OR_NULL,
-    "correlation_id": {"type": ["string", "integer", "null"]},
-    "causation_id": {"type": ["string", "integer", "null"]},
-    "traceparent": _TEXT_OR_NULL,
-    "data": {
-        "type": "object",
-        "description": "What events of this topic have: docs/reference/events.md.",
-    },
-}
-
-NAMED: Final[dict[str, Schema]] = {
-    "Event": _object(**_EVENT),
-    "Key": _object(
-        key=TEXT, value_=TEXT, value_encoding_=_ENCODING, revision=_NUMBER,
-        create_revision=_NUMBER, version=_NUMBER, expires_ms=_NUMBER_OR_NULL,
-    ),
-    "Keys": _object(keys=_list("Key"), more=TRUTH, revision=_NUMBER),
-    "Written": _object(revision=_NUMBER),
-    "Deleted": _object(revision=_NUMBER_OR_NULL, existed=TRUTH),
-    "Transacted": _object(succeeded=TRUTH, results={"type": "array", "items": ANYTHING}),
-    "Topics": _object(
-        topics={"type": "array", "items": _object(topic=TEXT, newest=_NUMBER)}, more=TRUTH
-    ),
-    "Published": _object(revision_=_NUMBER, id_=_NUMBER),
-    "Reply": _object(
-        payload=TEXT, payload_encoding=_ENCODING, content_type=_TEXT_OR_NULL, headers=OBJECT,
-        actor=_TEXT_OR_NULL, time_ms=_NUMBER,
-    ),
-    "Replied": _object(
-        id=_NUMBER, reply={"anyOf": [{"$ref": "#/components/schemas/Reply"}, {"type": "null"}]}
-    ),
-    "EventPage": _object(events=_list("Event"), next=_NUMBER, newest=_NUMBER),
-    "Found": _object(events=_list("Event"), cursor=_NUMBER_OR_NULL, newest=_NUMBER),
-    "Trace": _object(events=_list("Event"), more=TRUTH),
-    "Leased": _object(
-        receipt=TEXT, attempt=_NUMBER, gone_=TRUTH,
-        **{f"{name}_": schema for name, schema in _EVENT.items()},
-    ),
-    "Fetched": _object(events=_list("Leased")),
-    "Settlement": _object(
-        receipt=TEXT,
-        verdict_={"enum": ["ack", "nack", "later", "extend", "dead"]},
-        result_={"description": "Of a job that is done."},
-        result_encoding_=_ENCODING,
-        delay_ms_=or_null(COUNT), error_=_TEXT_OR_NULL, lease_ms_=or_null(COUNT),
-        effects_=or_null(_EFFECTS),
-    ),
-    "Settled": _object(
-        refused={
-            "type": "array", "items": _object(revision=_NUMBER, code=TEXT, detail=_TEXT_OR_NULL)
-        }
-    ),
-    "Submitted": _object(id=_NUMBER, is_new=TRUTH),
-    "Changed": _object(changed=_NUMBER),
-    "List": {"type": "array", "items": OBJECT},
-    "Times": {"type": "array", "items": _NUMBER},
-    "Problem": {
-        **_object(
-            status=_NUMBER, title=TEXT, detail=TEXT, kind_=TEXT, code_=TEXT,
-            outcome={"enum": ["did not happen", "unknown"]},
-        ),
-        "description": "RFC 9457, with the fields of docs/reference/errors.md.",
-    },
-}  # fmt: skip
-"""What is described once and named elsewhere."""
-
-_TRUE_OR_FALSE: Final = ("accepted", "changed", "is_new", "removed", "revoked")
-_MAY_BE_TEXT: Final = ("name", "uid", "address", "role", "client")
+class WaitQuery(TypedDict, total=False):
+    wait: Wait
 
 
-def of_result(result: str) -> Schema:
-    """An answer that has the names that its row gives it."""
-    names = result.removeprefix("*").split()
-    fields = {
-        name: TRUTH if name in _TRUE_OR_FALSE else TEXT if name in _MAY_BE_TEXT else _NUMBER
-        for name in names
-    }
-    if not result.startswith("*"):
-        return _object(**fields)
-    return {"type": "array", "items": {"type": "object", "properties": fields}}
+class TraceQuery(LimitQuery, ReadQuery):
+    pass
+
+
+class PageQuery(LimitQuery, ReadQuery, total=False):
+    after: AfterName
+
+
+class KeysQuery(PageQuery, total=False):
+    prefix: str
+    keys_only: bool
+    key: Annotated[str, Doc("Return the value of this key instead of a page.")]
+
+
+class KeyQuery(TypedDict):
+    key: str
+
+
+class TtlQuery(TypedDict, total=False):
+    ttl_ms: Annotated[Count, Doc("The time to live. Without it the key never expires.")]
+
+
+class KeyTtlQuery(KeyQuery, TtlQuery):
+    pass
+
+
+class PublishQuery(TypedDict, total=False):
+    key: str
+    delay_ms: Annotated[Count, Doc("Publish the event after this delay.")]
+    expected_last_revision: Annotated[Count, Doc("Refuse if the topic has a newer event.")]
+
+
+class EventsQuery(LimitQuery, WaitQuery, ReadQuery, total=False):
+    after: After
+    pattern: Pattern
+
+
+class StreamQuery(TypedDict, total=False):
+    pattern: Pattern
+    after: After
+    requests: Annotated[bool, Doc("Stream the requests that are waiting for a reply.")]
+
+
+class SearchFilter(TypedDict, total=False):
+    pattern: Pattern
+    key: str
+    actor: str
+    correlation_id: str
+    causation_id: str
+    from_revision: Count
+    to_revision: Count
+    from_ms: Count
+    to_ms: Count
+
+
+class SearchQuery(SearchFilter, LimitQuery, ReadQuery, total=False):
+    cursor: Annotated[Count, Doc("The cursor of the previous page.")]
+    descending: bool
+
+
+class RevisionPath(TypedDict):
+    revision: Count
+
+
+class QueuePath(TypedDict):
+    queue: str
+
+
+class RequestQuery(WaitQuery, total=False):
+    key: str
+    timeout_ms: Annotated[Count, Doc("How long the request accepts a reply.")]
+
+
+class JobsQuery(jobs.JobFilter, LimitQuery, ReadQuery, total=False):
+    after: AfterId
+
+
+# Request bodies
+
+
+@closed
+class Condition(TypedDict, total=False):
+    """A comparison of a key's revision or value. With neither, the key must not exist."""
+
+    key: Required[str]
+    revision: Count
+    value: str
+    value_encoding: Encoding
+
+
+Transaction = TypedDict(
+    "Transaction",
+    {"if": list[Annotated[Condition, Check.FIELDS]], "then": Effects, "else": Effects},
+    total=False,
+)
+
+
+class GroupDefinition(TypedDict, total=False):
+    pattern: Required[Pattern]
+    mode: Literal["partitioned", "competing"]
+    start: Start
+    partitions: Count
+    version: Count
+    protected: Annotated[bool, Doc("Whether retention waits for the group.")]
+    cooldown: Duration
+    lease: Duration
+    max_deliveries: Count
+    backoff: list[Duration] | Duration
+    max_in_flight: Count
+    ordered: Annotated[bool, Doc("Deliver one event per key at a time.")]
+
+
+class QueueDefinition(jobs.QueueLimits, total=False):
+    lease: Duration
+    backoff: list[Duration] | Duration
+    rate: Annotated[str, Doc("A rate limit such as `100/1m`.")]
+    keep: Duration
+
+
+class JobContent(TypedDict, total=False):
+    name: Required[str]
+    payload: Payload
+    payload_encoding: Encoding
+    content_type: str
+    headers: Headers
+
+
+class JobSubmission(JobContent, jobs.UntaggedJobOptions, total=False):
+    delay: Duration
+    at: Annotated[str, Doc("When the job may start, in ISO 8601.")]
+    unique: Annotated[str | bool, Doc("Deduplicate identical jobs, for a duration or while open.")]
+    tags: list[str] | str
+    timeout: Duration
+    backoff: list[Duration] | Duration
+    max_age: Duration
+
+
+class Fetch(LimitQuery, WaitQuery):
+    member: str
+
+
+@closed
+class Settlement(TypedDict, total=False):
+    """The outcome of a fetched event or job."""
+
+    receipt: Required[str]
+    verdict: Annotated[groups.Verdict, Doc("Default: `ack`.")]
+    result: Annotated[Any, Doc("The result of a completed job.")]
+    result_encoding: Encoding
+    delay_ms: Annotated[Count | None, Doc("For `nack` and `later`.")]
+    error: Annotated[str | None, Doc("For `nack` and `dead`.")]
+    lease_ms: Annotated[Count | None, Doc("For `extend`.")]
+    effects: Effects | None
+
+
+class Settle(TypedDict):
+    member: str
+    answers: list[Annotated[Settlement, Check.FIELDS]]
+
+
+# Responses
+
+
+class Key(TypedDict):
+    """A key. The value is omitted if only keys were requested."""
+
+    key: str
+    value: NotRequired[bytes]
+    revision: int
+    create_revision: int
+    version: int
+    expires_ms: Time | None
+
+
+class Keys(TypedDict):
+    keys: list[Key]
+    more: More
+    revision: int
+
+
+class Written(TypedDict):
+    revision: int
+
+
+class Deleted(TypedDict):
+    revision: int | None
+    existed: bool
+
+
+class Transacted(TypedDict):
+    succeeded: Annotated[bool, Doc("Whether all conditions held.")]
+    results: Annotated[list[Any], Doc("The result of each effect in the branch that ran.")]
+
+
+class Topic(TypedDict):
+    topic: str
+    newest: Annotated[int, Doc("The revision of its newest event.")]
+
+
+class Topics(TypedDict):
+    topics: list[Topic]
+    more: More
+
+
+class Published(TypedDict, total=False):
+    """The revision of the event, or the id of a delayed event."""
+
+    revision: int
+    id: int
+
+
+class Event(TypedDict):
+    """An event of the log."""
+
+    revision: int
+    topic: str
+    key: str | None
+    time_ms: Time
+    actor: str | None
+    correlation_id: TraceId | None
+    causation_id: TraceId | None
+    traceparent: str | None
+    data: Annotated[dict[str, Any], Doc("The fields that the event reference lists for the topic.")]
+
+
+class EventPage(TypedDict):
+    events: list[Event]
+    next: Annotated[int, Doc("The value of `after` for the next page.")]
+    newest: int
+
+
+class Found(TypedDict):
+    events: list[Event]
+    cursor: Annotated[int | None, Doc("Where to continue, or null after the last page.")]
+    newest: int
+
+
+class Trace(TypedDict):
+    events: list[Event]
+    more: More
+
+
+class Reply(TypedDict):
+    payload: bytes
+    content_type: str | None
+    headers: Headers
+    actor: str | None
+    time_ms: Time
+
+
+class Replied(TypedDict):
+    id: int
+    reply: Reply | None
+
+
+class _Receipt(TypedDict):
+    receipt: Annotated[str, Doc("Identifies this delivery when it is settled.")]
+    attempt: int
+
+
+class Leased(_Receipt, Event):
+    """A leased event or job."""
+
+
+class Gone(_Receipt):
+    """A leased event that retention has removed. Acknowledge it."""
+
+    gone: bool
+
+
+class Fetched(TypedDict):
+    events: list[Leased | Gone]
+
+
+class Refused(TypedDict):
+    revision: int
+    code: str
+    detail: str | None
+
+
+class Settled(TypedDict):
+    refused: list[Refused]
+
+
+class Submitted(TypedDict):
+    id: int
+    is_new: bool
+
+
+class DeadLetterDetails(groups.DeadLetterHistory):
+    """A dead letter with its failed attempts and its event."""
+
+    event: Event | None
+
+
+class _NodeCounts(TypedDict):
+    nodes_asked: int
+    nodes_answered: int
+
+
+class EventStages(_NodeCounts):
+    handlers: list[handlers.HandlerStage]
+
+
+class HandlerHistory(_NodeCounts):
+    handler: str
+    attempts: list[handlers.Attempt]
+
+
+class ReachableNode(nodes.Status):
+    endpoint: str
+
+
+class UnreachableNode(TypedDict):
+    endpoint: str
+    unreachable: Annotated[str, Doc("The error.")]
+
+
+class GatewayHealth(TypedDict):
+    faults: Annotated[int, Doc("Internal errors since the gateway started.")]
+
+
+class Health(TypedDict):
+    nodes: list[ReachableNode | UnreachableNode]
+    findings: list[nodes.Finding]
+    gateway: GatewayHealth
+
+
+class Problem(TypedDict):
+    """An error as in RFC 9457. The error reference lists the further fields of each `kind`."""
+
+    status: int
+    title: str
+    detail: str
+    kind: NotRequired[str]
+    code: NotRequired[str]
+    outcome: Literal["did not happen", "unknown"]

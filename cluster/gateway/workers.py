@@ -18,13 +18,12 @@ from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import bytes_of, dumps, event_of
 from cluster.gateway.call import Call, answer
 from pubsub.jobs.options import QUEUE_PREFIX
-from pubsub.topics import did_you_mean, validate_name
+from pubsub.topics import validate_name
 
 SESSION_MS: Final = 600_000
 """Longer than a worker is silent; what it has ends with the leases."""
 FETCH_BYTES_MAX: Final = 1024 * 1024
 ANSWER_MS: Final = 5_000
-_ANSWER: Final = ("receipt", "verdict", "result", "delay_ms", "error", "lease_ms", "effects")
 
 
 async def fetch(call: Call) -> Response:
@@ -58,7 +57,6 @@ async def settle(call: Call) -> Response:
 def _settlements(given: list[dict[str, Any]]) -> tuple[list[Any], list[Any]]:
     answers, effects = [], []
     for each in given:
-        _only(each, (*_ANSWER, "result_encoding"))
         revision, token = _receipt(each["receipt"])
         answers.append([revision, token, each.get("verdict", "ack"), _argument(each)])
         if each.get("effects"):
@@ -102,10 +100,3 @@ def _result(given: dict[str, Any]) -> str | bytes:
     """JSON is kept as text, as the Python client keeps it."""
     is_json = "result_encoding" not in given
     return dumps(given["result"]).decode() if is_json else bytes_of(given, "result")
-
-
-def _only(fields: dict[str, Any], known: tuple[str, ...]) -> None:
-    for name in fields:
-        if name not in known:
-            hint = did_you_mean(name, known) or f"; there are {', '.join(known)}"
-            raise Malformed(f'there is no "{name}" here{hint}')

@@ -21,13 +21,13 @@ from typing import Any
 from urllib.parse import parse_qsl, quote
 
 import pytest
+from typing_extensions import is_typeddict
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from cluster.gateway import openapi
 from cluster.gateway.call import PREFIX, STREAM_PATH
-from cluster.gateway.routes import BYTES, ROUTES, Route
-from cluster.gateway.schemas import OBJECT, of_argument
+from cluster.gateway.routes import ROUTES, Route
+from cluster.requests.validation import without_null
 from hooks.configuration import keys
 from hooks.vetoes import config as veto_config
 from pubsub import exact_json
@@ -121,12 +121,12 @@ class Mutator:
         path, _, query_string = target.partition("?")
         segments = path.split("/")
         query = {name: value for name, value in parse_qsl(query_string) if name != "wait"}
-        document = json.loads(body or b"{}") if route.body != BYTES else {}
+        document = json.loads(body or b"{}") if route.body is not bytes else {}
         document.pop("wait", None)
         parameters = [at for at, each in enumerate(route.path.split("/")) if "{" in each]
-        names = [each.name for each in openapi.in_query(route)]
+        names = [each.name for each in route.query_parameters]
         parts = ["header", "body", *["path"] * len(parameters), *["query"] * len(names)]
-        parts += ["body"] * (8 if openapi.in_body(route) else 0)
+        parts += ["body"] * (8 if route.body_fields else 0)
         for part in random.choices(parts, k=random.choice((1, 1, 2))):
             if part == "path":
                 segments[random.choice(parameters)] = quote(self.text(), safe="")
@@ -139,7 +139,7 @@ class Mutator:
                 document = self.document(document)
         if document != {}:
             body = exact_json.dumps(document).encode()
-        elif route.body != BYTES:
+        elif route.body is not bytes:
             body = b""
         target = "/".join(segments) + "?" + "&".join(map("=".join, query.items()))
         return request(route.method, target, body, *headers)
@@ -166,7 +166,7 @@ def sweep_options(live: Live, mutator: Mutator, route: Route, example: Example, 
             live, request(route.method, example.target, json.dumps(document).encode(), auth)
         )
 
-    for member in (each.name for each in openapi.in_body(route) if of_argument(each) == OBJECT):
+    for member in _object_fields(route):
         listed = mutator.learn(send(member, "no such option at all", 1))
         mutator.names += UNLISTED.get(member, ())
         for name in UNLISTED.get(member, listed):
@@ -214,9 +214,9 @@ def test_hostile_requests_are_refused_without_harm(tmp_path: Path, seed: int) ->
                 body=example.body.replace(RECEIVER.encode(), address.encode())
             )
             _, target, body = example
-            mutator = Mutator(random, ["name", *(each.name for each in openapi.in_body(route))])
+            mutator = Mutator(random, ["name", *(each.name for each in route.body_fields)])
             sweep_options(live, mutator, route, example, header)
-            for _ in range(CASES if openapi.in_body(route) else CASES // 3):
+            for _ in range(CASES if route.body_fields else CASES // 3):
                 mutator.learn(check(live, mutator.request(route, target, body, header)))
             if route.method == "PUT":  # later routes need what it defines
                 live.api("PUT", target, body, Authorization=bearer)
@@ -233,3 +233,7 @@ def test_hostile_incoming_webhooks(live: Live, seed: int) -> None:
         value = mutator.text().decode("latin-1").replace("\n", "")
         header = f"{mutator.random.choice(HEADERS + ('Content-Type',) * 5)}: {value}"
         check(live, request("POST", INCOMING, body, signature(body), header))
+
+
+def _object_fields(route: Route) -> list[str]:
+    return [each.name for each in route.body_fields if is_typeddict(without_null(each.type))]

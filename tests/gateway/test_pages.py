@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from html import escape
 from typing import Any
@@ -54,10 +55,10 @@ def test_a_file_needs_nothing_from_outside(name: str) -> None:
             assert "/".join(part for part in parts if part not in ("", ".")) in pages.pages()
 
 
-async def test_the_reference_has_every_route() -> None:
+def test_the_reference_has_every_route() -> None:
     """With its example, its arguments and what it needs; and it runs no script of its own."""
     scope: dict[str, Any] = {"type": "http", "headers": []}
-    answer = await reference.serve(Request(scope))
+    answer = asyncio.run(reference.serve(Request(scope)))
     assert answer.headers["content-security-policy"] == pages.POLICY
     text = bytes(answer.body).decode()
     for route in ROUTES:

@@ -1,0 +1,155 @@
+"""Requests for tokens and roles."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cluster.requests.row import (
+    BOUNDED,
+    DEED,
+    MUTATION,
+    OWN,
+    PAGE,
+    READ,
+    SELF,
+    Request,
+)
+
+if TYPE_CHECKING:
+    from cluster.requests.types import access as t
+    from cluster.requests.types.common import (
+        AfterName,
+        Changed,
+        Count,
+        Done,
+        IsNew,
+    )
+
+
+@Request("whoami", SELF, "cluster.server.admission:whoami", "", BOUNDED)
+def whoami() -> t.Identity:
+    """Return the caller's name and grants."""
+
+
+@Request("token.create", DEED, "cluster.access.admin:create", "admin", BOUNDED)
+def token_create(
+    name: str,
+    grants: t.Grants | None = None,
+    roles: list[str] | None = None,
+    lifetime_ms: t.Lifetime | None = None,
+    is_certificate: bool | None = None,
+) -> t.CreatedToken:
+    """Create a token, valid for 90 days by default, or give grants to a certificate name."""
+
+
+@Request("token.change", DEED, "cluster.access.admin:change", "admin", BOUNDED)
+def token_change(
+    name: str,
+    grants: t.Grants | None = None,
+    roles: list[str] | None = None,
+    lifetime_ms: t.Lifetime | None = None,
+) -> Done:
+    """Change a token. Null leaves a value unchanged."""
+
+
+@Request("token.rotate", DEED, "cluster.access.admin:rotate", "admin", BOUNDED)
+def token_rotate(
+    name: str, overlap_ms: Count | None = None, lifetime_ms: t.Lifetime | None = None
+) -> t.RotatedToken:
+    """Replace a token's secret. The old one stays valid for `overlap_ms`, by default one day."""
+
+
+@Request("token.revoke", MUTATION, "cluster.access.state:revoke", "admin", BOUNDED, since=8)
+def token_revoke(name: str) -> Changed:
+    """Revoke a token."""
+
+
+@Request("token.list", PAGE, "cluster.server.listings:tokens", "admin", BOUNDED)
+def token_list(after: AfterName | None = None) -> list[t.Token]:
+    """List the tokens."""
+
+
+@Request("token.show", READ, "cluster.server.listings:token", "admin", BOUNDED)
+def token_show(name: str) -> t.Token:
+    """Describe a token."""
+
+
+@Request("role.set", DEED, "cluster.access.admin:set_role", "admin", BOUNDED)
+def role_set(name: str, grants: t.Grants) -> IsNew:
+    """Create or replace a role."""
+
+
+@Request("role.list", PAGE, "cluster.server.listings:roles", "admin", BOUNDED)
+def role_list() -> list[t.Role]:
+    """List the roles."""
+
+
+@Request("role.remove", MUTATION, "cluster.access.state:remove_role", "admin", BOUNDED, since=8)
+def role_remove(name: str) -> Done:
+    """Delete a role."""
+
+
+@Request(
+    "certificate_role.set",
+    MUTATION,
+    "cluster.access.state:set_certificate_role",
+    "admin",
+    BOUNDED,
+    since=10,
+)
+def certificate_role_set(role: str) -> Changed:
+    """Set the role of certificates that have no entry of their own. With `none` they need a
+    token."""
+
+
+@Request(
+    "certificate_role.show", READ, "cluster.server.admission:certificate_role", "admin", BOUNDED
+)
+def certificate_role_show() -> t.CertificateRole:
+    """Return the role of certificates that have no entry of their own."""
+
+
+@Request(
+    "access.create", OWN, "cluster.access.state:create", "", BOUNDED, since=8, told="token.create"
+)
+def access_create(
+    name: str,
+    id: str | None,
+    hash: bytes | None,
+    grants: t.Grants,
+    roles: list[str],
+    lifetime_ms: t.Lifetime,
+) -> bool:
+    """Store a token, or without id and hash a certificate name. Return whether it is the first."""
+
+
+@Request(
+    "access.change", OWN, "cluster.access.state:change", "", BOUNDED, since=8, told="token.change"
+)
+def access_change(
+    name: str,
+    grants: t.Grants | None = None,
+    roles: list[str] | None = None,
+    lifetime_ms: t.Lifetime | None = None,
+) -> Done:
+    """Store the changes of a token."""
+
+
+@Request(
+    "access.rotate", OWN, "cluster.access.state:rotate", "", BOUNDED, since=8, told="token.rotate"
+)
+def access_rotate(
+    name: str, id: str, hash: bytes, overlap_ms: Count, lifetime_ms: t.Lifetime | None = None
+) -> Done:
+    """Store the hash of a token's new secret."""
+
+
+@Request("access.role", OWN, "cluster.access.state:set_role", "", BOUNDED, since=8, told="role.set")
+def access_role(name: str, grants: t.Grants) -> IsNew:
+    """Store a role."""
+
+
+@Request("access.expire", OWN, "cluster.access.state:expire", "", BOUNDED, since=8)
+def access_expire(steady_ms: Count) -> int:
+    """Expire tokens and old secrets, and return their number."""

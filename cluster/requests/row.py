@@ -1,0 +1,167 @@
+"""The columns of the request table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from functools import cached_property
+from importlib import import_module
+from inspect import signature
+from typing import Any, Final, NamedTuple, Self, get_type_hints
+
+
+class Kind(Enum):
+    """How a node serves a request, and how it calls the request's function."""
+
+    MUTATION = "mutation"
+    """A log operation of the same name: `function(apply, *arguments)`."""
+    PARKED = "parked"
+    """A mutation that waits at the node until there may be events for the caller
+    (cluster/server/fetching.py)."""
+    OWN = "own"
+    """A log operation that only the cluster itself proposes."""
+    FACT = "fact"
+    """Information about the node, returned at once even without a leader."""
+    SELF = "self"
+    """Information about the caller's connection, returned at once."""
+    READ = "read"
+    """A short read of the applied state."""
+    PAGE = "page"
+    """A longer read. A node runs one at a time."""
+    SEARCH = "search"
+    """A read that may scan all stored data. It runs in a thread, on its own database connection."""
+    QUESTION = "question"
+    """An async task without side effects."""
+    DEED = "deed"
+    """An async task with side effects, which is not safe to retry. It gets the caller's
+    principal."""
+    STREAM = "stream"
+    """A request with many responses."""
+    AWAITED = "awaited"
+    """A request that is started like a stream, and gets one response when something happens."""
+    ONE_WAY = "one-way"
+    """A message without a response."""
+
+
+class Growth(Enum):
+    """Whether a request is refused while the disks are nearly full."""
+
+    BOUNDED = "bounded"
+    """Served: a read, a removal, or bookkeeping and repairs that need little space."""
+    GROWS = "grows"
+    """Refused: repeating it would fill the disk."""
+    BY_CONTENT = "by content"
+    """Refused if an operation inside it grows the state."""
+
+
+(
+    MUTATION, PARKED, OWN, FACT, SELF, READ, PAGE, SEARCH, QUESTION, DEED, STREAM, AWAITED,
+    ONE_WAY,
+) = Kind  # fmt: skip
+BOUNDED, GROWS, BY_CONTENT = Growth
+ALL_EFFECTS: Final = "put delete publish respond job"
+"""The `vetoed` column of a request that may contain any effect."""
+
+_ADMINISTRATION: Final = (
+    "admin", "handlers", "jobs.manage", "job.move()", "group.manage()", "schedules.write",
+    "vetoes.write",
+)  # fmt: skip
+
+
+class Argument(NamedTuple):
+    """One positional argument of a request."""
+
+    name: str
+    type: Any
+    is_optional: bool  # it may be null, or omitted at the end
+    is_logged: bool = True  # false: the client port uses it, and it is not part of the operation
+
+
+class _Columns(NamedTuple):
+    name: str
+    kind: Kind
+    function: str  # the implementation, as module:function
+    permission: str  # the required grant (cluster/access/permissions.py); empty: none
+    growth: Growth
+    since: int = 3  # the entry version that introduced it; older entries do not know it
+    effect: bool = False  # a handler may return it, to be applied inside a checkpoint
+    revocable: bool = False  # may be rejected after it began to write, so it gets a savepoint
+    guard: str = ""  # what the client port checks before it proposes the operation
+    told: str | None = None  # the request name in `hooks.audit.changed`; empty: no such event
+    nests: str = ""  # where it contains other operations (cluster/nesting.py)
+    vetoed: str = ""  # the veto rule operations that apply to it, separated by spaces
+    wakes_fetches: bool = False  # may make events available to a group without adding an event
+    in_series: bool = False  # a client may send several as one `series`
+    in_txn: bool = False  # a read that a transaction may contain
+    also: str = ""  # further grants that depend on the state (cluster/access/permissions.py)
+    redact: str = ""  # how its result, or [each row], is redacted (cluster/access/redaction.py)
+    is_local: bool = False  # a task on this node alone, which needs no leader
+
+
+class Request(_Columns):
+    """A row of the table. It decorates a function without a body, which declares the arguments,
+    the result and the description."""
+
+    _declaration: Callable[..., Any]
+
+    def __call__(self, declaration: Callable[..., Any]) -> Self:
+        self._declaration = declaration
+        return self
+
+    @property
+    def description(self) -> str:
+        """The docstring of the declaration, on one line."""
+        return " ".join((self._declaration.__doc__ or "").split())
+
+    @cached_property
+    def arguments(self) -> tuple[Argument, ...]:
+        """The arguments that a client sends, in order, without the consistency level."""
+        return tuple(
+            Argument(name, self._hints[name], each.default is None, each.kind != each.KEYWORD_ONLY)
+            for name, each in signature(self._declaration).parameters.items()
+        )
+
+    @cached_property
+    def logged(self) -> tuple[Argument, ...]:
+        """The arguments of the log operation."""
+        return tuple(each for each in self.arguments if each.is_logged)
+
+    @property
+    def result(self) -> Any:
+        """The type of the result."""
+        return self._hints["return"]
+
+    @cached_property
+    def _hints(self) -> dict[str, Any]:
+        """Resolve the annotations. Clients never get here, so they do not import the types."""
+        feature = self._declaration.__module__.rpartition(".")[2]
+        names = vars(import_module(f"{__package__}.types.common"))
+        types = import_module(f"{__package__}.types.{feature}")
+        return get_type_hints(self._declaration, names, {"t": types}, include_extras=True)
+
+    @cached_property
+    def told_as(self) -> str:
+        """The request name under which the operation is audited; empty if it is not audited."""
+        if self.told is not None:
+            return self.told
+        return self.name if self.kind is Kind.MUTATION and self.is_administration else ""
+
+    @property
+    def is_administration(self) -> bool:
+        """Whether it changes how the cluster works, as opposed to its data."""
+        return self.permission.partition(" ")[0] in _ADMINISTRATION
+
+    @property
+    def changes_state(self) -> bool:
+        """Whether it may have taken effect when it fails midway."""
+        return self.is_operation or self.kind is Kind.DEED
+
+    @property
+    def is_operation(self) -> bool:
+        """Whether it appears in log entries."""
+        return self.kind in (Kind.MUTATION, Kind.PARKED, Kind.OWN)
+
+    @property
+    def has_level(self) -> bool:
+        """Whether a consistency level may follow its arguments."""
+        return self.kind in (Kind.READ, Kind.PAGE, Kind.SEARCH)

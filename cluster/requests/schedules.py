@@ -1,0 +1,194 @@
+"""Requests for schedules."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from cluster.requests.row import (
+    ALL_EFFECTS,
+    BOUNDED,
+    DEED,
+    GROWS,
+    MUTATION,
+    OWN,
+    PAGE,
+    QUESTION,
+    READ,
+    Request,
+)
+
+if TYPE_CHECKING:
+    from cluster.requests.types import schedules as t
+    from cluster.requests.types.common import (
+        AfterName,
+        Changed,
+        Count,
+        Done,
+        Effects,
+        IsNew,
+        Limit,
+        Time,
+    )
+
+
+@Request(
+    "schedule.add",
+    DEED,
+    "cluster.schedules.admin:add",
+    "schedule()",
+    GROWS,
+    vetoed=ALL_EFFECTS,
+    nests="schedule",
+    also="effects",
+)
+def schedule_add(
+    name: str, timing: t.Timing, effects: Effects, options: t.ScheduleOptions | None = None
+) -> IsNew:
+    """Create or replace a schedule."""
+
+
+@Request(
+    "schedule.remove",
+    MUTATION,
+    "hooks.schedules.state:remove",
+    "schedules.write name",
+    BOUNDED,
+    since=6,
+)
+def schedule_remove(name: str) -> Done:
+    """Delete a schedule."""
+
+
+@Request(
+    "schedule.pause",
+    MUTATION,
+    "hooks.schedules.state:pause",
+    "schedules.write name",
+    BOUNDED,
+    since=6,
+)
+def schedule_pause(name: str) -> Changed:
+    """Pause a schedule."""
+
+
+@Request(
+    "schedule.resume",
+    DEED,
+    "cluster.schedules.admin:resume",
+    "schedules.write name",
+    BOUNDED,
+    also="effects",
+)
+def schedule_resume(name: str) -> Changed:
+    """Resume a paused schedule."""
+
+
+@Request(
+    "schedule.run",
+    DEED,
+    "cluster.schedules.admin:run",
+    "schedules.write name",
+    GROWS,
+    also="effects",
+)
+def schedule_run(name: str, from_ms: Count | None = None, to_ms: Count | None = None) -> int:
+    """Apply a schedule's effects once now, or for each slot in a time range. Return the number of
+    runs."""
+
+
+@Request(
+    "schedule.list",
+    PAGE,
+    "cluster.server.listings:schedules_",
+    "schedules()",
+    BOUNDED,
+    redact="schedules",
+)
+def schedule_list(after: AfterName | None = None, limit: Limit | None = None) -> list[t.Schedule]:
+    """List the schedules."""
+
+
+@Request(
+    "schedule.show",
+    READ,
+    "cluster.server.listings:schedule",
+    "schedules.read name",
+    BOUNDED,
+    redact="schedule",
+)
+def schedule_show(name: str) -> t.ScheduleDetails:
+    """Describe a schedule."""
+
+
+@Request(
+    "schedule.next", QUESTION, "cluster.schedules.admin:coming", "schedules.read name", BOUNDED
+)
+def schedule_next(name: str, number: Count | None = None) -> list[Time]:
+    """Return the next times of a schedule: 5 by default, and at most 1,000."""
+
+
+@Request(
+    "schedule.define", OWN, "hooks.schedules.state:define", "", GROWS, since=6, told="schedule.add"
+)
+def schedule_define(
+    name: str,
+    definition: t.ScheduleDefinition,
+    slot_ms: t.Slot,
+    due_ms: t.Due,
+    shown_ms: t.LocalTime | None = None,
+) -> IsNew:
+    """Store a schedule with its first slot."""
+
+
+@Request(
+    "schedule.declare",
+    OWN,
+    "cluster.machine.machine:Machine.declare_schedule",
+    "",
+    BOUNDED,
+    since=6,
+)
+def schedule_declare(
+    node: str,
+    name: str,
+    definition: t.ScheduleDefinition | None,
+    slot_ms: t.Slot | None = None,
+    due_ms: t.Due | None = None,
+    shown_ms: t.LocalTime | None = None,
+) -> str:
+    """Record a schedule of a node's configuration file."""
+
+
+@Request(
+    "schedule.restart",
+    OWN,
+    "hooks.schedules.state:restart",
+    "",
+    BOUNDED,
+    since=6,
+    told="schedule.resume",
+)
+def schedule_restart(
+    name: str,
+    slot_ms: t.Slot | None,
+    due_ms: t.Due | None,
+    shown_ms: t.LocalTime | None = None,
+    digest: t.Digest | None = None,
+) -> Changed:
+    """Resume a schedule at a given slot."""
+
+
+@Request("schedule.fire", OWN, "hooks.schedules.state:fire", "", GROWS, since=6)
+def schedule_fire(firings: list[list[Any]]) -> int:
+    """Fire due schedules, and return their number."""
+
+
+@Request("schedule.move", OWN, "hooks.schedules.state:move", "", BOUNDED, since=6)
+def schedule_move(moves: list[list[Any]]) -> int:
+    """Move slots after a change of time zone rules, and return their number."""
+
+
+@Request("schedule.act", OWN, "hooks.schedules.state:act", "", GROWS, since=6, told="schedule.run")
+def schedule_act(name: str, slots_ms: list[Time], digest: t.Digest | None = None) -> int:
+    """Apply a schedule's effects for given slots, and return the number of runs."""

@@ -1,0 +1,75 @@
+"""Types of the requests for nodes and membership."""
+
+from typing import Annotated, Literal, NamedTuple, NotRequired
+
+from typing_extensions import TypedDict
+
+from cluster.requests.types.common import Doc, Time
+
+
+class Member(NamedTuple):
+    """A member of the cluster."""
+
+    name: str
+    uid: Annotated[str, Doc("The id of its data directory.")]
+    address: Annotated[str, Doc("The address of its peer port.")]
+    role: Literal["voter", "learner"]
+
+
+class PeerProgress(TypedDict):
+    """The leader's view of a follower."""
+
+    match: Annotated[int, Doc("The highest log index that it is known to have.")]
+    connected: bool
+    snapshot: Annotated[bool, Doc("Whether it is receiving a snapshot.")]
+
+
+class GatewayStatus(TypedDict):
+    """The gateway that a node runs."""
+
+    url: str
+    problem: Annotated[str | None, Doc("Why it is not running.")]
+    process: Annotated[int | None, Doc("Its process id.")]
+
+
+class Status(TypedDict):
+    """The status of a node."""
+
+    node: str
+    uid: str
+    version: str
+    cluster_id: str
+    cluster_name: str
+    role: Annotated[str, Doc("Its Raft role, such as `leader` or `follower`.")]
+    leader: str | None
+    term: int
+    commit_index: int
+    applied_index: int
+    log_first_index: int
+    revision: int
+    digest: Annotated[str, Doc("A hash that is equal on nodes with the same applied index.")]
+    wall_ms: Time
+    time_zone_data: Annotated[str | None, Doc("The version of its time zone database.")]
+    elapsed_ms: int
+    members: list[Member]
+    client_addresses: Annotated[dict[str, str | None], Doc("The client address of each member.")]
+    peers: dict[str, PeerProgress]
+    gateway: GatewayStatus | None
+    problem: Annotated[str | None, Doc("Why the node cannot serve requests now.")]
+
+
+class Finding(TypedDict):
+    """The result of one health check."""
+
+    check: str
+    level: Literal["ok", "warning", "problem"]
+    detail: str
+    remedy: Annotated[str, Doc("What to do about it.")]
+
+
+class ScanResult(TypedDict):
+    """The result of verifying a node's database."""
+
+    problems: list[str]
+    detail: NotRequired[str]
+    remedy: NotRequired[str]

@@ -1,0 +1,166 @@
+"""Types of the requests for webhooks."""
+
+from typing import Annotated, Any, Literal, NotRequired
+
+from typing_extensions import TypedDict
+
+from cluster.requests.types.common import Count, Doc, Duration, Headers, Time, closed
+
+Contents = Annotated[dict[str, Any], Doc("The secrets and the body template, with their expiry.")]
+Problem = Annotated[str | None, Doc("Why the receiver is not verified.")]
+
+
+class WebhookDefinition(TypedDict, total=False):
+    """The configuration keys of a webhook handler. A new webhook requires `url` and `pattern`.
+    Null restores a default. Durations are returned in milliseconds."""
+
+    url: str | None
+    pattern: Annotated[str | None, Doc("The topics to send.")]
+    filter: Annotated[str | None, Doc("A condition that events must meet.")]
+    secret: Annotated[str | None, Doc("The signing secret. Default: a new one.")]
+    token: Annotated[str | None, Doc("A bearer token for the receiver.")]
+    basic_auth: Annotated[str | None, Doc("`NAME:PASSWORD` for the receiver.")]
+    body: Annotated[str | None, Doc("A JSON template for the request body.")]
+    headers: Headers | None
+    form: Literal["standard", "cloudevents", "cloudevents-binary"] | None
+    template: Annotated[str | None, Doc("`slack`, `teams` or `pagerduty`.")]
+    gateway_url: Annotated[str | None, Doc("Send the event's URL at this gateway, not its data.")]
+    body_bytes_max: Count | None
+    final_statuses: Annotated[list[int | str] | None, Doc("Statuses that are not retried.")]
+    retry_pauses: list[Duration] | None
+    retry_count: Count | None
+    on_failure: Literal["dead_letter", "skip", "block"] | None
+    start: Annotated[str | Count | None, Doc("`latest`, `earliest` or a revision.")]
+    order_by: Literal["key", "handler"] | None
+    partitions: Count | None
+    priority: Count | None
+    concurrency: Count | None
+    rate_limit: Annotated[str | None, Doc("A rate such as `10/s`.")]
+    rate_limit_per_key: str | None
+    batch_max: Count | None
+    batch_wait: Duration | None
+    batch_wait_ms: Count | None
+    debounce: Duration | None
+    debounce_ms: Count | None
+    debounce_max: Duration | None
+    debounce_ms_max: Count | None
+    throttle: Duration | None
+    throttle_ms: Count | None
+    timeout: Duration | None
+    timeout_ms: Count | None
+    breaker_failures: Count | None
+    breaker_open: Duration | None
+    breaker_open_ms: Count | None
+    disable_after: Duration | None
+    disable_after_ms: Count | None
+    report_executions: bool | None
+
+
+@closed
+class WebhookOptions(TypedDict, total=False):
+    """Options for creating or updating a webhook."""
+
+    name: Annotated[str | None, Doc("`shop` gives the id `ep_shop`. Default: a random id.")]
+    signature: Annotated[Literal["v1", "v2a"], Doc("A shared secret (default) or a key pair.")]
+    verify: Annotated[bool | None, Doc("Require the receiver to prove that it knows the secret.")]
+
+
+@closed
+class SampleEvent(TypedDict, total=False):
+    """A synthetic event."""
+
+    topic: str | None
+    key: str | None
+    payload: Any
+
+
+class _Exchange(TypedDict, total=False):
+    url: str
+    id: Annotated[str, Doc("The `webhook-id` header.")]
+    bytes: Annotated[int, Doc("The size of the request body.")]
+    events: Annotated[int, Doc("The number of events in a batch.")]
+    status: Annotated[int, Doc("The status of the response.")]
+    headers: Annotated[Headers, Doc("The headers of the response.")]
+
+
+class Delivery(_Exchange):
+    """One delivery attempt."""
+
+    number: int
+    revision: int
+    attempt: int
+    started_ms: Time
+    duration_ms: int
+    node: NotRequired[str]
+    outcome: NotRequired[str]
+    error: NotRequired[str | None]
+
+
+class SentRequest(TypedDict):
+    """A request to a receiver, without credentials."""
+
+    headers: Headers
+    body: str
+
+
+class TestDelivery(_Exchange):
+    """The result of sending a synthetic event."""
+
+    webhook: str
+    topic: str
+    duration_ms: int
+    error: str | None
+    request: NotRequired[SentRequest]
+    answer: Annotated[bytes | None, Doc("The start of the response body.")]
+
+
+class Webhook(TypedDict):
+    """A webhook, without its secrets."""
+
+    webhook: str
+    version: int
+    url: str
+    events: Annotated[str, Doc("Its topic pattern.")]
+    definition: WebhookDefinition
+    secrets: Annotated[dict[str, list[int | None]], Doc("When each stored secret expires.")]
+    is_verified: Annotated[bool | None, Doc("Null if verification is not required.")]
+    enabled: bool
+    disabled_reason: str | None
+    dead_letters: int
+    last: Delivery | None
+    created_ms: Time
+    actor: str | None
+
+
+class UpdatedWebhook(Webhook):
+    """A webhook after a change."""
+
+    problem: Problem
+
+
+class RotatedWebhook(Webhook):
+    """A webhook with its new secret, which is shown only once."""
+
+    secret: str
+    public_key: str | None
+
+
+class CreatedWebhook(UpdatedWebhook, RotatedWebhook):
+    """A new webhook with its secret, which is shown only once."""
+
+
+_Source = TypedDict("_Source", {"from": Literal["dead letters", "log"]})
+
+
+class Resent(_Source):
+    """An event that is sent again."""
+
+    webhook: str
+    revision: int
+
+
+class Recovered(TypedDict):
+    """The number of dead letters that are sent again."""
+
+    webhook: str
+    recovered: int

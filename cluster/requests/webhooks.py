@@ -1,0 +1,216 @@
+"""Requests for webhooks that are stored in the cluster."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from cluster.requests.row import (
+    BOUNDED,
+    DEED,
+    GROWS,
+    MUTATION,
+    OWN,
+    PAGE,
+    READ,
+    Request,
+)
+
+if TYPE_CHECKING:
+    from cluster.requests.types import webhooks as t
+    from cluster.requests.types.common import (
+        Count,
+        Done,
+        Limit,
+        Start,
+    )
+
+
+@Request("webhook.create", DEED, "cluster.webhooks.admin:create", "webhook.create()", GROWS)
+def webhook_create(
+    definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
+) -> t.CreatedWebhook:
+    """Create a webhook."""
+
+
+@Request(
+    "webhook.update", DEED, "cluster.webhooks.admin:update", "webhook()", GROWS, redact="webhook"
+)
+def webhook_update(
+    webhook: str, definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
+) -> t.UpdatedWebhook:
+    """Change the given keys of a webhook."""
+
+
+@Request(
+    "webhook.rotate", DEED, "cluster.webhooks.admin:rotate", "webhook()", BOUNDED, redact="webhook"
+)
+def webhook_rotate(
+    webhook: str, overlap_ms: Count | None = None, secret: str | None = None
+) -> t.RotatedWebhook:
+    """Replace the signing secret. The old one also signs for `overlap_ms`, by default one day."""
+
+
+@Request(
+    "webhook.enable",
+    DEED,
+    "cluster.webhooks.admin:enable",
+    "handlers",
+    BOUNDED,
+    also="start",
+    redact="webhook",
+)
+def webhook_enable(webhook: str, start: Start | None = None) -> t.Webhook:
+    """Enable a webhook, by default at its current position."""
+
+
+@Request(
+    "webhook.delete",
+    MUTATION,
+    "hooks.webhooks.state:delete",
+    "handlers",
+    BOUNDED,
+    since=9,
+    revocable=True,
+    also="handler contents",
+)
+def webhook_delete(webhook: str) -> Done:
+    """Delete a webhook and its secrets."""
+
+
+@Request(
+    "webhook.list", PAGE, "cluster.webhooks.queries:list_", "observe", BOUNDED, redact="[webhook]"
+)
+def webhook_list() -> list[t.Webhook]:
+    """List the webhooks."""
+
+
+@Request(
+    "webhook.show", READ, "cluster.webhooks.queries:show", "observe", BOUNDED, redact="webhook"
+)
+def webhook_show(webhook: str) -> t.Webhook:
+    """Describe a webhook."""
+
+
+@Request("webhook.test", DEED, "cluster.webhooks.admin:test", "webhook.test()", BOUNDED)
+def webhook_test(webhook: str, event: t.SampleEvent | None = None) -> t.TestDelivery:
+    """Send a synthetic event to the receiver."""
+
+
+@Request(
+    "webhook.deliveries",
+    PAGE,
+    "cluster.webhooks.queries:deliveries_",
+    "observe",
+    BOUNDED,
+    redact="[delivery]",
+)
+def webhook_deliveries(
+    webhook: str, before: Count | None = None, limit: Limit | None = None
+) -> list[t.Delivery]:
+    """List the recent delivery attempts, newest first."""
+
+
+@Request("webhook.answer", PAGE, "cluster.webhooks.queries:answer", "webhook.answer()", BOUNDED)
+def webhook_answer(webhook: str, number: Count) -> bytes:
+    """Return the start of the receiver's response to a delivery."""
+
+
+@Request(
+    "webhook.resend",
+    DEED,
+    "cluster.webhooks.admin:resend",
+    "handlers",
+    GROWS,
+    also="handler contents",
+)
+def webhook_resend(webhook: str, revision: Count) -> t.Resent:
+    """Send one event again."""
+
+
+@Request(
+    "webhook.recover",
+    DEED,
+    "cluster.webhooks.admin:recover",
+    "handlers",
+    GROWS,
+    also="handler contents",
+)
+def webhook_recover(webhook: str, since_ms: Count) -> t.Recovered:
+    """Send all events again that became dead letters since a given time."""
+
+
+@Request(
+    "webhook.add",
+    OWN,
+    "hooks.webhooks.state:define",
+    "",
+    GROWS,
+    since=9,
+    revocable=True,
+    told="webhook.create",
+)
+def webhook_add(
+    webhook: str,
+    node: str,
+    policy: dict[str, Any],
+    definition: t.WebhookDefinition,
+    contents: t.Contents,
+    is_verified: bool | None = None,
+) -> int:
+    """Store a new webhook."""
+
+
+@Request(
+    "webhook.change",
+    OWN,
+    "hooks.webhooks.state:define",
+    "",
+    GROWS,
+    since=9,
+    revocable=True,
+    told="webhook.update",
+)
+def webhook_change(
+    webhook: str,
+    node: str,
+    policy: dict[str, Any],
+    definition: t.WebhookDefinition,
+    contents: t.Contents,
+    is_verified: bool | None = None,
+) -> int:
+    """Store the next version of a webhook."""
+
+
+@Request(
+    "webhook.rekey",
+    OWN,
+    "hooks.webhooks.state:define",
+    "",
+    BOUNDED,
+    since=9,
+    revocable=True,
+    told="webhook.rotate",
+)
+def webhook_rekey(
+    webhook: str,
+    node: str,
+    policy: dict[str, Any],
+    definition: t.WebhookDefinition,
+    contents: t.Contents,
+    is_verified: bool | None = None,
+) -> int:
+    """Store a webhook with a new secret."""
+
+
+@Request(
+    "webhook.verified",
+    OWN,
+    "hooks.webhooks.state:verified",
+    "",
+    BOUNDED,
+    since=9,
+    told="webhook.enable",
+)
+def webhook_verified(webhook: str, version: Count) -> bool:
+    """Record that the receiver has proved that it knows the secret."""

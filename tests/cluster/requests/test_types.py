@@ -1,0 +1,82 @@
+"""The types of the request table match what a real node accepts and returns."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.errors import LimitExceeded, Malformed
+from cluster.protocol import ERROR, OK
+from cluster.requests import REQUESTS, Kind
+from cluster.requests.reference import render_markdown
+from cluster.requests.schema import schemas_of
+from cluster.server.arguments import checked
+from tests.fuzz.session import CALLERS, open_session
+from tests.strict_schema import StrictSchemas
+from tests.waiting import until
+
+ROWS = [row for row in REQUESTS.values() if row.kind is not Kind.OWN]
+UNANSWERED = {"member.add", "member.promote", "member.remove", "leader.transfer", "hook.forget"}
+"""Requests that cannot succeed here: they need a second node, or a handler that was removed."""
+
+
+async def test_real_arguments_and_results_have_the_declared_types(tmp_path: Path) -> None:
+    """Undeclared fields fail. Removals run last, so that the other requests find their objects."""
+    hints = [hint for row in ROWS for hint in (row.result, *(each.type for each in row.arguments))]
+    schemas, named = schemas_of({hint: hint for hint in hints})
+    strict, problems, refused = StrictSchemas(named), {}, set()
+    async with open_session(tmp_path) as session:
+        examples = await session.fill(has_rules=True)
+        (hook,) = examples["webhook.show"]
+        examples["hooks.trigger"] = ["unused.a", "text", "k"]
+        await session.ask("publish", "unused.a", "k", b"{}")
+        await until(lambda: session.ask("webhook.deliveries", hook))
+        for row in sorted(ROWS, key=lambda row: row.name.endswith((".remove", ".delete"))):
+            args = examples.get(row.name, [])
+            values = [(each.type, arg) for each, arg in zip(row.arguments, args, strict=False)]
+            status, result = await session.send(CALLERS[0], row.name, args)
+            if status == OK:
+                values.append((row.result, result))
+            elif status == ERROR:
+                refused.add(row.name)
+            for hint, value in values:
+                if problem := strict.problem(value, schemas[hint]):
+                    problems[row.name] = problem
+    assert problems == {}
+    assert refused == UNANSWERED
+
+
+@pytest.mark.parametrize(
+    ("name", "args", "message"),
+    [
+        ("get", [b"k"], "key must be a valid string"),
+        ("events.get", [True], "revision must be a valid integer"),
+        ("events.get", [-1], "revision must be greater than or equal to 0"),
+        ("events.trace", [1.0], "correlation_id must be a valid string or a valid integer"),
+        ("events.query", [{"kee": "k"}], 'unknown field "kee"; did you mean "key"'),
+        ("role.set", ["r", ["observe", 1]], r"grants\[1\] must be a valid string"),
+        ("veto.set", [{b"name": "n"}], "rule must be"),
+    ],
+)
+def test_a_wrong_argument_is_named(name: str, args: list[Any], message: str) -> None:
+    """Values are never coerced."""
+    with pytest.raises(Malformed, match=message):
+        checked(REQUESTS[name].arguments, args)
+
+
+def test_the_port_leaves_the_content_of_a_map_to_its_feature() -> None:
+    """The feature's own errors and their order stay as they are. Long strings are refused."""
+    args = ["ep_a", {"url": 1, "unknown": 2}]
+    assert checked(REQUESTS["webhook.update"].arguments, args) == [*args, None]
+    with pytest.raises(LimitExceeded):
+        checked(REQUESTS["get"].arguments, ["k" * 1_000_000])
+
+
+def test_the_reference_has_every_request() -> None:
+    """Each row also has a description, including the internal operations that it omits."""
+    text = render_markdown()
+    assert [row.name for row in ROWS if f"### `{row.name}`" not in text] == []
+    assert all(row.description for row in REQUESTS.values())
+    assert "| `mod_revision` | integer |" in text

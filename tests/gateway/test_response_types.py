@@ -1,0 +1,49 @@
+"""Real responses of every operation match the OpenAPI document."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from cluster.gateway import schemas
+from cluster.gateway.bodies import JSON
+from cluster.gateway.call import PREFIX
+from cluster.gateway.openapi import document, operation_of
+from cluster.gateway.routes import ROUTES
+from hooks.jobs.options import JobOptions, QueueOptions
+from tests.gateway.examples import METHODS, Walk
+from tests.gateway.live import live_gateway
+from tests.gateway.test_examples import HANDLER
+from tests.strict_schema import StrictSchemas
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="install curl")
+def test_every_response_matches_its_schema(tmp_path: Path) -> None:
+    """Undeclared fields fail, so an untyped object cannot pass."""
+    strict, problems = StrictSchemas(document()["components"]["schemas"]), {}
+    with live_gateway(tmp_path, HANDLER) as live:
+        token = live.api("POST", "/tokens", {"name": "me", "roles": ["admin"]}).json["token"]
+        walk = Walk(f"http://127.0.0.1:{live.api.port}{PREFIX}", token, Path("/dev/null"))
+        walk.prepare()
+        for route in sorted(ROUTES, key=lambda route: METHODS.index(route.method)):
+            status, body = walk.run(route)
+            content = operation_of(route)["responses"][str(status)]["content"]
+            if route.gives is schemas.Key:
+                headers = {"Accept": JSON, "Authorization": f"Bearer {token}"}
+                body = live.api("GET", "/kv/greeting", **headers).body
+            if JSON in content:
+                assert content[JSON]["schema"] not in ({}, {"type": "object"})
+                problems[route.method, route.path] = strict.problem(
+                    json.loads(body), content[JSON]["schema"]
+                )
+    assert {route: problem for route, problem in problems.items() if problem} == {}
+
+
+def test_http_has_all_job_and_queue_options_of_the_python_client() -> None:
+    """Both are converted by the same functions."""
+    job = schemas.JobSubmission.__annotations__.keys() - schemas.JobContent.__annotations__.keys()
+    assert job == JobOptions.__annotations__.keys()
+    assert schemas.QueueDefinition.__annotations__.keys() == QueueOptions.__annotations__.keys()
