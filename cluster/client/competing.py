@@ -265,7 +265,7 @@ class CompetingIntake:
             if original:
                 delivery.stand_for(event_from_wire(original[0]), original[1])
             self._ready.append(delivery)
-        self._host.notify()
+        self._host.tell_news()
 
     def _nack_all(self, token: int, deadline_ms: int, items: list[Any], *_: int) -> None:
         """Nack everything that was leased in a lost session.
@@ -332,7 +332,7 @@ class CompetingIntake:
                         error = self._host.fenced(revision, is_certain)
                 waiter.tell(error)
         if not self._leased.unsaid:
-            self._host.notify()
+            self._host.tell_news()
 
     def not_extended(self, revision: int, code: str) -> None:
         """Handle a refused lease extension. By default the lease simply expires."""

@@ -191,7 +191,7 @@ class Consumer:
         """See `Host`. Thread-safe."""
         return 0.0 if self._clock is None else self._clock.current_time()
 
-    def notify(self) -> None:
+    def tell_news(self) -> None:
         """See `Host`."""
         self._news.set()
 
@@ -319,12 +319,12 @@ class Consumer:
 
     def _renew(self, sent_at: float) -> None:
         self._lease.renew(sent_at)
-        self.notify()
+        self.tell_news()
 
     def _end(self, error: TremulaError) -> None:
         if self._ended is None:
             self._ended = error
-        self.notify()
+        self.tell_news()
 
     async def _wait_news(self) -> None:
         """Wait for the next state change."""

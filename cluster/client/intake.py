@@ -21,7 +21,7 @@ class Host(Protocol):
     def now(self) -> float:
         """Return the time on the client's clock."""
 
-    def notify(self) -> None:
+    def tell_news(self) -> None:
         """Wake the consumer: deliveries may be ready, or all settlements are committed."""
 
     def lose_session(self, error: TremulaError) -> None:

@@ -183,7 +183,7 @@ class PartitionedIntake:
             self._work.set()
             if behind := self._redeliveries.settled(delivery):
                 self.ready.extendleft(reversed(behind))
-                self._host.notify()
+                self._host.tell_news()
         is_last = cursor.releasing and not cursor.open
         if waiter or self._settled == 1 or self._settled >= CHECKPOINT_EVENTS or is_last:
             self._work.set()
@@ -276,7 +276,7 @@ class PartitionedIntake:
         self._position = events[-1][2][0]
         if unwanted:
             self._free(unwanted)
-        self._host.notify()
+        self._host.tell_news()
 
     def take_bookmark(self, revision: int) -> None:
         """See `Sink`. The first bookmark of a link follows the assignment of all its partitions."""
@@ -336,7 +336,7 @@ class PartitionedIntake:
         self._released.pop(cursor, None)
         self._drop_undelivered(cursor, forget=False)
         self._settled -= len(cursor.settled)
-        self._host.notify()
+        self._host.tell_news()
         self._free(len(cursor.open))
         sent = cursor.sent.revisions if cursor.sent is not None else {}
         for key in [key for key in self._waiters if key[0] is cursor and key[1] not in sent]:
@@ -368,7 +368,7 @@ class PartitionedIntake:
     def _deliver_again(self, now: float) -> None:
         if due := self._redeliveries.due(now):
             self.ready.extendleft(reversed(due))
-            self._host.notify()
+            self._host.tell_news()
 
     # --- checkpoints ---
 
@@ -413,7 +413,7 @@ class PartitionedIntake:
             self._settled = sum(len(cursor.settled) for cursor in self.cursors.values())
             if self._settled or not floors_due:
                 await trio.sleep(REFUSED_PAUSE_S)
-            self._host.notify()
+            self._host.tell_news()
             return
         in_flight = sum(len(row.revisions) for row in rows.values())
         self._settled -= in_flight
@@ -445,7 +445,7 @@ class PartitionedIntake:
                 for revision in row.revisions:
                     self._tell(cursor, revision, refused.get((cursor.number, revision)))
         if self.ready or not self._settled:
-            self._host.notify()
+            self._host.tell_news()
 
     async def _refused(
         self, rows: dict[Cursor, Row], error: TremulaError, is_certain: bool
