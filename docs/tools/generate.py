@@ -11,6 +11,7 @@ from pathlib import Path
 
 from cluster.config.reference import render_reference
 from cluster.errors import DefiniteError, OutcomeUnknown
+from cluster.requests.reference import render_markdown
 from docs.tools import sections
 from docs.tools.commands import render_commands
 from hooks.events.catalogue import CATALOGUE
@@ -25,6 +26,7 @@ RENDERERS: dict[str, Callable[[], str]] = {
     "definite-errors": partial(sections.render_errors, DefiniteError),
     "unknown-outcomes": partial(sections.render_errors, OutcomeUnknown),
     "rejection-reasons": sections.render_rejection_reasons,
+    "requests": render_markdown,
     "job-states": sections.render_job_states,
     **{prefix: partial(sections.render_events, f"{prefix}.") for prefix in _EVENT_PREFIXES},
     **{

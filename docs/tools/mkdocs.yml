@@ -62,6 +62,7 @@ nav:
       - reference/measurements.md
   - Protocol:
       - reference/protocol.md
+      - reference/requests.md
       - reference/protocol-events.md
       - reference/protocol-groups.md
       - reference/protocol-jobs.md

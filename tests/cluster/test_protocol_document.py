@@ -1,4 +1,4 @@
-"""docs/protocol*.md are true: their bytes are what is said, and a node answers as they say."""
+"""Check the protocol reference: its wire examples, its numbers and the request table."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ PAGES = {
     for path in sorted((Path(__file__).parents[2] / "docs/reference").glob("protocol*.md"))
 }
 DOCUMENT = "".join(PAGES.values())
-IN_PROSE = ("subscribe", "credit", "cancel")
 
 
 class Message(NamedTuple):
@@ -41,7 +40,7 @@ class Message(NamedTuple):
 
 
 def messages(page: str) -> list[Message]:
-    """All messages of a page's examples, in order."""
+    """Return the messages in a page's examples, in order."""
     found = []
     for block in re.findall(r"```wire\n(.*?)```", PAGES[page], re.DOTALL):
         for part in re.split(r"^(?=[CS] )", block, flags=re.MULTILINE)[1:]:
@@ -54,16 +53,15 @@ WITH_EXAMPLES = [page for page in PAGES if messages(page)]
 
 
 @pytest.mark.parametrize("page", WITH_EXAMPLES)
-def test_the_bytes_are_the_value(page: str) -> None:
-    """Each example encodes to the bytes beside it."""
+def test_wire_examples_encode_correctly(page: str) -> None:
+    """Each decoded value encodes to the bytes shown with it."""
     for message in messages(page):
         assert msgpack.packb(message.value) == message.data, message.value
 
 
 @pytest.mark.parametrize("page", WITH_EXAMPLES)
-async def test_a_node_answers_as_documented(page: str) -> None:
-    """The examples, played from top to bottom, get byte for byte the answers shown. The greeting
-    stands on the first page."""
+async def test_a_node_responds_as_documented(page: str) -> None:
+    """Replaying a page, after the first page's greeting, gives exactly the responses shown."""
     script = messages(page)
     if page != FIRST:
         script = messages(FIRST)[:2] + script
@@ -91,29 +89,9 @@ async def test_a_node_answers_as_documented(page: str) -> None:
         nursery.cancel_scope.cancel()
 
 
-def rows_of(name: str) -> list[str]:
-    """What the document's tables say of a request's arguments."""
-    return re.findall(rf"^\| `{re.escape(name)}` \| ?(.*?) ?\| ", DOCUMENT, re.MULTILINE)
-
-
-@pytest.mark.parametrize("name", server_dispatch.offered())
-def test_every_request_is_documented_with_its_arguments(name: str) -> None:
-    """Whatever a node serves stands in the document once, with as many arguments as it takes."""
-    row = REQUESTS[name]
-    has_level = row.kind in (Kind.READ, Kind.PAGE, Kind.SEARCH)
-    if name in IN_PROSE:
-        assert f"`{name}`" in DOCUMENT
-        return
-    (text,) = rows_of(name)
-    outside = re.sub(r"`.*?`|\(.*?\)", "x", text)
-    told = outside.split(",") if outside else []
-    assert len(told) == len(row.arguments) + has_level, (told, row.arguments)
-    assert not has_level or told[-1].strip() == "level"
-
-
 @pytest.mark.parametrize("name", REQUESTS)
 def test_every_row_names_a_function_that_takes_its_arguments(name: str) -> None:
-    """A row is no import: what it names is there, and can be called as its kind says."""
+    """Rows refer to functions by name, so nothing else checks that the signatures match."""
     row = REQUESTS[name]
     function = server_dispatch.function_of(row)
     assert inspect.iscoroutinefunction(function) is (row.kind in (Kind.QUESTION, Kind.DEED))
@@ -128,8 +106,8 @@ def test_every_row_names_a_function_that_takes_its_arguments(name: str) -> None:
         signature.bind(*range(before + sum(not each.is_optional for each in arguments)))
 
 
-def test_a_clients_request_is_no_operation_of_the_cluster() -> None:
-    """What the cluster proposes by itself no client may."""
+def test_clients_cannot_send_internal_operations() -> None:
+    """Every logged operation is either internal or a client mutation."""
     operations = set(Machine(open_state(":memory:")).operations)
     assert operations == {name for name, row in REQUESTS.items() if row.is_operation}
     assert {name for name in operations if REQUESTS[name].kind is not Kind.OWN} == MUTATIONS
@@ -142,13 +120,13 @@ def test_every_system_topic_is_documented(topic: str) -> None:
 
 
 def test_an_event_has_the_documented_items() -> None:
-    """Thirteen positions, the last one 12."""
+    """An event has thirteen items, numbered 0 to 12."""
     assert len(Event._fields) == 13
     assert "| 12 | size of the stored event in bytes |" in DOCUMENT
 
 
 def test_the_documented_numbers_are_the_defaults() -> None:
-    """Limits that a client meets stand in the document as they are."""
+    """The limits that the pages quote match the code."""
     limits = ServerLimits()
     text = " ".join(DOCUMENT.split())
     assert f"| {limits.timeout_ms_default} |" in text
