@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import gc
 import os
 import tempfile
 from collections.abc import Iterator
@@ -18,6 +19,13 @@ settings.register_profile("tremula", deadline=None, suppress_health_check=[Healt
 settings.load_profile("tremula")
 settings.register_profile("quick", max_examples=20)  # for ./dev test --quick
 settings.register_profile("full", max_examples=1_000)  # for ./dev test --full
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the collected modules and tests from garbage collection. Every full collection would
+    otherwise scan them, and pause the running test."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture
