@@ -1,4 +1,4 @@
-"""The Python client against real client ports over loopback: interface, sharing, bounds."""
+"""The Python client against real ports on loopback: its interface, concurrent use and limits."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_the_whole_interface() -> None:
         assert client.node == "a"
 
 
-async def test_errors_come_out_of_the_block_as_they_are() -> None:
+async def test_errors_leave_the_block_unwrapped() -> None:
     """`except Rejected` works around `async with open_client(...)` too: no exception group."""
     async with cluster_of(1) as cluster:
         with pytest.raises(Rejected) as raised:
@@ -76,7 +76,7 @@ async def test_errors_come_out_of_the_block_as_they_are() -> None:
 
 
 async def test_a_session_is_opened_by_the_first_mutation_only() -> None:
-    """Reading costs the cluster nothing; many first writers share one session."""
+    """Reads need no session, and concurrent first writes share one."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.get("k")
         assert cluster.node.machine.sessions_count == 0
@@ -87,7 +87,7 @@ async def test_a_session_is_opened_by_the_first_mutation_only() -> None:
         assert cluster.node.machine.revision == 20
 
 
-async def test_a_client_that_leaves_gives_its_session_back() -> None:
+async def test_closing_a_client_closes_its_session() -> None:
     """Short-lived clients leave nothing behind in the replicated state."""
     async with cluster_of(1) as cluster:
         async with client_of(cluster) as client:
@@ -96,9 +96,11 @@ async def test_a_client_that_leaves_gives_its_session_back() -> None:
         await until(lambda: cluster.node.machine.sessions_count == 0)
 
 
-async def test_requests_of_one_pass_leave_together() -> None:
-    """Sixty-four tasks that write at the same time make two entries at most, not sixty-four: the
-    first leaves alone, because it cannot know of the others."""
+async def test_concurrent_requests_are_sent_together() -> None:
+    """Sixty-four concurrent writes need at most two entries.
+
+    The first is sent alone, because the client cannot know that more will follow.
+    """
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("warm", b"")
         ticks = cluster.node.ticks
@@ -126,7 +128,8 @@ async def test_the_callback_style_needs_no_task() -> None:
 
 
 async def test_the_retry_window_is_never_overrun() -> None:
-    """With the oldest mutation unanswered, no more are started than its result can outlive."""
+    """While the oldest mutation has no response, the client starts only as many as the server keeps
+    results for."""
     options = ClientOptions(mutations_in_flight_max=32)
     async with cluster_of(1) as cluster, client_of(cluster, options) as client:
         await client.put("k", b"0")
@@ -145,7 +148,7 @@ async def test_the_retry_window_is_never_overrun() -> None:
 
 @pytest.mark.parametrize(("name", "args"), [("put", [b"v", None, None]), ("get", ["local"])])
 async def test_a_new_request_does_not_overtake_those_that_wait(name: str, args: list[Any]) -> None:
-    """Not even one that is made by the very answer that makes room."""
+    """This holds even for a request made by the callback that frees the slot."""
     options = ClientOptions(mutations_in_flight_max=1, requests_in_flight_max=1)
     async with cluster_of(1) as cluster, client_of(cluster, options) as client:
         await client.put("k", b"0")
@@ -162,7 +165,8 @@ async def test_a_new_request_does_not_overtake_those_that_wait(name: str, args: 
 
 
 def test_the_window_counts_from_the_oldest() -> None:
-    """Later answers make no room: the distance to the oldest unanswered number is what counts."""
+    """Later responses free no slots, because the window starts at the oldest pending sequence
+    number."""
     window = Window(4)
     calls = [Call("put", [], lambda result: None, 1_000, 1.0, None) for _ in range(6)]
     assert not window.identify(calls[0])  # there is no session
@@ -176,7 +180,7 @@ def test_the_window_counts_from_the_oldest() -> None:
     assert [(call.client_id, call.seq) for call in calls[:5]] == [(7, n) for n in range(1, 6)]
 
 
-async def test_too_many_waiting_requests_are_refused_by_name() -> None:
+async def test_too_many_waiting_requests_raise_overloaded() -> None:
     """The client's own queue has a bound."""
     options = ClientOptions(requests_waiting_max=3)
     async with cluster_of(1) as cluster, client_of(cluster, options) as client:
@@ -188,8 +192,8 @@ async def test_too_many_waiting_requests_are_refused_by_name() -> None:
         assert results[1:] == [None, None, None]
 
 
-async def test_an_oversized_request_does_not_leave() -> None:
-    """The node's limit is known from its greeting, and the connection survives."""
+async def test_an_oversized_request_is_not_sent() -> None:
+    """The client knows the node's limit from the greeting, so the connection stays open."""
     limits = ServerLimits(request_bytes_max=100_000)
     async with cluster_of(1, limits) as cluster, client_of(cluster) as client:
         await client.put("k", b"0")
@@ -200,7 +204,7 @@ async def test_an_oversized_request_does_not_leave() -> None:
         assert cluster.listeners[0].accepted == 1
 
 
-async def test_a_request_with_too_many_items_does_not_leave() -> None:
+async def test_a_request_with_too_many_items_is_not_sent() -> None:
     """The node would close the connection, and the client would retry until its deadline."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         with pytest.raises(LimitExceeded) as raised:
@@ -215,8 +219,8 @@ async def test_a_request_with_too_many_items_does_not_leave() -> None:
 
 
 @pytest.mark.parametrize("unsendable", ["half a pair: \ud800", 2**70, {1}])
-async def test_a_request_that_cannot_be_sent_ends_alone(unsendable: Any) -> None:
-    """Before there is a link as well as after: whoever shares the client notices nothing."""
+async def test_an_unserializable_request_fails_alone(unsendable: Any) -> None:
+    """Other users of the client are unaffected, whether or not it is connected yet."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         for _ in range(2):
             with pytest.raises(Malformed):
@@ -230,8 +234,8 @@ async def test_a_request_that_cannot_be_sent_ends_alone(unsendable: Any) -> None
         assert cluster.listeners[0].accepted == 1
 
 
-async def test_a_cancelled_request_disturbs_nobody() -> None:
-    """Its late answer goes nowhere."""
+async def test_a_cancelled_request_does_not_affect_others() -> None:
+    """Its late response is discarded."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("k", b"0")
         cluster.node.held = True
@@ -242,8 +246,9 @@ async def test_a_cancelled_request_disturbs_nobody() -> None:
         assert await client.put("k", b"2") == 3
 
 
-async def test_closing_answers_everything() -> None:
-    """What was sent may have happened; what was not did not; afterwards nothing is accepted."""
+async def test_closing_fails_all_pending_requests() -> None:
+    """A sent request has an unknown outcome, an unsent one fails definitely, and new ones are
+    refused."""
     sent: list[Any] = []
     unsent: list[Any] = []
     async with cluster_of(1) as cluster:
@@ -260,7 +265,7 @@ async def test_closing_answers_everything() -> None:
 
 
 async def test_a_client_needs_an_endpoint() -> None:
-    """No endpoints is a mistake in the program."""
+    """An empty list is a programming error."""
     with pytest.raises(ValueError, match="at least one endpoint"):
         async with open_client([]):
             pass

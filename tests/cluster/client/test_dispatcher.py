@@ -1,4 +1,4 @@
-"""In which order a client sends what waits, on a network in memory and trio's virtual clock."""
+"""The order in which a client sends queued requests, on an in-memory network with a mock clock."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.cluster.fake_node import FakeNode
 from tests.raft.memory_network import MemoryNetwork, MemorySession
 
 OPTIONS = ClientOptions()
-BUSY = 3 * OPTIONS.mutations_in_flight_max  # more than get a number at once
+BUSY = 3 * OPTIONS.mutations_in_flight_max  # more than can have a sequence number at once
 OUTAGE_S = 2.0
 BACK_S = 2 * OPTIONS.backoff_s_max
 
 
 @asynccontextmanager
 async def client_and_node(*, warm: bool = True) -> AsyncIterator[tuple[Client, FakeNode]]:
-    """A client, with a session unless it is not `warm`, and the node that it talks to."""
+    """Yield a client and its node. With `warm`, the client already has a session."""
     async with trio.open_nursery() as nursery:
         node, network = FakeNode(), MemoryNetwork()
         await nursery.start(Server(node).run, network, "a", 1)
@@ -39,15 +39,15 @@ async def client_and_node(*, warm: bool = True) -> AsyncIterator[tuple[Client, F
 
 
 def put_many(client: Client, results: list[object], timeout_ms: int | None = None) -> None:
-    """Start more puts than get a number at once; their results go to the list."""
+    """Start more puts than the window allows, and append their results to `results`."""
     for number in range(BUSY):
         args = [f"k{number}", b"", None, None]
         client.request_nowait("put", args, results.append, timeout_ms=timeout_ms)
 
 
-async def test_a_busy_client_goes_on_with_its_cluster(autojump_clock: MockClock) -> None:
-    """Writes that were refused for want of a leader are sent again before new ones, which get no
-    number until the old ones are done: all are written soon after the election."""
+async def test_a_busy_client_resumes_after_an_election(autojump_clock: MockClock) -> None:
+    """Writes refused with `no_leader` are retried before new ones, which get no sequence number
+    until then. All complete soon after the election."""
     async with client_and_node() as (client, node):
         results: list[object] = []
         node.leader = None
@@ -60,8 +60,8 @@ async def test_a_busy_client_goes_on_with_its_cluster(autojump_clock: MockClock)
 
 
 async def test_a_new_session_does_not_hold_up_the_old_one(autojump_clock: MockClock) -> None:
-    """When the session expired during an outage, writes that wait for the next one do not stand
-    before those that have yet to hear of it."""
+    """If the session expired during an outage, writes that wait for a new session do not block
+    writes that still use the old one."""
     async with client_and_node() as (client, node):
         results: list[object] = []
         node.leader = None
@@ -74,8 +74,10 @@ async def test_a_new_session_does_not_hold_up_the_old_one(autojump_clock: MockCl
 
 
 async def test_a_first_put_names_the_lost_majority(autojump_clock: MockClock) -> None:
-    """A node that was just cut off says nothing, and later that it knows no leader: that is what a
-    client hears whose write had to wait for a session, also while its local reads are answered."""
+    """A partitioned node is first silent and then reports no leader.
+
+    A write that waits for a session gets the matching error, even while local reads succeed.
+    """
     async with client_and_node(warm=False) as (client, node):
         node.held = True
         async with trio.open_nursery() as nursery:
@@ -89,8 +91,9 @@ async def test_a_first_put_names_the_lost_majority(autojump_clock: MockClock) ->
             nursery.cancel_scope.cancel()
 
 
-async def test_what_waits_behind_others_ends_as_they_do(autojump_clock: MockClock) -> None:
-    """Writes for which there was no number say why those before them were not done."""
+async def test_queued_writes_report_why_earlier_ones_failed(autojump_clock: MockClock) -> None:
+    """Writes that never got a sequence number fail with the reason that blocked the earlier
+    ones."""
     async with client_and_node() as (client, node):
         results: list[object] = []
         node.held = True
@@ -109,8 +112,8 @@ async def test_what_waits_behind_others_ends_as_they_do(autojump_clock: MockCloc
         assert {type(result) for result in results} == {NoLeader}
 
 
-async def test_a_client_that_asks_too_much_is_overloaded(autojump_clock: MockClock) -> None:
-    """While the cluster goes on writing, what had no turn says that there was too much."""
+async def test_a_client_that_sends_too_much_is_overloaded(autojump_clock: MockClock) -> None:
+    """If the cluster is making progress, writes that were never sent fail with `Overloaded`."""
     async with client_and_node() as (client, node):
         results: list[object] = []
         node.held = True
@@ -121,8 +124,8 @@ async def test_a_client_that_asks_too_much_is_overloaded(autojump_clock: MockClo
         assert {type(result) for result in results} == {int, Timeout, Overloaded}
 
 
-async def test_large_writes_leave_in_portions(autojump_clock: MockClock) -> None:
-    """However many are asked for at once, the node has few of them at a time, and does them all."""
+async def test_large_writes_are_sent_a_few_at_a_time(autojump_clock: MockClock) -> None:
+    """Only a few are in flight at a time, and all complete."""
     async with client_and_node() as (client, node):
         results: list[object] = []
         node.held = True
@@ -138,8 +141,9 @@ async def test_large_writes_leave_in_portions(autojump_clock: MockClock) -> None
         assert link.large_bytes == 0
 
 
-async def test_a_slow_line_is_not_taken_for_a_silent_node(autojump_clock: MockClock) -> None:
-    """A node that is still receiving a large value can say nothing, and is not left for that."""
+async def test_a_slow_link_is_not_mistaken_for_a_silent_node(autojump_clock: MockClock) -> None:
+    """A node cannot respond while it is receiving a large value, so the client must not
+    disconnect."""
     async with client_and_node() as (client, _):
         assert client.dispatcher.link is not None
         session = client.dispatcher.link.session
@@ -156,7 +160,7 @@ async def test_a_slow_line_is_not_taken_for_a_silent_node(autojump_clock: MockCl
 
 
 async def read_locally(client: Client) -> None:
-    """Read from what the node has, again and again."""
+    """Send local reads forever."""
     while True:
         await client.get("k", level=LOCAL)
         await trio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""The Python client when things break: what is repeated, and what a caller may conclude."""
+"""The Python client under faults: which requests it retries, and what each error guarantees."""
 
 from __future__ import annotations
 
@@ -47,7 +47,8 @@ pytestmark = pytest.mark.idle_clock
 
 
 async def test_a_cut_connection_repeats_and_applies_once() -> None:
-    """A write whose answer was lost is sent again under its number and gets its first result."""
+    """A write whose response was lost is retried with the same sequence number and gets its first
+    result."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("warm", b"")
         async with trio.open_nursery() as nursery:
@@ -70,8 +71,8 @@ async def test_a_cut_connection_repeats_and_applies_once() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_random_faults_apply_nothing_twice(seed: int) -> None:
-    """Cuts, elections, lost entries and timeouts: acknowledged means once, unknown at most once,
-    definite never."""
+    """Under disconnects, elections, lost entries and timeouts, an acknowledged write applies once,
+    one with an unknown outcome at most once, and one with a definite error never."""
     random = Random(seed)
     acknowledged: set[str] = set()
     refused: set[str] = set()
@@ -111,7 +112,7 @@ async def test_random_faults_apply_nothing_twice(seed: int) -> None:
             nursery.cancel_scope.cancel()
         cluster.node.leader = "a"
         cluster.node.release()
-        await client.put("last", b"")  # Whatever was still under way is applied by now.
+        await client.put("last", b"")  # all earlier writes are applied by now
         rows = {entry.key: entry.version for entry in (await client.range("")).entries}
     assert set(rows.values()) == {1}
     assert acknowledged <= rows.keys()
@@ -130,8 +131,8 @@ async def test_another_node_takes_over() -> None:
         assert cluster.connected == [0, 1, 0]
 
 
-async def test_a_stopping_node_is_left() -> None:
-    """A node that shuts down hands its clients to the others; they notice nothing."""
+async def test_the_client_leaves_a_stopping_node() -> None:
+    """Clients of a stopping node move to another node without an error."""
     async with cluster_of(2) as cluster, client_of(cluster) as client:
         subscription = client.subscribe("t")
         await client.put("k", b"0")
@@ -141,8 +142,8 @@ async def test_a_stopping_node_is_left() -> None:
         assert cluster.connected == [0, 1]
 
 
-async def test_a_silent_node_is_left() -> None:
-    """A node that accepts and then says nothing more costs a moment, not the request."""
+async def test_the_client_leaves_a_silent_node() -> None:
+    """If a node stops responding after the greeting, the request succeeds on another node."""
 
     async def greet_and_fall_silent(session: Session) -> None:
         await session.receive()
@@ -158,8 +159,8 @@ async def test_a_silent_node_is_left() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_idle_link_is_not_given_up() -> None:
-    """Silence counts only while something is owed; a ping keeps a waiting request's link."""
+async def test_an_idle_link_stays_open() -> None:
+    """Silence counts only while a response is due, and pings keep a waiting request's link open."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.get("k")
         await trio.sleep(2 * QUICK.silence_s_max)
@@ -173,7 +174,7 @@ async def test_an_idle_link_is_not_given_up() -> None:
 
 
 async def test_no_leader_is_waited_out() -> None:
-    """An election in the middle of a request is invisible, and costs no second application."""
+    """A request waits through an election and is applied once."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("k", b"0")
         cluster.node.leader = None
@@ -206,8 +207,8 @@ async def test_no_leader_for_the_session_is_definite_too() -> None:
         assert await client.put("k", b"2") == 1
 
 
-async def test_a_refusing_node_is_left() -> None:
-    """A node that is cut off from its cluster only refuses; another endpoint is tried."""
+async def test_the_client_leaves_a_node_without_a_leader() -> None:
+    """A partitioned node only refuses requests, so the client tries another endpoint."""
     async with cluster_of(2) as cluster, client_of(cluster) as client:
         await client.put("k", b"0")
         cluster.node.leader = None
@@ -230,7 +231,7 @@ async def test_a_timeout_after_sending_is_an_unknown_outcome() -> None:
         assert await client.put("k", b"2") == 3
 
 
-async def test_a_lost_answer_stays_an_unknown_outcome() -> None:
+async def test_a_lost_response_is_an_unknown_outcome() -> None:
     """A write that was sent, and could not be sent again before its timeout, may have happened."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("k", b"0")
@@ -262,7 +263,7 @@ async def test_a_refusal_after_a_leader_change_stays_unknown() -> None:
 
 
 async def test_an_attempt_that_takes_too_long_is_repeated() -> None:
-    """The node's own timeout for one attempt is not the end of the request."""
+    """The node's timeout for one attempt does not end the request."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("k", b"0")
         cluster.node.held = True
@@ -273,8 +274,8 @@ async def test_an_attempt_that_takes_too_long_is_repeated() -> None:
         assert cluster.node.machine.revision == 2
 
 
-async def test_nobody_there_is_definite() -> None:
-    """Without any connection nothing was sent; the last problem is named."""
+async def test_an_unreachable_cluster_is_a_definite_error() -> None:
+    """Without a connection nothing was sent. The error includes the last connection error."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("k", b"0")
         cluster.listeners[0].close()
@@ -286,8 +287,8 @@ async def test_nobody_there_is_definite() -> None:
         assert isinstance(raised.value, DefiniteError)
 
 
-async def test_a_full_node_is_not_taken_for_one_that_is_gone() -> None:
-    """A client for which there is no place hears that, also when another node is away."""
+async def test_a_full_node_is_not_reported_as_unreachable() -> None:
+    """The client reports the connection limit, even if another endpoint is down."""
     async with cluster_of(2, ServerLimits(connections_max=1)) as cluster:
         cluster.listeners[1].close()
         async with client_of(cluster) as first:
@@ -298,7 +299,7 @@ async def test_a_full_node_is_not_taken_for_one_that_is_gone() -> None:
 
 
 async def test_a_lost_connection_during_administration_is_unknown() -> None:
-    """What is not safe to repeat is not repeated."""
+    """A non-idempotent request is not retried."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         asked: list[str] = []
         outcomes: list[Any] = []
@@ -321,7 +322,7 @@ async def test_a_lost_connection_during_administration_is_unknown() -> None:
 
 
 async def test_an_expired_session_is_replaced() -> None:
-    """A client that slept for longer than its session just opens another."""
+    """A client that was idle for longer than its session opens a new one."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("k", b"0")
         await expire_sessions(cluster.node)
@@ -358,8 +359,8 @@ async def test_a_retry_into_an_expired_session_is_unknown() -> None:
         assert outcomes[0].reason == "session_expired"
 
 
-async def test_a_foreign_authority_is_named(tmp_path: Path) -> None:
-    """A client that does not trust the node's certificate says so, and sends nothing."""
+async def test_an_untrusted_ca_is_reported(tmp_path: Path) -> None:
+    """A client that does not trust the node's certificate reports that and sends nothing."""
     ours, theirs = Authority(tmp_path, "ours"), Authority(tmp_path, "theirs")
     async with trio.open_nursery() as nursery:
         server = Server(FakeNode())
@@ -374,8 +375,8 @@ async def test_a_foreign_authority_is_named(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_something_else_on_the_port_is_named() -> None:
-    """A server that is no node is told from one that is not there."""
+async def test_another_service_on_the_port_is_reported() -> None:
+    """The error distinguishes another kind of server from a closed port."""
 
     async def shout(session: Session) -> None:
         session.send_nowait(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -413,10 +414,10 @@ async def test_something_else_on_the_port_is_named() -> None:
         ("hooks.trigger", False, LeaderChanged(), Next.FINISH, LeaderChanged),
     ],
 )  # fmt: skip
-def test_what_an_error_means(
+def test_the_next_step_after_each_error(
     name: str, maybe_happened: bool, error: TremulaError, expected: Next, finished_with: type
 ) -> None:
-    """The whole table of what follows an error, by kind of request and by what came before."""
+    """The next step depends on the error, the kind of request, and whether it may have applied."""
     call = Call(name, [], lambda result: None, 1_000, 1.0, None)
     call.maybe_happened = maybe_happened
     then, final = after_error(call, error)

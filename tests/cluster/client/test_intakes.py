@@ -1,4 +1,4 @@
-"""What a consumer does with answers that come late, and when acks do not get through."""
+"""How a consumer handles late responses and acks that cannot be committed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MORE = 50
 
 
 class Cluster:
-    """Answers what an intake asks when the test says so. Implements `Host` and `Requesting`."""
+    """Responds to an intake when the test allows it. Implements `Host` and `Requesting`."""
 
     group = "orders"
     member = "m"
@@ -61,8 +61,8 @@ class Cluster:
         return [], True
 
 
-async def test_what_was_leased_in_a_lost_session_is_given_back(autojump_clock: Any) -> None:
-    """The answer to a fetch comes when the member has joined again: nothing of it is handed out."""
+async def test_events_leased_in_a_lost_session_are_nacked(autojump_clock: Any) -> None:
+    """If a fetch returns after the member has rejoined, none of its events are delivered."""
     cluster = Cluster()
     cluster.answer = [7, 0, [[1, _event(5)], [1, _event(6)]], 0]
     async with _fetching(cluster) as intake:
@@ -75,8 +75,8 @@ async def test_what_was_leased_in_a_lost_session_is_given_back(autojump_clock: A
         assert items == [[5, 7, "nack", [0, None]], [6, 7, "nack", [0, None]]]
 
 
-async def test_refusal_of_a_fetch_in_a_lost_session_ends_no_other(autojump_clock: Any) -> None:
-    """That the member was unknown when it asked says nothing after it has joined again."""
+async def test_a_rejected_fetch_of_a_lost_session_is_ignored(autojump_clock: Any) -> None:
+    """`unknown_member` for the old session does not end the new one."""
     cluster = Cluster()
     cluster.answer = Rejected("unknown_member", "no session")
     async with _fetching(cluster) as intake:
@@ -87,10 +87,10 @@ async def test_refusal_of_a_fetch_in_a_lost_session_ends_no_other(autojump_clock
         assert (cluster.lost, cluster.fetches) == ([], 2)
 
 
-async def test_nothing_more_is_handed_out_while_acks_do_not_get_through(
+async def test_delivery_pauses_while_acks_are_blocked(
     autojump_clock: Any,
 ) -> None:
-    """Without a majority a consumer stops before a crash of it would repeat everything."""
+    """Without a majority the consumer pauses, which limits the redeliveries after a crash."""
     cluster = Cluster()
     dispatcher = cast("Dispatcher", None)
     intake = PartitionedIntake(
@@ -104,7 +104,7 @@ async def test_nothing_more_is_handed_out_while_acks_do_not_get_through(
     async with trio.open_nursery() as nursery:
         assert _handle(intake) == 1000
         nursery.start_soon(intake.run)
-        await trio.testing.wait_all_tasks_blocked()  # a checkpoint is under way
+        await trio.testing.wait_all_tasks_blocked()  # a checkpoint is in flight
         assert _handle(intake, UNCONFIRMED_MAX) == UNCONFIRMED_MAX - 1000
         assert intake.next_nowait() is None
         news = cluster.news
@@ -116,7 +116,7 @@ async def test_nothing_more_is_handed_out_while_acks_do_not_get_through(
 
 
 def _handle(intake: PartitionedIntake, events_max: int = 1000) -> int:
-    """Take and ack so many at most."""
+    """Take and ack up to `events_max` events, and return how many."""
     for count in range(events_max):
         delivery: Delivery | None = intake.next_nowait()
         if delivery is None:
@@ -130,7 +130,7 @@ def _event(revision: int) -> list[Any]:
 
 
 class _fetching:
-    """An intake whose first fetch is under way."""
+    """Runs an intake whose first fetch is in flight."""
 
     def __init__(self, cluster: Cluster) -> None:
         requesting = cast("Requesting", cluster)
@@ -150,9 +150,11 @@ class _fetching:
         await self._nursery.__aexit__(*error)
 
 
-async def test_an_answer_that_comes_late_leaves_no_lease(autojump_clock: Any) -> None:
-    """One that is repeated may be of a lease that is over: the member asks for more time, once in a
-    while, and the cluster says whether it has any."""
+async def test_the_lease_of_a_late_response_is_extended(autojump_clock: Any) -> None:
+    """A repeated response may carry an expired lease.
+
+    The member sends occasional extensions, and the cluster decides whether the lease still holds.
+    """
     cluster = Cluster()
     cluster.answer = [7, 0, [[1, _event(5)]], 0, 0]
     cluster.may_answer.set()

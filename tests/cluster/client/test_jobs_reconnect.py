@@ -12,7 +12,7 @@ pytestmark = pytest.mark.idle_clock
 
 
 async def test_a_worker_claims_again_after_its_connection_was_cut() -> None:
-    """Again and again; no job is done twice, since it never lost one."""
+    """The worker loses no lease in repeated disconnects, so no job runs twice."""
     async with cluster_of(2) as cluster, client_of(cluster) as client:
         handles = await client.submit_many(submit("cut", "any", n) for n in range(200))
         done: list[int] = []
@@ -31,7 +31,7 @@ async def test_a_worker_claims_again_after_its_connection_was_cut() -> None:
 
 @pytest.mark.slow
 async def test_a_worker_is_back_after_its_session_ended() -> None:
-    """What it had in hand is lost, and it hears of that; the next jobs come all the same."""
+    """Its running job is cancelled, and it can take jobs again."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.submit("lost", "any")
         async with client.jobs("lost", "w") as jobs:

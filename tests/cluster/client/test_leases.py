@@ -17,7 +17,7 @@ from tests.waiting import TIMEOUT_S
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    """A node that runs for all tests of this file."""
+    """Run one node for all tests in this file."""
     folder: Path = tmp_path_factory.mktemp("node")
     with running_node(folder) as address:
         host, _, port = address.rpartition(":")
@@ -26,7 +26,7 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
 
 @asynccontextmanager
 async def group_of(endpoint: Endpoint, name: str, **options: int) -> AsyncIterator[Client]:
-    """A client, and a competing group of that name with one event."""
+    """Yield a client after creating a competing group with one event."""
     async with open_client([endpoint]) as client:
         await client.group(name).create(f"{name}.>", mode="competing", **options)  # type: ignore[arg-type]
         await client.publish(f"{name}.a", b"")
@@ -34,8 +34,8 @@ async def group_of(endpoint: Endpoint, name: str, **options: int) -> AsyncIterat
             yield client
 
 
-async def test_what_a_member_took_and_forgot_comes_again(endpoint: Endpoint) -> None:
-    """Its lease ends without an answer; another member's parked fetch gets the event."""
+async def test_an_unacked_event_is_redelivered(endpoint: Endpoint) -> None:
+    """The lease expires without an ack, and another member's waiting fetch gets the event."""
     async with group_of(endpoint, "forgotten", lease_ms=500) as client:
         await client.request("group.join", ["forgotten", "careless", 10_000])
         taken = await client.request("group.fetch", ["forgotten", "careless", 5, 1_000])
@@ -44,8 +44,8 @@ async def test_what_a_member_took_and_forgot_comes_again(endpoint: Endpoint) -> 
             assert (await anext(consumer)).attempt == 2
 
 
-async def test_what_is_in_hand_is_extended(endpoint: Endpoint) -> None:
-    """A program may take longer than the lease; nobody else gets its event."""
+async def test_leases_of_in_flight_events_are_extended(endpoint: Endpoint) -> None:
+    """Processing may take longer than the lease without a redelivery."""
     async with (
         group_of(endpoint, "slow", lease_ms=500) as client,
         client.group("slow").consume(auto_ack=False) as consumer,
@@ -59,8 +59,8 @@ async def test_what_is_in_hand_is_extended(endpoint: Endpoint) -> None:
         assert (described["completed"], described["dead_held"]) == (1, 0)
 
 
-async def test_what_is_sent_back_comes_after_its_delay(endpoint: Endpoint) -> None:
-    """Until it was delivered often enough: then it is a dead letter, and can be driven back."""
+async def test_a_nacked_event_is_redelivered_after_its_delay(endpoint: Endpoint) -> None:
+    """After `max_deliveries` it becomes a dead letter, which can be redriven."""
     async with (
         group_of(endpoint, "sick", max_deliveries=2) as client,
         client.group("sick").consume(auto_ack=False) as consumer,

@@ -1,4 +1,4 @@
-"""How long a client of a program without trio lives: past forks, without a block, and dropped."""
+"""The lifetime of blocking and asyncio clients: after a fork, without `with`, and when dropped."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ else:
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A node that runs for all tests of this file."""
+    """Run one node for all tests in this file."""
     with running_node(tmp_path_factory.mktemp("node")) as address:
         yield address
 
 
 @pytest.mark.slow
-def test_a_client_serves_in_a_forked_process(endpoint: str, tmp_path: Path) -> None:
-    """The child opens it again; what its parent has in hand there ends with a sentence."""
+def test_a_client_works_in_a_forked_process(endpoint: str, tmp_path: Path) -> None:
+    """The child reconnects. A consumer inherited from the parent raises `Closed` in the child."""
     program = tmp_path / "forking.py"
     program.write_text(FORKING)
     run = subprocess.run(
@@ -77,7 +77,7 @@ def test_a_client_serves_in_a_forked_process(endpoint: str, tmp_path: Path) -> N
 
 
 def test_a_client_lives_until_it_is_closed(endpoint: str) -> None:
-    """Without a block; and closing it twice is closing it."""
+    """It needs no `with` block, and closing it twice is harmless."""
     client = open_client([endpoint])
     assert client.put("k", "v") > 0
     client.close()
@@ -86,8 +86,8 @@ def test_a_client_lives_until_it_is_closed(endpoint: str) -> None:
         client.get("k")
 
 
-def test_a_client_that_nobody_holds_says_so(endpoint: str) -> None:
-    """As a file does; whoever holds a part of it holds the client."""
+def test_a_dropped_client_warns(endpoint: str) -> None:
+    """It warns like an unclosed file. A group handle keeps its client alive."""
     held = [open_client(endpoint).group("g")]
     gc.collect()
     held[0].create("t")
@@ -109,7 +109,7 @@ def test_asyncio_has_long_lived_clients_too(endpoint: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "sentence"),
+    ("wrong", "message"),
     [
         ("", "at least one"),
         ([], "at least one"),
@@ -117,14 +117,14 @@ def test_asyncio_has_long_lived_clients_too(endpoint: str) -> None:
         ([("a", 0)], "port"),
     ],
 )
-def test_what_is_no_endpoint_is_told_at_once(wrong: object, sentence: str) -> None:
-    """In one sentence, before anything is opened."""
-    with pytest.raises(ValueError, match=sentence):
+def test_an_invalid_endpoint_is_rejected_at_once(wrong: object, message: str) -> None:
+    """The error is raised before any connection is opened."""
+    with pytest.raises(ValueError, match=message):
         open_client(wrong)  # type: ignore[arg-type]
 
 
-def test_a_client_that_failed_says_why(endpoint: str) -> None:
-    """One error with its cause, and not the groups of the nurseries that it ended."""
+def test_a_failed_client_reports_the_cause(endpoint: str) -> None:
+    """The caller gets one error with the cause, not nested exception groups."""
     client = open_client(endpoint, tls="no context")  # type: ignore[arg-type]
     for _ in range(3):
         with pytest.raises(Closed, match="AttributeError"):
@@ -132,8 +132,8 @@ def test_a_client_that_failed_says_why(endpoint: str) -> None:
     client.close()
 
 
-async def test_errors_leave_a_trio_client_as_they_are(endpoint: str) -> None:
-    """Those of the block, Ctrl-C among them, and those of the client itself."""
+async def test_errors_leave_a_trio_client_unwrapped(endpoint: str) -> None:
+    """Errors from the block, including Ctrl-C, and from the client itself are not wrapped."""
     with pytest.raises(KeyboardInterrupt):
         async with open_trio_client(endpoint):
             raise KeyboardInterrupt
@@ -145,7 +145,7 @@ async def test_errors_leave_a_trio_client_as_they_are(endpoint: str) -> None:
 async def test_a_trio_client_does_not_write_into_its_parents_connection(
     endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It cannot open itself again without a loop, and says so."""
+    """After a fork it has no loop to reconnect with, so it raises `Closed`."""
     async with open_trio_client(endpoint) as client:
         await client.get("k")
         with monkeypatch.context() as patch:
@@ -156,7 +156,7 @@ async def test_a_trio_client_does_not_write_into_its_parents_connection(
 
 
 def test_without_endpoints_a_client_looks_on_this_machine() -> None:
-    """Where `cluster dev` listens when its ports are free, and a node without an address."""
+    """The defaults are the preferred ports of `cluster dev`; the first is also a node's default."""
     ports = [FIRST_PORT + 10 * number for number in range(3)]
     assert parse_endpoints(ON_THIS_MACHINE) == [("127.0.0.1", port) for port in ports]
     assert ListenSection().client == parse_endpoints(ON_THIS_MACHINE)[0]

@@ -1,4 +1,4 @@
-"""What a client publishes, over real client ports: options, delays, listings."""
+"""Publishing through real client ports: options, delays and listings."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ pytestmark = pytest.mark.idle_clock
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
-async def test_options_travel() -> None:
-    """Message id, expectation, schema version, and what the event belongs to."""
+async def test_publish_options_reach_the_node() -> None:
+    """Covers the message id, expected revision, schema version and trace fields."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         first = await client.publish(
             "t", b"p", message_id="m", schema_version="2", correlation_id="c", causation_id="d",
@@ -31,8 +31,8 @@ async def test_options_travel() -> None:
         assert event.traceparent == TRACEPARENT
 
 
-async def test_a_batch_with_repetitions() -> None:
-    """Each event's revision, the old ones included."""
+async def test_a_batch_with_duplicates() -> None:
+    """The result has each event's revision; a duplicate gets that of the original."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         events = [
             ["t", None, b"%d" % number, None, None, {"message_id": name} if name else None]
@@ -44,8 +44,8 @@ async def test_a_batch_with_repetitions() -> None:
         assert await client.publish_batch(events) == (6, 1)
 
 
-async def test_what_is_no_traceparent_is_refused_by_both_ends() -> None:
-    """The client says so before anything is sent; the node whatever the client thinks."""
+async def test_an_invalid_traceparent_is_rejected_by_client_and_node() -> None:
+    """The client checks before sending, and the node checks independently."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         with pytest.raises(Malformed, match="traceparent"):
             await client.publish("t", b"", traceparent="00-ab-cd-01")
@@ -57,7 +57,7 @@ async def test_what_is_no_traceparent_is_refused_by_both_ends() -> None:
 
 
 async def test_delays_are_listed_and_cancelled() -> None:
-    """Page by page; what was cancelled is not there any more."""
+    """The listing has pages and omits cancelled events."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         first = await client.publish_later("t", b"p", delay_ms=60_000, key="k")
         second = await client.publish_later("u", b"", at_ms=10**9, message_id="m")
@@ -75,7 +75,7 @@ async def test_delays_are_listed_and_cancelled() -> None:
 
 
 async def test_topics_are_listed_in_pages() -> None:
-    """No page is longer than a listing may be, whatever was asked for."""
+    """A page never exceeds the server's limit, whatever the request says."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         names = [f"t.{number:04}" for number in range(READ_ROWS_MAX + 1)]
         await client.publish_batch([[name, None, b""] for name in names[:1000]])

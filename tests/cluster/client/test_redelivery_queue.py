@@ -1,4 +1,4 @@
-"""What a member of a partitioned group sends back comes again in the order of its key."""
+"""A member of a partitioned group redelivers nacked events in order per key."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from pubsub.events import Event
 KEYS = ("a", "b")
 
 
-def test_a_batch_that_is_sent_back_comes_again_in_its_order() -> None:
-    """Whatever the order in which its events were sent back, and before what follows."""
+def test_a_nacked_batch_is_redelivered_in_order() -> None:
+    """The order of the nacks does not matter, and later events wait."""
     parked = RedeliveryQueue()
     for revision in (3, 1, 2):
         parked.add(_delivery(revision), 1.0)
@@ -30,8 +30,8 @@ def test_a_batch_that_is_sent_back_comes_again_in_its_order() -> None:
     assert not parked
 
 
-def test_a_longer_pause_of_an_earlier_event_holds_a_later_one() -> None:
-    """As long as the first of a key pauses, nothing else of it comes; another key does."""
+def test_an_earlier_events_longer_backoff_delays_a_later_event() -> None:
+    """While a key's first event is in backoff, its later events wait. Other keys continue."""
     parked = RedeliveryQueue()
     parked.add(_delivery(1), 5.0)
     parked.add(_delivery(2), 1.0)
@@ -41,8 +41,8 @@ def test_a_longer_pause_of_an_earlier_event_holds_a_later_one() -> None:
     assert [each.revision for each in parked.due(5.0)] == [1, 2]
 
 
-def test_an_event_that_came_again_waits_for_an_earlier_one_sent_back_since() -> None:
-    """It was not handed out yet, so it can still be kept."""
+def test_a_due_event_waits_for_an_earlier_one_that_is_nacked_again() -> None:
+    """It was not delivered yet, so it can still be held back."""
     parked = RedeliveryQueue()
     first, second = _delivery(1), _delivery(2)
     parked.add(first, 0.0)
@@ -55,8 +55,8 @@ def test_an_event_that_came_again_waits_for_an_earlier_one_sent_back_since() -> 
     assert [each.revision for each in parked.due(2.0)] == [1, 2]
 
 
-def test_a_later_event_does_not_overtake_those_that_came_again() -> None:
-    """Its pause ends while an earlier one has come again and is not settled."""
+def test_a_later_event_does_not_overtake_redelivered_ones() -> None:
+    """Its backoff ends while a redelivered earlier event is still unsettled."""
     parked = RedeliveryQueue()
     parked.add(_delivery(1), 0.0)
     parked.add(_delivery(2), 1.0)
@@ -69,8 +69,8 @@ def test_a_later_event_does_not_overtake_those_that_came_again() -> None:
     assert [each.revision for each in parked.due(1.0)] == [2]
 
 
-def test_a_partition_that_is_gone_leaves_nothing() -> None:
-    """Not those that pause, and not those behind them."""
+def test_dropping_a_partition_empties_the_queue() -> None:
+    """Both the events in backoff and those queued behind them are dropped."""
     parked = RedeliveryQueue()
     parked.add(_delivery(1), 1.0)
     parked.holds(_delivery(2, attempt=1))
@@ -83,8 +83,10 @@ def test_a_partition_that_is_gone_leaves_nothing() -> None:
 @pytest.mark.slow
 @given(st.data())
 def test_a_key_stays_in_order(data: st.DataObject) -> None:
-    """A program takes as much as there is, settles some of it and sends the rest back: in each
-    round each key comes in its order, nothing is skipped, and in the end nothing is missing."""
+    """A consumer takes events, settles some and nacks the rest.
+
+    In every round each key is in order without gaps, and in the end every event is settled.
+    """
     parked = RedeliveryQueue()
     stream = [_delivery(n, data.draw(st.sampled_from(KEYS)), attempt=1) for n in range(1, 13)]
     ready, now = list(stream), 0.0
@@ -92,13 +94,13 @@ def test_a_key_stays_in_order(data: st.DataObject) -> None:
     for _ in range(200):
         if not ready and not parked:
             break
-        in_hand: list[Delivery] = []
-        while ready and len(in_hand) < data.draw(st.integers(1, 5)):
+        in_flight: list[Delivery] = []
+        while ready and len(in_flight) < data.draw(st.integers(1, 5)):
             delivery = ready.pop(0)
             if not (parked and parked.holds(delivery)):
-                in_hand.append(delivery)
+                in_flight.append(delivery)
         for key in KEYS:
-            revisions = [each.revision for each in in_hand if each.event.key == key]
+            revisions = [each.revision for each in in_flight if each.event.key == key]
             settled = [each.revision for each in done if each.event.key == key]
             open_ones = [
                 each.revision
@@ -107,7 +109,7 @@ def test_a_key_stays_in_order(data: st.DataObject) -> None:
             ]
             assert revisions == open_ones[: len(revisions)]
         bad = {key for key in KEYS if data.draw(st.booleans())} if now < 30 else set()
-        for delivery in in_hand:
+        for delivery in in_flight:
             if delivery.event.key in bad:
                 parked.add(delivery.again(), now + data.draw(st.integers(0, 3)))
             else:

@@ -1,4 +1,4 @@
-"""Asking and answering through clients, over real client ports."""
+"""Request and reply through real client ports."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ pytestmark = pytest.mark.idle_clock
 
 
 def waiting(cluster: Cluster) -> int:
-    """How many requests have a row."""
+    """Return the number of stored requests."""
     count: int = cluster.node.machine.connection.execute("SELECT count(*) FROM reply_waits").get
     return count
 
 
 async def pass_time(cluster: Cluster, client: Client, by_ms: int) -> None:
-    """What the leader's timekeeper would do."""
+    """Advance the cluster's clock, as the leader's timer would."""
     cluster.node.clock_ms += by_ms
     await client.put("tick", b"")
 
 
-async def test_the_first_reply_reaches_whoever_waits_at_another_port() -> None:
-    """And afterwards nothing of it is left."""
+async def test_the_first_reply_reaches_a_client_on_another_port() -> None:
+    """Afterwards the request is removed from the state."""
     async with cluster_of(2) as cluster:
         ends = cluster.endpoints
         async with (
-            open_client(ends[:1], options=QUICK) as asker,
+            open_client(ends[:1], options=QUICK) as requester,
             open_client(ends[1:], options=QUICK) as other,
             trio.open_nursery() as nursery,
         ):
@@ -46,7 +46,7 @@ async def test_the_first_reply_reaches_whoever_waits_at_another_port() -> None:
 
             await other.publish("prices.changed", b"no request")
             nursery.start_soon(serve)
-            reply = await asker.emit_and_wait("prices.get", b"apples")
+            reply = await requester.emit_and_wait("prices.get", b"apples")
             assert reply is not None
             assert reply == Reply(2, b"1.20", None, {"a": "b"}, "anonymous", reply.wall_ms)
             await until(lambda: not waiting(cluster) and len(accepted) == 2)
@@ -54,40 +54,40 @@ async def test_the_first_reply_reaches_whoever_waits_at_another_port() -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_nobody_answers() -> None:
-    """None, once no reply can come any more; before that a wait of one's own ends with Timeout."""
+async def test_a_request_without_a_reply() -> None:
+    """The result is None once the request has expired. A shorter wait raises Timeout."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
-        identity = await client.emit("t", b"", reply_within="1s")
+        request_id = await client.emit("t", b"", reply_within="1s")
         with pytest.raises(Timeout):
-            await client.reply(identity, timeout_ms=20)
+            await client.reply(request_id, timeout_ms=20)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pass_time, cluster, client, 1_001)
-            assert await client.reply(identity) is None
-        assert await client.respond(identity, b"late") is False
+            assert await client.reply(request_id) is None
+        assert await client.respond(request_id, b"late") is False
 
 
 async def test_a_waiter_goes_on_at_another_port() -> None:
     """Its connection breaks while it waits, and again after the reply."""
     async with cluster_of(2) as cluster, client_of(cluster) as client:
-        identity = await client.emit("t", b"")
+        request_id = await client.emit("t", b"")
         async with trio.open_nursery() as nursery:
 
             async def answer() -> None:
-                await until(lambda: waiting(cluster))
+                await trio.sleep(0.02)  # on the idle clock: until the client is waiting
                 cluster.cut()
-                assert await client.respond(identity, b"yes")
+                assert await client.respond(request_id, b"yes")
                 cluster.cut()
 
             nursery.start_soon(answer)
-            reply = await client.reply(identity)
+            reply = await client.reply(request_id)
         assert reply is not None
         assert reply.payload == b"yes"
 
 
 async def test_a_node_without_a_leader_keeps_no_waiter() -> None:
-    """It may never hear of the reply: the client goes on at another one."""
+    """That node may never apply the reply, so the client continues on another one."""
     async with cluster_of(2) as cluster, client_of(cluster) as client:
-        identity = await client.emit("t", b"")
+        request_id = await client.emit("t", b"")
         first = cluster.connected.index(1)
         async with trio.open_nursery() as nursery:
 
@@ -95,33 +95,33 @@ async def test_a_node_without_a_leader_keeps_no_waiter() -> None:
                 cluster.node.leader = None
                 await until(lambda: cluster.connected[first] == 0)
                 cluster.node.leader = "a"
-                assert await client.respond(identity, b"yes")
+                assert await client.respond(request_id, b"yes")
 
             nursery.start_soon(answer)
-            assert await client.reply(identity) is not None
+            assert await client.reply(request_id) is not None
 
 
-async def test_a_reply_is_for_whoever_asked() -> None:
-    """Others hear as little as of a request that never was."""
+async def test_only_the_requester_can_read_a_reply() -> None:
+    """For another caller, the request appears not to exist."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
-        identity = await client.emit("t", b"")
-        await client.respond(identity, b"secret")
-        assert await cluster.servers[0].replies.wait(identity, "eve", 100) == []
-        assert await client.reply(identity) is not None
+        request_id = await client.emit("t", b"")
+        await client.respond(request_id, b"secret")
+        assert await cluster.servers[0].replies.wait(request_id, "eve", 100) == []
+        assert await client.reply(request_id) is not None
 
 
-async def test_a_question_that_is_asked_again_has_the_same_reply() -> None:
-    """By its message id, as a program does that was started again."""
+async def test_a_repeated_request_gets_the_same_reply() -> None:
+    """A restarted program repeats the request with the same message id."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
-        identity = await client.emit("t", b"", message_id="m")
-        await client.respond(identity, b"yes")
+        request_id = await client.emit("t", b"", message_id="m")
+        await client.respond(request_id, b"yes")
         found = [await client.emit_and_wait("t", b"", message_id="m") for _ in range(2)]
-        await client.put("later", b"")  # whatever was told before has been done
+        await client.put("later", b"")  # earlier messages have been processed after this
         found.append(await client.emit_and_wait("t", b"", message_id="m"))
         assert [each and each.payload for each in found] == [b"yes"] * 3
 
 
-async def test_a_request_that_cannot_be() -> None:
+async def test_an_invalid_reply_timeout_is_rejected() -> None:
     """The time for a reply is bounded."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         with pytest.raises(Rejected, match="the time for a reply"):

@@ -1,4 +1,4 @@
-"""What a client takes and answers in words: effects, prefixes, events and rows with names."""
+"""The client's convenience forms: effects, prefixes, durations, and results with named fields."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.cluster.client_cluster import client_of, cluster_of
 pytestmark = pytest.mark.idle_clock
 
 
-async def test_one_spelling_of_a_change_serves_everywhere() -> None:
+async def test_effects_work_in_every_kind_of_write() -> None:
     """Batches, transactions and batches of events take the effects that handlers return."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         written = await client.batch([put("a/1", "one"), put("a/2", b"two"), delete("a/1")])
@@ -28,7 +28,7 @@ async def test_one_spelling_of_a_change_serves_everywhere() -> None:
 
 
 async def test_keys_are_found_by_their_prefix() -> None:
-    """`range` and `count` need no end of it."""
+    """`range` and `count` need no end key."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.batch([put(key, key) for key in ("a", "a/1", "a/2", "b")])
         page = await client.range(prefix="a/")
@@ -38,7 +38,7 @@ async def test_keys_are_found_by_their_prefix() -> None:
 
 
 async def test_events_have_names() -> None:
-    """What was published has a payload; the cluster's own events have the fields of the docs."""
+    """Published events have a payload, and system events have their documented fields."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.publish("t", "é", content_type="text/plain", headers={"a": "b"})
         await client.put("k", "v")
@@ -56,7 +56,7 @@ async def test_events_have_names() -> None:
 
 
 async def test_lists_have_names() -> None:
-    """Topics and delayed events are rows whose parts are called what they are."""
+    """Topics and delayed events are rows with named fields."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         revision = await client.publish("t", b"")
         (topic,) = (await client.topics()).topics
@@ -66,16 +66,19 @@ async def test_lists_have_names() -> None:
         assert ([event.topic for event in page.events], page.more) == (["later"], False)
 
 
-async def test_what_cannot_be_an_operation_is_told_before_it_is_sent() -> None:
-    """As an error of the client, whose sentence names the argument."""
+async def test_an_invalid_operation_is_rejected_before_sending() -> None:
+    """The client raises an error that names the argument."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         with pytest.raises(Malformed, match="key: text is expected, not int"):
             await client.put(5, b"")  # type: ignore[arg-type]
         assert cluster.node.machine.revision == 0
 
 
-async def test_durations_are_written_as_people_say_them() -> None:
-    """Beside the numbers of milliseconds; both at once, or a number without its unit, are told."""
+async def test_durations_can_be_strings() -> None:
+    """Strings work as well as milliseconds.
+
+    Passing both, or a number without a unit, is an error.
+    """
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.put("short", b"", ttl="1h", timeout="5s")
         await client.batch([put("long", b"", ttl="1h30m")])

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.idle_clock
 
 
 async def test_a_subscription_survives_its_connections() -> None:
-    """Every event once and in order, while the connection is cut again and again."""
+    """Every event arrives once and in order, despite repeated disconnects."""
     async with cluster_of(2) as cluster, client_of(cluster) as client:
         received: list[int] = []
         async with (
@@ -50,7 +50,7 @@ async def test_a_subscription_survives_its_connections() -> None:
 
 
 async def test_a_slow_reader_holds_no_more_than_its_credits() -> None:
-    """What is not read stays at the node, over a reconnect too."""
+    """Unread events stay on the node, also after a reconnect."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         events = client.subscribe("t", "earliest", credits=5)
         await client.publish_batch([["t", None, b"", None, None]] * 30)
@@ -65,7 +65,7 @@ async def test_a_slow_reader_holds_no_more_than_its_credits() -> None:
 
 
 async def test_a_bookmark_moves_the_position() -> None:
-    """A reader of a quiet topic knows how far it is."""
+    """The position advances even if the topic has no events."""
     limits = ServerLimits(bookmark_s=0.01)
     async with (
         cluster_of(1, limits) as cluster,
@@ -78,7 +78,7 @@ async def test_a_bookmark_moves_the_position() -> None:
 
 
 async def _keep_newest(cluster: Cluster, client: Client, pattern: str) -> None:
-    """What the leader does for a rule that keeps one event."""
+    """Set a rule that keeps one event, and trim as the leader would."""
     await client.request("retention.set", [pattern, None, 1])
     cluster.node.submit(pack(0, 0, "retention.trim", [1_000]), lambda result: None)
     await client.request("ping")
@@ -88,7 +88,7 @@ async def _keep_newest(cluster: Cluster, client: Client, pattern: str) -> None:
 
 
 async def test_a_reader_behind_retention_gets_compacted() -> None:
-    """The iterator ends with the revision from which on nothing is missing; so does a page."""
+    """Both the iterator and a page read report the first revision of the complete log."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         for _ in range(3):
             await client.publish("t", b"")
@@ -105,7 +105,7 @@ async def test_a_reader_behind_retention_gets_compacted() -> None:
 
 
 async def test_a_reader_of_other_topics_does_not_notice() -> None:
-    """Retention took nothing that it wants."""
+    """Retention removed no event that matches its pattern."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         for topic in ("a", "t", "t", "a"):
             await client.publish(topic, b"")
@@ -116,8 +116,8 @@ async def test_a_reader_of_other_topics_does_not_notice() -> None:
         assert ([event.revision for event in found], following, newest) == ([1, 4], 6, 5)
 
 
-async def test_the_earliest_is_what_is_left() -> None:
-    """Who asks for it is not told of what went before, also after a reconnect in the middle."""
+async def test_earliest_starts_at_the_oldest_retained_event() -> None:
+    """Starting at `earliest` never raises Compacted, even after a reconnect."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         for topic in ("a", "t", "t", "a", "t"):
             await client.publish(topic, b"")
@@ -131,14 +131,14 @@ async def test_the_earliest_is_what_is_left() -> None:
 
 
 async def test_a_wrong_pattern_is_definite() -> None:
-    """A subscription that can never match is refused, not silent."""
+    """A pattern that can never match is rejected."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         with pytest.raises(Malformed):
             await anext(client.subscribe("a..b"))
 
 
 async def test_watching_keys() -> None:
-    """Only changes of keys with the prefix, with what happened to them."""
+    """A watch delivers only puts and deletes of keys with the prefix."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         async with client.watch("a/", 1) as changes:
             await client.put("a/1", b"v")
@@ -149,8 +149,8 @@ async def test_watching_keys() -> None:
         assert seen[1].topic == "hooks.kv.delete_committed"
 
 
-async def test_the_setting_filters_subscriptions_and_nothing_else() -> None:
-    """Over a reconnect too: a watch of keys, the log and a consumer group see every change."""
+async def test_publish_topics_filters_only_subscriptions() -> None:
+    """Key watches, log reads and consumer groups still see every change, also after a reconnect."""
     async with cluster_of(1) as cluster, client_of(cluster) as client:
         await client.request("hook.settings", [{"publish_topics": ["hooks.cluster.*"]}])
         await client.group("readers").create(">", mode="competing", start="earliest")
