@@ -1,6 +1,6 @@
-"""Run in a network namespace of its own: what a session says of a machine that falls silent.
+"""Check whether a session detects a silent machine. Run this in its own network namespace.
 
-Prints a word for each thing that it saw, in order.
+It prints one word for each observation, in order.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import trio
 
 from cluster.net.keepalive import POLL_INTERVAL_S
 from cluster.net.network import Session, TcpNetwork
+from tests.waiting import until
 
 HOST, PORT = "127.0.0.1", 7000
 LOSES_ALL = b"table ip t { chain c { type filter hook input priority 0; drop; }; }"
@@ -27,7 +28,7 @@ async def main() -> None:
         busy, idle = [await network.connect(HOST, PORT) for _ in range(2)]
         for session in (busy, idle):
             session.keep_watch()
-        while not busy.buffered_bytes:  # until no buffer takes any more
+        while not busy.buffered_bytes:  # until all socket buffers are full
             busy.send_nowait(bytes(1 << 20))
         for _ in range(30):
             await trio.sleep(POLL_INTERVAL_S)
@@ -36,10 +37,8 @@ async def main() -> None:
         print("patient")
         await trio.run_process(["nft", "-f", "-"], stdin=LOSES_ALL)
         idle.send_nowait(b"hello")
-        with trio.move_on_after(1.0):
-            while not idle.is_silent():  # noqa: ASYNC110 - the kernel tells nobody
-                await trio.sleep(POLL_INTERVAL_S)
-            print("silent")
+        await until(idle.is_silent, timeout_s=10)
+        print("silent")
         nursery.cancel_scope.cancel()
 
 

@@ -1,4 +1,4 @@
-"""Connections to names with several addresses, some of which do not answer."""
+"""Connecting to a name with several addresses, some of which do not respond."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ GOOD, OTHER = "127.0.0.1", "127.0.0.2"
 
 
 class Names(HostnameResolver):
-    """One name that stands for these addresses."""
+    """Resolves every name to these addresses."""
 
     def __init__(self, *addresses: tuple[str, int]) -> None:
         self.addresses = addresses
@@ -29,7 +29,7 @@ class Names(HostnameResolver):
     async def getaddrinfo(
         self, host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
     ) -> list[Any]:
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", place) for place in self.addresses]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in self.addresses]
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
         raise NotImplementedError
@@ -52,7 +52,7 @@ def listening(stack: ExitStack, host: str, backlog: int = 10) -> socket.socket:
 
 
 def swallowing(stack: ExitStack) -> socket.socket:
-    """A server that answers nobody any more: as many wait for it as may."""
+    """Return a server whose backlog is full, so that it ignores new connections."""
     server = listening(stack, OTHER, backlog=0)
     for _ in range(2):
         waiting = stack.enter_context(socket.socket())
@@ -63,12 +63,12 @@ def swallowing(stack: ExitStack) -> socket.socket:
 
 def refusing(host: str) -> tuple[str, int]:
     with ExitStack() as stack:
-        place: tuple[str, int] = listening(stack, host).getsockname()
-        return place
+        address: tuple[str, int] = listening(stack, host).getsockname()
+        return address
 
 
-async def test_an_address_that_swallows_connections_hides_none_that_works() -> None:
-    """The next one is tried beside it, a moment later."""
+async def test_a_silent_address_does_not_hide_a_working_one() -> None:
+    """The next address is tried in parallel after a short delay."""
     with ExitStack() as stack, trio.fail_after(TIMEOUT_S):
         silent, good = swallowing(stack).getsockname(), listening(stack, GOOD).getsockname()
         with resolving(silent, good):
@@ -76,8 +76,8 @@ async def test_an_address_that_swallows_connections_hides_none_that_works() -> N
         assert connected.getpeername() == good
 
 
-async def test_a_silent_address_is_asked_again_and_again() -> None:
-    """Whoever listens there at last is reached before the kernel would repeat the first packet."""
+async def test_a_silent_address_is_retried() -> None:
+    """A new attempt connects before the kernel would retransmit the first SYN."""
     with ExitStack() as stack, trio.fail_after(TIMEOUT_S):
         server = swallowing(stack)
         async with trio.open_nursery() as nursery:
@@ -93,7 +93,8 @@ async def test_a_silent_address_is_asked_again_and_again() -> None:
 
 
 async def test_addresses_that_all_refuse_are_all_named() -> None:
-    """At once, as the kind of error that one of them is."""
+    """The error is raised at once, has the type of the underlying errors, and lists each
+    address."""
     one, other = refusing(GOOD), refusing(OTHER)
     with resolving(one, other), pytest.raises(ConnectionRefusedError) as raised:
         await connecting.connect("name", 1)
@@ -102,8 +103,8 @@ async def test_addresses_that_all_refuse_are_all_named() -> None:
     assert f"{OTHER}:{other[1]}" in str(raised.value)
 
 
-async def test_who_gives_up_leaves_no_socket_open() -> None:
-    """Cancelled attempts are closed, or pytest would warn of each."""
+async def test_cancellation_leaves_no_socket_open() -> None:
+    """Otherwise pytest would warn about unclosed sockets."""
     with ExitStack() as stack:
         silent = swallowing(stack)
         with trio.move_on_after(connecting.ATTEMPT_EVERY_S * 2) as given_up:
@@ -112,7 +113,7 @@ async def test_who_gives_up_leaves_no_socket_open() -> None:
 
 
 async def test_of_two_connections_at_once_one_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both addresses answer before the attempts can be ended."""
+    """Both attempts succeed before either can be cancelled."""
     made: list[socket.socket] = []
     second = trio.Event()
 
@@ -132,10 +133,10 @@ async def test_of_two_connections_at_once_one_is_closed(monkeypatch: pytest.Monk
         assert chosen.fileno() >= 0
 
 
-async def test_who_gives_up_as_it_connects_leaves_no_socket_open(
+async def test_cancellation_during_connect_leaves_no_socket_open(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The connection came about in the moment in which nobody wanted it any more."""
+    """The connection succeeds at the moment of cancellation."""
     made: list[socket.socket] = []
 
     async def connect_one(address: Any) -> socket.socket:

@@ -1,4 +1,4 @@
-"""How soon the kernel repeats what is lost between nodes. Silence itself: `test_net.py`."""
+"""TCP retransmission settings between nodes. `test_net.py` tests silence detection."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ def connection() -> Iterator[socket.socket]:
         yield ours
 
 
-def test_what_is_lost_is_repeated_soon_and_without_longer_and_longer_pauses(
+def test_retransmission_is_early_and_without_backoff(
     connection: socket.socket,
 ) -> None:
-    """A follower gives its leader up within 0.3 s; TCP itself would not even have begun."""
+    """A follower times out within 0.3 s, before TCP would retransmit by default."""
     try:
         before = connection.getsockopt(socket.IPPROTO_TCP, TCP_RTO_MIN_US)
     except OSError:
@@ -35,8 +35,8 @@ def test_what_is_lost_is_repeated_soon_and_without_longer_and_longer_pauses(
     assert connection.getsockopt(socket.IPPROTO_TCP, TCP_THIN_LINEAR_TIMEOUTS) == 1
 
 
-def test_a_kernel_that_refuses_or_does_not_tell_is_no_silence(connection: socket.socket) -> None:
-    """gVisor and old kernels know fewer options, and a shorter `tcp_info`."""
+def test_missing_kernel_support_is_not_reported_as_silence(connection: socket.socket) -> None:
+    """gVisor and old kernels support fewer options and return a shorter `tcp_info`."""
 
     class Old:
         def setsockopt(self, *wish: object) -> None:

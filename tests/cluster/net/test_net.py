@@ -42,7 +42,7 @@ async def receive_exactly(session: Session, size: int) -> bytes:
 def contexts(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> tuple[ssl.SSLContext | None, ssl.SSLContext | None]:
-    """(server's, client's) TLS contexts, or None for plain TCP."""
+    """Return the server's and the client's TLS contexts, or None for plain TCP."""
     if request.param == "plain":
         return None, None
     authority = Authority(tmp_path, "authority")
@@ -92,7 +92,7 @@ async def test_the_peer_is_named_by_its_certificate(tmp_path: Path, nursery: tri
 
 
 async def test_a_plain_peer_has_no_name(nursery: trio.Nursery) -> None:
-    """Without TLS there is nobody to vouch for a name."""
+    """Without TLS no name can be verified."""
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, None, echo, nursery)
     session = await network.connect(LOOPBACK, listener.port)
@@ -101,10 +101,10 @@ async def test_a_plain_peer_has_no_name(nursery: trio.Nursery) -> None:
     listener.close()
 
 
-async def test_a_foreign_authority_is_refused_by_the_client(
+async def test_an_unknown_ca_is_refused_by_the_client(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
-    """A server whose certificate another authority signed is an ssl.SSLError, and counted there."""
+    """A certificate from another CA raises ssl.SSLError, and the server counts the failure."""
     server, client = Authority(tmp_path, "ours"), Authority(tmp_path, "theirs")
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, server.server_context("node"), echo, nursery)
@@ -117,10 +117,8 @@ async def test_a_foreign_authority_is_refused_by_the_client(
     listener.close()
 
 
-async def test_a_wrong_name_is_answered_with_the_right_ones(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
-    """Who dials a name that is not in the certificate hears which names are."""
+async def test_a_host_name_mismatch_is_reported(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """The error lists the names in the certificate."""
     authority = Authority(tmp_path, "authority")
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, authority.server_context("node"), echo, nursery)
@@ -131,8 +129,8 @@ async def test_a_wrong_name_is_answered_with_the_right_ones(
     listener.close()
 
 
-async def test_a_server_without_tls_is_called_that(tmp_path: Path, nursery: trio.Nursery) -> None:
-    """Who dials with TLS where none is spoken hears so."""
+async def test_a_server_without_tls_is_reported(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """The error says that the server does not use TLS."""
 
     async def refuse(session: Session) -> None:
         await session.receive()
@@ -149,10 +147,11 @@ async def test_a_server_without_tls_is_called_that(tmp_path: Path, nursery: trio
 @pytest.mark.parametrize(
     ("said", "heard"), [(b"GET / HTTP/1.1\r\n\r\n", b"HTTP/1.1 400 "), (b"\x93hello", b"\x15\x03")]
 )
-async def test_a_caller_without_tls_is_told_in_plain_bytes(
+async def test_a_client_without_tls_gets_a_plaintext_error(
     tmp_path: Path, nursery: trio.Nursery, said: bytes, heard: bytes
 ) -> None:
-    """A port with TLS answers what is none: a page to a browser, an alert to anybody else."""
+    """A TLS port sends an HTTP error to a browser, and a TLS alert to any other plaintext
+    client."""
     network = TcpNetwork(nursery)
     context = Authority(tmp_path, "authority").server_context("node")
     listener = await network.serve(LOOPBACK, 0, context, echo, nursery)
@@ -179,10 +178,10 @@ async def test_a_client_without_a_certificate_is_told_why(
     listener.close()
 
 
-async def test_a_silent_stranger_on_a_tls_port_is_closed_in_time(
+async def test_an_idle_peer_on_a_tls_port_is_disconnected(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
-    """The handshake is bounded: who never says a word does not hold a connection."""
+    """The handshake has a timeout, so an idle peer cannot hold a connection."""
     context = Authority(tmp_path, "authority").server_context("node")
     listener = await TcpNetwork(nursery, handshake_s=0.05).serve(
         LOOPBACK, 0, context, echo, nursery
@@ -215,7 +214,7 @@ async def test_a_server_that_never_shakes_hands_times_out(
 async def test_a_slow_peer_is_closed_at_the_bound(
     contexts: Contexts, nursery: trio.Nursery
 ) -> None:
-    """Unsent bytes above the bound close the session, and the reason says so."""
+    """Too many unsent bytes close the session, and the reason says so."""
     sessions: list[Session] = []
 
     async def keep(session: Session) -> None:
@@ -238,7 +237,7 @@ async def test_a_slow_peer_is_closed_at_the_bound(
     nursery.cancel_scope.cancel()
 
 
-async def test_closing_wakes_who_waits(contexts: Contexts, nursery: trio.Nursery) -> None:
+async def test_closing_wakes_waiting_receivers(contexts: Contexts, nursery: trio.Nursery) -> None:
     """A task in receive gets b"" when its own side closes, and so does the peer."""
     network = TcpNetwork(nursery)
     ended: list[str | None] = []
@@ -261,7 +260,7 @@ async def test_closing_wakes_who_waits(contexts: Contexts, nursery: trio.Nursery
 
 
 async def test_connections_above_the_bound_are_refused(nursery: trio.Nursery) -> None:
-    """One too many is closed at once and counted; a place that became free can be taken."""
+    """An excess connection is closed at once and counted. A freed slot can be reused."""
     network = TcpNetwork(nursery)
     listener = await network.serve(LOOPBACK, 0, None, echo, nursery, connections_max=1)
     first = await network.connect(LOOPBACK, listener.port)
@@ -299,7 +298,7 @@ async def test_nobody_listening_is_an_oserror(nursery: trio.Nursery) -> None:
 
 
 async def test_a_closed_listener_keeps_open_sessions(nursery: trio.Nursery) -> None:
-    """Closing the listener refuses newcomers only."""
+    """Closing the listener refuses only new connections."""
     network = TcpNetwork(nursery)
     listener: Listener = await network.serve(LOOPBACK, 0, None, echo, nursery)
     session = await network.connect(LOOPBACK, listener.port)
@@ -314,8 +313,8 @@ async def test_a_closed_listener_keeps_open_sessions(nursery: trio.Nursery) -> N
     session.close()
 
 
-def test_a_silent_machine_is_told_from_a_process_that_does_not_read() -> None:
-    """By what the kernel knows: tried with a firewall, in a namespace that only the test has."""
+def test_a_silent_machine_differs_from_a_process_that_does_not_read() -> None:
+    """The kernel's TCP state tells them apart. The test uses a firewall in a private namespace."""
     lacks = [tool for tool in ("unshare", "ip", "nft") if shutil.which(tool) is None]
     if lacks:
         pytest.skip(f"needs {', '.join(lacks)} (util-linux, iproute2, nftables)")

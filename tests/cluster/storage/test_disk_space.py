@@ -1,4 +1,4 @@
-"""What a node makes of the room on its disk and on the others'."""
+"""How a node reacts to low disk space on itself and on other nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def up(name: str) -> bool:
 
 
 class Fixture:
-    """The room of node a, whose disk has left what a test says."""
+    """The disk space monitor of node a, with a free size that the test sets."""
 
     def __init__(self, reserve: int = RESERVE) -> None:
         self.free = SIZE
@@ -46,8 +46,11 @@ def short(fixture: Fixture, free: int) -> bool:
     return fixture.room.is_short
 
 
-async def test_a_majority_without_room_refuses_what_adds(autojump_clock: MockClock) -> None:
-    """One node that is short does not count, two of three do; what makes room is always taken."""
+async def test_a_majority_without_space_refuses_growth(autojump_clock: MockClock) -> None:
+    """Writes that add data are refused when two of three nodes are low, but not one.
+
+    Small deletes are always accepted.
+    """
     fixture = Fixture()
     assert fixture.judged(RESERVE - 1) == []
     assert fixture.room.refusal(PUT) is None
@@ -61,7 +64,7 @@ async def test_a_majority_without_room_refuses_what_adds(autojump_clock: MockClo
 
 
 async def test_the_log_may_grow_only_slowly_on_full_disks(autojump_clock: MockClock) -> None:
-    """Deletes of keys that do not exist free nothing, and each is an entry."""
+    """Deleting a missing key frees nothing, but still adds a log entry."""
     fixture = Fixture(reserve=10_000)
     fixture.room.heard("b", True)
     fixture.judged(0)
@@ -73,16 +76,20 @@ async def test_the_log_may_grow_only_slowly_on_full_disks(autojump_clock: MockCl
     assert fixture.room.refusal(large) is None
 
 
-async def test_a_node_that_is_away_is_no_help(autojump_clock: MockClock) -> None:
-    """With two of three left both are needed; but without disks that are short, it is no matter
-    of room."""
+async def test_an_unreachable_node_does_not_count_as_having_space(
+    autojump_clock: MockClock,
+) -> None:
+    """With one of three nodes down, both others are needed.
+
+    Unreachable nodes alone are not a disk space problem.
+    """
     fixture = Fixture()
     assert fixture.judged(RESERVE - 1, lambda name: name != "c") == ["a"]
     assert fixture.judged(SIZE, lambda name: False) == []
 
 
-async def test_a_node_that_says_nothing_more_counts_as_others(autojump_clock: MockClock) -> None:
-    """It may have been replaced, or its last word was lost."""
+async def test_a_low_space_report_expires(autojump_clock: MockClock) -> None:
+    """The node may have been replaced, or its last report may have been lost."""
     fixture = Fixture()
     fixture.room.heard("b", True)
     fixture.room.heard("c", True)
@@ -92,8 +99,8 @@ async def test_a_node_that_says_nothing_more_counts_as_others(autojump_clock: Mo
     assert fixture.judged(SIZE) == []
 
 
-async def test_room_inside_of_the_state_counts(autojump_clock: MockClock) -> None:
-    """Deletes and retention make room there; but the other files need some of their own."""
+async def test_free_pages_in_the_state_count_as_space(autojump_clock: MockClock) -> None:
+    """Deletes and retention free pages in the state, but the other files still need some space."""
     fixture = Fixture()
     assert short(fixture, RESERVE - 1)
     assert short(fixture, RESERVE + 1), "one write more, and it would be short again"
@@ -110,8 +117,8 @@ async def test_room_inside_of_the_state_counts(autojump_clock: MockClock) -> Non
         (RESERVE - 1, "problem", "this node will stop"),
     ],
 )
-async def test_doctor_is_told_ahead(free: int, level: str, words: str) -> None:
-    """Long before anything is refused."""
+async def test_doctor_warns_early(free: int, level: str, words: str) -> None:
+    """It warns long before writes are refused."""
     fixture = Fixture()
     fixture.judged(free)
     (finding,) = fixture.room.findings()
@@ -153,8 +160,8 @@ async def test_doctor_is_told_ahead(free: int, level: str, words: str) -> None:
         ("each", [], False),
     ],
 )
-def test_what_adds_is_known_by_its_name_and_items(
+def test_growth_is_detected_from_the_operation_and_its_items(
     name: str, args: list[Any], expected: bool
 ) -> None:
-    """Malformed operations pass: the state machine says what is wrong with them."""
+    """Malformed operations pass, because the state machine reports their errors."""
     assert grows(pack(0, 0, name, args)) is expected

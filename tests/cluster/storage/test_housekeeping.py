@@ -1,4 +1,4 @@
-"""Cutting the log: never beyond what is durable, half of the bound kept, and what peers need."""
+"""Log compaction never passes the durable state, and keeps half the limit and what peers need."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class _Machine:
 
 
 class CheckpointedStorage:
-    """A state of which everything up to `durable` is durable at the next checkpoint."""
+    """Storage whose next checkpoint makes everything up to `durable` durable."""
 
     def __init__(self) -> None:
         self.machine = _Machine()
@@ -31,7 +31,7 @@ class CheckpointedStorage:
         return self.durable
 
 
-class House:
+class GrowingLog:
     """A real log that grows, and its housekeeping."""
 
     def __init__(self, path: Path, needed_index: Callable[[], int]) -> None:
@@ -48,7 +48,7 @@ class House:
         )
 
     async def grow(self, last: int, durable: int | None) -> None:
-        """Append up to index `last`, all of it applied; then let housekeeping look."""
+        """Append and apply entries up to index `last`, then run housekeeping once."""
         for index in range(self.log.last.index + 1, last + 1):
             self.log.append(Entry(b"\x00put", index, 1))
         self.log.commit()
@@ -61,38 +61,41 @@ class House:
 async def test_a_log_within_its_bound_is_left_alone(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
-    """Nothing is cut before it is worth it."""
-    house = House(tmp_path / "raft.db", lambda: 1 << 60)
-    await house.grow(ENTRIES_MAX, ENTRIES_MAX)
-    assert house.log.first.index == 1
+    """The log is not compacted until it exceeds its limit."""
+    growing = GrowingLog(tmp_path / "raft.db", lambda: 1 << 60)
+    await growing.grow(ENTRIES_MAX, ENTRIES_MAX)
+    assert growing.log.first.index == 1
 
 
-async def test_half_of_the_bound_stays(tmp_path: Path, autojump_clock: MockClock) -> None:
-    """A peer that was away for a moment needs no snapshot, and the cut rows are deleted."""
-    house = House(tmp_path / "raft.db", lambda: 1 << 60)
-    await house.grow(2000, 2000)
-    assert house.log.first.index == 2000 - ENTRIES_MAX // 2
-    assert not house.log.sweep(1)
-
-
-async def test_nothing_is_cut_that_is_not_durable(
+async def test_compaction_keeps_half_of_the_limit(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
-    """A state that a power cut takes back is made again from the log."""
-    house = House(tmp_path / "raft.db", lambda: 1 << 60)
-    await house.grow(2000, None)
-    assert house.log.first.index == 1
-    await house.grow(2001, 300)
-    assert house.log.first.index == 300
+    """A peer that was briefly down needs no snapshot, and the compacted rows are deleted."""
+    growing = GrowingLog(tmp_path / "raft.db", lambda: 1 << 60)
+    await growing.grow(2000, 2000)
+    assert growing.log.first.index == 2000 - ENTRIES_MAX // 2
+    assert not growing.log.sweep(1)
 
 
-async def test_what_a_connected_peer_needs_is_kept_for_a_while(
+async def test_only_durable_entries_are_compacted(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
-    """It catches up without a second snapshot; one that is too slow must not fill the disk."""
-    house = House(tmp_path / "raft.db", lambda: 700)
-    await house.grow(2000, 2000)
-    assert house.log.first.index == 700
+    """After a power loss, the lost part of the state is rebuilt from the log."""
+    growing = GrowingLog(tmp_path / "raft.db", lambda: 1 << 60)
+    await growing.grow(2000, None)
+    assert growing.log.first.index == 1
+    await growing.grow(2001, 300)
+    assert growing.log.first.index == 300
+
+
+async def test_entries_that_a_connected_peer_needs_are_kept_up_to_a_limit(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
+    """The peer catches up without a second snapshot, but a peer that is too slow cannot fill the
+    disk."""
+    growing = GrowingLog(tmp_path / "raft.db", lambda: 700)
+    await growing.grow(2000, 2000)
+    assert growing.log.first.index == 700
     last = 700 + NEEDED_TIMES_MAX * ENTRIES_MAX + 1
-    await house.grow(last, last)
-    assert house.log.first.index == last - ENTRIES_MAX // 2
+    await growing.grow(last, last)
+    assert growing.log.first.index == last - ENTRIES_MAX // 2

@@ -1,4 +1,4 @@
-"""`cluster node verify`: what a stopped node has stored, read to the last page."""
+"""`cluster node verify` reads every page that a stopped node has stored."""
 
 import shutil
 import subprocess
@@ -22,7 +22,7 @@ for visit in range(int(sys.argv[1])):
 
 
 def _visit(directory: Path, times: int) -> subprocess.Popen[bytes]:
-    """Another program that opens the databases, reads and closes them, as `sqlite3` does."""
+    """Start a program that opens, reads and closes the databases, as `sqlite3` does."""
     files = [str(directory / "data" / name) for name in (STATE, INDEX)]
     return subprocess.Popen([sys.executable, "-c", VISITS, str(times), *files])
 
@@ -32,7 +32,7 @@ def _verify(directory: Path) -> Ran:
 
 
 def _copied(stopped: Path, directory: Path) -> Path:
-    """The data of a node that stopped, with a file of its own beside it."""
+    """Copy a stopped node's data, and write a configuration file for the copy."""
     copy = directory / "copy"
     shutil.copytree(stopped / "data", copy)
     text = (stopped / "node.toml").read_text().replace('"data"', '"copy"')
@@ -42,7 +42,7 @@ def _copied(stopped: Path, directory: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of a node that ran, wrote something and stopped."""
+    """Return the directory of a node that ran, wrote a key and stopped."""
     directory = tmp_path_factory.mktemp("stopped")
     with running_node(directory) as endpoint:
         assert run("kv", "put", "k", "v" * 100, "--endpoints", endpoint).code == 0
@@ -51,8 +51,8 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_sound_directory_is_called_sound(stopped: Path) -> None:
-    """After a clean stop every page and every entry is as it should be."""
+def test_an_intact_directory_passes(stopped: Path) -> None:
+    """After a clean stop, every page and entry is valid."""
     sound = _verify(stopped)
     assert sound.code == 0
     assert sound.out.endswith(f"entries of {LOG} are sound\n")
@@ -60,7 +60,7 @@ def test_sound_directory_is_called_sound(stopped: Path) -> None:
 
 @pytest.mark.parametrize("name", [STATE, LOG])
 def test_flipped_byte_and_missing_file_are_found(stopped: Path, tmp_path: Path, name: str) -> None:
-    """One byte that rotted, and a file that is gone, are named with what to do."""
+    """Both a corrupt byte and a missing file fail the check."""
     copy = _copied(stopped, tmp_path)
     data = bytearray((copy / name).read_bytes())
     data[data.index(b"v" * 100)] ^= 0xFF
@@ -73,10 +73,10 @@ def test_flipped_byte_and_missing_file_are_found(stopped: Path, tmp_path: Path, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [["verify"], ["recover", "--yes"], ["start"]])
-def test_what_is_older_than_the_first_release_is_refused(
+def test_a_format_before_the_first_release_is_refused(
     stopped: Path, tmp_path: Path, command: list[str]
 ) -> None:
-    """By all that would go on with it, in one sentence."""
+    """Every command that would use the data prints a one-line error."""
     connection = state.connect(_copied(stopped, tmp_path) / STATE)
     connection.execute("UPDATE entry_format SET version = 2")
     connection.close()
@@ -86,16 +86,16 @@ def test_what_is_older_than_the_first_release_is_refused(
 
 
 def test_other_folder_is_no_data_directory(tmp_path: Path) -> None:
-    """A folder that no node has used is refused as such."""
+    """A directory that no node has used is rejected."""
     (tmp_path / "node.toml").write_text('[node]\nname = "a"\ndata_dir = "."\n')
     refused = _verify(tmp_path)
     assert (refused.code, "is not the data directory of a node" in refused.err) == (2, True)
 
 
 @pytest.mark.slow
-def test_who_looks_into_the_databases_of_a_running_node_does_no_harm(tmp_path: Path) -> None:
-    """Not while the node reads through its files itself, nor after it: it goes on writing, and
-    nothing is lost with the write-ahead file."""
+def test_external_readers_do_not_harm_a_running_node(tmp_path: Path) -> None:
+    """During and after the node's own scan, it keeps writing and loses nothing from its WAL
+    file."""
     with running_node(tmp_path) as endpoint:
         at = ("--endpoints", endpoint)
         visitor = _visit(tmp_path, 300)

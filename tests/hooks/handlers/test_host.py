@@ -1,4 +1,4 @@
-"""The handler host with real processes: containment, blame, and what survives it."""
+"""The handler host with real processes: containing failures and attributing them to a handler."""
 
 import os
 import signal
@@ -37,11 +37,11 @@ async def running(*modules: str, log: ListLog | None = None) -> AsyncIterator[Ho
 
 async def run(host: Host, name: str, value: str = "0", timeout_ms: int = 5000) -> Outcome:
     handler = definition(name=name, timeout_ms=timeout_ms)
-    return await made(host, attempt(handler, write_event(value=value.encode())))
+    return await run_attempt(host, attempt(handler, write_event(value=value.encode())))
 
 
-async def made(host: Host, attempt: Attempt) -> Outcome:
-    """An attempt that is begun as the hook service does it, and stopped when this is cancelled."""
+async def run_attempt(host: Host, attempt: Attempt) -> Outcome:
+    """Run an attempt as the hook service does, and stop it on cancellation."""
     outcomes: list[Outcome | None] = []
     ended = trio.Event()
 
@@ -55,14 +55,14 @@ async def made(host: Host, attempt: Attempt) -> Outcome:
             await ended.wait()
         finally:
             stop()
-            stop()  # of several events in one attempt, each is stopped
+            stop()  # an attempt with several events is stopped once per event
     (outcome,) = outcomes
     assert outcome is not None
     return outcome
 
 
 async def test_handlers_return_their_effects() -> None:
-    """What a sync and an async handler return arrives as effects, and decorators are reported."""
+    """The results of sync and async handlers arrive as effects, and decorators are reported."""
     async with running(SAMPLES) as host:
         assert await run(host, "returns_effects") == Succeeded((put("seen/k", "1"),))
         outcome = await run(host, "is_async", "hello")
@@ -100,16 +100,16 @@ async def test_a_misbehaving_handler_fails_alone(name: str, error: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["interrupts_the_main_thread", "leaves_a_thread"])
-async def test_what_a_handler_does_to_other_threads_ends_no_attempt(name: str) -> None:
-    """Neither its own nor that of another handler in the same process."""
+async def test_a_handler_that_affects_other_threads_fails_no_attempt(name: str) -> None:
+    """Neither its own attempt nor another handler's fails."""
     async with running(SAMPLES) as host:
         assert await run(host, name) == Succeeded()
         assert await run(host, "sleeps", "0.1") == Succeeded()
         assert host.restarts == 0
 
 
-async def test_what_handlers_print_is_logged_and_bounded() -> None:
-    """A megabyte on stdout does not block anything and becomes one cut line of the log."""
+async def test_handler_output_is_logged_and_truncated() -> None:
+    """A megabyte on stdout blocks nothing, and becomes one truncated log line."""
     log = ListLog()
     async with running(SAMPLES, log=log) as host:
         assert await run(host, "prints_a_megabyte") == Succeeded()
@@ -122,7 +122,7 @@ async def test_what_handlers_print_is_logged_and_bounded() -> None:
 
 
 async def test_an_async_handler_is_cancelled_at_its_timeout() -> None:
-    """The timeout of an async handler costs nobody else anything."""
+    """The timeout of an async handler needs no host restart."""
     async with running(SAMPLES) as host:
         outcome = await run(host, "sleeps", "600", timeout_ms=50)
         assert isinstance(outcome, Failed)
@@ -130,8 +130,8 @@ async def test_an_async_handler_is_cancelled_at_its_timeout() -> None:
         assert host.restarts == 0
 
 
-async def test_attempts_go_on_side_by_side_after_one_was_cancelled() -> None:
-    """A slow receiver of a webhook holds up nobody: a cancelled attempt has harmed no process."""
+async def test_attempts_run_concurrently_after_a_cancellation() -> None:
+    """A cancelled attempt does not harm the host, so later attempts still run concurrently."""
     async with running(SAMPLES) as host:
         await run(host, "sleeps", "600", timeout_ms=50)
         async with trio.open_nursery() as nursery:
@@ -164,7 +164,7 @@ async def test_a_hanging_handler_is_killed_and_the_others_are_not_blamed(name: s
 
 
 async def test_a_handler_that_kills_its_process_is_the_one_that_failed() -> None:
-    """With several attempts in a dying process, only the guilty one fails."""
+    """If a process with several attempts dies, only the attempt that caused it fails."""
     outcomes: list[tuple[str, Outcome]] = []
 
     async def note(handler: str, value: str) -> None:
@@ -181,18 +181,18 @@ async def test_a_handler_that_kills_its_process_is_the_one_that_failed() -> None
     assert "SIGKILL" in guilty.error
 
 
-async def test_a_guilty_handler_stays_apart_until_it_behaves() -> None:
-    """After a crash, a handler runs in the isolation process, and comes back after a success."""
+async def test_a_crashing_handler_is_isolated_until_it_succeeds() -> None:
+    """After a crash, a handler runs in the isolation process until it succeeds."""
     async with running(SAMPLES) as host:
         handler = definition(name="crashes_until_the_third_attempt")
-        first = await made(host, attempt(handler, number=1))
+        first = await run_attempt(host, attempt(handler, number=1))
         assert isinstance(first, Failed)
         main_pid = await ready_pid(host)
-        second = await made(host, attempt(handler, number=2))
+        second = await run_attempt(host, attempt(handler, number=2))
         assert isinstance(second, Failed)
         assert host.main.pid == main_pid, "the second crash did not touch the main process"
-        assert await made(host, attempt(handler, number=3)) == Succeeded()
-        assert await made(host, attempt(handler, number=4)) == Succeeded()
+        assert await run_attempt(host, attempt(handler, number=3)) == Succeeded()
+        assert await run_attempt(host, attempt(handler, number=4)) == Succeeded()
 
 
 async def ready_pid(host: Host) -> int:
@@ -222,18 +222,19 @@ async def test_a_cancelled_attempt_leaves_the_others_alone() -> None:
 
 
 async def test_a_cancelled_sync_attempt_is_killed_soon() -> None:
-    """What cannot be cancelled does not run on beside its successor, and nobody else is blamed."""
+    """An attempt that cannot be cancelled does not overlap its successor, and no other attempt
+    fails."""
     async with running(SAMPLES) as host:
         pid = await ready_pid(host)
         with trio.move_on_after(0.1):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run, host, "blocks", "0", 30_000)
-        with trio.fail_after(15):  # and not after the 30 seconds of the other one
+        with trio.fail_after(15):  # well before the blocked attempt's 30 s timeout
             assert await run(host, "sleeps", "0.4") == Succeeded()
         assert not is_alive(pid)
         assert host.restarts == 1
         pid = await ready_pid(host)
-        with trio.move_on_after(0.1):  # it is apart from now on, though nobody heard it fail
+        with trio.move_on_after(0.1):  # isolated from now on, although no failure was reported
             await run(host, "blocks", "0", 30_000)
         assert await run(host, "blocks", "0", 150) == TIMED_OUT
         assert await ready_pid(host) == pid
@@ -249,8 +250,8 @@ async def test_a_host_killed_from_outside_is_started_again() -> None:
         assert host.restarts == 1
 
 
-async def test_a_host_leaves_with_its_node(tmp_path: Path) -> None:
-    """When nobody reads its pipe any more, the host is gone, whatever its handlers do."""
+async def test_a_host_exits_with_its_node(tmp_path: Path) -> None:
+    """The host exits when its pipe closes, whatever its handlers do."""
     spawned: list[trio.Process] = []
 
     async def spawn(*args: object, **options: object) -> trio.Process:
@@ -264,13 +265,13 @@ async def test_a_host_leaves_with_its_node(tmp_path: Path) -> None:
         await until((tmp_path / "blocked").exists)
         (process,) = spawned
         assert process.stdin is not None
-        await process.stdin.aclose()  # what the death of the node does
+        await process.stdin.aclose()  # as when the node dies
         await until(lambda: not is_alive(process.pid))
         nursery.cancel_scope.cancel()
 
 
 async def test_a_module_that_does_not_load_is_reported_and_the_others_serve() -> None:
-    """A missing module is told in the interpreter's own words, and takes nothing along."""
+    """A missing module is reported with the interpreter's message, and does not affect others."""
     modules = ["tests.hooks.no_such_module", SAMPLES]
     async with running(*modules) as host:
         (problem,) = host.main.problems
@@ -281,8 +282,10 @@ async def test_a_module_that_does_not_load_is_reported_and_the_others_serve() ->
 
 
 @pytest.mark.parametrize("kind", ["KeyboardInterrupt", "SystemExit", "GeneratorExit"])
-async def test_a_module_that_leaves_is_one_that_does_not_load(tmp_path: Path, kind: str) -> None:
-    """The others serve."""
+async def test_a_module_that_raises_a_base_exception_fails_to_load(
+    tmp_path: Path, kind: str
+) -> None:
+    """The other modules still work."""
     file = tmp_path / "leaves.py"
     file.write_text(f"raise {kind}('enough')\n")
     host = Host([SAMPLES], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
@@ -295,8 +298,8 @@ async def test_a_module_that_leaves_is_one_that_does_not_load(tmp_path: Path, ki
         nursery.cancel_scope.cancel()
 
 
-async def test_a_module_that_takes_the_process_along_refuses_the_start(tmp_path: Path) -> None:
-    """Then no handler has a host, and nobody could tell which of them is meant."""
+async def test_a_module_that_exits_the_process_prevents_startup(tmp_path: Path) -> None:
+    """Without a host no handler can run, so startup fails and names the module."""
     file = tmp_path / "leaves.py"
     file.write_text("import os\nos._exit(3)\n")
     host = Host([], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
@@ -307,8 +310,8 @@ async def test_a_module_that_takes_the_process_along_refuses_the_start(tmp_path:
         await host.run()
 
 
-async def test_options_that_no_message_carries_take_nothing_along(tmp_path: Path) -> None:
-    """They are given to whoever checks options as something that no key takes."""
+async def test_unserializable_options_do_not_affect_other_handlers(tmp_path: Path) -> None:
+    """They are replaced by a value that no option accepts."""
     file = tmp_path / "odd.py"
     file.write_text(
         "from hooks.registry import hook\n"
@@ -329,9 +332,9 @@ async def test_options_that_no_message_carries_take_nothing_along(tmp_path: Path
 
 
 @pytest.mark.slow
-async def test_who_has_answered_is_not_run_again_for_who_blocks(tmp_path: Path) -> None:
-    """Answers leave a host together, but one that ended before another blocked the loop is out
-    before the host is killed for that: each handler ran once."""
+async def test_finished_attempts_are_not_repeated_when_another_blocks(tmp_path: Path) -> None:
+    """Results are sent in batches, but those that finished before the loop was blocked are sent
+    before the host is killed. Each handler runs once."""
     note = tmp_path / "note"
     async with running(SAMPLES) as host, trio.open_nursery() as nursery:
         handler = definition(name="leaves_a_note")

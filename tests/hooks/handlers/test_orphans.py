@@ -1,5 +1,7 @@
-"""Daemons that commands let loose: spared while they may be needed, then killed and buried; and
-processes of others, which are only buried."""
+"""Daemons started by commands are kept while they may be needed, then killed and reaped.
+
+Other processes are only reaped.
+"""
 
 import json
 import os
@@ -13,9 +15,10 @@ import pytest
 import trio
 
 from tests.hooks.process_state import is_alive
+from tests.waiting import TIMEOUT_S
 
-# What an entrypoint may leave behind before it becomes the node: a helper that runs on and, once a
-# command runs, lets another process loose, which ends soon.
+# An entrypoint that starts a helper and then execs the node. Once a command runs, the helper starts
+# a short-lived orphan.
 ENTRYPOINT = """
 cd "$1"; shift
 { while [ ! -e began ]; do sleep 0.05; done; sh -c 'sleep 0.2 & echo $! > orphan'
@@ -26,9 +29,11 @@ exec "$@"
 
 
 async def bench(folder: Path, before: Sequence[str] = (), words: Sequence[str] = ()) -> Any:
-    """What happened to a daemon, and which children were left; `before` stands before the node,
-    `words` before the command."""
-    with trio.fail_after(40):
+    """Run the scenario, and return what happened to the daemon and which children remain.
+
+    `before` is prepended to the node's command line, and `words` to the handler's.
+    """
+    with trio.fail_after(TIMEOUT_S):
         done = await trio.run_process(
             [*before, sys.executable, "-m", "tests.hooks.stray_bench", str(folder), *words],
             capture_stdout=True,
@@ -44,8 +49,11 @@ async def bench(folder: Path, before: Sequence[str] = (), words: Sequence[str] =
 async def test_a_daemon_ends_when_no_command_can_need_it(
     tmp_path: Path, words: list[str], handler: str | None
 ) -> None:
-    """It lives as long as a command that ran when it appeared, is killed then, named with its
-    handler, and nothing of it is left, not even a dead child; also without its environment."""
+    """It lives as long as the commands that were running when it appeared.
+
+    Then it is killed, logged with its handler, and reaped. With an empty environment its handler is
+    unknown.
+    """
     assert await bench(tmp_path, words=words) == {
         "outcome": "Succeeded",
         "spared": True,
@@ -56,9 +64,8 @@ async def test_a_daemon_ends_when_no_command_can_need_it(
 
 
 @pytest.mark.slow
-async def test_who_was_there_before_the_node_is_left_alone(tmp_path: Path) -> None:
-    """A helper that an entrypoint started before it became the node runs on beside a daemon that is
-    killed, and what the helper let loose is buried when it has ended."""
+async def test_processes_started_before_the_node_are_not_killed(tmp_path: Path) -> None:
+    """The entrypoint's helper keeps running while a daemon is killed, and its orphan is reaped."""
     entrypoint = ["sh", "-c", ENTRYPOINT, "entrypoint", str(tmp_path)]
     try:
         report = await bench(tmp_path, before=entrypoint)

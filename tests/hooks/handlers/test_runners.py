@@ -1,5 +1,5 @@
-"""What both runners of Python handlers promise: the one in the loop of a node, which the simulator
-uses, and the handler host, which is another process. The same tests run against both."""
+"""The same tests for both runners of Python handlers: the inline runner, which the simulator uses,
+and the handler host, which is a separate process."""
 
 import os
 from collections.abc import AsyncIterator
@@ -19,6 +19,7 @@ from hooks.ports import ClientFactory
 from hooks.registry import Registry
 from tests.hooks import sample_clients, sample_handlers
 from tests.hooks.workbench import ListLog, attempt, definition, write_event
+from tests.waiting import TIMEOUT_S
 
 LIMITS = HookLimits(host_grace_ms=100, host_restart_ms_first=10)
 KINDS = ("inline", "host")
@@ -26,9 +27,9 @@ KINDS = ("inline", "host")
 
 @asynccontextmanager
 async def running(kind: str) -> AsyncIterator[Runner]:
-    """A runner with the sample handlers, and clients that answer with what they were told."""
+    """Run the sample handlers with clients that echo their arguments."""
     async with trio.open_nursery() as nursery:
-        with trio.fail_after(60):
+        with trio.fail_after(TIMEOUT_S):
             if kind == "inline":
                 registry = Registry().collect([sample_handlers])
                 clients = sample_clients.open_clients(nursery, {"greeting": "hello"})
@@ -55,7 +56,7 @@ def of(name: str, value: str = "0", timeout_ms: int = 5000, **fields: object) ->
 
 
 def text_of(outcome: Outcome) -> str:
-    """What a handler wrote into its first effect."""
+    """Return the value of a handler's first effect."""
     assert isinstance(outcome, Succeeded), outcome
     value = outcome.effects[0].arguments[1]
     assert isinstance(value, bytes)
@@ -64,7 +65,7 @@ def text_of(outcome: Outcome) -> str:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["gives_up", "gives_up_in_a_nursery"])
-async def test_a_handler_that_gives_up_fails_for_good(kind: str, name: str) -> None:
+async def test_give_up_is_a_final_failure(kind: str, name: str) -> None:
     """GiveUp is a final failure, also when a nursery of the handler has wrapped it."""
     async with running(kind) as runner:
         outcome = await runner.execute(of(name))
@@ -79,7 +80,7 @@ async def test_a_handler_that_gives_up_fails_for_good(kind: str, name: str) -> N
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["counts_a_batch", "counts_a_batch_async"])
 async def test_a_batch_comes_as_a_whole(kind: str, name: str) -> None:
-    """Each event of the batch in order, the newest of them as the event."""
+    """The handler gets all events in order, and the newest one as its event."""
     deliveries = tuple(deliver(write_event(n, f"k{n}", b"%d" % n)) for n in (3, 4, 6))
     made = of(name, deliveries=deliveries, coalesced=2)
     async with running(kind) as runner:
@@ -101,8 +102,8 @@ async def test_an_async_handler_has_its_scope(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_sync_handler_has_none(kind: str) -> None:
-    """To ask for the scope of what cannot be cancelled is an error that says so."""
+async def test_a_sync_handler_has_no_cancel_scope(kind: str) -> None:
+    """Accessing the cancel scope of a sync handler raises a clear error."""
     async with running(kind) as runner:
         outcome = await runner.execute(of("asks_for_a_scope"))
         assert isinstance(outcome, Failed)
@@ -111,8 +112,8 @@ async def test_a_sync_handler_has_none(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("name", "how"), [("asks", "sync"), ("asks_async", "async")])
-async def test_a_client_knows_what_it_is_for(kind: str, name: str, how: str) -> None:
-    """What a handler requests names the event as its cause and is one hop further."""
+async def test_a_handlers_client_carries_its_cause(kind: str, name: str, how: str) -> None:
+    """A handler's requests name its event as the cause, and count one more hop."""
     event = write_event(7, correlation_id="order-1", hops=2)
     made = attempt(definition(name=name), event)
     async with running(kind) as runner:
@@ -123,8 +124,8 @@ async def test_a_client_knows_what_it_is_for(kind: str, name: str, how: str) -> 
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_misbehaving_handlers_end_alike(kind: str) -> None:
-    """What a wrong return value or an exception is called does not depend on the place."""
+async def test_both_runners_report_the_same_errors(kind: str) -> None:
+    """Both runners report invalid results and exceptions in the same way."""
     expected = {
         "raises": "ValueError: no such customer",
         "leaves": "SystemExit: enough",
@@ -145,7 +146,7 @@ async def test_misbehaving_handlers_end_alike(kind: str) -> None:
 
 
 async def test_async_handlers_start_in_the_order_of_their_attempts() -> None:
-    """Priority orders starts, so the host keeps the order in which it was asked, also for many."""
+    """Priority determines the start order, so the host must preserve the order of requests."""
     order: list[int] = []
 
     async def note(host: Runner, number: int) -> None:
@@ -160,7 +161,7 @@ async def test_async_handlers_start_in_the_order_of_their_attempts() -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_context_variables_go_with_their_attempt(kind: str) -> None:
-    """What an async handler sets is not there for the next, though one task may make both."""
+    """A variable set by one attempt is not visible to the next, even in the same task."""
     seen: list[str] = []
 
     async def note(runner: Runner, name: str) -> None:
@@ -173,7 +174,7 @@ async def test_context_variables_go_with_their_attempt(kind: str) -> None:
 
 
 async def test_an_inline_handler_without_clients_says_so() -> None:
-    """Where nobody gives clients, asking for one is an error with a way out."""
+    """The error suggests an alternative."""
     runner = InlineRunner(Registry().collect([sample_handlers]), ListLog(), LIMITS)
     outcome = await runner.execute(of("asks_async"))
     assert isinstance(outcome, Failed)

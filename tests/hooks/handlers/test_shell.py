@@ -1,4 +1,4 @@
-"""Shell handlers with real commands: what they are given, and how they are stopped."""
+"""Shell handlers with real commands: their input, and how they are stopped."""
 
 import json
 import os
@@ -30,10 +30,10 @@ async def run(
         return await runner.execute(attempt(handler, event, number=2))
 
 
-async def test_a_command_gets_the_event_on_stdin_and_facts_in_the_environment(
+async def test_a_command_gets_the_event_on_stdin_and_details_in_the_environment(
     tmp_path: Path,
 ) -> None:
-    """The event is one CloudEvent on stdin; the environment is the base, the allow list, facts."""
+    """Stdin has one CloudEvent. The environment has the base, allowed and event variables."""
     script = f"cat > {tmp_path}/event; env > {tmp_path}/env; pwd > {tmp_path}/pwd"
     outcome = await run(
         script, write_event(5, "a key", b"\xff"), shell=True, env=["PASSED", "MISSING"],
@@ -62,7 +62,7 @@ async def test_a_command_gets_the_event_on_stdin_and_facts_in_the_environment(
     assert (tmp_path / "pwd").read_text().strip() == str(tmp_path)
 
 
-async def test_a_text_is_split_and_never_given_to_a_shell(tmp_path: Path) -> None:
+async def test_a_command_string_is_split_without_a_shell(tmp_path: Path) -> None:
     """Without `shell = true` nothing is expanded: a key or a command cannot inject."""
     assert await run(f"touch '{tmp_path}/$(id)' {tmp_path}/a;b") == Succeeded()
     assert sorted(os.listdir(tmp_path)) == ["$(id)", "a;b"]
@@ -88,21 +88,21 @@ async def test_a_triggered_event_says_so() -> None:
     ],
 )
 async def test_numbers_reach_a_command_as_they_were_published(topic: str, data: object) -> None:
-    """JSON is JSON without a content type as well."""
+    """A JSON payload is treated as JSON even without a content type."""
     outcome = await run(["cat"], write_event(topic=topic, data=data))
     assert isinstance(outcome, Succeeded)
     assert '"data": {"price": 10.00, "all": [1e400]}' in outcome.output
 
 
 async def test_the_exit_code_decides_and_stderr_explains() -> None:
-    """A code other than 0 fails the attempt with the end of what it wrote to stderr."""
+    """A non-zero exit code fails the attempt, and the error includes the end of stderr."""
     outcome = await run("echo half done; echo no space left >&2; exit 3", shell=True)
     output = "--- stdout\nhalf done\n--- stderr\nno space left"
     assert outcome == Failed(FailureKind.ERROR, "exit status 3: no space left", output=output)
 
 
 async def test_some_exit_codes_are_final() -> None:
-    """What the handler lists as such is not tried again; every other failure is."""
+    """Exit codes in `final_exit_codes` are not retried, and all others are."""
     for status, final in ((64, True), (1, False)):
         outcome = await run(f"exit {status}", shell=True, final_exit_codes=[64, 65])
         assert outcome == Failed(FailureKind.ERROR, f"exit status {status}", final)
@@ -134,7 +134,7 @@ async def test_a_chatty_command_is_drained_and_its_output_capped() -> None:
 
 
 async def test_each_command_leaves_an_audit_record() -> None:
-    """What was run, for what, how it ended and how long it took, whether or not it succeeded."""
+    """The record has the command, event, exit status and duration, also after a failure."""
     log = ListLog()
     await run(["sh", "-c", "echo hello; exit 4"], write_event(9), log=log)
     level, message, fields = log.lines[0]
@@ -155,7 +155,7 @@ async def test_each_command_leaves_an_audit_record() -> None:
 
 
 async def test_a_batch_is_a_line_for_each_event() -> None:
-    """The command of a handler with batches reads NDJSON, and finds their number beforehand."""
+    """A batch handler reads NDJSON, and a variable holds the number of events."""
     check = (
         "import json, os, sys; events = [json.loads(line) for line in sys.stdin];"
         'assert [e["sequence"][-1] for e in events] == ["3", "4", "6"], events;'
@@ -191,7 +191,7 @@ async def test_a_command_that_is_not_allowed_never_starts(tmp_path: Path) -> Non
 
 
 async def test_a_command_runs_within_its_limits(tmp_path: Path) -> None:
-    """Memory, processor time, open files and the size of a file end where the handler says."""
+    """The handler's limits on memory, CPU time, open files and file size are enforced."""
     allocate = "x = bytearray(400 * 1024 * 1024)"
     outcome = await run(["python3", "-c", allocate], memory_bytes_max=200 * 1024 * 1024)
     assert isinstance(outcome, Failed)
@@ -214,12 +214,12 @@ async def test_limits_do_not_touch_the_arguments() -> None:
 
 
 async def test_a_command_need_not_read_its_event() -> None:
-    """An event larger than the pipe is no reason to wait for a command that does not read."""
+    """An event larger than the pipe buffer does not block a command that never reads it."""
     assert await run(["true"], write_event(value=bytes(1_000_000))) == Succeeded()
 
 
-async def test_a_command_past_its_timeout_is_told_to_stop() -> None:
-    """TERM comes first, so that a command can clean up; it is a timeout all the same."""
+async def test_a_command_gets_sigterm_at_its_timeout() -> None:
+    """SIGTERM comes first so that the command can clean up. The outcome is still a timeout."""
     script = "trap 'echo cleaned up >&2; exit 0' TERM; sleep 60 & wait"
     outcome = await run(script, shell=True, timeout_ms=1000)
     assert isinstance(outcome, Failed)
@@ -228,7 +228,7 @@ async def test_a_command_past_its_timeout_is_told_to_stop() -> None:
 
 
 async def test_a_command_that_ignores_term_is_killed_with_its_children(tmp_path: Path) -> None:
-    """After the grace the whole process group gets KILL."""
+    """After the grace period, the whole process group gets SIGKILL."""
     script = f"trap '' TERM; sleep 600 & echo $! > {tmp_path}/child; while :; do sleep 600; done"
     outcome = await run(script, shell=True, timeout_ms=1000)
     assert isinstance(outcome, Failed)
@@ -256,7 +256,7 @@ async def test_a_cancelled_attempt_kills_its_command(tmp_path: Path) -> None:
 
 
 async def test_a_key_with_a_nul_has_no_variable() -> None:
-    """What the environment cannot hold is only in the event."""
+    """The environment cannot hold a NUL, so the key is only in the event."""
     outcome = await run('test -z "${TREMULA_HOOK_KEY+x}"', write_event(key="a\0b"), shell=True)
     assert outcome == Succeeded()
 
