@@ -87,7 +87,7 @@ def test_certificates_from_the_command_line(tmp_path: Path) -> None:
     issued = run("certs", "issue", "a", "--host", "127.0.0.1", "--dir", str(tmp_path), "--json")
     assert Path(issued.json["key"]).stat().st_mode & 0o777 == 0o600
     again = run("certs", "init", str(tmp_path))
-    assert (again.code, "exists already" in again.err) == (2, True)
+    assert (again.code, "already exists" in again.err) == (2, True)
 
 
 def test_certs_issue_accepts_ports_and_lists_of_hosts(tmp_path: Path) -> None:
