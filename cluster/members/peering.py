@@ -181,7 +181,7 @@ class Peering:
         before, self._dialled = self._dialled, core.members
         if core.role != "outsider":  # an outsider's configuration may be long out of date
             for member in core.members.members:
-                self.transport.insist(member.name, member.uid)
+                self.transport.require_uid(member.name, member.uid)
         for member in before.members if before is not None else ():
             if core.members.get(member.name) is None:
                 self.transport.hang_up(member.name, "removed: it hears so when it dials again")
@@ -230,7 +230,7 @@ class Peering:
                 continue
             at = self.transport.dialling.address_of(member.name)
             if not self.transport.is_up(member.name):
-                trouble = self.transport.trouble_with(member.name)
+                trouble = self.transport.connection_error(member.name)
                 text = f"{trouble}; it should be at {member.address}"
                 yield Finding("members", "warning", text, _MISSING_REMEDY)
             elif at != member.address:
@@ -275,10 +275,10 @@ class Peering:
         ):
             self._dial_members(core)
 
-    def whereabouts(self) -> Message:
+    def address_message(self) -> Message:
         return self._addresses.advertisement() | {"client": self._clients.advertisement()}
 
-    def told_whereabouts(self, source: str, message: Message) -> None:
+    def received_addresses(self, source: str, message: Message) -> None:
         if "client" in message:  # earlier releases do not send it
             self._clients.record(*message["client"])
         if self._addresses.record_all(message["known"], source):
@@ -296,7 +296,7 @@ class Peering:
         if self._should_log(("missing", name)):
             self._log.warning("peer missing", peer=name, reason=trouble)
 
-    def found_elsewhere(self, name: str, address: str) -> None:
+    def found_at_other_address(self, name: str, address: str) -> None:
         """Ask the leader to update the address of a member that has moved."""
         member = self._members.get(name)
         if self.administration is not None and member is not None and member.address != address:

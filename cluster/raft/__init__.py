@@ -1,5 +1,5 @@
-"""Raft: PySyncObj as the vote-and-commit core, and everything that we build around it.
+"""Raft: PySyncObj's election and commit logic, and the rest of the protocol around it.
 
-`consensus.py` is the only module that knows PySyncObj's private names. What the rest of the node
-uses is its small interface (receive, propose, read, tick, take_committed, deadline, outbox).
+`consensus.py` is the only module that uses PySyncObj's private names. The rest of the node uses the
+small interface of `Core`: receive, propose, read, tick, take_committed, deadline.
 """

@@ -1,28 +1,26 @@
-"""Whether a leader waits a moment for callers who are about to be back: one entry takes them all.
+"""Delay an entry briefly, so that one entry takes the next operation of every active client.
 
-An entry costs three nodes the same whether it holds one operation or sixty. Callers that wait for
-each answer come back a moment after it, one by one as their connections are read: who appends what
-the first of them brings splits them into groups that take turns, for good. So the operations that
-wait let others catch up, for GATHER_S at most, until there are as many as were under way before.
+An entry costs the cluster about the same for one operation as for sixty. Clients that wait for each
+response send their next request just after it, one by one as their connections are read. Appending
+the first request at once would split them permanently into groups that alternate. The leader
+therefore waits up to MAX_DELAY_S, until as many operations are pending as were in flight before.
 
-Waiting in vain is what must not become a habit: if less than half of those who were missing came,
-the next entries do without it, twice as many each time.
-
-May not: read a clock.
+If fewer than half of the missing operations arrive, the next entries skip the delay, with
+exponential backoff. Pure code, no I/O.
 """
 
 from __future__ import annotations
 
 from math import inf
 
-GATHER_S = 0.001
-"""On loopback and two processors, half of the round of a full entry."""
+MAX_DELAY_S = 0.001
+"""Half the round trip of a full entry, on loopback with two cores."""
 SKIPS_MAX = 64
-"""Entries that are appended at once after waiting was in vain again and again."""
+"""The maximum number of entries that skip the delay after it repeatedly did not help."""
 
 
-class Gathering:
-    """What one leader expects. `deadline` is when to wait no longer."""
+class BatchDelay:
+    """Decides whether a leader waits for more proposals. `deadline` is when the wait ends."""
 
     __slots__ = ("_began_with", "_expected", "_skips", "_skips_next", "deadline")
 
@@ -34,23 +32,24 @@ class Gathering:
         self._skips_next = 1
 
     def is_complete(self, waiting: int) -> bool:
-        """Whether `waiting` operations are as many as can be expected."""
+        """Return whether all expected operations are pending."""
         return waiting >= self._expected
 
     def waits(self, now: float, waiting: int) -> bool:
-        """Whether `waiting` operations had better wait for more. HOT."""
+        """Return whether the pending operations should wait for more. Hot path."""
         if self.is_complete(waiting) or self._skips:
             return False
         if self.deadline == inf:
-            self.deadline = now + GATHER_S
+            self.deadline = now + MAX_DELAY_S
             self._began_with = waiting
         return now < self.deadline
 
-    def appended(self, taken: int, under_way: int) -> None:
-        """An entry took so many; with them `under_way` operations are not answered yet."""
+    def appended(self, taken: int, in_flight: int) -> None:
+        """Record an entry of `taken` operations; `in_flight` counts them and all others
+        unanswered."""
         if self.deadline < inf:
-            came, missing = taken - self._began_with, self._expected - self._began_with
-            if 2 * came >= missing:
+            arrived, missing = taken - self._began_with, self._expected - self._began_with
+            if 2 * arrived >= missing:
                 self._skips_next = 1
             else:
                 self._skips = self._skips_next
@@ -58,4 +57,4 @@ class Gathering:
             self.deadline = inf
         elif self._skips:
             self._skips -= 1
-        self._expected = under_way
+        self._expected = in_flight

@@ -1,12 +1,11 @@
-"""Votes, appends and commits: PySyncObj's logic, hardened. Sans-IO and synchronous.
+"""Elections, appends and commits: PySyncObj's logic, hardened. Sans-IO and synchronous.
 
-This is the only module that knows PySyncObj's private names (`_SyncObj__...`). PySyncObj keeps:
-terms and votes, the election, the append rule, the commit rule (Raft Fig. 2). Replaced, each for
-a defect measured in 0.3.17: sending, acknowledging, applying, membership, compaction, storage.
-Each rule below cites the paper; tests/paper shows what the stock class does without it.
+This is the only module that uses PySyncObj's private names (`_SyncObj__...`). "Stock" means
+unmodified PySyncObj. It still provides terms and votes, elections, the append rule and the commit
+rule (Raft Fig. 2). Sending, acknowledging, applying, membership, compaction and storage are
+replaced, each because of a defect in 0.3.17 that tests/paper reproduces.
 
-May not: read a clock (`now` comes with each call, monotonic seconds), touch a socket or a disk.
-`core.py` adds what a leader and its followers do with an elected term.
+Every call passes `now` in monotonic seconds. `core.py` adds what happens within a term.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from cluster.raft.stock import FOLLOWER, LEADER, Message, Now, Outbox, SyncObj, 
 REGULAR, NO_OP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"
 HEADER_VERSION = 1
 STALL_MAX_S = 2.0
-"""What a slow disk may add to an election timeout at most."""
+"""The maximum that a slow disk adds to the election timeout."""
 
 
 class Timing(NamedTuple):
@@ -36,8 +35,10 @@ class Timing(NamedTuple):
 
 
 class _Journal:
-    """PySyncObj's journal interface on a LogStore. Every change of the log passes here, which is
-    where the configuration in force follows the log (thesis §4.1)."""
+    """PySyncObj's journal interface, implemented on a LogStore.
+
+    Every change of the log passes here, so the active configuration follows it (thesis §4.1).
+    """
 
     def __init__(self, core: Consensus, log: LogStore) -> None:
         self._core = core
@@ -73,7 +74,7 @@ class _Journal:
         return self._log.first.index
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Not kept: the applied index of the state tells what certainly was committed."""
+        """Not stored: the state's applied index is a lower bound for it."""
 
     def onOneSecondTimer(self) -> None:
         """Nothing is written lazily."""
@@ -107,16 +108,16 @@ class Consensus(SyncObj):  # type: ignore[misc]
         self.timing = timing
         self._random = random
         self._late: list[tuple[str, Message]] = []
-        # (log index from which it is in force, configuration), oldest first
+        # (log index from which it is active, configuration), oldest first
         self._configurations = [(applied_index, members)]
         self._election_deadline = now
-        self._stand_for_election = False
+        self._should_campaign = False
         self._becoming_leader = False
         self._transfer_election = False
         self._votes: dict[str, int] = {}  # voter -> the term in which its vote was counted
         self._pre_votes: dict[str, bool] | None = None
         self._leader_heard_at = float("-inf")
-        # as far as this node knows; never a proof (ask with a read)
+        # Only a hint; a linearizable read is needed to confirm it.
         self.leader: str | None = None
         self._answering: Message = {}
         self._stall = 0.0
@@ -162,18 +163,18 @@ class Consensus(SyncObj):  # type: ignore[misc]
 
     @property
     def members(self) -> Membership:
-        """The configuration in force: that of the newest membership entry in the log."""
+        """The active configuration: that of the newest membership entry in the log."""
         return self._configurations[-1][1]
 
     @property
     def members_index(self) -> int:
-        """Up to which log index `members` is known: two different ones compare by age."""
+        """The log index of `members`, which shows which of two configurations is newer."""
         return self._configurations[-1][0]
 
     # --- for core.py ---
 
     def _enter(self, now: float) -> None:
-        """Each call from outside brings the time."""
+        """Set the time for the current call."""
         Now.value = now
 
     @property
@@ -181,29 +182,28 @@ class Consensus(SyncObj):  # type: ignore[misc]
         return Now.value
 
     def _append_own(self, command: bytes, index: int) -> None:
-        """The leader appends to its own log (§5.3)."""
+        """Append to the leader's own log (§5.3)."""
         self.log.append(Entry(command, index, self.term))
         self.appended(command, index)
 
     def _run_stock(self, now: float) -> None:
-        """Elections that were granted a pre-vote, the commit rule, check-quorum. Nothing else of
-        stock's tick is in use, so mostly it would find nothing to do."""
-        led = self.is_leader
-        if self._stand_for_election or (led and not self._is_calm(now)):
+        """Run stock's tick if needed: for an election after a pre-vote, commits or check-quorum."""
+        was_leader = self.is_leader
+        if self._should_campaign or (was_leader and not self._is_quiescent(now)):
             self._onTick(0.0)
-        self._stand_for_election = False
-        if led and not self.is_leader:
+        self._should_campaign = False
+        if was_leader and not self.is_leader:
             self._step_down(now)
 
-    def _is_calm(self, now: float) -> bool:
-        """Whether nothing of this leader's log waits to be committed and no voter is silent."""
+    def _is_quiescent(self, now: float) -> bool:
+        """Return whether the leader's whole log is committed and every voter is responding."""
         if self.commit_index < self._SyncObj__getCurrentLogIndex():
             return False
         heard = min(self._SyncObj__lastResponseTime.values(), default=now)
         return heard > now - self.timing.election_max
 
     def _forgive(self, now: float, stalled: float) -> None:
-        """Silence while this process could not listen says nothing about the others."""
+        """Extend the timeouts by the time in which this process could not receive."""
         if stalled <= self.timing.heartbeat:
             return
         self._leader_heard_at += stalled
@@ -211,16 +211,16 @@ class Consensus(SyncObj):  # type: ignore[misc]
             self._SyncObj__lastResponseTime[peer] += stalled
         self._election_deadline += stalled
         if self._election_deadline < now + self.timing.election_min:
-            # drawn anew: nodes that were all paused at once must not all stand at once
+            # Randomize again, so that nodes that were paused together do not all campaign at once.
             self._election_deadline = now + self._SyncObj__generateRaftTimeout()
 
     def _heard(self, peer: str, now: float) -> None:
-        """A follower answered in this term: it counts for check-quorum (thesis §6.2)."""
-        patience = max(self._stall, self._peer_stall)
-        self._SyncObj__lastResponseTime[peer_of(peer)] = now + patience
+        """Count a follower's response in this term for check-quorum (thesis §6.2)."""
+        allowance = max(self._stall, self._peer_stall)
+        self._SyncObj__lastResponseTime[peer_of(peer)] = now + allowance
 
     def _count(self, peer: str, match: int) -> None:
-        """A voter has every entry up to `match` on its disk."""
+        """Record that a voter has persisted every entry up to `match`."""
         matches, voter = self._SyncObj__raftMatchIndex, peer_of(peer)
         matches[voter] = max(match, matches[voter])
 
@@ -232,26 +232,26 @@ class Consensus(SyncObj):  # type: ignore[misc]
             del self._configurations[0]
 
     def _jump_to(self, index: int, term: int, members: Membership) -> None:
-        """A snapshot replaced the state: the log begins anew at its last entry."""
+        """Restart the log at the last entry of an installed snapshot."""
         self.log.reset(Entry(b"", index, term))
         self._SyncObj__raftCommitIndex = index
         self._SyncObj__raftLastApplied = index
         self._configurations = [(index, members)]
         self._configuration_changed()
 
-    # --- hooks that core.py fills ---
+    # --- callbacks that core.py overrides ---
 
     def _elected(self, now: float) -> None:
-        """This node leads the new term; its first entry is in the log."""
+        """Called when this node has won an election and appended the term's first entry."""
 
     def _deposed(self, now: float) -> None:
-        """This node led and no longer does."""
+        """Called when this node stops being the leader."""
 
     def _leader_changed(self, previous: str | None, now: float) -> None:
-        """Another leader is known, or none."""
+        """Called when the known leader changes, possibly to None."""
 
     def _configuration_changed(self) -> None:
-        """A configuration came into force or was rolled back: PySyncObj counts its voters."""
+        """Update PySyncObj's voters after a configuration was appended or rolled back."""
         voters = [voter for voter in self.members.voters if voter != self.name]
         peers = {peer_of(voter) for voter in voters}
         self._SyncObj__otherNodes = peers
@@ -271,14 +271,14 @@ class Consensus(SyncObj):  # type: ignore[misc]
     # --- the log changes ---
 
     def appended(self, command: bytes, index: int) -> None:
-        """An entry entered the log: a configuration counts from now on (thesis §4.1)."""
+        """Activate the configuration in a newly appended membership entry (thesis §4.1)."""
         if command[:1] == MEMBERSHIP:
             members = Membership.decode(msgpack.unpackb(command[1:])[6])
             self._configurations.append((index, members))
             self._configuration_changed()
 
     def truncating(self, index: int) -> None:
-        """Entries from `index` on are about to go: they conflict with the leader's (§5.3)."""
+        """Roll back the configurations from `index` on, which conflict with the leader's (§5.3)."""
         if index <= self.commit_index:
             raise AssertionError(f"truncation at {index}, committed is {self.commit_index}")
         changed = False
@@ -289,19 +289,18 @@ class Consensus(SyncObj):  # type: ignore[misc]
             self._configuration_changed()
 
     def _SyncObj__getEntries(self, first: int, count: int = 1 << 62) -> list[Entry]:
-        """Stock's way to them leads through positions in the journal, and back."""
+        """Slice the log directly, without stock's conversion to journal positions."""
         return self.log.slice(first, count, 1 << 62)
 
     def _SyncObj__getCurrentLogIndex(self) -> int:
-        """For the commit rule the leader's own copy counts only as far as it is persisted
-        (thesis §10.2.1); stock counts it at once."""
+        """Count only the leader's persisted entries for the commit rule (thesis §10.2.1)."""
         last = self.log.last.index
         if self.is_leader and not self._becoming_leader:
             return min(last, self.log.persisted_index)
         return last
 
     def _newest_stamp(self) -> tuple[int, int]:
-        """The clocks of the newest stamped entry in the log, committed or not; else the base's."""
+        """Return the clocks of the newest stamped entry, committed or not, or else the state's."""
         index = self.log.last.index
         while (entry := self.log.get(index)) is not None:
             if len(entry.command) > 1:
@@ -317,27 +316,27 @@ class Consensus(SyncObj):  # type: ignore[misc]
 
     @property
     def _SyncObj__raftElectionDeadline(self) -> float:
-        # stock stands for election when this lies in the past: only a pre-vote lets it (§9.6)
-        return float("-inf") if self._stand_for_election else float("inf")
+        # Stock campaigns when this is in the past. Only a won pre-vote allows that (§9.6).
+        return float("-inf") if self._should_campaign else float("inf")
 
     @_SyncObj__raftElectionDeadline.setter
     def _SyncObj__raftElectionDeadline(self, deadline: float) -> None:
         self._election_deadline = deadline
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        patience = max(self._stall, self._peer_stall)
+        allowance = max(self._stall, self._peer_stall)
         chosen = self._random.uniform(self.timing.election_min, self.timing.election_max)
-        return chosen + patience
+        return chosen + allowance
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        return True  # the pre-vote reached a majority already
+        return True  # the pre-vote already reached a majority
 
     def _can_campaign(self) -> bool:
         member = self.members.get(self.name)
         return member is not None and member.role == "voter" and member.uid == self.uid
 
     def _start_pre_vote(self, now: float) -> None:
-        """Ask whether an election could be won before disturbing anybody's term (thesis §9.6)."""
+        """Check that an election can be won before raising any node's term (thesis §9.6)."""
         self._election_deadline = now + self._SyncObj__generateRaftTimeout()
         self._set_leader(None, now)
         self._pre_votes = {self.name: True}
@@ -351,20 +350,20 @@ class Consensus(SyncObj):  # type: ignore[misc]
                 self._send(voter, {"type": "pre_vote", "term": self.term + 1, **position})
 
     def _campaign(self, transfer: bool) -> None:
-        """Let stock stand for election at the next tick."""
+        """Make stock start an election in the next tick."""
         self._pre_votes = None
         self._transfer_election = transfer
-        self._stand_for_election = True
+        self._should_campaign = True
 
     def _receive_pre_vote(self, now: float, sender: str, message: Message) -> None:
         last = self.log.last
         current = (message["last_log_term"], message["last_log_index"]) >= (last.term, last.index)
         granted = message["term"] > self.term and current and not self._leader_is_alive(now)
         reply = {"type": "pre_vote_reply", "term": self.term, "for": message["term"]}
-        self._send(sender, {**reply, "granted": granted, **self._clock_shows()})
+        self._send(sender, {**reply, "granted": granted, **self._clock_fields()})
 
-    def _clock_shows(self) -> Message:
-        """What a voter tells a candidate: its own wall clock, and its claim of the stamped one."""
+    def _clock_fields(self) -> Message:
+        """Return the fields that a voter sends to a candidate: its wall clock and its claim."""
         return {"wall": self.clock.wall_ms(), "shown": self.clock.claim(Now.value)}
 
     def _receive_pre_vote_reply(self, now: float, sender: str, message: Message) -> None:
@@ -379,7 +378,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
                 self._campaign(transfer=False)
 
     def _leader_is_alive(self, now: float) -> bool:
-        """Leader stickiness (thesis §4.2.3): who hears a leader helps nobody to depose it."""
+        """Leader stickiness (thesis §4.2.3): a node that hears from a leader grants no vote."""
         return self.is_leader or now - self._leader_heard_at < self.timing.election_min
 
     def _receive_request_vote(self, now: float, sender: str, message: Message) -> None:
@@ -407,7 +406,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
         self._elected(now)
 
     def first_command_of_term(self) -> bytes:
-        """The no-op of a new term says who leads: applying it is the election's event."""
+        """Return the no-op of a new term. It names the leader, and applying it emits the event."""
         voters, learners = list(self.members.voters), list(self.members.learners)
         return NO_OP + self._stamped(self.name, voters, learners)
 
@@ -416,13 +415,13 @@ class Consensus(SyncObj):  # type: ignore[misc]
         return bytes(msgpack.packb([version, wall, elapsed, *fields]))
 
     def _adopt_term(self, now: float, term: int) -> None:
-        """Somebody is in a later term: follow (Fig. 2, rules for all servers)."""
-        led = self.is_leader
+        """Become a follower in a later term (Fig. 2, rules for all servers)."""
+        was_leader = self.is_leader
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
         self._pre_votes = None
-        if led:
+        if was_leader:
             self._step_down(now)
         else:
             self._set_leader(None, now)
@@ -441,12 +440,12 @@ class Consensus(SyncObj):  # type: ignore[misc]
 
     def _receive_append_entries(self, now: float, sender: str, message: Message) -> None:
         if message["term"] < self.term:
-            # Our term tells a deposed leader (§5.1). It may lead again when it hears this, and the
-            # round of its former leadership confirms nothing in the new one.
+            # Our term deposes the sender (§5.1). It may lead again by the time it gets this, so do
+            # not echo its old read round, which proves nothing in the new term.
             self._acknowledge(sender, {**message, "round": 0})
             return
-        led = self.is_leader
-        if led and message["term"] == self.term:
+        was_leader = self.is_leader
+        if was_leader and message["term"] == self.term:
             raise AssertionError(f"{sender} and {self.name} both lead term {self.term}")
         self._leader_heard_at = now
         self._peer_stall = message["stall"]
@@ -456,18 +455,18 @@ class Consensus(SyncObj):  # type: ignore[misc]
         if "prevLogIdx" in message:
             self._append(sender, message)
         else:
-            # a heartbeat: what it lets us commit, the leader knows that we have
+            # A heartbeat only commits entries that the leader knows we have.
             if message["commit_index"] > self.log.last.index:
                 raise ForgottenEntries(message["commit_index"], self.log.last.index)
             self._stock_receive(sender, message)
             if "quiet" not in message:
                 self._acknowledge(sender, message)
-        if led:
+        if was_leader:
             self._step_down(now)
         self._set_leader(sender, now)
 
-    def _is_mere_heartbeat(self, sender: str, message: Message) -> bool:
-        """Whether the leader that this node follows says no more than that it is there."""
+    def _is_plain_heartbeat(self, sender: str, message: Message) -> bool:
+        """Return whether the message is a heartbeat of our leader that commits nothing new."""
         return (
             message["type"] == "append_entries"
             and sender == self.leader
@@ -477,8 +476,10 @@ class Consensus(SyncObj):  # type: ignore[misc]
         )
 
     def _append(self, sender: str, message: Message) -> None:
-        """§5.3, with what already matches trimmed away before stock sees it, because stock
-        truncates everything behind the first entry of a message, acknowledged or not."""
+        """Append as in §5.3, but first drop the entries that the log already has.
+
+        Stock truncates everything after a message's first entry, acknowledged or not.
+        """
         previous: int = message["prevLogIdx"]
         entries: list[tuple[bytes, int, int]] = message["entries"]
         end = previous + len(entries)
@@ -489,7 +490,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
             self._stock_receive(sender, {**heartbeat, "commit_index": 0})
             self._acknowledge(sender, message, reset_to=self._conflict_hint(previous))
             return
-        known = max(self.commit_index - previous, 0)  # committed entries are the leader's (§5.4)
+        known = max(self.commit_index - previous, 0)  # committed entries match (§5.4)
         while known < len(entries) and (have := self.log.get(previous + known + 1)) is not None:
             _, _, term = entries[known]
             if have.term != term:
@@ -507,7 +508,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
         )
 
     def _conflict_hint(self, previous: int) -> int:
-        """Where the leader should try next: behind the last entry that can match, by terms."""
+        """Return the index for the leader to try next, skipping the whole conflicting term."""
         mine = self.log.get(previous)
         if mine is None:
             return max(min(self.log.last.index, previous) + 1, self.commit_index + 1)
@@ -522,7 +523,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
     def _SyncObj__sendNextNodeIdx(
         self, node: Any, reset: bool = False, nextNodeIdx: int | None = None, success: bool = False
     ) -> None:
-        """Stock's answer after it appended."""
+        """Send the acknowledgement after stock has appended."""
         if not success or nextNodeIdx is None:
             raise AssertionError("stock refused an append that was checked before")
         self._acknowledge(node.id, self._answering, match=nextNodeIdx - 1)
@@ -530,7 +531,7 @@ class Consensus(SyncObj):  # type: ignore[misc]
     def _acknowledge(
         self, to: str, message: Message, match: int | None = None, reset_to: int | None = None
     ) -> None:
-        """Every answer carries our term (an old one counts nowhere) and echoes flight and round."""
+        """Reply with our term, so that stale replies are ignored, and echo flight and round."""
         self._send(
             to,
             {
@@ -545,38 +546,38 @@ class Consensus(SyncObj):  # type: ignore[misc]
             },
         )
 
-    # --- between stock and us ---
+    # --- the boundary with stock ---
 
     def _stock_receive(self, sender: str, message: Message) -> None:
         self._SyncObj__onMessageReceived(peer_of(sender), message)
 
     def _send(self, to: str, message: Message) -> None:
-        """Queue a message that leaves after the fsync. Stock's votes pass here, too."""
+        """Queue a message to be sent after the fsync. Stock's votes pass through here too."""
         if message["type"] == "request_vote":
             message["transfer"] = self._transfer_election
         elif message["type"] == "response_vote":
-            message.update(self._clock_shows())
+            message.update(self._clock_fields())
         self._late.append((to, message))
 
     def _checkCommandsToApply(self) -> None:
-        """Stock's queue is not used: core.py places proposals."""
+        """Replaced: core.py appends the proposals."""
 
     def _SyncObj__sendAppendEntries(self) -> None:
         """Replaced by core.py's replication."""
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """Replaced: the caller applies, bounded, and nothing it raises is swallowed."""
+        """Replaced: the caller applies in bounded steps, and no exception is swallowed."""
         return False
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """Replaced: the log is cut where a completed checkpoint of the state allows."""
+        """Replaced: the log is compacted only up to a completed checkpoint of the state."""
 
     def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> None:
         """Replaced: the configuration follows the log in `appended` and `truncating`."""
 
 
 def _header(command: bytes) -> list[Any]:
-    """`[version, wall_ms, elapsed_ms]` of a stamped command without decoding the rest."""
+    """Return `[version, wall_ms, elapsed_ms]` of a stamped command without decoding the rest."""
     unpacker = msgpack.Unpacker()
     unpacker.feed(command[1:64])
     unpacker.read_array_header()

@@ -1,11 +1,9 @@
-"""One node's Raft: consensus plus what a term is for. Sans-IO and synchronous.
+"""One node's Raft: consensus plus the work within a term. Sans-IO and synchronous.
 
-Proposals become entries (group commit), entries reach followers (one message per follower and
-tick), reads are confirmed (ReadIndex), members and leadership change. One tick, in this order:
-`forgive`, `receive` what arrived, `tick`, send `take_early`, persist the log, `persisted`, send
-`take_messages`, apply `take_committed`, report each with `applied`, `serve_reads`.
-
-May not: read a clock, touch a socket or a disk, know PySyncObj.
+It batches proposals into entries (group commit), replicates them (one message per follower and
+tick), confirms reads (ReadIndex), and changes members and leadership. A tick runs in this order:
+`forgive`, `receive` each message, `tick`, send `take_early`, persist the log, `persisted`, send
+`take_messages`, apply `take_committed`, report each entry with `applied`, `serve_reads`.
 """
 
 from __future__ import annotations
@@ -16,9 +14,9 @@ from typing import Any, NamedTuple
 
 from cluster.errors import LeaderChanged, NoLeader, NotLeader, Rejected
 from cluster.machine.operations import VERSION, seal
-from cluster.raft.batch_delay import Gathering
+from cluster.raft.batch_delay import BatchDelay
 from cluster.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR, STALL_MAX_S
-from cluster.raft.leader import Leading
+from cluster.raft.leader import Replicator
 from cluster.raft.log import Entry
 from cluster.raft.membership import CHANGES_SINCE, Change, Membership, is_member_text
 from cluster.raft.proposals import Done, Forwarded, Proposal, Proposals, overloaded
@@ -30,44 +28,44 @@ ReadDone = Callable[[object], None]
 """Called once: with None when the local state is fresh enough, or with a TremulaError."""
 
 CATCH_UP_ENTRIES_MAX = 256
-"""A learner is promoted only when it lacks no more entries than these (thesis §4.2.1)."""
+"""A learner is promoted only if it lags by at most this many entries (thesis §4.2.1)."""
 UNAPPLIED_ENTRIES_MAX = 512
-"""With so many entries on their way the leader appends no more; proposals wait and gather."""
+"""With this many unapplied entries the leader stops appending, and proposals accumulate."""
 TICK_BYTES_MAX = 4 << 20
-"""After so many bytes the leader appends no more in this tick: one fsync has to take them."""
+"""The leader appends at most this much per tick, since one fsync must write it all."""
 REMEMBER_EVERY_S = 0.1
-"""How often a node looks whether its wall clock moved against the stamped one."""
+"""How often a node checks whether its wall clock has moved against the steady clock."""
 CORRECTED_SINCE = 4
-"""The entry version in which the wall clock can be put right."""
+"""The first entry version that can correct the wall clock."""
 CLOCK_NOTE = "clock_ms"
-"""Where the log keeps the difference for the next process (clock.py)."""
+"""The key under which the log stores the clock difference for the next start (clock.py)."""
 STALL_REMEMBERED_S = 10.0
-"""How long peers are patient after a slow fsync."""
+"""How long a slow fsync keeps extending the peers' timeouts."""
 
 
 class Bounds(NamedTuple):
-    """What one entry and one message may carry, so that a tick stays well below a heartbeat."""
+    """Size limits for an entry and a message, so that a tick is much shorter than a heartbeat."""
 
     entry_operations_max: int = 1000
     entry_bytes_max: int = 64 << 10
     snapshot_chunk_bytes: int = 256 << 10
 
 
-class Core(Leading):
-    """Drive it as the module says; all methods are synchronous, every callback is called once."""
+class Core(Replicator):
+    """See the module docstring for the call order. Every callback is called exactly once."""
 
     def __init__(self, *, bounds: Bounds | None = None, **arguments: Any) -> None:
         now: float = arguments["now"]
         self.bounds = bounds or Bounds()
         self.proposals = Proposals(arguments["random"].getrandbits(48))
         self._leaderless_since = now
-        self._gathering = Gathering()
+        self._batch_delay = BatchDelay()
         self._new_reads: list[ReadDone] = []
-        self._asked_reads: dict[int, tuple[str, list[ReadDone]]] = {}
-        # ids are never used again, not by the next process either: a peer may still answer old ones
-        self._asked_id: int = arguments["random"].getrandbits(48)
+        self._forwarded_reads: dict[int, tuple[str, list[ReadDone]]] = {}
+        # Ids start at a random value: a peer may still respond to those of the last process.
+        self._read_request_id: int = arguments["random"].getrandbits(48)
         self._ready_reads: list[tuple[int, ReadDone]] = []
-        self._postponed_reads: list[ReadDone] = []  # whoever was asked does not lead any more
+        self._postponed_reads: list[ReadDone] = []  # sent to a node that no longer leads
         self._transfer: tuple[str, float, Done] | None = None
         self._transfer_sent = False
         self._term_started_at = 0
@@ -92,7 +90,7 @@ class Core(Leading):
         super().__init__(**arguments)
         self.clock.recall(now)
 
-    # --- what the caller sees ---
+    # --- public interface ---
 
     @property
     def role(self) -> str:
@@ -108,21 +106,21 @@ class Core(Leading):
 
     @property
     def ready_to_lead(self) -> bool:
-        """Leader, and this term's first entry is applied: nothing older can still surface."""
+        """Whether this node leads and has applied its term's first entry, and so all older ones."""
         return self.is_leader and self.applied_index >= self._term_started_at
 
     def no_leader(self) -> NoLeader:
-        """What is told who asks for one while there is none."""
+        """Return the error for a request that needs a leader while there is none."""
         voters = self.members.voters
         reached = [name for name in voters if name == self.name or self._connected.get(name)]
         return NoLeader(len(reached), len(voters))
 
     def deadline(self) -> float:
-        """When `tick` must be called next at the latest, monotonic seconds."""
+        """Return the latest monotonic time at which `tick` must be called."""
         if self.is_leader:
             due = min(self._heartbeat_at, self._notice_at)
-            if self._gathering.deadline > self._now:  # if not, what waits has other reasons
-                due = min(due, self._gathering.deadline)
+            if self._batch_delay.deadline > self._now:  # otherwise the delay is already over
+                due = min(due, self._batch_delay.deadline)
             return due if self._transfer is None else min(due, self._transfer[1])
         watching = self.leader is not None or self._can_campaign()
         due = self._election_deadline if watching else float("inf")
@@ -133,28 +131,27 @@ class Core(Leading):
         return due
 
     def receive(self, now: float, sender: str, message: Message) -> None:
-        """A message of a member's session. Unknown kinds are a newer version's: ignored."""
+        """Handle a peer's message. Unknown types come from newer releases and are ignored."""
         handler = self._handlers.get(message["type"])
         if handler is not None:
             self._enter(now)
             handler(now, sender, message)
 
-    def take_note(self, now: float, sender: str, message: Message) -> bool:
-        """`receive` a message that calls for no tick, though perhaps for an answer; False, and
-        nothing done, if it does call for one. HOT."""
+    def receive_without_tick(self, now: float, sender: str, message: Message) -> bool:
+        """Handle a message that needs no tick, or else do nothing and return False. Hot path."""
         if message["type"] == "append_reply":
             idle = self.is_leader and self._transfer is None
             changes_nothing = idle and self._changes_nothing(sender, message)
         else:
             reads = self._new_reads or self._postponed_reads
             idle = not (self.proposals.pending or reads or self.log.dirty)
-            changes_nothing = idle and self._is_mere_heartbeat(sender, message)
+            changes_nothing = idle and self._is_plain_heartbeat(sender, message)
         if changes_nothing:
             self.receive(now, sender, message)
         return changes_nothing
 
     def peer_connected(self, now: float, name: str) -> None:
-        """A session with `name` is up: what was on the way in the last one is lost."""
+        """Start over with a new session to `name`; messages in flight on the old one are lost."""
         self._connected[name] = True
         self._send(name, {"type": "release", "entry_version": VERSION})
         progress = self._progress.get(name)
@@ -164,7 +161,7 @@ class Core(Leading):
             progress.restart(progress.match + 1 if progress.match else progress.next)
 
     def peer_disconnected(self, now: float, name: str) -> None:
-        """The session with `name` broke."""
+        """Fail or postpone the requests that were sent to `name`, whose session broke."""
         self._connected[name] = False
         self.versions.forget(name)
         if name in self._progress:
@@ -172,57 +169,55 @@ class Core(Leading):
         if name == self.leader:
             self._leaderless_since = now
             self.proposals.lost_leader(name)
-            self._postpone_asked_reads(name)
+            self._postpone_forwarded_reads(name)
 
-    def gathers(self, now: float) -> bool:
-        """Whether what was proposed waits for more to come, up to `deadline`; the first look begins
-        the wait. HOT."""
+    def delays_append(self, now: float) -> bool:
+        """Return whether proposals should wait for more. The first call starts the wait."""
         proposals, bounds = self.proposals, self.bounds
         return (
             self.is_leader
             and len(proposals.pending) < bounds.entry_operations_max
             and proposals.pending_bytes < bounds.entry_bytes_max
-            and self._gathering.waits(now, len(proposals.pending))
+            and self._batch_delay.waits(now, len(proposals.pending))
         )
 
-    def has_all(self) -> bool:
-        """Whether everybody who could be expected has proposed something."""
-        return self.is_leader and self._gathering.is_complete(len(self.proposals.pending))
+    def has_all_proposals(self) -> bool:
+        """Return whether all expected proposals are pending."""
+        return self.is_leader and self._batch_delay.is_complete(len(self.proposals.pending))
 
     def read(self, done: ReadDone) -> None:
-        """Ask for a linearizable read: `done(None)` once the local state is fresh enough."""
+        """Request a linearizable read: call `done(None)` once the local state is fresh enough."""
         self._new_reads.append(done)
 
     def take_early(self) -> list[tuple[str, Message]]:
-        """Messages that may leave before the fsync: the leader's entries, because its own copy
-        does not count before it is persisted (thesis §10.2.1)."""
+        """Return the leader's entries, which may be sent before the fsync (thesis §10.2.1)."""
         early, self._early = self._early, []
         return early
 
     def take_messages(self) -> list[tuple[str, Message]]:
-        """Messages that leave after the fsync: votes, acknowledgements and all the rest."""
+        """Return the messages to send after the fsync: votes, acknowledgements and the rest."""
         late, self._late = self._late, []
         return late
 
     def persisted(self, seconds: float) -> None:
-        """The log is on disk; it took `seconds`, which peers add to their patience."""
+        """Record the duration of an fsync, which peers add to their timeouts."""
         if seconds >= self._stall or self._now > self._stall_until:
             self._stall = min(seconds, STALL_MAX_S)
             self._stall_until = self._now + STALL_REMEMBERED_S
 
     def take_committed(self, count: int, bytes_max: int) -> list[Entry]:
-        """The next committed entries to apply, in order."""
+        """Return the next committed entries to apply, in order."""
         index = self.applied_index
         ready = min(self.commit_index, self.log.persisted_index) - index
         return self.log.slice(index + 1, min(count, ready), bytes_max) if ready > 0 else []
 
     def applied(self, entry: Entry, results: Sequence[object]) -> None:
-        """The state machine has applied `entry`: answer who waits for it."""
+        """Record that `entry` is applied, and pass the results to its waiting callers."""
         self._mark_applied(entry.index)
         self.proposals.applied(entry.index, entry.term, results)
 
     def serve_reads(self) -> None:
-        """Let the reads go whose index is applied. Call after a batch of `applied`."""
+        """Release the reads whose index is applied. Call it after a batch of `applied`."""
         if self._ready_reads:
             ready = [done for index, done in self._ready_reads if index <= self.applied_index]
             self._ready_reads = [r for r in self._ready_reads if r[0] > self.applied_index]
@@ -230,38 +225,41 @@ class Core(Leading):
                 done(None)
 
     def has_work(self) -> bool:
-        """Whether the next tick can do something without waiting for a peer or a timer."""
+        """Return whether the next tick has work that needs neither a peer nor a timer."""
         if self.commit_index > self.applied_index or self._late:
             return True
         if not (self._new_reads or self.proposals.pending):
             return False
         if self.is_leader:
-            return bool(self._new_reads) or (self._may_append() and not self.gathers(self._now))
+            return bool(self._new_reads) or (
+                self._may_append() and not self.delays_append(self._now)
+            )
         return self._reachable_leader() is not None
 
     def follow_state(
         self, steady_ms: int, elapsed_ms: int, offset_ms: int, entry_version: int
     ) -> None:
-        """The applied state's clocks, before which no new leader's stamps begin, how far its wall
-        clock is ahead, and the newest entry version in it."""
+        """Record the applied state's clocks (the floor for new stamps), offset and version."""
         self._stamp_floor = (steady_ms, elapsed_ms)
         self.clock.offset_ms = offset_ms if entry_version >= CORRECTED_SINCE else None
         self.versions.agreed = entry_version
 
     def installed(self, now: float, index: int, term: int, members: Membership) -> None:
-        """A snapshot became the state (Fig. 13); entries it jumped over answer nobody here."""
+        """Record an installed snapshot (Fig. 13). The entries it skips have unknown outcomes."""
         self._enter(now)
         self._jump_to(index, term, members)
         self.proposals.skipped(index)
 
     def forgive(self, now: float, stalled: float) -> None:
-        """This process could not listen for `stalled` seconds. Call it before what waited in that
-        time is received: that counts as heard now, and no later."""
+        """Extend the timeouts, because this process could not receive for `stalled` seconds.
+
+        Call it before receiving the delayed messages, so that they count as received now.
+        """
         self._enter(now)
         self._forgive(now, stalled)
 
     def tick(self, now: float) -> None:
-        """Let time pass: elections, the commit rule, group commit, replication."""
+        """Run elections, the commit rule, group commit and replication."""
         self._enter(now)
         if now > self._stall_until:
             self._stall = 0.0
@@ -284,13 +282,13 @@ class Core(Leading):
             self._replicate(now)
         else:
             self._forward_proposals(now)
-            self._ask_reads(now)
+            self._forward_reads(now)
 
     # --- proposals ---
 
     def _append_proposals(self) -> None:
         pending = self.proposals.pending
-        if not pending or self.gathers(self._now):
+        if not pending or self.delays_append(self._now):
             return
         enough = self.proposals.pending_bytes - TICK_BYTES_MAX
         while pending and self._may_append():
@@ -302,8 +300,8 @@ class Core(Leading):
         pending = self.proposals.pending
         if pending and (leader := self._reachable_leader()):
             while pending:
-                identity, payloads = self.proposals.forward(leader, self._take_proposals())
-                self._send(leader, {"type": "forward", "id": identity, "payloads": payloads})
+                request_id, payloads = self.proposals.forward(leader, self._take_proposals())
+                self._send(leader, {"type": "forward", "id": request_id, "payloads": payloads})
         elif pending and now >= self._leaderless_since + self.timing.election_max:
             self.proposals.fail_pending(self.no_leader())
 
@@ -311,7 +309,7 @@ class Core(Leading):
         return self.proposals.take(self.bounds.entry_operations_max, self.bounds.entry_bytes_max)
 
     def _reachable_leader(self) -> str | None:
-        """The leader, if this node has a session with it."""
+        """Return the leader if this node has a session with it."""
         return self.leader if self.leader is not None and self._connected.get(self.leader) else None
 
     def _may_append(self) -> bool:
@@ -329,19 +327,21 @@ class Core(Leading):
         index = self.log.last.index + 1
         self._append_own(command, index)
         self.proposals.wait(index, self.term, 0, callers)
-        self._gathering.appended(len(proposals), self.proposals.under_way)
-        self._paced(self._now)
+        self._batch_delay.appended(len(proposals), self.proposals.in_flight)
+        self._record_append(self._now)
         answered: Forwarded | None = None
         for position, origin in enumerate(origins):
             if origin is not None and origin is not answered:
                 answered = origin
                 if origin.peer in self._progress:
                     self._progress[origin.peer].awaited = index
-                place = {"index": index, "term": self.term, "offset": position}
-                self._send(origin.peer, {"type": "forward_reply", "id": origin.identity, **place})
+                placement = {"index": index, "term": self.term, "offset": position}
+                self._send(
+                    origin.peer, {"type": "forward_reply", "id": origin.identity, **placement}
+                )
 
     def _receive_release(self, now: float, sender: str, message: Message) -> None:
-        self.versions.told(sender, message["entry_version"])
+        self.versions.record(sender, message["entry_version"])
 
     def _receive_forward(self, now: float, sender: str, message: Message) -> None:
         if not self.is_leader:
@@ -354,14 +354,14 @@ class Core(Leading):
         for payload in message["payloads"]:
             self.proposals.add(payload, None, origin)
 
-    def _refuse(self, peer: str, identity: int, *, overloaded: bool = False) -> None:
+    def _refuse(self, peer: str, request_id: int, *, overloaded: bool = False) -> None:
         why = {"leader": self.leader, "overloaded": overloaded}
-        self._send(peer, {"type": "forward_reply", "id": identity, **why})
+        self._send(peer, {"type": "forward_reply", "id": request_id, **why})
 
     def _receive_forward_reply(self, now: float, sender: str, message: Message) -> None:
         if "index" in message:
-            place = (message["index"], message["term"], message["offset"])
-            self.proposals.placed(message["id"], *place, self.applied_index)
+            placement = (message["index"], message["term"], message["offset"])
+            self.proposals.placed(message["id"], *placement, self.applied_index)
         elif message["overloaded"]:
             self.proposals.refused(message["id"], overloaded())
         else:
@@ -377,20 +377,22 @@ class Core(Leading):
             self._rounds.open_round(self.commit_index)
             self._confirm_reads()
 
-    def _ask_reads(self, now: float) -> None:
+    def _forward_reads(self, now: float) -> None:
         leader = self._reachable_leader()
         if leader is None:
             if now >= self._leaderless_since + self.timing.election_max:
-                self._give_up_reads()
+                self._fail_reads()
         elif self._new_reads:
-            self._asked_id += 1
-            self._asked_reads[self._asked_id] = (leader, self._new_reads)
+            self._read_request_id += 1
+            self._forwarded_reads[self._read_request_id] = (leader, self._new_reads)
             self._new_reads = []
-            self._send(leader, {"type": "read_index", "id": self._asked_id})
+            self._send(leader, {"type": "read_index", "id": self._read_request_id})
 
-    def _give_up_reads(self) -> None:
-        """Without a leader nothing new is confirmed, and what a confirmed read waits for may never
-        come: a removed node is sent no more entries. A read can always be asked for again."""
+    def _fail_reads(self) -> None:
+        """Fail all waiting reads, which are safe to retry, because there is no leader.
+
+        Even a confirmed read may wait forever: a removed node gets no more entries.
+        """
         waiting = self._new_reads + self._postponed_reads
         waiting += [done for _, done in self._ready_reads]
         self._new_reads, self._postponed_reads, self._ready_reads = [], [], []
@@ -404,7 +406,7 @@ class Core(Leading):
             self._ready_reads.append((index, done))
 
     def _read_again(self) -> None:
-        """Somebody leads: ask for what nobody could confirm."""
+        """Retry the postponed reads now that there is a leader."""
         self._new_reads += self._postponed_reads
         self._postponed_reads = []
 
@@ -421,13 +423,15 @@ class Core(Leading):
         self._rounds.add(lambda index: self._send(sender, {**reply, "index": index}))
 
     def _receive_read_index_reply(self, now: float, sender: str, message: Message) -> None:
-        _, waiting = self._asked_reads.pop(message["id"], ("", []))
+        _, waiting = self._forwarded_reads.pop(message["id"], ("", []))
         for done in waiting:
             self._read_confirmed(done, message["index"])
 
-    def _postpone_asked_reads(self, leader: str) -> None:
-        for identity in [i for i, (asked, _) in self._asked_reads.items() if asked == leader]:
-            self._postponed_reads += self._asked_reads.pop(identity)[1]
+    def _postpone_forwarded_reads(self, leader: str) -> None:
+        for request_id in [
+            i for i, (sent_to, _) in self._forwarded_reads.items() if sent_to == leader
+        ]:
+            self._postponed_reads += self._forwarded_reads.pop(request_id)[1]
 
     # --- members ---
 
@@ -464,13 +468,13 @@ class Core(Leading):
         if not self.ready_to_lead or self._membership_index > self.applied_index:
             return Rejected("membership_change_pending", "another change is not yet committed")
         if change == "added_learner" and member is not None:
-            return Rejected("member_exists", f"{name} is a {member.role} already")
+            return Rejected("member_exists", f"{name} is already a {member.role}")
         if change != "added_learner" and member is None:
             return Rejected("unknown_member", f"{name} is not a member of this cluster")
         if change == "promoted":
             return self._promotion_refusal(name)
         if change == "moved" and self.versions.newest(self._progress) < CHANGES_SINCE:
-            return Rejected("unknown_operation", "not every member knows members that move")
+            return Rejected("unknown_operation", "upgrade all members before moving one")
         return self._removal_refusal(name) if change == "removed" else None
 
     def _removal_refusal(self, name: str) -> Exception | None:
@@ -479,19 +483,19 @@ class Core(Leading):
         remaining = self.members.without(name)
         silent = [v for v in remaining.voters if v != self.name and not self.hears(v)]
         if name in self.members.voters and len(remaining.voters) - len(silent) < remaining.quorum:
-            # the removal itself could never commit, and nothing after it
+            # Neither the removal nor any later entry could commit.
             detail = f"without {name} too few voters answer: {', '.join(silent)} do not"
             return Rejected("quorum_at_risk", f"{detail}; repair or remove them first")
         return None
 
     def hears(self, name: str) -> bool:
-        """Whether a peer of this leader answered within an election timeout."""
-        patience = self.timing.election_max + max(self._stall, self._peer_stall)
-        return self._now - self._progress[name].heard_at < patience
+        """Return whether a peer responded to this leader within an election timeout."""
+        allowance = self.timing.election_max + max(self._stall, self._peer_stall)
+        return self._now - self._progress[name].heard_at < allowance
 
     def _promotion_refusal(self, name: str) -> Exception | None:
         if name in self.members.voters:
-            return Rejected("member_exists", f"{name} is a voter already")
+            return Rejected("member_exists", f"{name} is already a voter")
         progress = self._progress[name]
         lacking = self.log.last.index - progress.match
         heard = progress.connected and self.hears(name)
@@ -507,15 +511,17 @@ class Core(Leading):
                 del self._progress[name]
             for member in self.members.members:
                 if member.name not in self._progress and member.name != self.name:
-                    self._watch(member.name, self.log.last.index + 1)
+                    self._track_peer(member.name, self.log.last.index + 1)
                 elif member.name in self.members.voters and member.name != self.name:
                     self._count(member.name, self._progress[member.name].match)
 
     # --- leadership ---
 
     def transfer_leadership(self, now: float, target: str | None, done: Done) -> None:
-        """Hold new proposals until `target` (default: the most advanced voter) has everything,
-        then let it stand (thesis §3.10). Given up after one election timeout."""
+        """Transfer leadership to `target`, or the most up-to-date voter (thesis §3.10).
+
+        Proposals are held until it has caught up, for at most one election timeout.
+        """
         others = [v for v in self.members.voters if v != self.name and self._connected.get(v)]
         if not self.is_leader:
             done(NotLeader(self.leader))
@@ -527,8 +533,8 @@ class Core(Leading):
             done(Rejected("unknown_member", f"{target or 'nobody'} is no connected voter"))
         else:
             chosen = target or max(others, key=lambda name: (self._progress[name].match, name))
-            patience = max(self._stall, self._peer_stall)
-            self._transfer = (chosen, now + self.timing.election_max + patience, done)
+            allowance = max(self._stall, self._peer_stall)
+            self._transfer = (chosen, now + self.timing.election_max + allowance, done)
             self._transfer_sent = False
 
     def _drive_transfer(self, now: float) -> None:
@@ -546,13 +552,13 @@ class Core(Leading):
         if message["term"] == self.term and sender == self.leader and self._can_campaign():
             self._campaign(transfer=True)
 
-    # --- what consensus.py tells ---
+    # --- callbacks from consensus.py ---
 
     def _elected(self, now: float) -> None:
         self._progress = {}
         for member in self.members.members:
             if member.name != self.name:
-                self._watch(member.name, self.log.last.index)
+                self._track_peer(member.name, self.log.last.index)
         self._term_started_at = self.log.last.index
         self._heartbeat_at = now
         self._notice_at = float("inf")
@@ -574,4 +580,4 @@ class Core(Leading):
             self._leaderless_since = now
         if previous is not None and previous != self.name:
             self.proposals.lost_leader(previous)
-            self._postpone_asked_reads(previous)
+            self._postpone_forwarded_reads(previous)

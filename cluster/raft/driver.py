@@ -1,9 +1,8 @@
-"""One tick of a node, in the one order that is safe. The engine and the simulator
-both run this function: what is proven in one holds in the other.
+"""One Raft tick, in the only safe order. The engine and the simulator both run this code.
 
-Receive, tick, let the leader's entries go, persist (one commit, one fsync), let everything else
-go, apply a bounded amount, answer. A leader applies and answers before it persists: what it applies
-was persisted in an earlier tick, and its callers need not wait for a later entry's fsync.
+Receive, tick, send the leader's entries, persist (one commit, one fsync), send everything else,
+apply a bounded amount, respond. A leader applies and responds before it persists: what it applies
+was persisted in an earlier tick, so its clients need not wait for a later entry's fsync.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from cluster.raft.stock import Message
 APPLY_ENTRIES_MAX = 64
 APPLY_BYTES_MAX = 128 << 10
 APPLY_S_MAX = 0.005
-"""What one tick applies at most, so that it ends well within a heartbeat."""
+"""Limits on what one tick applies, so that it ends well within a heartbeat."""
 
 
 class StateMachine(SnapshotStore, Protocol):
-    """What the driver needs of the replicated state."""
+    """The driver's interface to the replicated state."""
 
     def stamps(self) -> tuple[int, int, int, int]:
         """`(steady_ms, elapsed_ms, offset_ms, entry version)`: see `Core.follow_state`."""
@@ -43,7 +42,7 @@ class Driver:
         observe_apply: Callable[[float], None] = lambda seconds: None,
         answered: Callable[[], None] = lambda: None,
     ) -> None:
-        """`answered` is called when callers were answered and an fsync follows."""
+        """`answered` is called after responses were produced and before the fsync that follows."""
         self.core = core
         self._answered = answered
         self._observe_fsync = observe_fsync
@@ -55,9 +54,9 @@ class Driver:
         self._replies: list[tuple[str, Message]] = []
         self._follow_state()
 
-    def take_note(self, now: float, sender: str, message: Message) -> bool:
-        """Take in, and answer, a message that changes nothing; False if it needs a step. HOT."""
-        if not self.core.take_note(now, sender, message):
+    def receive_without_tick(self, now: float, sender: str, message: Message) -> bool:
+        """Handle a message that changes nothing; return False if it needs a step. Hot path."""
+        if not self.core.receive_without_tick(now, sender, message):
             return False
         for peer, reply in self.core.take_messages():
             self._send(peer, reply)
@@ -66,13 +65,13 @@ class Driver:
     def step(
         self, now: float, arrived: Iterable[tuple[str, Message]], stalled: float = 0.0
     ) -> bool:
-        """Run one tick; True when there is work left that needs no waiting."""
+        """Run one tick. Return True if there is more work that needs no waiting."""
         core = self.core
         core.forgive(now, stalled)
         for sender, message in arrived:
             if not self.snapshots.receive(now, sender, message):
                 core.receive(now, sender, message)
-            elif message["type"] == "snapshot_chunk":  # it may have become the state
+            elif message["type"] == "snapshot_chunk":  # a snapshot may have been installed
                 self._follow_state()
         core.tick(now)
         self.snapshots.drive(now)
@@ -120,5 +119,5 @@ class Driver:
         self.core.follow_state(*self._state.stamps())
 
     def _reply_later(self, peer: str, message: Message) -> None:
-        # a snapshot's answers claim what the log holds: they leave after the fsync
+        # Snapshot replies describe the log, so they are sent after the fsync.
         self._replies.append((peer, message))

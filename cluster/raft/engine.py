@@ -1,12 +1,12 @@
-"""What drives a node's Raft: take what arrived, run one `Driver.step`, tell.
+"""The trio task that runs `Driver.step` when messages, requests or timers require it.
 
-A peer's messages are worked on at once, in the task that received them, and so are a lone request
-and the last of those that were expected: waiting for another turn of the loop would cost each hop
-of a write as much again. All else (other requests, timers, work left over) waits for the engine's
-own task, and what had better wait for others first (gathering.py) does not even wake it. Everything
-that may wait lives elsewhere; nothing here may take longer than a heartbeat. Others in the same
-trio thread hand in messages, proposals and reads synchronously and are answered from here, so that
-no request needs a task.
+Peer messages are processed immediately, in the task that received them. So are a lone request and
+the last expected request of a batch, because waiting for another turn of the event loop would
+double the cost of each hop of a write. Other requests, timers and leftover work wait for the
+engine's own task, and proposals that wait for a batch (batch_delay.py) do not even wake it.
+
+Nothing here may block or take longer than a heartbeat. Other code in the same trio thread submits
+messages, proposals and reads synchronously and gets callbacks, so no request needs its own task.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ from cluster.raft.stock import Message
 
 MARK_EVERY_S = 0.5
 SOON_S = 0.01
-"""A timer that would wake the engine's task so soon for nothing is moved."""
+"""A timer that would fire this soon with nothing to do is rescheduled."""
 
 
 class Engine:
-    """Owns the driver. `after_step(applied)` is called once per tick, after callers were answered;
-    `mark(term, index)` notes how far the log is on disk."""
+    """Runs the driver.
+
+    `after_step(applied)` is called once per tick, after the responses. `mark(term, index)` records
+    how much of the log is on disk.
+    """
 
     def __init__(
         self,
@@ -46,58 +49,64 @@ class Engine:
         self._after_step = after_step
         self._mark = mark
         self._inbox: list[tuple[str, Message]] = []
-        self._due = False  # something was handed in, or is left over from the last step
+        self._due = False  # there is new input, or work left from the last step
         self._wake = trio.Event()
         self._sleep = trio.CancelScope()
-        self._next_at = 0.0  # when the next step must come: later, we overslept
-        self._busy_s = 0.0  # for how long the last step kept us from listening
-        self._stepped_at = 0.0  # when the last step was over
+        self._next_at = 0.0  # the deadline for the next step; any later is a stall
+        self._busy_s = 0.0  # the duration of the last step
+        self._stepped_at = 0.0  # when the last step ended
         self._marked_at = trio.current_time()
-        self._runs = False
+        self._is_running = False
         self._has_ended = False
         self._failure: Exception | None = None
-        self.stalled_s = 0.0  # the longest time in which the loop could not listen
+        self.stalled_s = 0.0  # the longest time for which the loop could not receive
 
     @property
     def snapshots(self) -> Snapshots:
         return self._driver.snapshots
 
     def wake(self) -> None:
-        """Something was handed in: run a tick soon."""
+        """Schedule a tick."""
         if not self._due:
             self._due = True
             self._wake.set()
 
     def propose(self, payload: bytes, done: Done) -> None:
-        """See `Proposals.add`. HOT."""
+        """See `Proposals.add`. Hot path."""
         core = self.core
         core.proposals.add(payload, done)
         if not self._due:
-            if core.gathers(trio.current_time()):
+            if core.delays_append(trio.current_time()):
                 self._next_at = min(self._next_at, core.deadline())
-                self._sleep_on()
+                self._reschedule()
             else:
                 self.wake()
 
     def received(self, sender: str, messages: Sequence[Message]) -> None:
-        """Messages that came together. HOT."""
-        if self._runs:
+        """Handle a batch of messages from one peer. Hot path."""
+        if self._is_running:
             self._guard(self._receive, sender, messages)
         elif not self._has_ended:
             self._inbox += [(sender, message) for message in messages]
             self.wake()
 
     def hasten(self, is_alone: bool) -> None:
-        """Work now on what was handed in if nobody is about to hand in more that could share it:
-        as this node knows (`is_alone`), or a leader of all who propose."""
-        if self._runs and self._due and (is_alone or self.core.has_all()):
+        """Tick now if no more proposals are expected that could share the entry.
+
+        That is so if the caller says it (`is_alone`), or if the leader has all that it expects.
+        """
+        if self._is_running and self._due and (is_alone or self.core.has_all_proposals()):
             self._guard(self._tick, trio.current_time())
 
     def _receive(self, sender: str, messages: Sequence[Message]) -> None:
         now = trio.current_time()
         is_late = now > self._next_at
         for message in messages:
-            if is_late or self._inbox or not self._driver.take_note(now, sender, message):
+            if (
+                is_late
+                or self._inbox
+                or not self._driver.receive_without_tick(now, sender, message)
+            ):
                 self._inbox.append((sender, message))
         if self._inbox:
             self._tick(now)
@@ -106,7 +115,7 @@ class Engine:
             self._mark_if_due(now)  # an idle follower gets only heartbeats and never ticks
 
     def _guard(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Work in the task of somebody else: what it raises stops the node, and not that task."""
+        """Run `work` in the caller's task, but raise its exceptions in the engine's task."""
         try:
             work(*arguments)
         except Exception as failure:
@@ -117,17 +126,20 @@ class Engine:
         if self._due:
             self._wake.set()
         else:
-            self._sleep_on()
+            self._reschedule()
 
-    def _sleep_on(self) -> None:
-        """The engine's task sleeps until the next step must come, or wakes for nothing before:
-        a follower's next step is put off with each message, and to move a timer takes longer."""
+    def _reschedule(self) -> None:
+        """Move the task's timer to the next deadline, unless it is earlier and not imminent.
+
+        Every message postpones a follower's deadline, and a needless wake-up costs less than moving
+        the timer each time.
+        """
         wakes_at = self._sleep.deadline
         if self._next_at < wakes_at or wakes_at < min(self._next_at, self._stepped_at + SOON_S):
             self._sleep.deadline = self._next_at
 
     def _end(self) -> None:
-        self._runs = False
+        self._is_running = False
         self._has_ended = True
 
     def link_up(self, name: str) -> None:
@@ -139,8 +151,8 @@ class Engine:
         self.wake()
 
     async def run(self) -> None:
-        """Until cancelled. What a step raises (a disk that refuses, a bug) stops the node."""
-        self._runs = True
+        """Run until cancelled. An exception from a step (a disk error, a bug) stops the node."""
+        self._is_running = True
         self._next_at = max(self.core.deadline(), trio.current_time())
         try:
             while True:
@@ -156,7 +168,7 @@ class Engine:
                 if self._due or now >= self._next_at:
                     self._tick(now)
         except ForgottenEntries as forgotten:
-            # the next start finds out without a leader, and stands aside
+            # Lets the next start detect the loss without a leader, and not vote.
             self._mark(self.core.term, forgotten.acknowledged)
             raise
         finally:
@@ -164,7 +176,7 @@ class Engine:
 
     def _tick(self, now: float) -> None:
         core = self.core
-        # neither while the last step worked nor while we overslept could we hear anybody
+        # Nothing could be received during the last step, or while the timer was late.
         stalled = self._busy_s + max(now - self._next_at, 0.0)
         self.stalled_s = max(self.stalled_s, stalled)
         arrived, self._inbox = self._inbox, []

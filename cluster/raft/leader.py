@@ -1,9 +1,7 @@
-"""What a leader does for its followers: entries, heartbeats, commits, rounds, snapshots due.
+"""The leader's side of replication: entries, heartbeats, commits, read rounds and snapshots.
 
-One message per follower and tick; a follower's answer moves its progress, the commit rule and the
-rounds of linearizable reads. `core.py` builds on it.
-
-May not: read a clock, touch a socket or a disk, know PySyncObj.
+Each follower gets at most one message per tick. Its response advances its progress, the commit
+index and the rounds of linearizable reads. Pure code; `core.py` builds on it.
 """
 
 from __future__ import annotations
@@ -16,22 +14,24 @@ from cluster.raft.replication import BATCH_BYTES, BATCH_ENTRIES, Progress
 from cluster.raft.stock import Message
 
 COMMIT_NOTICE_S = 0.001
-"""How long a follower may wait to hear of a commit that nobody there waits for: the next entries
-usually bring it, and a message of its own costs both sides a wake-up."""
+"""How long a commit notice may be delayed if no client of that follower waits for it.
+
+The next entries usually carry it, and a separate message costs both sides a wake-up.
+"""
 STREAM_S = 0.003
-"""Where entries follow each other no slower than this, a follower waits for the next one, until
-twice the time has passed that the last one took to come."""
+"""If entries arrive at least this often, a notice waits for the next one, for up to twice the last
+interval."""
 
 
-_Place = tuple[int, int, bool]
-"""Where a peer is: the next index, its flight, whether that is only a probe."""
+_Position = tuple[int, int, bool]
+"""A peer's position: its next index, its flight, and whether it is being probed."""
 
 
 _Batch = tuple[Message, int, int]
-"""An append_entries, the index of its last entry and the bytes of all."""
+"""An append_entries message, the index of its last entry, and the size of its entries."""
 
 
-class Leading(Consensus):
+class Replicator(Consensus):
     """Consensus, and replication to the peers while this node leads."""
 
     def __init__(self, **arguments: Any) -> None:
@@ -42,14 +42,14 @@ class Leading(Consensus):
         self._heartbeat_at: float = arguments["now"]
         self._notice_at = float("inf")
         self._appended_at = float("-inf")
-        self._append_interval = float("inf")  # between the last two entries of callers
+        self._append_interval = float("inf")  # between the last two client entries
         super().__init__(**arguments)
 
     def progress(self) -> dict[str, Progress]:
-        """The leader's view of its peers; empty on other nodes."""
+        """Return the replication progress of each peer; empty unless this node leads."""
         return self._progress if self.is_leader else {}
 
-    def _watch(self, name: str, next_index: int) -> None:
+    def _track_peer(self, name: str, next_index: int) -> None:
         connected = self._connected.get(name, False)
         self._progress[name] = Progress(next_index, connected)
 
@@ -58,14 +58,14 @@ class Leading(Consensus):
         if now >= self._heartbeat_at:
             self._heartbeat_at = now + self.timing.heartbeat
         self._rounds.asked = self._rounds.number
-        # thesis §10.2.1 holds for entries; a term or vote of this tick must be on disk first
+        # Entries may be sent before the fsync (thesis §10.2.1), but not after a new term or vote.
         queue = self._late if self.log.term_dirty else self._early
         commit, notice_at, uninformed = self.commit_index, self._notice_at, False
         last_index = self.log.last.index
-        made: dict[_Place, _Batch | None] = {}
+        batches: dict[_Position, _Batch | None] = {}
         for name, progress in self._progress.items():
             if progress.can_send(last_index):
-                queue.append((name, self._append_message(progress, made)))
+                queue.append((name, self._append_message(progress, batches)))
             elif heartbeat and progress.connected:
                 queue.append((name, self._heartbeat_message(progress)))
             elif progress.lacks_commit(commit):
@@ -78,8 +78,8 @@ class Leading(Consensus):
         elif notice_at == float("inf"):
             self._notice_at = self._notice_due(now)
 
-    def _paced(self, now: float) -> None:
-        """An entry of callers was appended."""
+    def _record_append(self, now: float) -> None:
+        """Record the time at which a client entry was appended."""
         self._append_interval, self._appended_at = now - self._appended_at, now
 
     def _notice_due(self, now: float) -> float:
@@ -89,11 +89,11 @@ class Leading(Consensus):
         return max(due, self._appended_at + 2 * self._append_interval)
 
     def _heartbeat_message(self, progress: Progress) -> Message:
-        """Carries no entries and no position: it commits what the peer has confirmed to have."""
-        progress.told_commit = min(self.commit_index, progress.match)
-        return self._sign_of_life(progress.flight, progress.told_commit)
+        """Return a message without entries that commits what the peer is known to have."""
+        progress.sent_commit = min(self.commit_index, progress.match)
+        return self._base_message(progress.flight, progress.sent_commit)
 
-    def _sign_of_life(self, flight: int, commit_index: int) -> Message:
+    def _base_message(self, flight: int, commit_index: int) -> Message:
         return {
             "type": "append_entries",
             "term": self.term,
@@ -104,14 +104,16 @@ class Leading(Consensus):
             "wall": self.clock.shown(self._now),
         }
 
-    def _append_message(self, progress: Progress, made: dict[_Place, _Batch | None]) -> Message:
-        """Peers that are equally far get the very same message: it is made, and packed, once."""
-        place = (progress.next, progress.flight, progress.probing)
-        if place not in made:
-            made[place] = self._make_batch(*place)
-        batch = made[place]
+    def _append_message(
+        self, progress: Progress, batches: dict[_Position, _Batch | None]
+    ) -> Message:
+        """Return a peer's next batch. Peers at one position share a message, encoded once."""
+        position = (progress.next, progress.flight, progress.probing)
+        if position not in batches:
+            batches[position] = self._make_batch(*position)
+        batch = batches[position]
         if batch is None:
-            # what the peer needs next is cut: only a snapshot brings it here (§7)
+            # The peer's next entry was compacted, so it needs a snapshot (§7).
             progress.snapshotting = True
             progress.snapshot_from = self.applied_index
             return self._heartbeat_message(progress)
@@ -120,7 +122,7 @@ class Leading(Consensus):
             progress.sent(last_index, size)
         progress.sent_probe = progress.probing
         confirmed = progress.match if progress.probing else last_index
-        progress.told_commit = min(message["commit_index"], confirmed)
+        progress.sent_commit = min(message["commit_index"], confirmed)
         return message
 
     def _make_batch(self, first: int, flight: int, probing: bool) -> _Batch | None:
@@ -128,7 +130,7 @@ class Leading(Consensus):
         if previous is None:
             return None
         entries = self.log.slice(first, 1 if probing else BATCH_ENTRIES, BATCH_BYTES)
-        message = self._sign_of_life(flight, self.commit_index)
+        message = self._base_message(flight, self.commit_index)
         message["entries"] = entries
         message["prevLogIdx"] = previous.index
         message["prevLogTerm"] = previous.term
@@ -141,7 +143,7 @@ class Leading(Consensus):
             return
         progress = self._progress.get(sender)
         if not self.is_leader or message["term"] < self.term or progress is None:
-            return  # an old term's answer counts nowhere, nor does a removed node's
+            return  # ignore replies from an old term or a removed node
         self._peer_answered(now, sender, progress, message["match"])
         self._peer_stall = max(message["stall"], self._peer_stall * 0.9)
         self.clock.observe(sender, message["wall"], now)
@@ -155,8 +157,10 @@ class Leading(Consensus):
             progress.restart(message["reset_to"])
 
     def _changes_nothing(self, sender: str, message: Message) -> bool:
-        """Whether nothing waits for this answer: it commits nothing, confirms no read, and the
-        peer gets nothing more. The second of two followers' answers, mostly. HOT."""
+        """Return whether a reply commits nothing, confirms no read and triggers no send.
+
+        This is typical for the second follower's reply. Hot path.
+        """
         progress = self._progress.get(sender)
         return (
             progress is not None
@@ -169,7 +173,7 @@ class Leading(Consensus):
         )
 
     def _peer_answered(self, now: float, name: str, progress: Progress, match: int | None) -> None:
-        """It is there, and perhaps says up to where it has the log."""
+        """Record a peer's response, and its match index if it sent one."""
         progress.heard_at = now
         if match is not None:
             progress.acknowledged(match)
@@ -181,17 +185,20 @@ class Leading(Consensus):
     # --- snapshots: raft/snapshot.py moves the bytes ---
 
     def needed_index(self) -> int:
-        """Behind which index connected peers still need the log. Cut there, a peer whose copy of
-        the state takes longer than the log lasts would need one copy after the other."""
+        """Return the index after which connected peers still need the log.
+
+        Compacting further would make a peer with a slow snapshot transfer need one snapshot after
+        another.
+        """
         connected = [p.needed_index for p in self.progress().values() if p.connected]
         return min(connected, default=self.log.last.index)
 
     def snapshots_due(self) -> list[str]:
-        """Peers that lack entries which the log no longer has."""
+        """Return the peers that need entries which have been compacted."""
         return [n for n, p in self.progress().items() if p.snapshotting and p.connected]
 
     def snapshot_answered(self, now: float, name: str, installed_index: int | None) -> None:
-        """A peer answered a chunk; with an index it has installed the whole."""
+        """Record a peer's reply to a chunk. An index means that it installed the snapshot."""
         progress = self.progress().get(name)
         if progress is None:
             return
@@ -201,14 +208,14 @@ class Leading(Consensus):
             progress.restart(installed_index + 1)
 
     def snapshot_abandoned(self, name: str) -> None:
-        """Sending failed: find out again what the peer needs."""
+        """Probe the peer again after a failed snapshot transfer."""
         progress = self.progress().get(name)
         if progress is not None:
             progress.snapshotting = False
             progress.restart(progress.next)
 
     def _confirm_reads(self) -> None:
-        """The newest round that a quorum of voters has echoed serves it and all before it."""
+        """Confirm the newest read round that a quorum has echoed, and all earlier ones."""
         rounds = sorted(
             self._rounds.number if voter == self.name else self._progress[voter].round
             for voter in self.members.voters

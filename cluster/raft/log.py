@@ -1,8 +1,8 @@
-"""The Raft log and (term, vote): the port, its part in memory, and what can go wrong with it.
+"""The interface of the Raft log and (term, vote), its in-memory part, and its errors.
 
-Everything between two `commit()` calls is one transaction and one fsync; nothing that depends on
-it may leave the node before (Raft §5.1, Fig. 2 "persistent state"). The kept log also stands in
-memory: compaction bounds it. sqlite_log.py keeps it on disk.
+Everything between two `commit()` calls is one transaction and one fsync. No message that depends on
+it may leave the node earlier (Raft §5.1, Fig. 2, "persistent state"). The whole log is also in
+memory, bounded by compaction. sqlite_log.py stores it on disk.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import NamedTuple
 
-Fact = str | int | None
+MetaValue = str | int | None
 
 LOCKED = "another program keeps it locked: end that program, and start the node again"
 
 
 class Entry(NamedTuple):
-    """A log entry in the order in which PySyncObj keeps its fields."""
+    """A log entry, with its fields in PySyncObj's order."""
 
     command: bytes
-    index: int  # type: ignore[assignment]  # nobody asks this tuple for the position of a value
+    index: int  # type: ignore[assignment]  # tuple.index is never used
     term: int
 
 
@@ -33,7 +33,7 @@ class CorruptLog(Exception):
 
 
 class ForgottenEntries(Exception):
-    """This node's log lacks what it acknowledged to the leader that it has. It must not go on."""
+    """The log lacks entries that this node acknowledged to the leader. The node must stop."""
 
     def __init__(self, acknowledged: int, last: int) -> None:
         super().__init__(
@@ -46,7 +46,7 @@ class ForgottenEntries(Exception):
 
 
 class StorageFailed(Exception):
-    """The disk refused a write or an fsync. The node stops: it never limps on."""
+    """A write or an fsync failed. The node stops instead of continuing in a degraded state."""
 
     def __init__(self, path: str, detail: str) -> None:
         super().__init__(f"cannot write {path}: {detail}")
@@ -55,7 +55,7 @@ class StorageFailed(Exception):
 
 
 class MemoryTail:
-    """The kept log in memory, shared by the real store and the simulator's."""
+    """The log in memory, shared by the real store and the simulator's."""
 
     def __init__(self, entries: list[Entry], term: int, voted_for: str | None) -> None:
         self._entries = entries
@@ -80,7 +80,8 @@ class MemoryTail:
         return self._entries[position] if 0 <= position < len(self._entries) else None
 
     def slice(self, first: int, count: int, bytes_max: int) -> list[Entry]:
-        """Entries from index `first`: at most `count` and about `bytes_max`, at least one."""
+        """Return entries from index `first`: at most `count` and about `bytes_max`, at least
+        one."""
         position = first - self._entries[0].index
         if position < 0:
             return []
@@ -94,7 +95,7 @@ class MemoryTail:
         return taken
 
     def index_before(self, count: int, bytes_max: int) -> int:
-        """The index behind which at most `count` entries of at most `bytes_max` bytes lie."""
+        """Return the index that is followed by at most `count` entries and `bytes_max` bytes."""
         size = 0
         for kept, entry in enumerate(reversed(self._entries)):
             size += len(entry.command)
@@ -130,9 +131,9 @@ class MemoryTail:
 
 
 class LogStore(MemoryTail, ABC):
-    """What consensus needs of a log. `first` is the base: an entry whose command may be gone.
+    """The log interface for consensus. `first` is the base entry, whose command may be empty.
 
-    `append`, `truncate`, `compact`, `reset` and `set_term` change memory at once and the disk
+    `append`, `truncate`, `compact`, `reset` and `set_term` change memory immediately and the disk
     with the next `commit`.
     """
 
@@ -152,6 +153,6 @@ class LogStore(MemoryTail, ABC):
     @abstractmethod
     def set_term(self, term: int, voted_for: str | None) -> None: ...
     @abstractmethod
-    def note(self, name: str, value: Fact) -> None: ...
+    def note(self, name: str, value: MetaValue) -> None: ...
     @abstractmethod
     def commit(self) -> None: ...

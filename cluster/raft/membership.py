@@ -1,8 +1,8 @@
-"""Who belongs to the cluster: an immutable configuration and its single-server changes.
+"""The immutable Raft configuration, and single-server changes to it.
 
-A configuration takes effect when its entry is *appended* (Raft thesis §4.1), so the configuration
-in force is the one of the newest membership entry in the log, committed or not. Only one server
-changes at a time; a new one starts as a learner, receives entries, and neither votes nor counts.
+A configuration takes effect when its entry is *appended* (Raft thesis §4.1), so the active one is
+in the newest membership entry, committed or not. Only one server changes at a time. A new one
+starts as a learner, which receives entries but does not vote or count towards a quorum.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
 MEMBER_TEXT_BYTES_MAX = 256
-"""Of a name, a uid, an address: what the state takes, so that it follows every configuration."""
+"""The limit for a name, uid or address. It equals the state machine's, so every change applies."""
 
 Role = Literal["voter", "learner"]
 Change = Literal["added_learner", "promoted", "removed", "moved"]
 CHANGES_SINCE = 4
-"""The entry version from which on members move, and what a removed one had is forgotten."""
+"""The first entry version in which members can move and a removed member's state is deleted."""
 
 
 class Member(NamedTuple):
-    """One node. `uid` is minted with the node's data directory, so that a directory that was
-    wiped or restored is a different member although the name is the same."""
+    """One node. `uid` is created with its data directory, so a wiped or restored directory is a
+    different member even under the same name."""
 
     name: str
     uid: str
@@ -46,7 +46,7 @@ class Membership:
 
     @classmethod
     def decode(cls, rows: Sequence[Sequence[str]]) -> Membership:
-        """From the rows of a membership entry: `[name, uid, address, role]` each."""
+        """Decode the `[name, uid, address, role]` rows of a membership entry."""
         return cls(Member(row[0], row[1], row[2], _role(row[3])) for row in rows)
 
     def encode(self) -> list[list[str]]:
@@ -94,9 +94,9 @@ def is_member_text(text: object) -> bool:
 
 
 def cluster_id(founders: Membership) -> str:
-    """The cluster's id, 32 hexadecimal digits: a digest of the founding members' names and uids.
+    """Return the cluster id: a digest of the initial members' names and uids, in 32 hex digits.
 
-    Nobody has to mint it: every founder computes the same one once it has met the others.
+    Each initial member computes the same id once it has met the others.
     """
     text = "\n".join(f"{m.name}={m.uid}" for m in founders.members)
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()

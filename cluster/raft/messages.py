@@ -1,7 +1,8 @@
-"""The frames between nodes: `[group, message]`, a message being a map with a `type`.
+"""Validate the frames between nodes: `[group, message]`, where a message is a map with a `type`.
 
-A frame of a type we know is checked for the keys and types that its receiver uses, so that a
-malformed one ends a session instead of a node. Unknown types pass: a newer release may send them.
+A message of a known type is checked for the keys and types that its receiver uses, so that a
+malformed one closes a session and does not crash the node. Unknown types pass, because a newer
+release may send them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ FRAME_BYTES_MAX = 96 << 20
 """More than a window of entries, one oversized entry and their framing."""
 
 NUMBER_MAX = 1 << 62
-"""Terms and indexes end below what SQLite can keep."""
+"""Terms and indexes must stay below SQLite's integer limit."""
 
 _INT, _BYTES, _LIST, _BOOL = (int,), (bytes,), (list, tuple), (bool,)
 _INT_OR_NONE = (int, type(None))
@@ -61,7 +62,7 @@ _KEYS: dict[str, _Keys] = {
 
 
 def check(frame: Any) -> Message | None:
-    """The message of a frame, or None when the frame is malformed. HOT."""
+    """Return the message of a frame, or None if the frame is malformed. Hot path."""
     if not (isinstance(frame, list) and len(frame) == 2 and frame[0] == GROUP):
         return None
     message = frame[1]
@@ -76,11 +77,11 @@ def check(frame: Any) -> Message | None:
             return None
     if "term" in keys and not 0 <= message["term"] < NUMBER_MAX:
         return None
-    more = _MORE.get(kind)
+    more = _EXTRA_CHECKS.get(kind)
     return message if more is None or more(message) else None
 
 
-def _appends(message: Message) -> bool:
+def _check_append(message: Message) -> bool:
     if not 0 <= message["stall"] <= STALL_MAX_S:
         return False
     if "prevLogIdx" not in message:
@@ -102,11 +103,11 @@ def _appends(message: Message) -> bool:
     return bool(term <= message["term"])
 
 
-def _answers(message: Message) -> bool:
+def _check_append_reply(message: Message) -> bool:
     return bool(0 <= message["stall"] <= STALL_MAX_S)
 
 
-def _claims(message: Message) -> bool:
+def _check_claim(message: Message) -> bool:
     shown = message.get("shown")
     return shown is None or (
         isinstance(shown, list)
@@ -115,11 +116,11 @@ def _claims(message: Message) -> bool:
     )
 
 
-def _forwards(message: Message) -> bool:
+def _check_forward(message: Message) -> bool:
     return all(isinstance(payload, bytes) for payload in message["payloads"])
 
 
-def _places(message: Message) -> bool:
+def _check_forward_reply(message: Message) -> bool:
     if "index" in message:
         place = (message.get("term"), message.get("offset"), message["index"])
         return all(isinstance(number, int) and number >= 0 for number in place)
@@ -127,7 +128,7 @@ def _places(message: Message) -> bool:
     return isinstance(leader, str | None) and isinstance(message.get("overloaded"), bool)
 
 
-def _installs(message: Message) -> bool:
+def _check_snapshot_chunk(message: Message) -> bool:
     try:
         Membership.decode(message["members"])
     except (ValueError, TypeError, LookupError):
@@ -136,12 +137,12 @@ def _installs(message: Message) -> bool:
     return bool(0 < index < NUMBER_MAX and 0 <= term <= message["term"])
 
 
-def _administers(message: Message) -> bool:
+def _check_admin(message: Message) -> bool:
     seen = message.get("seen")
     return seen is None or (isinstance(seen, list) and all(isinstance(name, str) for name in seen))
 
 
-def _locates(message: Message) -> bool:
+def _check_addresses(message: Message) -> bool:
     own = [message["client"]] if "client" in message else []
     return all(
         isinstance(row, list) and len(row) == 3 and all(isinstance(text, str) for text in row)
@@ -149,19 +150,19 @@ def _locates(message: Message) -> bool:
     )
 
 
-def _is_result(message: Message) -> bool:
+def _check_admin_reply(message: Message) -> bool:
     return message["error"] is not None or "result" in message
 
 
-_MORE: dict[str, Callable[[Message], bool]] = {
-    "append_entries": _appends,
-    "append_reply": _answers,
-    "response_vote": _claims,
-    "pre_vote_reply": _claims,
-    "forward": _forwards,
-    "forward_reply": _places,
-    "admin_reply": _is_result,
-    "snapshot_chunk": _installs,
-    "whereabouts": _locates,
-    "admin": _administers,
+_EXTRA_CHECKS: dict[str, Callable[[Message], bool]] = {
+    "append_entries": _check_append,
+    "append_reply": _check_append_reply,
+    "response_vote": _check_claim,
+    "pre_vote_reply": _check_claim,
+    "forward": _check_forward,
+    "forward_reply": _check_forward_reply,
+    "admin_reply": _check_admin_reply,
+    "snapshot_chunk": _check_snapshot_chunk,
+    "whereabouts": _check_addresses,
+    "admin": _check_admin,
 }

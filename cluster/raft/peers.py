@@ -1,9 +1,8 @@
-"""What two nodes tell each other before anything else, and whether they go on.
+"""The handshake between two nodes, and the reasons to refuse a peer.
 
-The greeting carries identity: the node's name, the uid of its data directory, the cluster that it
-belongs to. A node without a cluster is a founder-to-be or an applicant (see datadir.py).
-
-May not: know sockets. Decisions only.
+The handshake carries a node's identity: its name, the uid of its data directory, and its cluster. A
+node without a cluster is either bootstrapping one or waiting to be added (see datadir.py). Pure
+code, no I/O.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from cluster.security.tls import ALERT, SPEAKS_TLS, Subject
 MAGIC = "tremula-peer"
 VERSION = 1
 GROUP = 0
-"""The Raft group of a frame: one today, so that many can share a session one day."""
+"""The Raft group of a frame. There is only one; the field lets groups share a session later."""
 
 
 class Hello(NamedTuple):
@@ -26,16 +25,16 @@ class Hello(NamedTuple):
     uid: str
     address: str
     cluster_id: str | None
-    founders: list[list[str]]  # the configuration that the cluster began with
-    members: list[list[str]]  # the configuration now, as far as the node knows
-    members_index: int  # up to which log index it knows it; 0 without a log
+    founders: list[list[str]]  # the initial configuration
+    members: list[list[str]]  # the newest configuration that the node knows
+    members_index: int  # the log index of `members`; 0 without a log
 
     def encode(self) -> list[Any]:
         return [MAGIC, VERSION, list(self)]
 
 
 class Refusal(NamedTuple):
-    """Why a node does not talk to another: a stable word, and a sentence for people."""
+    """Why a peer is refused: a stable code and a readable message."""
 
     code: str
     detail: str
@@ -45,7 +44,7 @@ class Refusal(NamedTuple):
 
 
 def decode(value: Any) -> Hello | Refusal | None:
-    """What a greeting says; None if it is none."""
+    """Decode a handshake, or return None if `value` is not one."""
     if value == ALERT:
         return Refusal("tls", SPEAKS_TLS)
     match value:
@@ -69,7 +68,7 @@ def decode(value: Any) -> Hello | Refusal | None:
 def objection(
     own: Hello, members: Membership, other: Hello, subject: Subject | None
 ) -> Refusal | None:
-    """Why `own` refuses to talk to `other`, which `subject` is on its verified certificate."""
+    """Return why `own` refuses `other`, if it does. `subject` is from other's certificate."""
     if subject is not None and (subject.name != other.name or not subject.is_node):
         return Refusal(
             "wrong_certificate",
@@ -85,7 +84,7 @@ def objection(
         )
     known = members.get(other.name)
     is_other = known is not None and known.uid != other.uid
-    # One that has no cluster yet is told about ours, so that it can wait to be added again.
+    # A node without a cluster gets our handshake, so that it can wait to be added again.
     if is_other and other.cluster_id is not None and not _may_be_ahead(own, members, other):
         return Refusal(
             "forgotten_data",
@@ -96,16 +95,21 @@ def objection(
 
 
 def stands_in(members: Membership, other: Hello) -> bool:
-    """Whether `other` is an applicant under the name of a member that it is not. It is told who
-    we are, so that it can wait to be added; the member's sessions are not its to supersede."""
+    """Return whether `other` has no cluster and has a member's name but not its uid.
+
+    It gets our handshake so that it can wait to be added, but must not replace the member's
+    sessions.
+    """
     known = members.get(other.name)
     return known is not None and known.uid != other.uid and other.cluster_id is None
 
 
 def _may_be_ahead(own: Hello, members: Membership, other: Hello) -> bool:
-    """Whether `other` may rightly be who we do not know it to be. An outsider's view may be old;
-    so may a member's, and who was removed and added again shows a newer one: it may be the leader
-    that brings us up to date."""
+    """Return whether `other` may be legitimate although our configuration has another uid for it.
+
+    An outsider's configuration may be stale, and so may a member's. A node that was removed and
+    added again presents a newer one, and may be the leader that has to update us.
+    """
     if not members.has(own.name, own.uid):
         return True
     claims = [other.name, other.uid] in [row[:2] for row in other.members]
@@ -113,13 +117,13 @@ def _may_be_ahead(own: Hello, members: Membership, other: Hello) -> bool:
 
 
 def _is_configuration(rows: Any) -> bool:
-    """Whether `Membership.decode` takes them: they end up in our directory."""
+    """Return whether `Membership.decode` accepts the rows, which will be stored on disk."""
     is_table = isinstance(rows, list) and all(
         isinstance(row, list) and len(row) == 4 and all(isinstance(text, str) for text in row)
         for row in rows
     )
     try:
         Membership.decode(rows if is_table else [])
-    except ValueError:  # an unknown role, or two members of one name
+    except ValueError:  # an unknown role or a duplicate name
         return False
     return is_table

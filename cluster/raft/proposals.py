@@ -1,8 +1,8 @@
-"""Operations that wait for a place in the log, and callers that wait for an entry's results.
+"""Operations waiting to be appended, and callers waiting for an entry's results.
 
-Group commit: what waits at a tick becomes one entry. A follower sends its operations to the
-leader and answers its callers once it has applied the entry itself. An operation that was never
-handed on fails definitely; one that was fails with an unknown outcome.
+Group commit: the operations pending at a tick become one entry. A follower forwards its operations
+to the leader and responds to its callers once it has applied the entry itself. An operation that
+never left the queue fails definitely; any other fails with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ ROWS_WEIGHT = 32 << 10  # more than half of what an entry holds
 
 
 class Proposal(NamedTuple):
-    """A packed operation and who waits for it: a local caller, or `(peer, id, position)`."""
+    """A packed operation with its local callback, or with the bundle that it was forwarded in."""
 
     payload: bytes
     done: Done | None
     origin: Forwarded | None = None
 
 
-_new = tuple.__new__  # a third of the time that the constructor of a named tuple takes
+_new = tuple.__new__  # three times as fast as a named tuple's constructor
 
 
 class Forwarded:
-    """A bundle that a follower sent here; it is answered when its last operation is appended."""
+    """A bundle from a follower. The reply is sent when its operations are appended."""
 
     __slots__ = ("identity", "peer")
 
-    def __init__(self, peer: str, identity: int) -> None:
+    def __init__(self, peer: str, bundle_id: int) -> None:
         self.peer = peer
-        self.identity = identity
+        self.identity = bundle_id
 
 
 class Waiters(NamedTuple):
-    """Callers of one entry: `done[i]` waits for the result at `offset + i`."""
+    """The callers of one entry: `done[i]` waits for the result at `offset + i`."""
 
     term: int
     offset: int
@@ -52,7 +52,7 @@ class Waiters(NamedTuple):
 
 
 class Proposals:
-    """Bounded queues; `pending` may still fail definitely, everything else only as unknown."""
+    """Bounded queues. Only `pending` operations can still fail definitely."""
 
     def __init__(self, first_identity: int = 0) -> None:
         self.pending: deque[Proposal] = deque()
@@ -60,11 +60,11 @@ class Proposals:
         self._forwarded: dict[int, tuple[str, list[Done | None]]] = {}
         self._forward_id = first_identity
         self._waiting: dict[int, list[Waiters]] = {}
-        self._in_entries = 0  # operations that `_waiting` is about
+        self._in_entries = 0  # the number of operations in `_waiting`
 
     @property
-    def under_way(self) -> int:
-        """Operations that are not answered yet, of those that are not with another node."""
+    def in_flight(self) -> int:
+        """The number of unanswered operations, excluding those forwarded but not yet placed."""
         return len(self.pending) + self._in_entries
 
     def add(self, payload: bytes, done: Done | None, origin: Forwarded | None = None) -> None:
@@ -77,14 +77,14 @@ class Proposals:
         self.pending.append(_new(Proposal, (payload, done, origin)))
 
     def is_full(self, size: int) -> bool:
-        """Whether `size` more bytes are more than may wait."""
+        """Return whether `size` more bytes would exceed the queue's limits."""
         return (
             self.pending_bytes + size > PENDING_BYTES_MAX
             or len(self.pending) >= PENDING_OPERATIONS_MAX
         )
 
     def take(self, operations_max: int, bytes_max: int) -> list[Proposal]:
-        """The next entry's operations, in the order of their arrival; a bundle is not split."""
+        """Return the next entry's operations in arrival order. A bundle is never split."""
         if len(self.pending) <= operations_max and self.pending_bytes <= bytes_max:
             everything = list(self.pending)
             self.pending.clear()
@@ -108,26 +108,26 @@ class Proposals:
         self._in_entries += len(done)
 
     def forward(self, peer: str, proposals: list[Proposal]) -> tuple[int, list[bytes]]:
-        """Note that `proposals` go to `peer`; returns the bundle's id and its payloads."""
+        """Record that `proposals` are sent to `peer`; return the bundle's id and payloads."""
         self._forward_id += 1
         self._forwarded[self._forward_id] = (peer, [p.done for p in proposals])
         return self._forward_id, [p.payload for p in proposals]
 
-    def placed(self, identity: int, index: int, term: int, offset: int, applied: int) -> None:
-        """The leader says where it put a bundle. Too late to wait means an unknown outcome."""
-        _, done = self._forwarded.pop(identity, ("", []))
+    def placed(self, bundle_id: int, index: int, term: int, offset: int, applied: int) -> None:
+        """Wait for a bundle's entry. If that is already applied, the outcome is unknown."""
+        _, done = self._forwarded.pop(bundle_id, ("", []))
         if index <= applied:
             _fail(done, LeaderChanged())
         elif done:
             self.wait(index, term, offset, done)
 
-    def refused(self, identity: int, error: DefiniteError) -> None:
-        """The leader did not take a bundle, for certain."""
-        _, done = self._forwarded.pop(identity, ("", []))
+    def refused(self, bundle_id: int, error: DefiniteError) -> None:
+        """Fail a bundle that the leader definitely rejected."""
+        _, done = self._forwarded.pop(bundle_id, ("", []))
         _fail(done, error)
 
     def applied(self, index: int, term: int, results: Sequence[object]) -> None:
-        """Answer everybody who waits for entry `index`."""
+        """Pass the results of entry `index` to its waiting callers."""
         for waiters in self._waiting.pop(index, ()):
             self._in_entries -= len(waiters.done)
             if waiters.term != term:
@@ -138,14 +138,14 @@ class Proposals:
                     done(results[position])
 
     def skipped(self, index: int) -> None:
-        """A snapshot jumped over entries up to `index`: their results are not known here."""
+        """Fail the callers of entries up to `index`, which a snapshot skipped."""
         for waiting in sorted(i for i in self._waiting if i <= index):
             for waiters in self._waiting.pop(waiting):
                 self._in_entries -= len(waiters.done)
                 _fail(waiters.done, LeaderChanged())
 
     def lost_leadership(self) -> None:
-        """What this node appended itself may be overwritten or may commit: nobody here knows."""
+        """Fail the callers of appended entries, which may now either commit or be overwritten."""
         waiting, self._waiting = self._waiting, {}
         self._in_entries = 0
         for index in sorted(waiting):
@@ -153,19 +153,19 @@ class Proposals:
                 _fail(waiters.done, LeaderChanged())
 
     def lost_leader(self, peer: str) -> None:
-        """The node that bundles went to no longer leads, or its session broke."""
-        for identity in [i for i, (to, _) in self._forwarded.items() if to == peer]:
-            _fail(self._forwarded.pop(identity)[1], LeaderChanged())
+        """Fail the bundles sent to `peer`, which no longer leads or whose session broke."""
+        for bundle_id in [i for i, (to, _) in self._forwarded.items() if to == peer]:
+            _fail(self._forwarded.pop(bundle_id)[1], LeaderChanged())
         self.lost_leadership()
 
     def fail_pending(self, error: DefiniteError) -> None:
-        """Nothing pending was ever handed on: it certainly did not happen."""
+        """Fail all pending operations definitely, since they never left this node."""
         pending, self.pending = self.pending, deque()
         self.pending_bytes = 0
         _fail([p.done for p in pending], error)
 
     def drop_forwarded(self) -> list[Forwarded]:
-        """Bundles of other nodes still pending here, removed, to be refused by the caller."""
+        """Remove and return other nodes' pending bundles, for the caller to reject."""
         bundles: dict[int, Forwarded] = {}
         kept: deque[Proposal] = deque()
         for proposal in self.pending:
@@ -179,13 +179,15 @@ class Proposals:
 
 
 def _weight(payload: bytes) -> int:
-    """The bytes of an operation, and what stands for the rows that it may read: an entry is applied
-    without a pause, so it has room for one such operation, and others go into the next. HOT."""
+    """Return an operation's size, plus a weight if it may read many rows. Hot path.
+
+    An entry is applied without yielding, so it holds at most one such operation.
+    """
     return len(payload) + ROWS_WEIGHT if reads_rows(payload) else len(payload)
 
 
 def overloaded() -> Overloaded:
-    """What is told who proposes more than may wait."""
+    """Return the error for a proposal that does not fit into the queue."""
     return Overloaded("proposals", PENDING_OPERATIONS_MAX)
 
 

@@ -1,8 +1,8 @@
-"""Linearizable reads by ReadIndex (Raft thesis §6.4), without a log write.
+"""Linearizable reads with ReadIndex (Raft thesis §6.4), without writing to the log.
 
-A read is served when a quorum of voters answered a round of append_entries that began after the
-read arrived, and the local state has applied the commit index of that moment. All reads of one
-tick share a round. The leader serves its own reads and the rounds that followers ask for.
+A read is served once a quorum has responded to a round of append_entries that started after the
+read arrived, and the local state has applied the commit index of that moment. All reads of one tick
+share a round. The leader confirms its own reads and those of its followers.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class ReadRounds:
 
     def __init__(self) -> None:
         self.number = 0
-        self.asked = 0  # the newest round that append_entries have carried
+        self.asked = 0  # the newest round sent in append_entries
         self.confirmed = 0  # the newest round that a quorum has echoed
         self._arrived: list[ReadDone] = []
         self._open: deque[_Round] = deque()
@@ -39,13 +39,13 @@ class ReadRounds:
         return bool(self._arrived)
 
     def open_round(self, commit_index: int) -> None:
-        """Give what has arrived a round; the next append_entries carry its number."""
+        """Start a round for the new reads. The next append_entries carry its number."""
         self.number += 1
         self._open.append(_Round(self.number, commit_index, self._arrived))
         self._arrived = []
 
     def confirm(self, number: int) -> None:
-        """A quorum has echoed round `number` (or a later one)."""
+        """Confirm all rounds up to `number`, which a quorum has echoed."""
         self.confirmed = max(self.confirmed, number)
         while self._open and self._open[0].number <= number:
             done = self._open.popleft()
@@ -53,7 +53,7 @@ class ReadRounds:
                 waiter(done.commit_index)
 
     def fail(self) -> None:
-        """Leadership is gone: nothing that is open may be served."""
+        """Fail all open reads after a loss of leadership."""
         waiters = [w for r in self._open for w in r.waiters] + self._arrived
         self._open.clear()
         self._arrived = []

@@ -1,8 +1,9 @@
-"""The leader's view of one follower: what it has, what is on its way, what comes next.
+"""The leader's replication progress for one follower.
 
-Replaces PySyncObj's sending of append_entries: one message per follower and tick, a
-window of bytes in flight, one rewind per flight, and a `success` that never lowers `next`.
-Sessions between nodes are FIFO and break rather than lose, so a flight ends with its session.
+Replaces PySyncObj's sending of append_entries. There is one message per follower and tick, and a
+window of bytes in flight. A *flight* is the run of messages since the last rewind or reconnect; it
+is rewound at most once, and a success never lowers `next`. Peer sessions are FIFO and break instead
+of losing messages, so a flight ends with its session.
 """
 
 from __future__ import annotations
@@ -10,9 +11,9 @@ from __future__ import annotations
 from collections import deque
 
 WINDOW_BYTES = 4 << 20
-"""Unacknowledged bytes on the way to one follower."""
+"""The limit on unacknowledged bytes per follower."""
 BATCH_BYTES = 1 << 20
-"""Bytes of entries in one append_entries, or a single larger entry."""
+"""The limit on one append_entries, unless a single entry is larger."""
 BATCH_ENTRIES = 1024
 
 
@@ -30,10 +31,10 @@ class Progress:
         "next",
         "probing",
         "round",
+        "sent_commit",
         "sent_probe",
         "snapshot_from",
         "snapshotting",
-        "told_commit",
     )
 
     def __init__(self, next_index: int, connected: bool) -> None:
@@ -41,25 +42,25 @@ class Progress:
         self.next = next_index
         self.flight = 0
         self.round = 0
-        self.heard_at = float("-inf")  # in this leadership not at all
+        self.heard_at = float("-inf")  # never in this term
         self.connected = connected
         self.snapshotting = False
-        self.snapshot_from = 0  # the copy on its way is of this log index or a later one
-        # until a first success the log may differ: ask with one message at a time
+        self.snapshot_from = 0  # the snapshot being sent has at least this index
+        # Until the first success the logs may differ, so send one message at a time.
         self.probing = True
         self.sent_probe = False
         self.in_flight_bytes = 0
-        self.told_commit = 0
-        self.awaited = 0  # the newest entry whose results callers at the peer wait for
+        self.sent_commit = 0
+        self.awaited = 0  # the newest entry that the peer's own clients wait for
         self._sizes: deque[tuple[int, int]] = deque()
 
     def lacks_commit(self, commit_index: int) -> bool:
-        """Whether the peer could commit entries that it is not yet told to."""
-        return self.connected and min(commit_index, self.match) > self.told_commit
+        """Return whether the peer has committed entries that it does not know to be committed."""
+        return self.connected and min(commit_index, self.match) > self.sent_commit
 
     def is_awaiting(self, commit_index: int) -> bool:
-        """Whether a caller at the peer waits for a commit that the peer is not yet told of."""
-        return self.told_commit < self.awaited <= commit_index
+        """Return whether a client of the peer waits for a commit that the peer does not know of."""
+        return self.sent_commit < self.awaited <= commit_index
 
     def can_send(self, last_index: int) -> bool:
         """Whether an append_entries with entries (or a probe) is due."""
@@ -71,7 +72,8 @@ class Progress:
 
     @property
     def needed_index(self) -> int:
-        """Behind which index the log must last, for the peer to go on without another snapshot."""
+        """The index after which the log must be kept, so that the peer needs no further
+        snapshot."""
         return self.snapshot_from if self.snapshotting else self.match
 
     def sent(self, last_index: int, size: int) -> None:
@@ -80,7 +82,7 @@ class Progress:
         self._sizes.append((last_index, size))
 
     def acknowledged(self, match: int) -> None:
-        """The follower has every entry up to `match`, the same ones, on its disk."""
+        """Record that the follower has persisted our entries up to `match`."""
         self.probing = False
         self.match = max(self.match, match)
         self.next = max(self.next, match + 1)
@@ -88,9 +90,9 @@ class Progress:
             self.in_flight_bytes -= self._sizes.popleft()[1]
 
     def restart(self, next_index: int) -> None:
-        """Begin a new flight at `next_index`: the follower asked for it, or its session is new."""
+        """Start a new flight at `next_index`, after a conflict or a reconnect."""
         self.flight += 1
-        self.told_commit = 0
+        self.sent_commit = 0
         self.next = max(next_index, self.match + 1)
         self.probing = True
         self.sent_probe = False

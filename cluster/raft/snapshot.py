@@ -1,11 +1,12 @@
-"""Bringing the whole state to a peer whose next entry the log no longer has (Raft §7).
+"""Send a snapshot to a peer whose next entry has been compacted (Raft §7).
 
-The leader sends a consistent copy of its state in chunks, one in flight, each answered. The
-receiver puts them into a file of its own, checks the whole, and only then lets go of its log:
-first the copy is durable, then the log begins anew (one commit, with a note that an installation
-is under way), then the copy becomes the state. A crash between any two is finished at start.
-A copy that the receiver's log already covers is answered as installed: entries it has
-acknowledged to an earlier leader may be the only second copy (Fig. 13, step 6).
+The leader sends the snapshot in chunks, one at a time. The receiver writes them to a separate file
+and verifies the whole before it discards its log. Installation has three steps: make the file
+durable; reset the log, in one commit with an `installing` note; make the file the state. After a
+crash between two steps, the next start completes them.
+
+A snapshot that the receiver's log already covers is acknowledged but not installed, because entries
+that it acknowledged to an earlier leader may be their only second copy (Fig. 13, step 6).
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from cluster.raft.membership import Membership
 from cluster.raft.stock import Message
 
 RESEND_S = 2.0
-"""A chunk unanswered for so long (a restarted receiver) is sent again."""
+"""A chunk is sent again after this long without a reply, as when the receiver restarts."""
 
 
 class SnapshotSource(Protocol):
-    """A consistent copy of the state, read in pieces."""
+    """A consistent snapshot of the state, read in chunks."""
 
     index: int
     term: int
@@ -35,7 +36,7 @@ class SnapshotSource(Protocol):
 
 
 class SnapshotSink(Protocol):
-    """Where an arriving copy is put. `seal` makes it durable, `adopt` makes it the state."""
+    """The target of an incoming snapshot. `seal` makes it durable, `adopt` makes it the state."""
 
     def write(self, data: bytes) -> None: ...
     def seal(self) -> None: ...
@@ -44,14 +45,14 @@ class SnapshotSink(Protocol):
 
 
 class SnapshotStore(Protocol):
-    """The state's side. `copy` may answer later; None means that no copy can be made now."""
+    """Creates and receives snapshots. `copy` may call back later, with None if it cannot now."""
 
     def copy(self, ready: Callable[[SnapshotSource | None], None]) -> None: ...
     def receive(self) -> SnapshotSink: ...
 
 
 class _Sending:
-    """One copy on its way to one peer, in one term."""
+    """A snapshot transfer to one peer, in one term."""
 
     def __init__(self, identity: int, term: int) -> None:
         self.identity = identity
@@ -72,7 +73,7 @@ class _Receiving:
 
 
 class Snapshots:
-    """Both directions for one node. Synchronous; `send` queues a message that leaves at once."""
+    """Sends and receives one node's snapshots. Synchronous; `send` must not block."""
 
     def __init__(
         self, core: Core, store: SnapshotStore, send: Callable[[str, Message], None]
@@ -82,8 +83,8 @@ class Snapshots:
         self._send = send
         self._sending: dict[str, _Sending] = {}
         self._receiving: _Receiving | None = None
-        self.sent = 0  # copies that a peer installed, since start
-        self.installed = 0  # copies that became this node's state
+        self.sent = 0  # snapshots that peers installed since the start
+        self.installed = 0  # snapshots that this node installed
         self._identity = 0
 
     @property
@@ -91,7 +92,7 @@ class Snapshots:
         return self._receiving is not None
 
     def drive(self, now: float) -> None:
-        """Start, continue or drop what the leader owes its peers. Call once a tick."""
+        """Start, continue or cancel the leader's transfers. Call once per tick."""
         due = self._core.snapshots_due()
         for name in [n for n in self._sending if n not in due]:
             self._drop(name)
@@ -103,7 +104,7 @@ class Snapshots:
                 self._send_chunk(now, name, sending)
 
     def receive(self, now: float, sender: str, message: Message) -> bool:
-        """Take a message of ours; False for any other."""
+        """Handle a snapshot message; return False for any other type."""
         if message["type"] == "snapshot_chunk":
             self._receive_chunk(now, sender, message)
         elif message["type"] == "snapshot_reply":
@@ -117,7 +118,7 @@ class Snapshots:
         self._stop_receiving()
 
     def stop_sending(self) -> None:
-        """Let go of the copies that are on their way to peers."""
+        """Cancel all outgoing transfers."""
         for name in list(self._sending):
             self._drop(name)
 
@@ -181,7 +182,7 @@ class Snapshots:
             self.sent += 1
             self._drop(sender)
             return
-        if message["offset"] < sending.offset:  # the receiver began anew
+        if message["offset"] < sending.offset:  # the receiver started over
             sending.digest = hashlib.blake2b(digest_size=16)
             sending.digested = 0
             sending.offset = 0
@@ -193,7 +194,7 @@ class Snapshots:
 
     def _receive_chunk(self, now: float, sender: str, message: Message) -> None:
         if message["term"] != self._core.term or sender != self._core.leader:
-            return  # an old leader's, or ahead of the heartbeat that tells the term: sent again
+            return  # from an old leader, or ahead of the new term's heartbeat and then resent
         index = message["index"]
         mine = self._core.log.get(index)
         covered = mine is not None and mine.term == message["log_term"]
@@ -232,7 +233,7 @@ class Snapshots:
         self._core.log.commit()
         receiving.sink.adopt()
         self.installed += 1
-        # on disk before the next copy can arrive in the file that this note speaks of
+        # Persist this before the next snapshot can reuse the file that the note refers to.
         self._core.log.note("installing", None)
         self._core.log.commit()
         self._reply(sender, message, receiving.offset, index)

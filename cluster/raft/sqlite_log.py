@@ -1,8 +1,8 @@
 """`raft.db`: the Raft log and (term, vote) in SQLite.
 
-Each entry's checksum is chained to its predecessor, so that a flipped byte, a gap or a foreign
-tail is found when the file is opened; the term, the vote and where the log begins have one too.
-That SQLite did not drop an end of it, wal_tail.py finds out.
+Each entry's checksum is chained to its predecessor's, so that a flipped byte, a gap or a foreign
+tail is detected on open. The term, the vote and the base index have a checksum too. wal_tail.py
+detects transactions that SQLite dropped from the end.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import apsw
 import msgpack
 
 from cluster.private_files import create_private_database
-from cluster.raft.log import LOCKED, CorruptLog, Entry, Fact, LogStore, StorageFailed
+from cluster.raft.log import LOCKED, CorruptLog, Entry, LogStore, MetaValue, StorageFailed
 from cluster.raft.wal_tail import check_tail
 
 FORMAT = 1
-BUSY_MS = 5_000  # somebody who looked into the file of a stopped node may be about to leave
+BUSY_MS = 5_000  # a program that inspects a stopped node's file may be about to close it
 _HEADER = struct.Struct("<QQ")
-_REFUSED = (
+_DISK_ERRORS = (
     apsw.FullError,
     apsw.IOError,
     apsw.CantOpenError,
@@ -39,13 +39,13 @@ class SqliteLog(LogStore):
 
     def __init__(self, connection: apsw.Connection, path: str) -> None:
         self._connection = connection
-        # told (durable term, last index) before a commit that makes the log shorter
+        # Called with (durable term, last index) before a commit that shortens the log.
         self.on_shorter: Callable[[int, int], None] = lambda term, last: None
         self._path = path
-        self._facts = _read_facts(connection, path)
-        base = int(self._facts["base"] or 0)
+        self._meta = _read_meta(connection, path)
+        base = int(self._meta["base"] or 0)
         entries: list[Entry] = []
-        chain = int(self._facts["chain_before"] or 0)
+        chain = int(self._meta["chain_before"] or 0)
         rows: Any = connection.execute(
             "SELECT idx, term, command, chain FROM entries WHERE idx >= ? ORDER BY idx", (base,)
         )
@@ -59,16 +59,14 @@ class SqliteLog(LogStore):
             entries.append(Entry(command, index, term))
         if not entries:
             raise CorruptLog(path, "it has no entry at all")
-        vote = self._facts["voted_for"]
-        super().__init__(
-            entries, int(self._facts["term"] or 0), None if vote is None else str(vote)
-        )
+        vote = self._meta["voted_for"]
+        super().__init__(entries, int(self._meta["term"] or 0), None if vote is None else str(vote))
         self.persisted_term = self.term
         self._chain = chain
-        self._open = False  # a transaction
-        # appended, and written with the commit: a leader's messages need not wait for it
+        self._open = False  # whether a transaction is open
+        # Appended entries are written at commit, so that a leader can send them first.
         self._unwritten: list[tuple[int, int, bytes, int]] = []
-        self._facts_dirty = False
+        self._meta_dirty = False
 
     @property
     def dirty(self) -> bool:
@@ -76,12 +74,14 @@ class SqliteLog(LogStore):
 
     @classmethod
     def create(cls, path: Path) -> None:
-        """A fresh log: entry 1 of term 0, which every node begins with, and no vote. Raises
-        StorageFailed."""
+        """Create a log with the common first entry (index 1, term 0) and no vote.
+
+        Raises StorageFailed.
+        """
         try:
             connection = _connect(path)
             try:
-                _fill(connection)
+                _initialize(connection)
                 _keep_write_ahead_file(connection, False)
             finally:
                 connection.close()
@@ -90,16 +90,15 @@ class SqliteLog(LogStore):
 
     @classmethod
     def open(cls, path: Path) -> SqliteLog:
-        """Open and verify. Raises CorruptLog for anything that is not a whole log, StorageFailed
-        where the disk does not let us look."""
+        """Open and verify the log. Raises CorruptLog, or StorageFailed if it cannot be read."""
         connection: apsw.Connection | None = None
         try:
             connection = _connect(path)
             recovered, _ = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
             check_tail(path, recovered)
             log = cls(connection, str(path))
-            # A process that was killed may not have synced what was found, and may have left a part
-            # of a transaction: make the one durable, and let no later transaction meet the other.
+            # A killed process may have left unsynced data and a partial transaction. Make the
+            # former durable, and keep later transactions from mixing with the latter.
             connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
             _keep_write_ahead_file(connection, False)
             return log
@@ -108,19 +107,19 @@ class SqliteLog(LogStore):
                 connection.close(True)
             if isinstance(error, apsw.BusyError):
                 raise StorageFailed(str(path), LOCKED) from error
-            if isinstance(error, _REFUSED):
+            if isinstance(error, _DISK_ERRORS):
                 raise StorageFailed(str(path), str(error)) from error
             if isinstance(error, apsw.Error | KeyError | TypeError | ValueError):
                 raise CorruptLog(str(path), str(error) or type(error).__name__) from error
             raise
 
-    def note(self, name: str, value: Fact) -> None:
-        """Keep a small fact in the same transaction as the log."""
+    def note(self, name: str, value: MetaValue) -> None:
+        """Store a small value in the same transaction as the log."""
         self._begin()
         self._set(name, value)
 
-    def noted(self, name: str) -> Fact:
-        return self._facts.get(name)
+    def noted(self, name: str) -> MetaValue:
+        return self._meta.get(name)
 
     def append(self, entry: Entry) -> None:
         self._add(entry)
@@ -135,7 +134,7 @@ class SqliteLog(LogStore):
         self._chain = self._chain_at(index - 1)
 
     def compact(self, index: int) -> None:
-        """Make `index` the base. Its rows go in slices, by `sweep`: at once they stall the tick."""
+        """Make `index` the base. `sweep` deletes the older rows in slices, to avoid a stall."""
         if index == self.first.index:
             return
         self._cut_to(index)
@@ -185,13 +184,13 @@ class SqliteLog(LogStore):
         self._set("voted_for", voted_for)
 
     def commit(self) -> None:
-        """One transaction, one fsync. Raises StorageFailed, after which nothing may be sent."""
+        """Commit with one fsync. Raises StorageFailed, after which nothing may be sent."""
         if not self.dirty:
             return
         self._begin()
-        if self._facts_dirty:
-            self._write(_SET_FACT, ("check", _facts_check(self._facts)))
-            self._facts_dirty = False
+        if self._meta_dirty:
+            self._write(_SET_META, ("check", _meta_checksum(self._meta)))
+            self._meta_dirty = False
         self._write("COMMIT", ())
         self._open = False
         self.term_dirty = False
@@ -205,10 +204,10 @@ class SqliteLog(LogStore):
         except apsw.Error as error:
             raise StorageFailed(self._path, str(error)) from error
 
-    def _set(self, name: str, value: Fact) -> None:
-        self._facts[name] = value
-        self._facts_dirty = True
-        self._write(_SET_FACT, (name, value))
+    def _set(self, name: str, value: MetaValue) -> None:
+        self._meta[name] = value
+        self._meta_dirty = True
+        self._write(_SET_META, (name, value))
 
     def _chain_at(self, index: int) -> int:
         assert not self._unwritten, "what is asked for may not be written yet"
@@ -219,7 +218,7 @@ class SqliteLog(LogStore):
         return int(row[0])
 
     def _begin(self) -> None:
-        """Before anything else is written: what was appended comes first."""
+        """Open a transaction and write the appended entries, before any other write."""
         if not self._open:
             self._write("BEGIN IMMEDIATE", ())
             self._open = True
@@ -227,49 +226,49 @@ class SqliteLog(LogStore):
         for row in unwritten:
             self._write("INSERT INTO entries VALUES(?, ?, ?, ?)", row)
 
-    def _write(self, statement: str, bindings: tuple[bytes | Fact, ...]) -> None:
+    def _write(self, statement: str, bindings: tuple[bytes | MetaValue, ...]) -> None:
         try:
             self._connection.execute(statement, bindings)
         except apsw.Error as error:
             raise StorageFailed(self._path, str(error)) from error
 
 
-_SET_FACT = "INSERT OR REPLACE INTO meta VALUES(?, ?)"
+_SET_META = "INSERT OR REPLACE INTO meta VALUES(?, ?)"
 
 
-def _read_facts(connection: apsw.Connection, path: str) -> dict[str, Fact]:
+def _read_meta(connection: apsw.Connection, path: str) -> dict[str, MetaValue]:
     rows: Any = connection.execute("SELECT name, value FROM meta")
-    facts: dict[str, Fact] = {str(name): value for name, value in rows}
-    check = facts.pop("check", None)
-    if facts.get("format") != FORMAT:
-        raise CorruptLog(path, f"format {facts.get('format')!r}, this version reads {FORMAT}")
-    if check != _facts_check(facts):
+    meta: dict[str, MetaValue] = {str(name): value for name, value in rows}
+    check = meta.pop("check", None)
+    if meta.get("format") != FORMAT:
+        raise CorruptLog(path, f"format {meta.get('format')!r}, this version reads {FORMAT}")
+    if check != _meta_checksum(meta):
         raise CorruptLog(path, "the checksum of its term, vote and base does not fit")
-    return facts
+    return meta
 
 
-def _facts_check(facts: dict[str, Fact]) -> int:
-    return zlib.crc32(msgpack.packb(sorted(facts.items())))
+def _meta_checksum(meta: dict[str, MetaValue]) -> int:
+    return zlib.crc32(msgpack.packb(sorted(meta.items())))
 
 
 def _connect(path: Path) -> apsw.Connection:
     create_private_database(path)
     connection = apsw.Connection(str(path))
     connection.set_busy_timeout(BUSY_MS)
-    # until it is trusted: a log that is refused must be refused by the next start as well
+    # Keep the WAL until the log is verified, so that the next start rejects a bad log too.
     _keep_write_ahead_file(connection, True)
     connection.pragma("locking_mode", "EXCLUSIVE")
     connection.pragma("journal_mode", "WAL")
     connection.pragma("synchronous", "FULL")
-    # a checkpoint inline every few MiB keeps its stall short
+    # An inline checkpoint every few MiB keeps each stall short.
     connection.pragma("wal_autocheckpoint", 1000)
     connection.pragma("journal_size_limit", 16 << 20)
     return connection
 
 
-def _fill(connection: apsw.Connection) -> None:
+def _initialize(connection: apsw.Connection) -> None:
     first = Entry(b"\x01", 1, 0)
-    facts: dict[str, Fact] = {
+    meta: dict[str, MetaValue] = {
         "format": FORMAT, "term": 0, "voted_for": None, "base": 1, "chain_before": 0,
     }  # fmt: skip
     with connection:
@@ -279,7 +278,7 @@ def _fill(connection: apsw.Connection) -> None:
         )
         connection.execute("CREATE TABLE meta(name TEXT PRIMARY KEY, value) WITHOUT ROWID")
         connection.executemany(
-            "INSERT INTO meta VALUES(?, ?)", [*facts.items(), ("check", _facts_check(facts))]
+            "INSERT INTO meta VALUES(?, ?)", [*meta.items(), ("check", _meta_checksum(meta))]
         )
         connection.execute(
             "INSERT INTO entries VALUES(?, ?, ?, ?)",
@@ -288,7 +287,7 @@ def _fill(connection: apsw.Connection) -> None:
 
 
 def _keep_write_ahead_file(connection: apsw.Connection, keep: bool) -> None:
-    """Whether closing leaves it as it is, or moves what it holds and deletes it."""
+    """Set whether closing keeps the WAL, or checkpoints and deletes it."""
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, int(keep))
 
 

@@ -1,7 +1,7 @@
-"""PySyncObj, loaded privately, and the small objects that it expects around it.
+"""A private copy of PySyncObj, and the small objects that it depends on.
 
-Loaded under another name, so that giving it our clock changes nothing for a program that uses
-PySyncObj itself. No socket, thread, poller, file or pickle of it is ever used.
+The module is loaded under another name, so that giving it our clock does not affect a program that
+uses PySyncObj itself. Its sockets, threads, poller, files and pickle are never used.
 """
 
 from __future__ import annotations
@@ -19,15 +19,13 @@ Message = dict[str, Any]
 
 
 class Now:
-    """PySyncObj asks for the time with a module function: it gets the `now` of the call that is
-    being made. Set at each call into consensus, never kept between two of them."""
+    """The time that PySyncObj's clock function returns. Set on every call into consensus."""
 
     value = 0.0
 
 
 def _private_copy() -> ModuleType:
-    """PySyncObj's core module under another name, so that giving it our clock and codec changes
-    nothing for a program that uses PySyncObj itself."""
+    """Load PySyncObj's core module under another name, and replace its clock and I/O."""
     spec = importlib.util.find_spec("pysyncobj.syncobj")
     if spec is None or spec.origin is None:
         raise ImportError("pysyncobj is not installed")
@@ -47,7 +45,7 @@ def _private_copy() -> ModuleType:
 
 class _NoPoller:
     def poll(self, timeout: float) -> None:
-        """PySyncObj has no sockets here: the caller brings what arrived."""
+        """Do nothing: the caller delivers the messages."""
 
 
 _stock = _private_copy()
@@ -57,7 +55,7 @@ LEADER: int = _stock._RAFT_STATE.LEADER
 
 
 class Peer(_stock.Node):  # type: ignore[misc, name-defined]
-    """PySyncObj's node object with a hash that is the same in every process (seeds replay)."""
+    """PySyncObj's node, with a hash that is stable across processes so that seeds replay."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -69,12 +67,12 @@ class Peer(_stock.Node):  # type: ignore[misc, name-defined]
 
 @lru_cache(maxsize=256)
 def peer_of(name: str) -> Peer:
-    """Always the same object for a name, as long as it is in use: each message needs it."""
+    """Return a cached node object, since every message needs one."""
     return Peer(name)
 
 
 class Outbox(_stock.Transport):  # type: ignore[misc, name-defined]
-    """PySyncObj's transport interface: it only collects."""
+    """PySyncObj's transport interface, which passes messages to a callback."""
 
     ready = True
 

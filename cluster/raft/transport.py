@@ -1,12 +1,14 @@
-"""Sessions between nodes: each node dials every peer and sends over the session it dialled.
+"""Sessions between nodes. Each node dials every peer and sends over the session that it dialled.
 
-Two one-way sessions make a link; the link is up when both are. A session is FIFO and breaks
-rather than lose: when either breaks, Raft is told and starts its flights anew. It counts on both
-sides from its first message on, not from the greeting: who has several greetings under way sends
-over the older session until one of them is answered, and what it sent there last may be lost.
-Sends are made by the caller's task at once. A stranger gets a closed connection and is counted.
+Two one-way sessions form a link, which is up when both are. A session is FIFO and breaks instead of
+losing messages. When either breaks, Raft is notified and restarts its flights.
 
-May not: know what messages mean, beyond their shape.
+On both sides a session becomes current with its first message, not with the handshake. A node with
+several handshakes in progress keeps using its older session until one completes, and its last
+messages there may be lost.
+
+Sends happen immediately, in the caller's task. A connection that does not speak the protocol is
+closed and counted.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import trio
 from cluster.net.keepalive import POLL_INTERVAL_S
 from cluster.net.network import Listener, Network, Session
 from cluster.raft import dialer, messages, peers
-from cluster.raft.dialer import Dialling
+from cluster.raft.dialer import PeerDialer
 from cluster.raft.peers import Hello, Refusal
 from cluster.raft.stock import Message
 
@@ -30,16 +32,16 @@ GREETING_S = 5.0
 GREETING_BYTES_MAX = 1 << 20
 PEER_CONNECTIONS_MAX = 64
 HELD_MAX = 1000
-"""Messages that wait for the other half of a link: a round trip's."""
+"""The limit on messages held until the other half of a link is up: one round trip's worth."""
 
 
 class Host(dialer.Host, Protocol):
-    """What the transport asks and tells the node."""
+    """The callbacks that the transport needs from the node."""
 
-    def whereabouts(self) -> Message:
-        """What every node is told first: where this one and others can be found."""
+    def address_message(self) -> Message:
+        """Return the first message of every session: the known addresses of all nodes."""
 
-    def told_whereabouts(self, source: str, message: Message) -> None: ...
+    def received_addresses(self, source: str, message: Message) -> None: ...
     def stranger(self, port: str, reason: str) -> None: ...
     def received(self, sender: str, messages: Sequence[Message]) -> None: ...
     def link_up(self, name: str) -> None: ...
@@ -64,42 +66,44 @@ class Transport:
         self._client_tls = client_tls
         self._outbound: dict[str, Session] = {}
         self._inbound: dict[str, Session] = {}
-        self._greeted: dict[str, Session] = {}  # the newest that dialled, also before it is used
+        self._greeted: dict[str, Session] = {}  # the newest incoming session, even if unused
         self._up: dict[str, bool] = {}
         self._held: dict[str, list[Message]] = {}
         self._uids: dict[str, str] = {}
-        self.dialling = Dialling(host, self, self._connect, self._greet, random)
+        self.dialling = PeerDialer(host, self, self._connect, self._greet, random)
         self._watched: list[Session] = []
         self._nursery: trio.Nursery | None = None
         self._pack = msgpack.Packer().pack
-        self._packed: tuple[Message, bytes] = ({}, b"")  # what was sent last
+        self._packed: tuple[Message, bytes] = ({}, b"")  # the last message and its bytes
 
     async def serve(self, address: tuple[str, int], nursery: trio.Nursery) -> Listener:
-        """Bind the peer port (raises OSError) and let `dial` begin."""
+        """Bind the peer port (raises OSError). Must be called before `dial`."""
         self._nursery = nursery
         nursery.start_soon(self._watch)
         return await self._network.serve(
-            *address, self._server_tls, self._attend, nursery, PEER_CONNECTIONS_MAX
+            *address, self._server_tls, self._serve, nursery, PEER_CONNECTIONS_MAX
         )
 
     def dial(self, routes: Mapping[str, Sequence[str]], unnamed: Sequence[str] = ()) -> None:
-        """Keep a session to each node of `routes`, at one of its addresses (`host:port`, the one
-        where it should be first); see `Dialling.follow`."""
+        """Keep a session to each node in `routes` (`host:port`, home address first).
+
+        See `PeerDialer.follow`.
+        """
         assert self._nursery is not None, "serve comes first"
         self.dialling.follow(self._nursery, routes, unnamed)
 
     def redial(self) -> None:
-        """Greet everybody anew: what this node says of itself has changed."""
+        """Close all sessions, so that peers get this node's changed identity in a new handshake."""
         for session in [*self._outbound.values(), *self._inbound.values()]:
-            session.close("greeting anew")
+            session.close("reconnecting")
 
-    def insist(self, name: str, uid: str) -> None:
-        """`name` is the node with this uid: hang up on any other of that name."""
+    def require_uid(self, name: str, uid: str) -> None:
+        """Disconnect any node that has this name but a different uid."""
         if self._uids.get(name, uid) != uid:
             self.hang_up(name, "another node of this name is the member")
 
     def hang_up(self, name: str, reason: str) -> None:
-        """End the sessions with a node; it may dial again, and then hears how things stand."""
+        """Close the sessions with a node. If it dials again, the handshake updates it."""
         for sessions in (self._outbound, self._inbound, self._greeted):
             session = sessions.pop(name, None)
             if session is not None:
@@ -107,8 +111,10 @@ class Transport:
         self._set_link(name, False, reason)
 
     def send(self, to: str, message: Message) -> None:
-        """Send at once, or nothing when the link is down. A message that was sent is not changed
-        any more: who sends the very same one to several peers has it packed once. HOT."""
+        """Send immediately, or drop the message if the link is down. Hot path.
+
+        A message must not be modified afterwards: one that goes to several peers is encoded once.
+        """
         session = self._outbound.get(to)
         if session is not None and self._up.get(to):
             if self._packed[0] is not message:
@@ -116,30 +122,32 @@ class Transport:
             session.send_nowait(self._packed[1])
 
     def is_up(self, name: str) -> bool:
-        """Whether there is a whole link to `name`."""
+        """Return whether both sessions with `name` are open."""
         return self._up.get(name, False)
 
     def tell(self, message: Message) -> None:
-        """Send to everybody who can be reached, also where the link is only half there."""
+        """Send to every peer with an outgoing session, even if the link is only half up."""
         data = self._pack([peers.GROUP, message])
         for session in self._outbound.values():
             session.send_nowait(data)
 
-    def trouble_with(self, name: str) -> str:
-        """Why there is no whole link to the node, for people."""
+    def connection_error(self, name: str) -> str:
+        """Explain why the link to the node is not up."""
         if name in self._outbound:
             return f"{name} has not dialled back yet"
-        return self.dialling.trouble_with(name)
+        return self.dialling.connection_error(name)
 
-    # --- machines that fall silent ---
+    # --- unresponsive hosts ---
 
-    def _look_after(self, session: Session) -> None:
+    def _monitor(self, session: Session) -> None:
         session.keep_watch()
         self._watched.append(session)
 
     async def _watch(self) -> None:
-        """End sessions whose other machine is silent. A stopped process, or one that waits for its
-        disk, is not: what was sent is with its machine, and it finds it there."""
+        """Close the sessions whose remote host has stopped responding.
+
+        A process that is stopped or waits for its disk does not count: its kernel holds the data.
+        """
         while True:
             await trio.sleep(POLL_INTERVAL_S)
             self._watched = [session for session in self._watched if not session.closed]
@@ -147,13 +155,13 @@ class Transport:
                 if session.is_silent():
                     session.close("the other machine does not answer")
 
-    # --- what dialling asks ---
+    # --- the dialer's Sessions protocol ---
 
     async def _connect(self, host: str, port: int, name: str | None) -> Session:
         return await self._network.connect(host, port, self._client_tls, name)
 
     async def _greet(self, session: Session) -> Hello | Refusal | None:
-        self._look_after(session)
+        self._monitor(session)
         session.send_nowait(self._pack(self._host.hello().encode()))
         return await _greeting(session, msgpack.Unpacker(max_buffer_size=GREETING_BYTES_MAX))
 
@@ -161,24 +169,24 @@ class Transport:
         """Whether this node has a session to `name`."""
         return name in self._outbound
 
-    def begin(self, answer: Hello, session: Session) -> None:
-        """This node dialled, and `answer` greeted back."""
-        session.send_nowait(self._pack([peers.GROUP, self._host.whereabouts()]))
-        self._keep(self._outbound, answer, session)
+    def begin(self, hello: Hello, session: Session) -> None:
+        """Register an outgoing session after its handshake."""
+        session.send_nowait(self._pack([peers.GROUP, self._host.address_message()]))
+        self._register(self._outbound, hello, session)
 
     def end(self, name: str, session: Session) -> None:
-        """A session that this node had dialled is over."""
+        """Unregister a closed outgoing session."""
         self._drop(self._outbound, name, session)
 
-    async def _attend(self, session: Session) -> None:
-        """A connection to the peer port."""
-        self._look_after(session)
+    async def _serve(self, session: Session) -> None:
+        """Serve one connection to the peer port."""
+        self._monitor(session)
         unpacker = msgpack.Unpacker(max_buffer_size=messages.FRAME_BYTES_MAX)
         other = await _greeting(session, unpacker)
         if not isinstance(other, Hello):
             self._host.stranger("peer", "no greeting")
-            # a node that speaks TLS, where this one does not, learns it from any answer
-            answer = Refusal("no_greeting", "a node says first who it is")
+            # Any plaintext reply shows a node that dialled with TLS that this port has none.
+            answer = Refusal("no_greeting", "a peer must start with a handshake")
             session.send_nowait(self._pack(answer.encode()))
             return
         refusal = self._host.objection(other, session.peer.subject)
@@ -190,7 +198,7 @@ class Transport:
         if self._host.stands_in(other):
             return
         self._host.met(other)
-        self._know(other)
+        self._record_uid(other)
         self._greeted[other.name] = session
         try:
             await self._receive_all(session, unpacker, other)
@@ -207,13 +215,13 @@ class Transport:
                 for frame in unpacker:
                     if not is_used:
                         is_used = True
-                        self._keep(self._inbound, other, session)
+                        self._register(self._inbound, other, session)
                     message = messages.check(frame)
                     if message is None:
                         self._host.stranger("peer", f"malformed frame from {sender}")
                         return
-                    if message["type"] == "whereabouts":  # it may be how we find the way back
-                        self._host.told_whereabouts(session.peer.address, message)
+                    if message["type"] == "whereabouts":  # may contain the address to dial back
+                        self._host.received_addresses(session.peer.address, message)
                     else:
                         arrived.append(message)
                 if self._up.get(sender):
@@ -225,36 +233,38 @@ class Transport:
                     return
                 unpacker.feed(data)
             except (ValueError, msgpack.UnpackException, msgpack.BufferFull):
-                self._host.stranger("peer", f"bytes from {sender} that are no msgpack")
+                self._host.stranger("peer", f"bytes from {sender} that are not msgpack")
                 return
 
     def _hold(self, sender: str, session: Session, arrived: list[Message]) -> None:
-        """The other side's link can be up before ours. What it sends has to wait: our answers
-        would go nowhere, and it never sends again what it believes to be under way."""
+        """Hold messages that arrive before our side of the link is up.
+
+        Our replies would be dropped, and the peer never resends what it believes to be in flight.
+        """
         held = self._held.setdefault(sender, [])
         held += arrived
         if len(held) > HELD_MAX:
             session.close("its link is up, ours is not")
 
     def uid_of(self, name: str) -> str | None:
-        """The uid of the node of this name that there is a session with now."""
-        in_touch = name in self._greeted or name in self._inbound or name in self._outbound
-        return self._uids.get(name) if in_touch else None
+        """Return the uid of the connected node with this name, if there is one."""
+        is_connected = name in self._greeted or name in self._inbound or name in self._outbound
+        return self._uids.get(name) if is_connected else None
 
-    def _know(self, other: Hello) -> None:
-        """The halves of a link are never of two nodes."""
+    def _record_uid(self, other: Hello) -> None:
+        """Record a peer's uid, so that the halves of a link never belong to different nodes."""
         if self._uids.get(other.name, other.uid) != other.uid:
             self.hang_up(other.name, "superseded by another node of this name")
         self._uids[other.name] = other.uid
 
-    def _keep(self, sessions: dict[str, Session], other: Hello, session: Session) -> None:
-        self._know(other)
+    def _register(self, sessions: dict[str, Session], other: Hello, session: Session) -> None:
+        self._record_uid(other)
         name = other.name
         before = sessions.get(name)
         sessions[name] = session
         if before is not None:
             before.close("superseded by a newer session")
-            self._set_link(name, False, "it dialled anew")
+            self._set_link(name, False, "it reconnected")
         if sessions is self._inbound:
             self._held.pop(name, None)
         if name in self._outbound and name in self._inbound:
@@ -277,7 +287,7 @@ class Transport:
 
 
 async def _greeting(session: Session, unpacker: Any) -> Hello | Refusal | None:
-    """The first value that the other side sends, in bounded time and size."""
+    """Read the peer's handshake, with a timeout and a size limit."""
     with trio.move_on_after(GREETING_S):
         size = 0
         while data := await session.receive():

@@ -1,8 +1,8 @@
-"""Which entry version a leader writes: the newest that every member is known to apply.
+"""Choose the entry version that a leader writes: the newest that every member supports.
 
-A member that met an entry newer than it knows would have to stop, and one that did not know an
-operation would answer differently. So nodes tell each other what they know when a session begins,
-and an applied entry of a version is a promise for ever: every later leader may write it at once.
+A member would have to stop at an entry that is too new, and would give a different result for an
+unknown operation. Nodes therefore announce their version when a session begins. Once an entry of a
+version is applied, every later leader may write that version immediately.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from cluster.machine.operations import VERSION, VERSION_MIN
 
 
 class EntryVersions:
-    """What this node knows of the others; `agreed` is what stands in the applied state."""
+    """The peers' entry versions. `agreed` is the version in the applied state."""
 
     __slots__ = ("_known", "agreed")
 
@@ -21,16 +21,16 @@ class EntryVersions:
         self.agreed = agreed
         self._known: dict[str, int] = {}
 
-    def told(self, peer: str, version: int) -> None:
-        """`peer` applies entries up to `version`. Its next session may be an older release's."""
+    def record(self, peer: str, version: int) -> None:
+        """Record that `peer` supports entries up to `version`, for the current session only."""
         self._known[peer] = version
 
     def forget(self, peer: str) -> None:
-        """The session with `peer` is over: whoever comes back says what it knows."""
+        """Forget a disconnected peer's version; it may return as an older release."""
         self._known.pop(peer, None)
 
     def newest(self, peers: Iterable[str]) -> int:
-        """The version to write while `peers` are the other members. HOT once agreed."""
+        """Return the version to write, given the other members. Hot path once agreed."""
         if self.agreed >= VERSION:
             return VERSION
         known = min((self._known.get(peer, VERSION_MIN) for peer in peers), default=VERSION)

@@ -1,16 +1,15 @@
-"""The end of `raft.db-wal`: torn, as a power loss may leave it, or damaged?
+"""Decide whether the end of `raft.db-wal` was torn by a power loss, or is corrupt.
 
-SQLite reads its write-ahead file up to the first frame that does not fit, and says nothing about
-what stands behind. That may be one transaction, the last: its fsync never returned, so that any of
-its sectors may be missing. It can be no more than one, since a transaction is written only after
-the fsync of the one before returned, and the header is synced before the first frame
-(`sqlite3WalFrames`, with `synchronous=FULL`). Where more stands there, something that was durable,
-and perhaps acknowledged, has changed since. What nobody can tell is whether the *last* transaction
-is torn or damaged: it counts as torn, and `raft.mark` is all that may know better.
+SQLite reads its WAL up to the first invalid frame and silently ignores the rest. The rest may be
+the last transaction, whose fsync never returned, so that any of its sectors may be missing. It
+cannot be more than one: a transaction is written only after the previous fsync returned, and the
+header is synced before the first frame (`sqlite3WalFrames`, with `synchronous=FULL`). If there is
+more, then durable and possibly acknowledged data has changed. A damaged *last* transaction cannot
+be told from a torn one. It counts as torn, and only `raft.mark` can reveal the loss.
 
-Holds for any one changed byte; of larger damage for what it leaves readable. Rests on two rules:
-sectors are written whole, and SqliteLog.open syncs and empties the file: a new process neither
-writes behind what a killed one had not synced, nor over a part of what it left unfinished.
+The check detects any single changed byte, and larger damage as far as the file stays readable. It
+assumes that sectors are written atomically, and that SqliteLog.open syncs and truncates the file,
+so that a new process never writes after or over a killed process's unsynced data.
 
 The format: https://sqlite.org/fileformat2.html#walformat. Frames count from 1, as in SQLite.
 """
@@ -27,27 +26,29 @@ from cluster.raft.log import CorruptLog
 HEADER_BYTES = 32
 FRAME_HEADER_BYTES = 24
 SALTS = slice(16, 24)  # in the header of the file
-SECTOR_BYTES = 512  # the smallest that disks write whole; larger ones are multiples
-_ORDERS = {0x377F0682: "<", 0x377F0683: ">"}  # of the words that are summed, by the magic number
+SECTOR_BYTES = 512  # the smallest atomic write; larger sectors are multiples
+_ORDERS = {0x377F0682: "<", 0x377F0683: ">"}  # checksum byte order, by magic number
 _ONE_BYTE = [byte << shift for shift in (0, 8, 16, 24) for byte in range(1, 256)]
 
 Checksum = tuple[int, int]
 
 
 def check_tail(database: Path, recovered: int) -> None:
-    """Look at what stands behind the `recovered` frames. Raises CorruptLog if it cannot be the rest
-    of a torn write, OSError."""
+    """Check the data after the `recovered` frames.
+
+    Raises CorruptLog if a torn write cannot explain it, or OSError.
+    """
     try:
         file = os.open(database.with_name(f"{database.name}-wal"), os.O_RDONLY)
     except FileNotFoundError:
         return
     try:
-        _judge(file, str(database), recovered)
+        _check_frames(file, str(database), recovered)
     finally:
         os.close(file)
 
 
-def _judge(file: int, database: str, recovered: int) -> None:
+def _check_frames(file: int, database: str, recovered: int) -> None:
     damaged = f"{database}-wal does not hold what had been synced: "
     size = os.fstat(file).st_size
     header = os.pread(file, HEADER_BYTES, 0)
@@ -60,7 +61,7 @@ def _judge(file: int, database: str, recovered: int) -> None:
     ended = 0
     for number in range(max(recovered, 0) + 1, wal.frames + 1):
         salts = wal.frame(number).salts
-        if salts != wal.salts:  # of an earlier round through the file, or never written
+        if salts != wal.salts:  # from an earlier pass through the file, or never written
             # Eight aligned bytes lie in one sector: they are all old or all new.
             if sum(old != new for old, new in zip(salts, wal.salts, strict=True)) == 1:
                 raise CorruptLog(database, f"{damaged}a byte of frame {number} has changed")
@@ -76,18 +77,18 @@ def _judge(file: int, database: str, recovered: int) -> None:
 
 
 class _Frame(NamedTuple):
-    start: bytes  # page number and size of the database, the part that is summed
+    start: bytes  # page number and database size, the part that the checksum covers
     salts: bytes
     checksum: Checksum
 
     @property
     def commits(self) -> bool:
-        """It ends a transaction: the size of the database stands in no other frame."""
+        """Whether the frame ends a transaction. Only such frames have the database size."""
         return self.start[4:] != bytes(4)
 
 
 class _Wal:
-    """Frames of a file whose header is sound."""
+    """The frames of a WAL with a valid header."""
 
     def __init__(self, file: int, header: bytes, order: str, size: int) -> None:
         self._file = file
@@ -95,7 +96,7 @@ class _Wal:
         self._page_bytes: int = struct.unpack_from(">I", header, 8)[0]
         self._seed: Checksum = struct.unpack_from(">2I", header, 24)
         self.salts = header[SALTS]
-        # the page of the last one may be cut
+        # The last frame's page may be truncated.
         self.frames = (size - HEADER_BYTES + self._page_bytes) // self._frame_bytes
 
     @property
@@ -115,27 +116,29 @@ class _Wal:
         if not frame.commits:
             return self._lost_its_commit(number)
         if (self._offset(number) + len(frame.start)) % SECTOR_BYTES:
-            return True  # the field stands in the sector of the salts, and is as old as they are
+            return True  # the field shares a sector with the salts, so it is as new as they are
         return self._starts_as_written(number)
 
     def _lost_its_commit(self, number: int) -> bool:
-        """Whether the frame fits once a single byte of its empty commit field is another one."""
+        """Return whether changing one byte of the empty commit field makes the checksum valid."""
         found = self._sum(number, self._stored(number - 1))
         missing = [
             (stored - sum) % (1 << 32)
             for stored, sum in zip(self._stored(number), found, strict=True)
         ]
         if not any(missing):
-            return False  # it fits as it is
-        # the checksum is linear: how much one more in the field changes it
+            return False  # it is valid already
+        # The checksum is linear, so compute the effect of adding one to the field.
         weights = _checksum(self._order, bytes(self._page_bytes), (0, 1))
         return any([value * weight % (1 << 32) for weight in weights] == missing
                    for value in _ONE_BYTE)  # fmt: skip
 
     def _starts_as_written(self, number: int) -> bool:
-        """For a frame whose first eight bytes end a sector: whether that sector is as new as the
-        rest of the frame. A checksum over it must fit, either the frame's own or, for the rest of
-        the sector, that of the frame before; one changed byte leaves at least one of them."""
+        """For a frame whose first eight bytes end a sector, return whether that sector is current.
+
+        A checksum over the sector must be valid: the frame's own, or the previous frame's for the
+        rest of the sector. One changed byte leaves at least one of them intact.
+        """
         before = self._sum(number - 1, self._stored(number - 2))
         stored = self._stored(number)
         return (
@@ -155,8 +158,10 @@ class _Wal:
 
 
 def _order(header: bytes) -> str | None:
-    """How the words of this file are summed; None without a sound header, which SQLite ignores
-    with all that follows."""
+    """Return the byte order of the checksums, or None for an invalid header.
+
+    SQLite ignores such a header and everything after it.
+    """
     if len(header) < HEADER_BYTES:
         return None
     order = _ORDERS.get(struct.unpack_from(">I", header)[0])

@@ -196,7 +196,7 @@ class Process:
         self.step_cost = 0.0
         self.stepping = True
         try:
-            while self.inbox and on_time and driver.take_note(world.now, *self.inbox[0]):
+            while self.inbox and on_time and driver.receive_without_tick(world.now, *self.inbox[0]):
                 self.inbox.popleft()
             arrived = list(self.inbox)
             self.inbox.clear()

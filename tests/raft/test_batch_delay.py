@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.raft.batch_delay import GATHER_S, SKIPS_MAX, Gathering
+from cluster.raft.batch_delay import MAX_DELAY_S, SKIPS_MAX, BatchDelay
 
 ROUND_S = 0.001
 
@@ -16,7 +16,7 @@ ROUND_S = 0.001
 def entries_of(callers: int, back_s: float, rounds_s: float, seed: int = 1) -> list[int]:
     """The sizes of the entries of a leader whose callers come back at some time up to `back_s`
     after their answers; an entry is answered after a round."""
-    random, gathering = Random(seed), Gathering()
+    random, gathering = Random(seed), BatchDelay()
     arrivals = sorted(random.random() * 0.01 for _ in range(callers))
     answers: list[tuple[float, int]] = []  # of entries that are under way
     sizes: list[int] = []
@@ -49,21 +49,21 @@ def test_callers_that_are_soon_back_end_up_in_one_entry(callers: int, seed: int)
 
 def test_waiting_in_vain_is_given_up() -> None:
     """Callers with other things to do are waited for once in a while, and that is all."""
-    gathering = Gathering()
+    gathering = BatchDelay()
     waits = 0
     gathering.appended(1, 2)
     for turn in range(1_000):
         now = float(turn)
         if gathering.waits(now, 1):
             waits += 1
-            assert not gathering.waits(now + GATHER_S, 1)
+            assert not gathering.waits(now + MAX_DELAY_S, 1)
         gathering.appended(1, 2)
     assert waits <= 2 + 1_000 / SKIPS_MAX + SKIPS_MAX.bit_length()
 
 
 def test_it_is_complete_with_as_many_as_were_under_way() -> None:
     """Those who are not answered yet are not expected back, but they may come."""
-    gathering = Gathering()
+    gathering = BatchDelay()
     assert not gathering.is_complete(0)
     assert gathering.is_complete(1)
     gathering.appended(2, 5)
@@ -74,7 +74,7 @@ def test_it_is_complete_with_as_many_as_were_under_way() -> None:
 
 def test_who_is_alone_never_waits() -> None:
     """A single caller, request after request."""
-    gathering = Gathering()
+    gathering = BatchDelay()
     for turn in range(100):
         assert not gathering.waits(float(turn), 1)
         gathering.appended(1, 1)
@@ -90,15 +90,15 @@ def test_nothing_waits_for_longer_than_a_millisecond(
     turns: list[tuple[float, int, int, bool]],
 ) -> None:
     """Whatever happens: from when something first waited."""
-    gathering = Gathering()
+    gathering = BatchDelay()
     now, since, waiting = 0.0, None, 0
     for pause, came, elsewhere, forced in turns:
         now += pause
         waiting += came
         if gathering.waits(now, waiting) and not forced:
             since = now if since is None else since
-            assert now < since + GATHER_S
-            assert gathering.deadline == pytest.approx(since + GATHER_S)
+            assert now < since + MAX_DELAY_S
+            assert gathering.deadline == pytest.approx(since + MAX_DELAY_S)
         else:
             gathering.appended(waiting, waiting + elsewhere)
             waiting, since = 0, None

@@ -6,7 +6,7 @@ import pytest
 
 from cluster.errors import LeaderChanged, NoLeader, NotLeader
 from cluster.machine import operations
-from cluster.raft.batch_delay import GATHER_S
+from cluster.raft.batch_delay import MAX_DELAY_S
 from cluster.raft.core import UNAPPLIED_ENTRIES_MAX, Bounds
 from cluster.raft.leader import COMMIT_NOTICE_S
 from cluster.raft.log import ForgottenEntries
@@ -18,8 +18,8 @@ def propose_apart(nodes: Ensemble, count: int) -> list[list[object]]:
     told = []
     for number in range(count):
         told.append(nodes.propose("a", str(number)))
-        if nodes.core("a").gathers(nodes.now):
-            nodes.advance(GATHER_S)  # in vain, and therefore seldom
+        if nodes.core("a").delays_append(nodes.now):
+            nodes.advance(MAX_DELAY_S)  # in vain, and therefore seldom
     return told
 
 
@@ -102,7 +102,7 @@ def test_callers_that_come_back_together_share_an_entry() -> None:
     nodes.settle()
     last = core.log.last.index
     come("x")
-    assert core.deadline() == pytest.approx(nodes.now + GATHER_S)
+    assert core.deadline() == pytest.approx(nodes.now + MAX_DELAY_S)
     come("y")
     assert (core.log.last.index, core.has_work()) == (last, False)
     come("z")
@@ -111,9 +111,9 @@ def test_callers_that_come_back_together_share_an_entry() -> None:
     assert told[3:] == [(last + 1, 0), (last + 1, 1), (last + 1, 2)]
 
     come("x")
-    nodes.advance(GATHER_S / 2)
+    nodes.advance(MAX_DELAY_S / 2)
     assert core.log.last.index == last + 1
-    nodes.advance(GATHER_S)
+    nodes.advance(MAX_DELAY_S)
     assert core.log.last.index == last + 2
     nodes.settle()
     come("x")  # whoever waited in vain expects nobody
@@ -131,7 +131,7 @@ def test_what_waits_for_another_reason_keeps_nobody_awake() -> None:
     nodes.propose("a", "x")
     nodes.held |= {("a", "b"), ("a", "c")}
     core.transfer_leadership(nodes.now, "b", lambda result: None)
-    nodes.advance(2 * GATHER_S)
+    nodes.advance(2 * MAX_DELAY_S)
     assert core.proposals.pending
     assert core.deadline() > nodes.now
 

@@ -34,10 +34,10 @@ class _Core:
         self.everybody = False
         self.proposals = Proposals()
 
-    def gathers(self, now: float) -> bool:
+    def delays_append(self, now: float) -> bool:
         return False
 
-    def has_all(self) -> bool:
+    def has_all_proposals(self) -> bool:
         return self.everybody
 
     def deadline(self) -> float:
@@ -54,7 +54,7 @@ class Steps:
         self.more = 0
         self._clock = clock
 
-    def take_note(self, now: float, sender: str, message: Message) -> bool:
+    def receive_without_tick(self, now: float, sender: str, message: Message) -> bool:
         return bool(message["type"] == "echo")
 
     def step(self, now: float, arrived: Iterable[tuple[str, Message]], stalled: float) -> bool:

@@ -56,10 +56,10 @@ def test_a_restart_is_a_new_flight() -> None:
     """It never asks for what the peer is known to have, and answers of the old one are told."""
     progress = matched(5)
     progress.sent(9, 100)
-    progress.told_commit = 5
+    progress.sent_commit = 5
     progress.restart(2)
     assert (progress.flight, progress.next, progress.probing) == (1, 6, True)
-    assert (progress.in_flight_bytes, progress.told_commit) == (0, 0)
+    assert (progress.in_flight_bytes, progress.sent_commit) == (0, 0)
     assert progress.can_send(5)
 
 
@@ -67,7 +67,7 @@ def test_a_peer_lacks_a_commit_that_it_could_have_and_was_not_told() -> None:
     """Only as far as it has the entries, and only while it is there."""
     progress = matched(5)
     assert progress.lacks_commit(7)
-    progress.told_commit = 5
+    progress.sent_commit = 5
     assert not progress.lacks_commit(7)
     progress.acknowledged(7)
     assert progress.lacks_commit(7)
@@ -78,8 +78,8 @@ def test_a_peer_lacks_a_commit_that_it_could_have_and_was_not_told() -> None:
 def test_a_commit_is_awaited_when_a_caller_at_the_peer_waits_for_it() -> None:
     """Not before it is committed, and not once the peer was told."""
     progress = matched(9)
-    progress.told_commit, progress.awaited = 5, 7
+    progress.sent_commit, progress.awaited = 5, 7
     assert not progress.is_awaiting(6)
     assert progress.is_awaiting(7)
-    progress.told_commit = 7
+    progress.sent_commit = 7
     assert not progress.is_awaiting(9)

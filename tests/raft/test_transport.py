@@ -59,13 +59,13 @@ class Node:
     def misses(self, name: str, trouble: str) -> None:
         self.told.append(("misses", trouble))
 
-    def found_elsewhere(self, name: str, address: str) -> None:
+    def found_at_other_address(self, name: str, address: str) -> None:
         self.elsewhere[name] = address
 
-    def whereabouts(self) -> Message:
+    def address_message(self) -> Message:
         return {"type": "whereabouts", "known": []}
 
-    def told_whereabouts(self, source: str, message: Message) -> None:
+    def received_addresses(self, source: str, message: Message) -> None:
         self.told.append(("whereabouts", message["known"]))
 
     def refused(self, address: str, refusal: Refusal) -> None:
@@ -326,7 +326,7 @@ async def test_another_node_of_the_same_name_takes_the_whole_link(
         session = await greet(network, msgpack.packb(wiped.hello().encode()))
         await until(lambda: not a.transport.is_up("b"))
         assert a.transport.uid_of("b") == "uid-new"
-        a.transport.insist("b", "uid-b")
+        a.transport.require_uid("b", "uid-b")
         await until(lambda: session.ended)
         await until(lambda: a.transport.is_up("b"))
         assert a.transport.uid_of("b") == "uid-b"

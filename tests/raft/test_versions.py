@@ -85,7 +85,7 @@ def test_a_node_alone_writes_the_newest_version() -> None:
 def test_a_peer_of_a_release_to_come_asks_for_nothing_that_this_one_does_not_know() -> None:
     """The version written is one of ours."""
     versions = EntryVersions()
-    versions.told("b", VERSION + 5)
+    versions.record("b", VERSION + 5)
     assert versions.newest(["b"]) == VERSION
     versions.forget("b")
     assert versions.newest(["b"]) == VERSION_MIN
