@@ -193,6 +193,7 @@ def test_imports_go_one_way(package: str) -> None:
         for path in _sources(package)
         for module in _imports(path)
         if module.partition(".")[0] in above and _name(path) not in EARLIER_NAMES
+        if not module.startswith("tremula.shadowing")  # it imports none of our packages
     ]
     assert wrong == []
 
