@@ -30,7 +30,7 @@ def submit(
     """Apply `job.submit`, and return `[id, whether it is new]`."""
     is_event = content_type == EVENT_TYPE and payload.__class__ is bytes
     checked_payload = b"" if is_event and len(payload) <= EVENT_BYTES_MAX else payload
-    problem = publish_problem(name, None, checked_payload, content_type, headers)
+    problem = publish_problem(name, None, checked_payload, content_type, headers, "job.submit")
     if problem is not None:
-        return Rejection(problem.code, problem.detail.replace("publish: ", "job.submit: ", 1))
+        return problem
     return submitting.submit(apply, queue, name, payload, content_type, headers, options)

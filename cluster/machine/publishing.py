@@ -197,30 +197,34 @@ def is_conditional(item: Sequence[Any]) -> bool:
 
 
 def publish_problem(
-    topic: Any, key: Any, payload: Any, content_type: Any, headers: Any
+    topic: Any, key: Any, payload: Any, content_type: Any, headers: Any, operation: str = "publish"
 ) -> Rejection | None:
-    """Validate the arguments of a publish. Hot path."""
+    """Validate the arguments of a publish. Hot path.
+
+    `operation` is the name with which a rejection starts.
+    """
     if topic.__class__ is not str or len(topic) > _TOPIC_CHARACTERS_MAX:
-        return _NO_TOPIC
+        return Rejection("malformed", f"{operation}: {_NO_TOPIC}")
     problem = _topic_problem(topic)
     if problem is not None:
-        return problem
+        return Rejection(problem.code, f"{operation}: {problem.detail}")
     if payload.__class__ is not bytes:
-        return Rejection("malformed", "publish: the payload must be bytes")
+        return Rejection("malformed", f"{operation}: the payload must be bytes")
     if len(payload) > PAYLOAD_BYTES_MAX:
         return Rejection(
-            "limit_exceeded", f"publish: a payload has at most {PAYLOAD_BYTES_MAX} bytes"
+            "limit_exceeded", f"{operation}: a payload has at most {PAYLOAD_BYTES_MAX} bytes"
         )
     if key is not None and not (key and is_text(key, KEY_BYTES_MAX)):
         return Rejection(
-            "malformed", f"publish: the key must be a text of 1 to {KEY_BYTES_MAX} bytes or nil"
+            "malformed", f"{operation}: the key must be a text of 1 to {KEY_BYTES_MAX} bytes or nil"
         )
     if content_type is not None and not is_text(content_type, CONTENT_TYPE_BYTES_MAX):
         return Rejection(
             "malformed",
-            f"publish: the content type must be a text of at most {CONTENT_TYPE_BYTES_MAX} bytes",
+            f"{operation}: the content type must be a text of at most"
+            f" {CONTENT_TYPE_BYTES_MAX} bytes",
         )
-    return None if headers is None else _headers_problem(headers)
+    return None if headers is None else _headers_problem(headers, operation)
 
 
 def _publish_with(
@@ -300,16 +304,16 @@ def _time_problem(apply: Entry, delay_ms: Any, at_wall_ms: Any) -> Rejection | N
     )
 
 
-def _headers_problem(headers: Any) -> Rejection | None:
+def _headers_problem(headers: Any, operation: str) -> Rejection | None:
     if headers.__class__ is not dict:
-        return Rejection("malformed", "publish: headers must be a map of texts or nil")
+        return Rejection("malformed", f"{operation}: headers must be a map of texts or nil")
     if len(headers) > HEADERS_MAX:
-        return Rejection("limit_exceeded", f"publish: at most {HEADERS_MAX} headers")
+        return Rejection("limit_exceeded", f"{operation}: at most {HEADERS_MAX} headers")
     for name, text in headers.items():
         if not (is_text(name, HEADER_NAME_BYTES_MAX) and is_text(text, HEADER_VALUE_BYTES_MAX)):
             return Rejection(
                 "malformed",
-                f"publish: a header is a text of at most {HEADER_NAME_BYTES_MAX} bytes and its"
+                f"{operation}: a header is a text of at most {HEADER_NAME_BYTES_MAX} bytes and its"
                 f" value one of at most {HEADER_VALUE_BYTES_MAX}",
             )
     return None
@@ -327,10 +331,9 @@ _OPTIONS: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
     ),
 }
 _TOPIC_CHARACTERS_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1)
-_NO_TOPIC: Final = Rejection(
-    "malformed",
-    f"publish: the topic must be a text of at most {TOPIC_SEGMENTS_MAX} segments of"
-    f" {SEGMENT_BYTES_MAX} bytes",
+_NO_TOPIC: Final = (
+    f"the topic must be a text of at most {TOPIC_SEGMENTS_MAX} segments of"
+    f" {SEGMENT_BYTES_MAX} bytes"
 )
 
 
@@ -339,9 +342,7 @@ def _topic_problem(topic: str) -> Rejection | None:
     """Validate a topic. The function is pure, so its cache is not node state."""
     problem = validate_topic(topic)
     if problem is not None:
-        return Rejection("malformed", f"publish: {problem}")
+        return Rejection("malformed", problem)
     if is_reserved(topic):
-        return Rejection(
-            "reserved_topic", f'publish: "{topic}" is one of the topics of the cluster itself'
-        )
+        return Rejection("reserved_topic", f'"{topic}" is one of the topics of the cluster itself')
     return None

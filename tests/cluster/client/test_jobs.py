@@ -50,7 +50,7 @@ def test_a_job_goes_from_hand_to_hand(client: blocking.BlockingClient) -> None:
         assert job.info()["state"] == "completed"
     shown = last.info()
     assert (shown["state"], shown["attempt"]) == ("scheduled", 1)
-    assert "without a word" in shown["failures"][0]["error"]
+    assert "without settling" in shown["failures"][0]["error"]
 
 
 def test_results_and_effects_go_with_the_end(client: blocking.BlockingClient) -> None:
@@ -179,9 +179,9 @@ def test_what_is_wrong_is_said(client: blocking.BlockingClient) -> None:
         client.queue("wrong").define(leas="1m")  # type: ignore[call-arg]
     with pytest.raises(Malformed, match="from 1ms to 12h"):
         client.submit("wrong", "any", timeout="2d")
-    with pytest.raises(Malformed, match="no others"):
+    with pytest.raises(Malformed, match="expected only submit"):
         client.submit_many([put("k", "v")])
-    with pytest.raises(Malformed, match="a function is needed"):
+    with pytest.raises(Malformed, match="expected a function"):
         client.work("wrong", {})
     with pytest.raises(Rejected, match="payload has at most"):
         client.submit("wrong", "any", b"x" * (1 << 20) + b"x")
@@ -253,7 +253,7 @@ def test_a_loop_that_is_left_keeps_no_job(client: blocking.BlockingClient) -> No
     job = client.submit("breaks", "any")
     assert look() == job.id
     until_sync(lambda: job.info()["state"] != "running")
-    assert "without a word" in job.info()["failures"][0]["error"]
+    assert "without settling" in job.info()["failures"][0]["error"]
     assert job.retry()
     kept = next(client.jobs("breaks"))
     time.sleep(1.5)  # sleep: work that outlasts the lease
