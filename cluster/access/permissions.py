@@ -1,6 +1,6 @@
 """What a request needs its caller to be granted, down to the last branch of a transaction.
 
-The column `permission` of cluster/requests.py says it: an action, an action and the argument that
+The column `permission` of cluster/requests/ says it: an action, an action and the argument that
 says where, or a function of this file. The column `also` names a second function, for the state
 behind the name: a group's dead letters, a schedule's effects, the queue that a job was moved to.
 """

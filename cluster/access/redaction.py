@@ -1,6 +1,6 @@
 """Remove from a response the data that the caller's grants do not cover.
 
-The column `redact` of cluster/requests.py names a function of this file. Names, settings and
+The column `redact` of cluster/requests/ names a function of this file. Names, settings and
 counters stay. Keys, values, payloads and error texts are replaced by `REDACTED`.
 """
 

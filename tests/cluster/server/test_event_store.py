@@ -113,13 +113,13 @@ async def test_pages_are_bounded_by_the_node() -> None:
     [
         ("events.query", [{"patern": "a"}], 'did you mean "pattern"'),
         ("events.query", [{"pattern": "a..b"}], "segment 2 is empty"),
-        ("events.query", [{"key": 5}], "key must be text"),
-        ("events.query", [{"correlation_id": -1}], "correlation_id must be identifier"),
-        ("events.query", [{"from_ms": "now"}], "from_ms must be count"),
-        ("events.query", [{}, "x"], "argument 1 must be count"),
-        ("events.get", [], "argument 0 must be count"),
-        ("events.trace", [None], "argument 0 must be identifier"),
-        ("events.trace", ["x", 1, "sometimes"], "a consistency level is"),
+        ("events.query", [{"key": 5}], "key must be a valid string"),
+        ("events.query", [{"correlation_id": -1}], "correlation_id must be"),
+        ("events.query", [{"from_ms": "now"}], "from_ms must be a valid integer"),
+        ("events.query", [{}, "x"], "cursor must be a valid integer"),
+        ("events.get", [], "revision must be a valid integer"),
+        ("events.trace", [None], "correlation_id must be"),
+        ("events.trace", ["x", 1, "sometimes"], "the consistency level must be"),
     ],
 )
 async def test_wrong_arguments_are_named(name: str, arguments: list[Any], says: str) -> None:
