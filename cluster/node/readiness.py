@@ -67,7 +67,7 @@ class Readiness:
         missing = [v for v in voters if v != self._name and not self._links.is_up(v)]
         cut_off = self._name in voters and len(voters) - len(missing) < core.members.quorum
         if cut_off or core.leader is None:
-            troubles = [self._links.trouble_with(voter) for voter in missing]
+            troubles = [self._links.connection_error(voter) for voter in missing]
             what = "no majority" if cut_off else "no leader"
             return f"{what}: {'; '.join(troubles)}" if troubles else what
         if not self._has_caught_up:
