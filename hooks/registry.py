@@ -16,7 +16,7 @@ from typing import Any, Final, Never, Protocol, TypeVar
 import trio
 
 from hooks.callables import validate_callable
-from hooks.configuration.sections import RegisteredFunction
+from hooks.configuration.terms import RegisteredFunction
 from hooks.delivery import Delivery, event_id
 from hooks.execution.attempt import DRY_RUN_TOKEN, Exchange, Function
 from hooks.ports import Clients, Log, Origin

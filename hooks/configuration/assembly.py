@@ -15,15 +15,10 @@ from hooks.configuration.relations import (
     describe_cycle,
     unknown_after,
 )
-from hooks.configuration.sections import (
-    ENTRY_POINT,
-    HooksConfig,
-    LoadProblem,
-    RegisteredFunction,
-)
+from hooks.configuration.sections import ENTRY_POINT, HooksConfig, LoadProblem
 from hooks.configuration.shell_settings import ShellSettings
 from hooks.configuration.tables import resolve_paths
-from hooks.configuration.terms import Path, Problem
+from hooks.configuration.terms import Path, Problem, RegisteredFunction
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.schedules.config import SCHEDULES, DeclaredSchedule
 from pubsub.topics import closest

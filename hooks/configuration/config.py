@@ -11,15 +11,9 @@ from hooks.configuration.assembly import Assembly, as_problem, assemble
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.handlers import parse_handler
 from hooks.configuration.relations import cycles_of_after, describe_cycle, unknown_after
-from hooks.configuration.sections import (
-    CodeSources,
-    HooksConfig,
-    LoadProblem,
-    RegisteredFunction,
-    ShellRules,
-)
+from hooks.configuration.sections import CodeSources, HooksConfig, LoadProblem, ShellRules
 from hooks.configuration.tables import Key, TableReader, keys_of
-from hooks.configuration.terms import Path, Problem
+from hooks.configuration.terms import Path, Problem, RegisteredFunction
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 
 __all__ = [

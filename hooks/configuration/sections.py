@@ -2,7 +2,7 @@
 
 # ruff: noqa: RUF009 - `setting` returns a dataclass field
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -193,16 +193,6 @@ class HooksConfig:
             f'publish_topics excludes all topics of handler "{handler.name}" ({pattern.text}),'
             " so it would never run"
         )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegisteredFunction:
-    """A decorated function that the handler host found."""
-
-    handler_id: str
-    where: str  # module and function, for messages
-    pattern: str | None
-    options: Mapping[str, object]  # not validated yet; `assemble` does that
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
