@@ -113,21 +113,18 @@ def lasting(apply: Apply, group_id: int, member: Any, token: int) -> list[Any]:
     ).fetchall()
 
 
-def shorten(apply: Apply, group: CompetingGroup, revision: int, deadline_ms: int) -> None:
-    """Move the deadline of one leased event forward.
-
-    Its token and the other events are unchanged.
-    """
+def shorten(apply: Apply, group: CompetingGroup, revisions: set[int], deadline_ms: int) -> None:
+    """Let leased events expire by `deadline_ms`. Their token and the other events are unchanged."""
     rows: list[Any] = apply.connection.execute(
         "SELECT id, token, member, deadline_ms, events FROM competing_leases"
         " WHERE group_id = ? AND first_revision <= ? AND deadline_ms > ? ORDER BY id",
-        (group.id, revision, deadline_ms),
+        (group.id, max(revisions), deadline_ms),
     ).fetchall()
     for lease_id, token, member, _, blob in rows:
         events = tables.unpack_events(blob)
-        chosen = [event for event in events if event.revision == revision]
+        chosen = [event for event in events if event.revision in revisions]
         if chosen:
-            left = [event for event in events if event.revision != revision]
+            left = [event for event in events if event.revision not in revisions]
             tables.rewrite_lease(apply.connection, lease_id, left)
             group.lease(member, token, deadline_ms, chosen)
 

@@ -159,53 +159,47 @@ class _Lease:
 class _Leases:
     """The leases of one member that are being settled. A fetch creates one; extensions split it."""
 
-    __slots__ = ("_apply", "_changed", "_group", "_leases", "_member")
+    __slots__ = ("_apply", "_by_deadline", "_by_revision", "_changed", "_group", "_member")
 
     def __init__(self, apply: Apply, group: CompetingGroup, member: Any) -> None:
         self._apply = apply
         self._group = group
         self._member = member
-        self._leases: dict[int, list[_Lease]] = {}  # by token
-        self._changed: dict[tuple[int, int], _Lease] = {}  # by token and position
+        self._by_revision: dict[int, dict[int, _Lease]] = {}  # for each token that is loaded
+        self._by_deadline: dict[tuple[int, int], _Lease] = {}  # the first of each token
+        self._changed: dict[_Lease, int] = {}  # with its token
 
     def take(self, token: int, revision: int) -> Pending | None:
         """Remove an event from its lease. Returns None if it has no unexpired lease. Hot path."""
-        for position, lease in enumerate(self._of(token)):
-            event = lease.events.pop(revision, None)
-            if event is not None:
-                self._changed[token, position] = lease
-                self._group.in_flight -= 1
-                return event
-        return None
+        lease = self._of(token).pop(revision, None)
+        if lease is None:
+            return None
+        self._changed[lease] = token
+        self._group.in_flight -= 1
+        return lease.events.pop(revision)
 
     def is_cancelling(self, token: int, revision: int) -> bool:
         """Check whether a job in this lease is being cancelled."""
-        leases = self._of(token)
-        is_here = any(revision in lease.events for lease in leases)
-        return is_here and self._group.is_cancelling(revision)
+        return revision in self._of(token) and self._group.is_cancelling(revision)
 
     def extend(self, token: int, revision: int, deadline_ms: int) -> Pending | None:
         """Move an event to a lease that ends at `deadline_ms`, unless its own ends later."""
         leases = self._of(token)
-        for lease in leases:
-            if revision in lease.events and lease.deadline_ms >= deadline_ms:
-                return lease.events[revision]
+        if revision in leases and leases[revision].deadline_ms >= deadline_ms:
+            return leases[revision].events[revision]
         event = self.take(token, revision)
         if event is None:
             return None
         self._group.in_flight += 1
-        ends = [lease.deadline_ms for lease in leases]
-        if deadline_ms not in ends:
-            ends.append(deadline_ms)
-            leases.append(_Lease(None, deadline_ms, {}))
-        position = ends.index(deadline_ms)
-        leases[position].events[revision] = event
-        self._changed[token, position] = leases[position]
+        lease = self._by_deadline.setdefault((token, deadline_ms), _Lease(None, deadline_ms, {}))
+        lease.events[revision] = event
+        leases[revision] = lease
+        self._changed[lease] = token
         return event
 
     def store(self) -> None:
-        """Write what changed."""
-        for (token, _), lease in self._changed.items():
+        """Write the changed leases."""
+        for lease, token in self._changed.items():
             events = list(lease.events.values())
             if lease.id is None:
                 if events:
@@ -213,19 +207,18 @@ class _Leases:
             else:
                 tables.rewrite_lease(self._apply.connection, lease.id, events)
 
-    def _of(self, token: int) -> list[_Lease]:
-        leases = self._leases.get(token)
+    def _of(self, token: int) -> dict[int, _Lease]:
+        """Return the lease of each revision under a token."""
+        leases = self._by_revision.get(token)
         if leases is None:
-            leases = self._leases[token] = self._load(token)
+            leases = self._by_revision[token] = {}
+            rows = lasting(self._apply, self._group.id, self._member, token)
+            for lease_id, deadline_ms, blob in rows:
+                events = {event.revision: event for event in tables.unpack_events(blob)}
+                lease = _Lease(lease_id, deadline_ms, events)
+                self._by_deadline.setdefault((token, deadline_ms), lease)
+                leases.update(dict.fromkeys(events, lease))
         return leases
-
-    def _load(self, token: int) -> list[_Lease]:
-        return [
-            _Lease(lease_id, deadline_ms, {e.revision: e for e in tables.unpack_events(blob)})
-            for lease_id, deadline_ms, blob in lasting(
-                self._apply, self._group.id, self._member, token
-            )
-        ]
 
 
 def _problem_of_items(items: Any, version: int) -> Rejection | None:

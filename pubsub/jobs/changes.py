@@ -26,6 +26,8 @@ from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean
 
 GRACE_MS: Final = 30_000
+SHORTENED_TOGETHER_SINCE: Final = 10
+"""The entry version from which `job.cancel` rewrites each lease once, and not once per job."""
 
 
 def pass_time(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
@@ -69,8 +71,22 @@ def cancel(apply: Apply, queue: Any, job_ids: Any, grace_ms: Any = None) -> Any:
     """
     if grace_ms is not None and not (is_count(grace_ms) and grace_ms <= LEASE_MS_MAX):
         return malformed(f"job.cancel: grace_ms is an integer up to {LEASE_MS_MAX}")
-    grace = GRACE_MS if grace_ms is None else grace_ms
-    return _each(apply, queue, job_ids, lambda found, job: cancel_one(apply, found, job, grace))
+    deadline_ms = apply.elapsed_ms + (GRACE_MS if grace_ms is None else grace_ms)
+    running: dict[Queue, set[int]] = {}
+
+    def act(home: Queue, job: Job) -> bool:
+        is_new = _mark_cancelled(apply, home, job)
+        if is_new and job.state == RUNNING:
+            if apply.version >= SHORTENED_TOGETHER_SINCE:
+                running.setdefault(home, set()).add(job.id)
+            else:
+                competing_leases.shorten(apply, home, {job.id}, deadline_ms)
+        return is_new
+
+    result = _each(apply, queue, job_ids, act)
+    for home, ids in running.items():
+        competing_leases.shorten(apply, home, ids, deadline_ms)
+    return result
 
 
 def retry(apply: Apply, queue: Any, job_ids: Any) -> Any:
@@ -127,7 +143,13 @@ def note(
     return not found.is_cancelling(job_id)
 
 
-def cancel_one(apply: Apply, queue: Queue, job: Job, grace_ms: int = GRACE_MS) -> bool:
+def cancel_one(apply: Apply, queue: Queue, job: Job) -> None:
+    """Cancel a job. The worker of a running job gets the default grace period."""
+    if _mark_cancelled(apply, queue, job) and job.state == RUNNING:
+        competing_leases.shorten(apply, queue, {job.id}, apply.elapsed_ms + GRACE_MS)
+
+
+def _mark_cancelled(apply: Apply, queue: Queue, job: Job) -> bool:
     """Cancel a job, or ask its worker to stop. Returns False if that has already happened."""
     if job.ended_ms is not None or job.is_cancelling:
         return False
@@ -135,7 +157,6 @@ def cancel_one(apply: Apply, queue: Queue, job: Job, grace_ms: int = GRACE_MS) -
         queue.cancel(job)
         return True
     apply.connection.execute("UPDATE jobs SET is_cancelling = 1 WHERE id = ?", (job.id,))
-    competing_leases.shorten(apply, queue, job.id, apply.elapsed_ms + grace_ms)
     correlation, hops = apply.connection.execute(
         "SELECT correlation, hops FROM jobs WHERE id = ?", (job.id,)
     ).get

@@ -433,3 +433,15 @@ def test_large_jobs_are_deleted_in_slices(monkeypatch: pytest.MonkeyPatch) -> No
     for _ in range(7):
         queue.submit(b"x" * 1_200)
     assert [queue.driver.do("queue.remove", "mail") for _ in range(3)] == [4, 1, 0]
+
+
+def test_cancelling_many_running_jobs_rewrites_their_lease_once() -> None:
+    """The cancelled jobs share one short lease, and the other job keeps its own."""
+    queue = Queue()
+    job_ids = [queue.submit() for _ in range(9)]
+    assert queue.claim(9) == job_ids
+    assert queue.driver.do("job.cancel", "mail", job_ids[1:], 1_000) == 8
+    rows = queue.driver.connection.execute(
+        "SELECT first_revision FROM competing_leases ORDER BY deadline_ms"
+    )
+    assert rows.fetchall() == [(job_ids[1],), (job_ids[0],)]
