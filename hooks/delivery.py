@@ -23,6 +23,7 @@ from pubsub.topics import is_reserved
 TRIGGER_TOPIC: Final = TRIGGERED
 TRIGGER_HEADER: Final = TRIGGERED_TOPIC_HEADER
 JSON_TYPE: Final = "application/json"
+_JSON_VALUES_MAX: Final = 30_000  # of an encoded payload that is parsed: a microsecond each
 
 
 class Delivery(NamedTuple):
@@ -109,7 +110,10 @@ def payload_bytes(topic: str, payload: object) -> bytes:
             return (payload or "").encode(errors="surrogateescape")
     try:
         if isinstance(payload, bytes):
-            payload = exact_json.loads(payload.decode())
+            text = payload.decode()
+            if exact_json.count_values(text) > _JSON_VALUES_MAX:
+                raise ValueError(f"it has too many values: the limit is {_JSON_VALUES_MAX:,}")
+            payload = exact_json.loads(text)
         return exact_json.dumps({} if payload is None else payload, allow_nan=False).encode()
     except RecursionError as error:
         raise ValueError("it is nested too deep") from error

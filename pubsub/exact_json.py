@@ -40,6 +40,12 @@ def dumps(value: object, *, default: Callable[[Any], object] | None = None, **op
         return _written(value, encoder)
 
 
+def count_values(text: str) -> int:
+    """Count the commas and opening brackets outside of strings, much faster than decoding."""
+    parts = text.replace("\\\\", "").replace('\\"', "").split('"')
+    return sum(map("".join(parts[::2]).count, ",[{"))
+
+
 @lru_cache  # making one takes as long as writing a small value
 def _encoder(default: Callable[[Any], object] | None, **options: Any) -> json.JSONEncoder:
     def foreign(item: object) -> object:
