@@ -16,6 +16,7 @@ from cluster.machine.operations import unwrapped
 from cluster.nesting import Call, contents
 from cluster.requests import REQUESTS
 from pubsub.consumer_groups.steps import (
+    DEAD_LETTER_STEPS,
     REQUEST_STEPS_MAX,
     count_operations,
     operation_steps,
@@ -46,6 +47,8 @@ def check_counts(name: str, args: list[Any], items_max: int) -> None:
             raise LimitExceeded("nested_operations", count, count_max)
         if name == "group.settle" and len(args) > 3:
             steps = _settle_steps(args[2], args[3])
+        elif name == "group.checkpoint" and len(args) > 2:
+            steps = DEAD_LETTER_STEPS * _count_dead_letters(args[2])
     steps += sum(operation_steps(*call) for call in calls)
     if steps > (steps_max := REQUEST_STEPS_MAX * max(items_max, 1_000) // 1_000):
         raise LimitExceeded("request_steps", steps, steps_max)
@@ -59,6 +62,14 @@ def _settle_steps(items: Any, effects: Any) -> int:
         verdict_steps(item[2], item[3])
         for item in items
         if type(item) is list and len(item) == 4 and (item[3] is not None or item[2] != "ack")
+    )
+
+
+def _count_dead_letters(partitions: Any) -> int:
+    """Count the dead letters of a `group.checkpoint`: the seventh item of each partition."""
+    rows = partitions if type(partitions) is list else ()
+    return sum(
+        len(row[6]) for row in rows if type(row) is list and len(row) > 6 and type(row[6]) is list
     )
 
 

@@ -17,7 +17,7 @@ in hand.
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from pubsub.consumer_groups.steps import operation_steps
+from pubsub.consumer_groups.steps import DEAD_LETTER_STEPS, operation_steps
 from pubsub.limits import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, COMPLETIONS_MAX
 
 Operations = Sequence[Any]  # [[operation, [argument, ...]], ...] as `group.checkpoint` takes them
@@ -34,7 +34,9 @@ class Verdict(NamedTuple):
 
     @property
     def steps(self) -> int:
-        """The estimated work of applying its operations."""
+        """The estimated work of applying its operations or storing its dead letter."""
+        if self.error is not None:
+            return DEAD_LETTER_STEPS
         return sum(operation_steps(*operation) for operation in self.operations or ())
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 REQUEST_STEPS_MAX: Final = 8_000
 """Steps of one request, with the default `batch_operations_max` of 1,000."""
+DEAD_LETTER_STEPS: Final = 5  # in the checkpoint of a partitioned group
 _SUBMIT_STEPS: Final = 3  # plus one for every two options or tags
 _CANCEL_STEPS: Final = 8  # for each job
 _VERDICT_STEPS: Final = {"ack": 4, "nack": 6, "later": 6, "dead": 6}

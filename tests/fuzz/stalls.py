@@ -232,9 +232,12 @@ async def webhooks(ask: Ask) -> None:
     for name in ("webhook.list", "hooks.list", "hooks.metrics", "hooks.events", "doctor.node"):
         await ask(name)
     await ask("hooks.explain", {"topic": "t.1"})
+    await ask(
+        "hooks.explain", {"topic": "hooks.kv.write_committed", "payload": b"[" + b"1.0," * 999_999}
+    )
     await ask("hooks.trigger", "t", [[0] * 16_000] * 12)
     for topic in ("t", "hooks.kv.write_committed"):
-        for count in (250_000, 1_000_000):
+        for count in (29_000, 250_000, 1_000_000):
             await ask("hooks.trigger", topic, b"[" + b"1.0," * count + b"1]")
 
 
@@ -268,7 +271,8 @@ async def checkpoints(ask: Ask) -> None:
     token = (await ask("group.describe", "g"))["partitions"][0]["token"]
     last = first + count - 1
     dead = [[revision, 1, "e"] for revision in range(last - 9_999, last + 1)]
-    await ask("group.checkpoint", "g", "m", [[0, token, last, [], False, 0, dead]], [])
+    for some in (dead, dead[:1_600]):
+        await ask("group.checkpoint", "g", "m", [[0, token, last, [], False, 0, some]], [])
 
 
 SCENARIOS = (

@@ -10,12 +10,14 @@ from cluster.cli.bulk import write_all
 from cluster.errors import LimitExceeded
 from cluster.server import cost
 from hooks.effects import delete, submit
+from pubsub.consumer_groups.cursor import Budget, Verdict
 from pubsub.consumer_groups.lease import LeasedEvents
 from tests.cluster.client_cluster import client_of, cluster_of
 from tests.cluster.served_node import ERROR, served
 
 PUTS = [["put", "k", b""]] * 1_000
 JOBS = [["job.submit", "q", "n", b"", None, None, {"tags": [*"abcdefghijklmnop"]}]] * 1_000
+DEAD = [[1, 1, "e"]] * 2_000
 KEYS = [f"k{number}" for number in range(8)]
 
 
@@ -39,6 +41,7 @@ KEYS = [f"k{number}" for number in range(8)]
             ["g", "m", [], [[1, [["job.cancel", ["q", [1] * 1_001]]]]]],
             "request_steps",
         ),
+        ("group.checkpoint", ["g", "m", [[0, 1, 1, [], False, 0, DEAD]], []], "request_steps"),
         ("schedule.show", ["s" * 20_000], "argument_characters"),
     ],
 )
@@ -73,6 +76,14 @@ def test_a_consumer_splits_its_results_and_errors(verdict: str, argument: Any) -
     assert sum(map(len, batches)) == 1_000
     for items in batches:
         cost.check_counts("group.settle", ["g", "m", items, []], 1_000)
+
+
+def test_a_consumer_splits_its_dead_letters() -> None:
+    """The dead letters that fit into one checkpoint are within the limit."""
+    budget = Budget(1 << 20)
+    dead = [letter for letter in DEAD if budget.allows(Verdict(attempts=1, error="e"))]
+    assert dead
+    cost.check_counts("group.checkpoint", ["g", "m", [[0, 1, 1, [], False, 0, dead]], []], 1_000)
 
 
 async def test_submit_many_splits_jobs_with_many_options() -> None:

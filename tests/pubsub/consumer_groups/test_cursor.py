@@ -142,7 +142,7 @@ def test_effects_that_take_long_to_apply_go_one_after_the_other() -> None:
     while row := cursor.take(Budget(ROOMY)):
         taken.append(list(row.revisions))
         cursor.confirmed()
-    assert taken == [[1], [2, 3]]
+    assert taken == [[1], [2], [3]]
 
 
 def test_no_more_is_completed_above_a_floor_than_is_kept() -> None:
