@@ -1,9 +1,9 @@
-"""Competing consumer groups: whichever member asks gets the next event, and answers for each one.
+"""Competing consumer groups: any member may fetch the next event, and settles each one separately.
 
-An event is leased with a token that rises with every fetch of the group: (revision, token) is one
-delivery. It is delivered at least once; with `ordered`, one event of a key at a time, in the order
-of the log. Answering has its own file (`competing_settle`), and so has a lease's end
-(`competing_leases`); this is where the state machine and the server find all of it.
+An event is leased with a token that increases with every fetch of the group, so (revision, token)
+identifies one delivery. Delivery is at least once. With `ordered`, the events of a key are
+delivered one at a time, in log order. This module also exports settling (`competing_settle`) and
+lease expiry (`competing_leases`) to the state machine and the server.
 """
 
 from typing import Any, Final, NamedTuple
@@ -42,23 +42,23 @@ _BATCH_OF: Final = (
 
 
 class Standing(NamedTuple):
-    """What a server must know of a competing group to let a fetch wait without a Raft entry."""
+    """The state of a competing group that a server needs to park a fetch without a Raft entry."""
 
     pattern: str
     paused: bool
-    cursor: int  # every event up to here was looked at
+    cursor: int  # every event up to here was read
     may_lease: bool  # fewer events than max_in_flight are leased
-    may_read: bool  # and there is room for events after the cursor, which may have to wait
-    redelivery_due_ms: int | None  # elapsed clock: when the first waiting event may go out again
+    may_read: bool  # the limits on waiting and held events allow reading past the cursor
+    redelivery_due_ms: int | None  # elapsed clock: when the first redelivery is due
     lease_due_ms: int | None  # elapsed clock: when the first lease of the group ends
-    jobs: int | None  # that may start now, or at `redelivery_due_ms`; None: it hands out events
+    jobs: int | None  # ready now or at `redelivery_due_ms`; None if the group is not a queue
 
 
 def standing(connection: apsw.Connection, group: str) -> Standing | None:
-    """How a competing group stands; None if there is none of that name, or it is partitioned.
+    """Return the state of a competing group, or None if it is unknown or partitioned.
 
-    A fetch hands something out when the group is not paused, `may_lease`, and either
-    `redelivery_due_ms` has come, or `may_read` and an event after `cursor` matches.
+    A fetch returns events if the group is not paused, `may_lease` is true, and either
+    `redelivery_due_ms` has come, or `may_read` is true and an event after `cursor` matches.
     """
     row = connection.execute(
         f"SELECT pattern, {stands_still('g.id')}, cursor,"
@@ -89,14 +89,15 @@ def fetch(
 ) -> list[Any] | Rejection:
     """Lease events to `member`: `[token, deadline_elapsed_ms, [[revision, attempt], ...]]`.
 
-    Due redeliveries first, then what follows the cursor. `[0, 0, []]` when nothing is due, when the
-    group is paused or has enough in flight, or when none of a bounded number of events matched: the
-    cursor has moved, ask again. `attempt` counts from 1; the first event may exceed `bytes_max`.
+    Due redeliveries come first, then events after the cursor. The result is `[0, 0, []]` if nothing
+    is due, or the group is paused or at its in-flight limit. It is also empty if none of a bounded
+    number of events matched: the cursor has then moved, so fetch again. `attempt` counts from 1.
+    The first event may exceed `bytes_max`.
     """
     if not is_count(events_max, 1) or events_max > FETCH_EVENTS_MAX:
-        return malformed(f"events_max: from 1 to {FETCH_EVENTS_MAX} is needed")
+        return malformed(f"events_max must be from 1 to {FETCH_EVENTS_MAX}")
     if not is_count(bytes_max, 1) or bytes_max > READ_BYTES_MAX:
-        return malformed(f"bytes_max: from 1 to {READ_BYTES_MAX} is needed")
+        return malformed(f"bytes_max must be from 1 to {READ_BYTES_MAX}")
     row = leasing_groups.load(apply, group)
     if row is None:
         return tables.not_competing(apply.connection, group)
@@ -127,7 +128,7 @@ def fetch(
 
 
 class _Fetch:
-    """What one fetch gathers, within its bounds and those of the group."""
+    """Collects the events of one fetch, within its limits and those of the group."""
 
     __slots__ = ("_apply", "_bytes_left", "_group", "_room", "_wanted", "events")
 
@@ -139,10 +140,10 @@ class _Fetch:
         self._group = group
         self._room = min(events_max, group.settings.max_in_flight - group.in_flight)
         self._bytes_left = bytes_max
-        self._wanted: dict[str, bool] = {}  # topics that were looked at
+        self._wanted: dict[str, bool] = {}  # whether each topic seen so far matches
 
     def redeliver(self) -> None:
-        """Take what waits and is due."""
+        """Take the redeliveries that are due."""
         group = self._group
         if self._room <= 0 or not group.waiting:
             return
@@ -151,7 +152,7 @@ class _Fetch:
             " WHERE group_id = ? AND due_ms <= ? ORDER BY due_ms, revision LIMIT ?",
             (group.id, self._apply.elapsed_ms, self._room),
         ).fetchall()
-        looked: dict[int, int] = {}  # bytes of the batches that had to be looked into
+        looked: dict[int, int] = {}  # bytes of the batches that were read
         taken: list[int] = []
         for revision, attempt, size_bytes, order_key in rows:
             event = Pending(revision, attempt + 1, size_bytes, order_key)
@@ -159,7 +160,7 @@ class _Fetch:
             if is_there and not self._add(event):
                 break
             taken.append(revision)
-            if not is_there:  # a hard cap of retention outweighs the group that needs it
+            if not is_there:  # a hard cap of retention takes precedence over the group
                 group.forget(event)
             if sum(looked.values()) > FETCH_LOOK_BYTES_MAX:
                 self._room = 0
@@ -168,11 +169,11 @@ class _Fetch:
         group.waiting -= len(taken)
 
     def read_on(self) -> None:
-        """Take what follows the cursor. What retention took of that is passed over, as in the other
-        mode: the group is not protected, or the cap of the whole log outweighed it.
+        """Take events after the cursor. As in a partitioned group, events that retention has
+        deleted are skipped: the group is unprotected, or the cap of the whole log took precedence.
 
-        Looks at a bounded number of events and bytes, and moves the cursor over what does not
-        match: a group of rare events costs a fetch no more than any other.
+        It reads a bounded number of events and bytes, and moves the cursor past those that do not
+        match, so a fetch costs no more for a group whose events are rare.
         """
         group, connection = self._group, self._apply.connection
         if self._room <= 0 or group.waiting + group.dying >= WAITING_MAX or group.held >= HELD_MAX:
@@ -204,7 +205,7 @@ class _Fetch:
         stop: int,
         skipped: dict[int, None],
     ) -> bool:
-        """Take what matches of a part of a batch; False once there is no room for more. HOT."""
+        """Take the matching events of part of a batch. Returns False once it is full. Hot path."""
         group, events, wanted = self._group, self.events, self._wanted
         ordered = group.settings.ordered
         room, bytes_left = self._room, self._bytes_left
@@ -247,7 +248,7 @@ class _Fetch:
         return False
 
     def _add(self, event: Pending) -> bool:
-        """Lease an event that waited, unless it is too large for what else is leased."""
+        """Add a redelivery, unless it exceeds the remaining bytes."""
         if event.size_bytes > self._bytes_left and self.events:
             self._room = 0
             return False
@@ -257,7 +258,7 @@ class _Fetch:
         return True
 
     def _is_there(self, revision: int, looked: dict[int, int]) -> bool:
-        """Whether retention has left an event that waits."""
+        """Check whether a waiting event is still in the log."""
         connection = self._apply.connection
         row = connection.execute(_BATCH_OF, (revision,)).fetchone()
         if row is None or revision >= row[0] + row[1]:
@@ -269,7 +270,7 @@ class _Fetch:
 
 
 def _is_member(apply: Apply, group_id: int, member: Any) -> bool:
-    """Whether `member` has joined the group and its session is not over."""
+    """Check whether `member` has joined the group and its session has not expired."""
     if not isinstance(member, str):
         return False
     deadline_ms = apply.connection.execute(

@@ -1,13 +1,13 @@
-"""What a member of a partitioned group is sent next, without any input or output of its own.
+"""Decide what a member of a partitioned group is sent next. This module does no I/O.
 
-It is to a group what `subscription` is to a reader: pumped when events were applied, when credits
-arrived or when the assignment changed. It follows the partitions that the member owns in the
-applied state, starts each at its floor, passes over what is completed above it, and tells of every
-partition that is assigned, is to be released, or is lost before it sends anything that comes after.
+It is for a group what `subscription` is for a reader. It is pumped when events are applied, credits
+arrive or the assignment changes. It tracks the member's partitions in the applied state, starts
+each at its floor, and skips completed events above the floor. It reports that a partition is
+assigned, releasing or lost before it sends any later event.
 
-One pass over the log serves all partitions of the member. A partition that is taken over behind the
-others takes the pass back to its floor; the others remember how far they were (`sent`) and get
-nothing twice.
+One pass over the log serves all partitions of the member. A new partition that lags behind the
+others rewinds the pass to its floor. The others remember their position (`sent`), so nothing is
+sent twice.
 """
 
 from typing import NamedTuple
@@ -25,25 +25,25 @@ from pubsub.topics import Pattern
 
 
 class Change(NamedTuple):
-    """What happened to one partition of the member."""
+    """A change of one of the member's partitions."""
 
-    kind: str  # ASSIGNED (also: a release was called off), RELEASING or LOST
+    kind: str  # ASSIGNED (also when a release is cancelled), RELEASING or LOST
     partition: int
     token: int
 
 
-# (partition, token, event), and of one that is handed out again (original, redrives) as well.
+# (partition, token, event), followed by (original, redrives) for a replay or a redrive.
 Handed = tuple[int, int, Event] | tuple[int, int, Event, Event, int]
 
 
 class Sent(NamedTuple):
-    """What one pump has to tell the member, in this order."""
+    """The messages that one pump produces for the member, in this order."""
 
     changes: list[Change]
     first_number: int  # the delivery number of events[0]; the others follow without a gap
     events: list[Handed]
-    bookmark: int | None  # everything up to here of the partitions held was sent
-    refusal: Rejection | None  # the end: no such group, or not a member of it any more
+    bookmark: int | None  # all events of the owned partitions up to here were sent
+    refusal: Rejection | None  # ends the stream: the group or the membership is gone
     more: bool  # pump again: the end of the log was not reached and credits are left
 
 
@@ -60,11 +60,11 @@ class _Held:
 
 
 class Consumption:
-    """Where one member of a group is, and what it may still be sent."""
+    """The position of one group member, and its remaining credits."""
 
     __slots__ = (
-        "_held", "_told", "_topics", "_version", "credits", "delivered", "group", "member",
-        "next_revision", "partitions", "pattern", "paused",
+        "_held", "_reported_revision", "_topics", "_version", "credits", "delivered", "group",
+        "member", "next_revision", "partitions", "pattern", "paused",
     )  # fmt: skip
 
     def __init__(self, group: str, member: str, credits: int = 0) -> None:
@@ -79,11 +79,11 @@ class Consumption:
         self._held: dict[int, _Held] = {}
         self._topics: dict[str, bool] = {}  # whether the pattern matches, for topics seen lately
         self._version: tuple[int, int] | None = None  # of the assignments and of the definition
-        self._told = 0
+        self._reported_revision = 0
         self.grant(credits)
 
     def grant(self, credits: int) -> None:
-        """Allow `credits` more events; what exceeds the limit is not added."""
+        """Allow `credits` more events, up to the limit."""
         self.credits = min(CREDITS_MAX, self.credits + max(0, credits))
 
     def pump(
@@ -93,7 +93,7 @@ class Consumption:
         limit: int,
         bytes_max: int = READ_BYTES_MAX,
     ) -> Sent:
-        """Follow the assignment, look at up to `limit` events, return those to be sent."""
+        """Apply assignment changes, read up to `limit` events, and return those to send."""
         first_number = self.delivered + 1
         changes = self._follow(connection)
         if isinstance(changes, Rejection):
@@ -102,28 +102,29 @@ class Consumption:
         if not limit or not self.credits or not self._is_reading():
             return Sent(changes, first_number, [], None, None, False)
         found = source.read_events(self.next_revision, limit, bytes_max)
-        # What retention took although it was not completed is passed over: this group is not
-        # protected, or the cap of the whole log outweighed it. Handlers do the same.
+        # Uncompleted events that retention has deleted are skipped, as they are for handlers: the
+        # group is unprotected, or the cap of the whole log took precedence.
         events = self._choose(source, found)
         self.delivered += len(events)
         if events:
-            self._told = events[-1][2].revision
-        due = self.next_revision - 1 - self._told >= BOOKMARK_REVISIONS
+            self._reported_revision = events[-1][2].revision
+        due = self.next_revision - 1 - self._reported_revision >= BOOKMARK_REVISIONS
         more = bool(found) and self.credits > 0
         return Sent(changes, first_number, events, self.bookmark() if due else None, None, more)
 
     def bookmark(self) -> int | None:
-        """Everything up to this revision of the partitions held was sent; None: nothing to tell."""
+        """Return the revision up to which all events were sent, or None if no partition is
+        active."""
         if not any(not held.releasing for held in self._held.values()):
             return None
-        self._told = self.next_revision - 1
-        return self._told
+        self._reported_revision = self.next_revision - 1
+        return self._reported_revision
 
     def _is_reading(self) -> bool:
         return not self.paused and any(not held.releasing for held in self._held.values())
 
     def _choose(self, source: EventSource, found: list[Event]) -> list[Handed]:
-        """Those of the next events that this member is to get, as far as credits go. HOT."""
+        """Select the events for this member, as far as its credits allow. Hot path."""
         held_by, topics, partitions = self._held, self._topics, self.partitions
         left = self.credits
         events: list[Handed] = []
@@ -154,7 +155,7 @@ class Consumption:
     def _matches(self, event: Event) -> bool:
         assert self.pattern is not None, "followed before it reads"
         topic = event.topic
-        if topic in ADDRESSED:  # Not the topic decides, but whom it names.
+        if topic in ADDRESSED:  # The addressed group decides, not the topic.
             return concerns(event, self.group, self.pattern)
         if len(self._topics) >= TOPICS_REMEMBERED_MAX:
             self._topics.clear()
@@ -162,7 +163,7 @@ class Consumption:
         return wanted
 
     def _follow(self, connection: apsw.Connection) -> list[Change] | Rejection:
-        """Look at the group if anything changed since the last look."""
+        """Reload the group if it has changed since the last call."""
         row = connection.execute(
             "SELECT changes, g.version, g.pattern, g.partitions, m.member IS NOT NULL"
             " FROM group_state JOIN consumer_groups AS g ON g.name = ?1"
@@ -185,7 +186,7 @@ class Consumption:
         return self._adopt(connection)
 
     def _adopt(self, connection: apsw.Connection) -> list[Change]:
-        """Take the assignment of the applied state; returns what changed by that."""
+        """Adopt the assignment in the applied state, and return the changes."""
         owned = {
             assignment.partition: assignment
             for assignment in groups.assignments(connection, self.member)
@@ -206,15 +207,15 @@ class Consumption:
                 self._held[number].releasing = True
                 changes.append(Change(RELEASING, number, assignment.token))
             elif known is not None and known.releasing and not assignment.releasing:
-                # The member that waited for it is gone. What the owner let go of meanwhile it gets
-                # again; it knows what it has.
+                # The member that was waiting for it is gone. Events that the owner dropped
+                # meanwhile are sent again, and it ignores those that it still has.
                 self._take(connection, assignment)
                 changes.append(Change(ASSIGNED, number, assignment.token))
         self.paused = any(assignment.paused for assignment in owned.values())
         return changes
 
     def _take(self, connection: apsw.Connection, assignment: groups.Assignment) -> None:
-        """Read a partition from its floor on."""
+        """Start reading a partition from its floor."""
         number, floor = assignment.partition, assignment.floor
         self._held.pop(number, None)
         others = [held for held in self._held.values() if not held.releasing]
@@ -224,13 +225,13 @@ class Consumption:
             self.next_revision = min(self.next_revision, floor + 1)
         else:
             self.next_revision = floor + 1
-        self._told = self.next_revision - 1
+        self._reported_revision = self.next_revision - 1
         completed = groups.completions(connection, self.group, number)
         self._held[number] = _Held(assignment.token, floor, completed)
 
 
 def _resolved(source: EventSource, number: int, token: int, event: Event) -> Handed | None:
-    """A replayed or redriven event; None when retention took what it stands for."""
+    """Resolve a replay or a redrive. Returns None if retention has deleted the original."""
     resolved = resolve(event, lambda revision: read_one(source, revision))
     if resolved is None:
         return None
@@ -238,7 +239,7 @@ def _resolved(source: EventSource, number: int, token: int, event: Event) -> Han
 
 
 def read_one(source: EventSource, revision: int) -> Event | None:
-    """The event of that revision, if it is still there."""
+    """Return the event at this revision, if it is still in the log."""
     found = source.read_events(revision, 1, READ_BYTES_MAX)
     if not found or found[0].revision != revision:
         return None

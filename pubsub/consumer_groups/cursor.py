@@ -1,17 +1,16 @@
-"""How far a member is in one partition: the algebra between deliveries, acks and checkpoints.
+"""A member's progress in one partition: how deliveries and acks become checkpoints.
 
-`OwnedPartition` is the rule that every member follows: what a checkpoint says of a partition.
-`Cursor` is the whole bookkeeping of a member that takes events one by one. An event of it is
+`OwnedPartition` builds the checkpoint row of a partition, for every kind of member. `Cursor` adds
+the bookkeeping of a member that takes events one by one. Each event is
 
     open      received and not settled: the floor stays below it
-    settled   acked or given up, not yet in a checkpoint: the floor stays below it as well
-    sent      in the checkpoint that is under way
-    done      the cluster has it, either below the floor or as a completion above it
+    settled   acked or failed, but not yet in a checkpoint: the floor also stays below it
+    sent      in the checkpoint that is in flight
+    done      recorded by the cluster, below the floor or as a completion above it
 
-The floor that a checkpoint carries says that every event of the partition up to there is done, so
-it is the last revision before the first one that is open, settled and not taken along, or not
-received: everything up to `reached` was received, and after a `forget` that may lie before what is
-in hand.
+A checkpoint's floor means that every event of the partition up to it is done. It is therefore the
+last revision before the first event that is open, settled but not included, or not received.
+Everything up to `reached` was received. After `forget`, `reached` may be lower than an open event.
 """
 
 from collections.abc import Iterable, Sequence
@@ -24,13 +23,13 @@ Operations = Sequence[Any]  # [[operation, [argument, ...]], ...] as `group.chec
 
 
 class Verdict(NamedTuple):
-    """How an event was settled that was not merely acked."""
+    """The outcome of an event that was not a plain ack."""
 
     operations: Operations | None = None  # effects, applied with the completion
     size_bytes: int = 0  # of the operations
     attempts: int = 0
-    error: str | None = None  # given up: it becomes a dead letter
-    failures: Sequence[Any] = ()  # that led there, as `failures.to_wire` makes them
+    error: str | None = None  # it failed and becomes a dead letter
+    failures: Sequence[Any] = ()  # the failed attempts, in the format of `failures.to_wire`
 
     @property
     def steps(self) -> int:
@@ -41,7 +40,7 @@ class Verdict(NamedTuple):
 
 
 class Budget:
-    """The room that is left in one checkpoint."""
+    """The remaining capacity of one checkpoint."""
 
     __slots__ = ("bytes", "effects", "steps")
 
@@ -51,11 +50,12 @@ class Budget:
         self.steps = CHECKPOINT_STEPS_MAX
 
     def allows(self, verdict: Verdict) -> bool:
-        """Spend what `verdict` needs, or say that it does not fit."""
+        """Charge for `verdict`, or return False if it does not fit."""
         size = verdict.size_bytes + len(verdict.error or "")
         units = verdict.operations is not None
         steps = verdict.steps
-        is_too_much = steps > self.steps and self.steps < CHECKPOINT_STEPS_MAX  # alone it must go
+        # a first one always fits
+        is_too_much = steps > self.steps and self.steps < CHECKPOINT_STEPS_MAX
         if size > self.bytes or units > self.effects or is_too_much:
             return False
         self.steps = max(self.steps - steps, 0)
@@ -69,24 +69,26 @@ class Row(NamedTuple):
 
     fields: list[Any]  # [partition, token, floor, done, release, completed_count, dead]
     effects: list[list[Any]]  # [partition, revision, operations]
-    revisions: dict[int, Verdict | None]  # what it completes
+    revisions: dict[int, Verdict | None]  # the events that it completes
 
 
 class OwnedPartition:
-    """One partition that a member owns under `token`, and what is written down of it."""
+    """A partition that a member owns under `token`, and its recorded progress."""
 
     __slots__ = ("above", "floor", "number", "releasing", "token")
 
     def __init__(self, number: int, token: int, floor: int, completed: Iterable[int]) -> None:
         self.number = number
         self.token = token
-        self.floor = floor  # as this member knows; the cluster may know a higher one
+        self.floor = floor  # as far as this member knows; the cluster's may be higher
         self.above = dict.fromkeys(completed)  # completed above the floor
         self.releasing = False  # another member waits for it
 
     def floor_below(self, reached: int, waiting: Iterable[int]) -> int:
-        """The floor once everything up to `reached` is done but what is `waiting`. What a member
-        let go of may lie before others that it has in hand, so that `reached` always counts."""
+        """Return the floor if everything up to `reached` is done except `waiting`.
+
+        `reached` always bounds it, because dropped events may precede open ones.
+        """
         floor = min(min(waiting, default=reached + 1) - 1, reached)
         assert floor >= self.floor, "a floor never goes back"
         return floor
@@ -100,8 +102,10 @@ class OwnedPartition:
         is_all: bool,
         floors_due: bool,
     ) -> list[Any] | None:
-        """The row of a checkpoint that completes `included`, or None if it needs none. `is_all`:
-        nothing else is in hand, so that a partition that somebody waits for is given up."""
+        """Return the checkpoint row that completes `included`, or None if none is necessary.
+
+        `is_all` means that nothing else is in flight, so a releasing partition is released.
+        """
         release = self.releasing and is_all
         if not included and not release and not (floors_due and floor > self.floor):
             return None
@@ -110,7 +114,7 @@ class OwnedPartition:
         return [self.number, self.token, floor, done, release, completed, dead]
 
     def record(self, floor: int, completed: Iterable[int]) -> None:
-        """The cluster has this floor and these completions."""
+        """Record a floor and completions that the cluster has confirmed."""
         self.above.update(dict.fromkeys(completed))
         if floor > self.floor:
             self.floor = floor
@@ -125,13 +129,13 @@ class Cursor(OwnedPartition):
     def __init__(self, number: int, token: int) -> None:
         super().__init__(number, token, 0, ())
         self.reached = 0  # every event up to here was received, settled or completed by others
-        self.highest = 0  # the last one ever received; `reached` is below it after a `forget`
+        self.highest = 0  # the highest ever received; `reached` is lower after `forget`
         self.open: dict[int, None] = {}
-        self.settled: dict[int, Verdict | None] = {}  # in the order in which it happened
+        self.settled: dict[int, Verdict | None] = {}  # in the order of settling
         self.sent: Row | None = None
 
     def receive(self, revision: int) -> bool:
-        """Take an event in hand; False for one that this member knows already. HOT."""
+        """Accept an event. Returns False if this member already has it. Hot path."""
         if revision > self.highest:
             self.highest = revision
         elif revision <= self.reached or self._knows(revision):
@@ -141,24 +145,27 @@ class Cursor(OwnedPartition):
         return True
 
     def reach(self, revision: int) -> None:
-        """Everything up to `revision` was received."""
+        """Record that everything up to `revision` was received."""
         if revision > self.reached:
             self.reached = revision
 
     def settle(self, revision: int, verdict: Verdict | None = None) -> None:
-        """An open event is acked (None) or settled otherwise. HOT."""
+        """Settle an open event. Without a verdict it is a plain ack. Hot path."""
         del self.open[revision]
         self.settled[revision] = verdict
 
     def forget(self, revisions: Iterable[int]) -> None:
-        """Let go of open events that nobody was given: whoever reads next gets them."""
+        """Drop open events that were not delivered to the application, for the next reader."""
         for revision in revisions:
             del self.open[revision]
             self.reached = min(self.reached, revision - 1)
 
     def take(self, budget: Budget, *, floors_due: bool = False, ahead: bool = True) -> Row | None:
-        """The row of a checkpoint for this partition, or None if it needs none; then it is under
-        way until `confirmed` or `refused`. Without `ahead` it completes nothing above the floor."""
+        """Return this partition's checkpoint row, or None if none is necessary.
+
+        The row is in flight until `confirmed` or `refused`. Without `ahead`, nothing above the
+        floor is included.
+        """
         assert self.sent is None, "one checkpoint at a time"
         included = self._fitting(budget)
         waiting = [revision for revision in self.settled if revision not in included]
@@ -167,7 +174,7 @@ class Cursor(OwnedPartition):
         floor = self.floor_below(self.reached, waiting)
         room = max(COMPLETIONS_MAX - len(self.above), 0) if ahead else 0
         for revision in sorted(revision for revision in included if revision > floor)[room:]:
-            del included[revision]  # The largest wait; the floor is below them anyway.
+            del included[revision]  # The highest wait; the floor is below them anyway.
         dead: list[list[Any]] = []
         effects: list[list[Any]] = []
         for revision, verdict in included.items():
@@ -186,12 +193,12 @@ class Cursor(OwnedPartition):
         return self.sent
 
     def confirmed(self) -> None:
-        """The checkpoint under way was applied."""
+        """Record that the checkpoint in flight was applied."""
         row = self._end()
         self.record(row.fields[2], row.fields[3])
 
     def refused(self) -> None:
-        """The checkpoint under way was not applied: what it carried waits again, in its order."""
+        """Requeue the events of a checkpoint that was not applied, in their order."""
         self.settled = {**self._end().revisions, **self.settled}
 
     def _knows(self, revision: int) -> bool:
@@ -209,7 +216,7 @@ class Cursor(OwnedPartition):
         return row
 
     def _fitting(self, budget: Budget) -> dict[int, Verdict | None]:
-        """As many of the settled ones as fit, the earliest first."""
+        """Return as many settled events as fit, earliest first."""
         included: dict[int, Verdict | None] = {}
         for revision, verdict in self.settled.items():
             if verdict is not None and not budget.allows(verdict):

@@ -1,9 +1,8 @@
-"""What can be done about events that a group gave up: look, edit, give back, throw away.
+"""List, show, edit and redrive dead letters. `groups.discard` deletes them.
 
-A letter stands under the revision at which the group gave up. When it is given back (redriven), an
-event addressed to the group carries the original, as it was or as it was edited, and the letter is
-gone with it: in the same entry, so it is in one of the two places at any time. To throw letters
-away is `groups.discard`.
+A dead letter is stored under the revision of the event that failed. A redrive emits an event that
+is addressed to the group and carries the original or edited content. The same entry deletes the
+dead letter, so the content is always in exactly one of the two places.
 """
 
 from typing import Any, Final
@@ -32,9 +31,9 @@ _SELECT: Final = "SELECT revision, partition, attempts, wall_ms, error FROM dead
 def edit(
     apply: Apply, group: Any, revision: Any, payload: bytes, content_type: Any, headers: Any
 ) -> bool | Rejection:
-    """Replace what a user published with what the group gets when the letter is redriven.
+    """Replace the content that the group receives when a dead letter is redriven.
 
-    The caller has checked the payload, the content type and the headers as those of any event.
+    The caller has validated the payload, content type and headers like those of any event.
     """
     row = tables.load_group(apply.connection, group)
     if row is None:
@@ -61,11 +60,11 @@ def edit(
 
 
 def redrive(apply: Apply, group: Any, revisions: Any) -> list[list[int]] | Rejection:
-    """Give letters back to their group, in the order asked for.
+    """Redrive dead letters to their group, in the requested order.
 
-    Returns `[[revision of the letter, revision of the new event], ...]`. A letter that is not
-    named there was not redriven: there is none, its event is gone, or the bytes of one operation
-    were used up (ask again).
+    Returns `[[revision of the dead letter, revision of the new event], ...]`. A dead letter is
+    missing from it if it does not exist, its event is gone, or the operation reached its size
+    limit. In the last case, send the request again.
     """
     row = tables.load_group(apply.connection, group)
     if row is None:
@@ -101,7 +100,7 @@ def redrive(apply: Apply, group: Any, revisions: Any) -> list[list[int]] | Rejec
 def listing(
     connection: apsw.Connection, group: str, after: int = 0, limit: int = READ_ROWS_MAX
 ) -> list[dict[str, Any]] | None:
-    """A page of a group's letters by revision, without payloads; None if there is no such group."""
+    """Return a page of dead letters by revision, without payloads, or None for an unknown group."""
     row = tables.load_group(connection, group)
     if row is None:
         return None
@@ -109,12 +108,11 @@ def listing(
         _SELECT + "group_id = ? AND revision > ? ORDER BY revision LIMIT ?",
         (row.id, after, min(limit, READ_ROWS_MAX)),
     ).fetchall()
-    return [_facts(connection, row.id, letter) for letter in letters]
+    return [_details(connection, row.id, letter) for letter in letters]
 
 
 def show(connection: apsw.Connection, group: str, revision: int) -> dict[str, Any] | Rejection:
-    """One letter with the attempts that led to it, and its event (nil when nobody has it any
-    more)."""
+    """Return a dead letter with its failed attempts and its event, which is None if it is gone."""
     row = tables.load_group(connection, group)
     if row is None:
         return unknown_group(group)
@@ -126,7 +124,7 @@ def show(connection: apsw.Connection, group: str, revision: int) -> dict[str, An
     copy = dead_letter_copies.find(connection, row.id, revision)
     return {
         "group": group,
-        **_facts(connection, row.id, letter),
+        **_details(connection, row.id, letter),
         "failures": [each._asdict() for each in _failures(connection, row.id, revision)],
         "event": None if copy is None else copy.event,
     }
@@ -138,7 +136,7 @@ def _failures(connection: apsw.Connection, group_id: int, revision: int) -> list
     return tables.failures_of(connection, group_id, revision)
 
 
-def _facts(connection: apsw.Connection, group_id: int, letter: Any) -> dict[str, Any]:
+def _details(connection: apsw.Connection, group_id: int, letter: Any) -> dict[str, Any]:
     revision, partition, attempts, wall_ms, error = letter
     event = dead_letter_copies.outline(connection, group_id, revision)
     return {

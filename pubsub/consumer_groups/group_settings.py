@@ -1,7 +1,7 @@
-"""How a consumer group was defined beyond its pattern: its mode, its leases, its patience.
+"""The settings of a consumer group: its mode, leases and retries.
 
-A row exists only for groups that were defined with options; all others are partitioned groups with
-the defaults. The options of a definition are the whole of it: what they leave out is the default.
+Only groups that were defined with options have a row. All others are partitioned, with the
+defaults. The options of a definition are complete: an omitted option gets its default.
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ from pubsub.topics import did_you_mean
 PARTITIONED: Final = "partitioned"
 COMPETING: Final = "competing"
 JOBS: Final = "jobs"
-"""Of a queue: nobody defines such a group by hand."""
+"""The mode of a job queue. Such a group cannot be defined directly."""
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS group_settings(
@@ -53,14 +53,14 @@ TABLES_BY_GROUP: Final = ("group_settings", "group_pauses", "group_holds")
 
 
 class Settings(NamedTuple):
-    """The options of a group, with what they left out filled in."""
+    """The options of a group, with defaults filled in."""
 
     mode: str = PARTITIONED
     protected: bool = True
-    cooldown_ms: int = 0  # partitioned: so long after a move the living keep what they have
-    lease_ms: int = 30_000  # competing, like all that follows
+    cooldown_ms: int = 0  # partitioned: how long live members keep their partitions after a move
+    lease_ms: int = 30_000  # this and the following are for competing groups
     max_deliveries: int = 5
-    backoff_ms: tuple[int, ...] = ()  # before the second, third, ... delivery; the last one stays
+    backoff_ms: tuple[int, ...] = ()  # before the second, third, ... delivery; the last repeats
     max_in_flight: int = 1_000
     ordered: bool = False  # one event of a key at a time
 
@@ -71,7 +71,7 @@ class Settings(NamedTuple):
 
     @property
     def is_queue(self) -> bool:
-        """Whether the group hands out jobs."""
+        """Whether the group is a job queue."""
         return self.mode == JOBS
 
 
@@ -79,9 +79,9 @@ DEFAULTS: Final = Settings()
 
 
 class _Option(NamedTuple):
-    mode: str | None  # the only mode that it has a meaning in
+    mode: str | None  # the only mode to which it applies
     is_valid: Callable[[Any], bool]
-    needed: str
+    expected: str
 
 
 def _is_bool(value: Any) -> bool:
@@ -133,7 +133,7 @@ _OPTIONS: Final[dict[str, _Option]] = {
 
 
 def parse(options: Any) -> Settings | Rejection:
-    """The settings that the options of a definition name; the defaults for nil."""
+    """Parse the options of a definition. None gives the defaults."""
     if options is None:
         return DEFAULTS
     if not isinstance(options, dict):
@@ -145,7 +145,7 @@ def parse(options: Any) -> Settings | Rejection:
             hint = did_you_mean(name, _OPTIONS)
             return malformed(f"options: {', '.join(_OPTIONS)} are known, nothing else{hint}")
         if not option.is_valid(value):
-            return malformed(f"options: {name}: {option.needed} is needed")
+            return malformed(f"options: {name}: {option.expected} is needed")
         if option.mode not in (None, mode):
             return malformed(f"options: {name} has a meaning for {option.mode} groups only")
     values = dict(options)
@@ -155,7 +155,7 @@ def parse(options: Any) -> Settings | Rejection:
 
 
 def load(connection: apsw.Connection, group_id: int) -> Settings:
-    """The settings of a group; the defaults if it was defined without options."""
+    """Return the settings of a group, or the defaults if it was defined without options."""
     row = connection.execute(
         "SELECT mode, protected, cooldown_ms, lease_ms, max_deliveries, backoff_ms, max_in_flight,"
         " ordered FROM group_settings WHERE group_id = ?",
@@ -174,7 +174,7 @@ def from_row(
     max_in_flight: int,
     ordered: int,
 ) -> Settings:
-    """The settings in the columns of their row."""
+    """Build the settings from the columns of their row."""
     return Settings(
         mode,
         bool(protected),
@@ -188,7 +188,7 @@ def from_row(
 
 
 def refuse_queue(connection: apsw.Connection, group_id: int) -> Rejection | None:
-    """The refusal of what makes sense for readers of the log alone, if the group is a queue."""
+    """Return a rejection if the group is a queue, for operations that apply only to the log."""
     if load(connection, group_id).is_queue:
         return Rejection("wrong_mode", "the group hands out jobs: see to those and to their queue")
     return None
@@ -213,7 +213,7 @@ def store(connection: apsw.Connection, group_id: int, settings: Settings) -> Non
 
 
 def describe(settings: Settings) -> dict[str, Any]:
-    """The options that have a meaning in the group's mode, as `parse` takes them."""
+    """Return the options that apply to the group's mode, in the format of `parse`."""
     shown: dict[str, Any] = {}
     for name, option in _OPTIONS.items():
         value = getattr(settings, name)
@@ -223,7 +223,7 @@ def describe(settings: Settings) -> dict[str, Any]:
 
 
 def stands_still(group_id: str) -> str:
-    """SQL for whether a group hands out nothing: for one reason or both. `group_id` is a column."""
+    """Return an SQL expression for whether a group is paused or held. `group_id` is a column."""
     return (
         f"(EXISTS (SELECT 1 FROM group_pauses AS x WHERE x.group_id = {group_id})"
         f" OR EXISTS (SELECT 1 FROM group_holds AS y WHERE y.group_id = {group_id}))"
@@ -231,19 +231,19 @@ def stands_still(group_id: str) -> str:
 
 
 def is_paused(connection: apsw.Connection, group_id: int) -> bool:
-    """Whether somebody paused the group."""
+    """Check whether an operator has paused the group."""
     paused = connection.execute("SELECT 1 FROM group_pauses WHERE group_id = ?", (group_id,)).get
     return paused is not None
 
 
 def is_held(connection: apsw.Connection, group_id: int) -> bool:
-    """Whether whoever the group belongs to holds it still."""
+    """Check whether the group's owner holds it."""
     held = connection.execute("SELECT 1 FROM group_holds WHERE group_id = ?", (group_id,)).get
     return held is not None
 
 
 def protected_floors(connection: apsw.Connection) -> list[tuple[str, str, int]]:
-    """Name, pattern and lowest floor of each group that retention waits for, by name."""
+    """Return the name, pattern and lowest floor of each protected group, ordered by name."""
     rows = connection.execute(
         "SELECT name, pattern, min(floor) FROM consumer_groups AS g"
         " JOIN group_partitions AS p ON p.group_id = g.id"

@@ -1,8 +1,8 @@
-"""Leases as the member of a group sees them: its session, and what it has of a competing group.
+"""Leases from a member's point of view: its session, and its events of a competing group.
 
-A member counts its time from when it asked for it. The cluster's count begins later, when it
-applies that, so a member stops before anybody else may begin. The clock is the caller's, in any
-unit; that of `LeasedEvents` counts seconds.
+A member counts a lease from when it sent the request. The cluster starts counting later, when it
+applies the request, so a member stops before any other may start. The caller supplies the clock, in
+any unit; `LeasedEvents` uses seconds.
 """
 
 from collections import deque
@@ -15,20 +15,20 @@ from pubsub.consumer_groups.steps import verdict_steps
 from pubsub.limits import CHECKPOINT_STEPS_MAX, FETCH_EVENTS_MAX, SETTLE_ITEMS_MAX
 
 LINGER_S: Final = 0.02
-"""A verdict that nobody waits for may wait so long for company."""
+"""How long a verdict that no caller awaits may be delayed, so that it is batched with others."""
 SETTLE_EVENTS: Final = 256
-"""With so many a settle goes at once."""
+"""This many verdicts are sent at once."""
 JOBS_AHEAD_MAX: Final = 256
-"""So many jobs may a member have that it has not begun; those of one that dies are held up."""
+"""Jobs that a member may prefetch. They are delayed if it crashes."""
 QUICK_S: Final = 0.25
-"""A member that handles so quickly what it had room for may have twice as much in hand."""
+"""A member that handles a fetch within this time may double its prefetch."""
 SETTLE_BYTES_MAX: Final = 2 * 1024 * 1024
 
 W = TypeVar("W")
 
 Said = tuple[list[Any], Verdict | None, W | None]
-"""A word about an event: `[revision, token, verdict, argument]` as `group.settle` has it, its
-effects, and whoever waits for the answer."""
+"""A pending item of `group.settle`: `[revision, token, verdict, argument]`, its effects, and the
+caller that waits for the result."""
 
 
 class Lease:
@@ -41,16 +41,19 @@ class Lease:
         self.until = 0.0
 
     def renew(self, asked_at: float) -> None:
-        """The cluster granted what was asked for at this time; answers may come in any order."""
+        """Record that a request sent at this time was granted.
+
+        Responses may arrive in any order.
+        """
         self.until = max(self.until, asked_at + self.length)
 
     def end(self) -> None:
-        """It is over before its time."""
+        """End the lease early."""
         self.until = 0.0
 
 
 class EventsLease(Lease):
-    """The events of one fetch that are in hand."""
+    """The events of one fetch that are still in flight."""
 
     __slots__ = ("is_extending", "revisions")
 
@@ -61,27 +64,27 @@ class EventsLease(Lease):
 
 
 class LeasedEvents(Generic[W]):
-    """The events that a member of a competing group has in hand, and what it has yet to say."""
+    """The in-flight events of a member of a competing group, and its unsent verdicts."""
 
     def __init__(self, events_max: int, lease_s: float, *, grows_to: int = 0) -> None:
-        """`grows_to`: a quick member may have up to so many in hand, a slow one `events_max`."""
+        """A fast member may have up to `grows_to` events in flight, and a slow one `events_max`."""
         self.events_max = events_max
         self._events_least, self._events_most = events_max, max(events_max, grows_to)
-        self._taken_at = inf  # when it got the events that it handles now
+        self._taken_at = inf  # when the current events were fetched
         self.lease_s = lease_s
         self.in_hand = 0
         self.unsaid: deque[Said[W]] = deque()
         self._leases: dict[int, EventsLease] = {}  # by token
-        self._unsaid_at = inf  # since when the first of them waits
-        self._awaited = 0  # how many of them somebody waits for
+        self._unsaid_at = inf  # when the oldest unsent verdict was queued
+        self._awaited = 0  # unsent verdicts that a caller awaits
 
     @property
     def has_room(self) -> bool:
-        """Whether to fetch: half of what may be in hand is free."""
+        """Whether to fetch, because half of the capacity is free."""
         return self.in_hand * 2 <= self.events_max
 
     def room(self, now: float) -> int:
-        """How many events to fetch now. What is unsaid is due with that: it makes room for them."""
+        """Return how many events to fetch. Unsent verdicts become due, to make room for them."""
         if self._taken_at < inf:
             is_quick = now - self._taken_at < QUICK_S
             fitting = self.events_max * 2 if is_quick else self.events_max // 2
@@ -94,7 +97,7 @@ class LeasedEvents(Generic[W]):
     def take(
         self, token: int, asked_at: float, revisions: Iterable[int], now: float
     ) -> EventsLease:
-        """Take the events of one fetch in hand."""
+        """Register the events of one fetch."""
         lease = EventsLease(self.lease_s, revisions)
         lease.renew(asked_at)
         self._taken_at = now
@@ -104,13 +107,15 @@ class LeasedEvents(Generic[W]):
         return lease
 
     def holds(self, token: int, lease: object, now: float) -> bool:
-        """Whether what was taken under this lease is still the member's."""
+        """Check whether the member still holds this lease."""
         known = self._leases.get(token)
         return known is lease and known is not None and now < known.until
 
     def settle(self, lease: object, said: Said[W], now: float) -> bool:
-        """Let go of an event with a last word (`say`); raises KeyError when it is not the member's
-        any more. HOT."""
+        """Release an event and queue its final verdict.
+
+        Raises KeyError if the member no longer holds it. Hot path.
+        """
         revision, token, _, _ = said[0]
         known = self._leases[token]
         if known is not lease:
@@ -122,8 +127,8 @@ class LeasedEvents(Generic[W]):
         return self.say(said, now)
 
     def say(self, said: Said[W], now: float) -> bool:
-        """Note what is to be said of an event, in hand or not; whether `due_at` is another now. The
-        time counts only while nothing else is `unsaid`. HOT."""
+        """Queue a verdict, even for an event that is not in flight, and return whether `due_at`
+        changed. `now` matters only if the queue is empty. Hot path."""
         unsaid = self.unsaid
         if not unsaid:
             self._unsaid_at = now
@@ -134,13 +139,15 @@ class LeasedEvents(Generic[W]):
         return len(unsaid) in (1, SETTLE_EVENTS)
 
     def void(self) -> None:
-        """The session is over: nothing in hand is the member's any more. What was said of it may
-        still count: the cluster knows."""
+        """Drop all leases, because the session has ended.
+
+        Queued verdicts are kept: the cluster decides whether they still count.
+        """
         self._leases.clear()
         self.in_hand = 0
 
     def extend(self, now: float) -> bool:
-        """Ask for more time where half of it is over; whether there was any such lease."""
+        """Queue extensions for the leases that are half over, and return whether there were any."""
         due = [
             (token, lease)
             for token, lease in self._leases.items()
@@ -153,13 +160,13 @@ class LeasedEvents(Generic[W]):
         return bool(due)
 
     def extended(self, token: int, asked_at: float) -> None:
-        """The cluster granted more time."""
+        """Record that the cluster has extended a lease."""
         if (lease := self._leases.get(token)) is not None:
             lease.renew(asked_at)
             lease.is_extending = False
 
     def due_at(self, *, is_ending: bool = False) -> float:
-        """When the next settle is due."""
+        """Return when the next settle request is due."""
         if not self.unsaid:
             return inf
         if self._awaited or is_ending or len(self.unsaid) >= SETTLE_EVENTS:
@@ -167,7 +174,7 @@ class LeasedEvents(Generic[W]):
         return self._unsaid_at + LINGER_S
 
     def gather(self, now: float) -> list[Said[W]]:
-        """Take as much as fits into one settle, each event once."""
+        """Take as many verdicts as fit into one request, with each event at most once."""
         batch: list[Said[W]] = []
         named: dict[int, None] = {}
         size = steps = 0
@@ -189,31 +196,37 @@ class LeasedEvents(Generic[W]):
 
 
 class LeasedJobs(LeasedEvents[W]):
-    """Those of a member that works on so many jobs at a time. Beside these it has only what it will
-    begin at once, judged by how long the last ones took: others may be idle."""
+    """The leases of a worker with a fixed concurrency.
+
+    It prefetches only jobs that it will start soon, estimated from recent run times, because other
+    workers may be idle.
+    """
 
     def __init__(self, concurrency: int, lease_s: float) -> None:
         super().__init__(concurrency, lease_s)
-        self.is_resting = False  # nobody asks for the next job
+        self.is_resting = False  # the application is not asking for another job
         self._concurrency = concurrency
-        self._usual_s = inf  # that a job takes
+        self._usual_s = inf  # average run time of a job
 
     @property
     def has_room(self) -> bool:
-        """Whether to fetch: no place stays empty, and what is ahead comes in few rounds."""
+        """Whether to fetch: a slot is empty, or half of the prefetched jobs are used up."""
         has_place = self.in_hand < self._concurrency or self.in_hand * 2 <= self.events_max
         return has_place and not self.is_resting
 
     def room(self, now: float) -> int:
-        """How many jobs to fetch now."""
+        """Return how many jobs to fetch now."""
         ahead = QUICK_S / self._usual_s * self._concurrency
         self.events_max = self._concurrency + int(min(ahead, JOBS_AHEAD_MAX))
         self._taken_at = inf
         return min(super().room(now), FETCH_EVENTS_MAX)
 
     def say(self, said: Said[W], now: float) -> bool:
-        """See `LeasedEvents`. The last word about the last job in hand has no company to wait for,
-        and somebody may wait for the job's end. HOT."""
+        """See `LeasedEvents`.
+
+        The verdict of the last job in flight is due at once: nothing is left to batch it with, and
+        a client may be waiting for the job. Hot path.
+        """
         is_due = super().say(said, now)
         if self.in_hand:
             return is_due
@@ -221,11 +234,11 @@ class LeasedJobs(LeasedEvents[W]):
         return True
 
     def took(self, seconds: float) -> None:
-        """A job took so long."""
+        """Record the run time of a job."""
         usual_s = seconds if self._usual_s == inf else (self._usual_s * 7 + seconds) / 8
         self._usual_s = max(usual_s, 1e-6)
 
     def rest(self) -> None:
-        """Fetch nothing until somebody asks, and then nothing ahead."""
+        """Stop fetching until the application asks for a job, and then start without prefetch."""
         self.is_resting = True
         self._usual_s = inf

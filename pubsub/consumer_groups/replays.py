@@ -1,9 +1,9 @@
-"""Replays: a part of the log is handed out to one group again, without moving the group.
+"""Replays: deliver a part of the log to one group again, without moving the group's position.
 
-`replay.start` writes down what is wanted, and the leader proposes `replay.step` until it is done:
-each step looks at a bounded part of the log and adds one event for each that the group gets again
-(`addressing`). The rate is kept in apply, by the elapsed clock. What the group does meanwhile goes
-on, in the order of the log. An event that retention took is not replayed.
+`replay.start` records the request, and the leader proposes `replay.step` until it is done. Each
+step reads a bounded part of the log and emits one event for each replayed event (`addressing`). The
+rate limit is enforced in apply, on the elapsed clock. The group's other deliveries continue in log
+order. Events that retention has deleted are not replayed.
 """
 
 from collections.abc import Iterable
@@ -61,8 +61,8 @@ CREATE TABLE IF NOT EXISTS replays(
 
 TABLES_BY_GROUP: Final = ("replays",)
 _OPTIONS: Final = ("pattern", "key", "rate_per_s")
-_LOOK_EVENTS: Final = 64  # read at a time in entries before OUTLINED_SINCE, where a step ends so
-OUTLINED_SINCE: Final = 4  # from this entry version on a step looks without reading
+_LOOK_EVENTS: Final = 64  # read at a time before OUTLINED_SINCE, which decides where a step ends
+OUTLINED_SINCE: Final = 4  # from this entry version a step scans outlines instead of events
 
 
 class Replay(NamedTuple):
@@ -84,12 +84,12 @@ class Replay(NamedTuple):
     actor: str | None
 
     def credit_at(self, elapsed_ms: int) -> int:
-        """What the rate allows by then; never more than a second's worth."""
+        """Return the rate limit's credit at that time, at most one second's worth."""
         rate = self.rate_per_s or 0
         return min(rate * 1000, self.credit + rate * (elapsed_ms - self.touched_ms))
 
     def is_due(self, elapsed_ms: int) -> bool:
-        """Whether a step would get on."""
+        """Check whether a step would make progress."""
         return self.state == RUNNING and (
             self.rate_per_s is None or self.credit_at(elapsed_ms) >= 1000
         )
@@ -98,9 +98,10 @@ class Replay(NamedTuple):
 def start(
     apply: Apply, group: Any, from_revision: Any, to_revision: Any = None, options: Any = None
 ) -> int | Rejection:
-    """`replay.start`: hand out to `group` again its events of these revisions (both included; nil:
-    up to the newest now). `options`: nil or a map of `pattern`, `key` and `rate_per_s`, which
-    narrow it down. Returns the id of the replay.
+    """Apply `replay.start`, and return the id of the replay.
+
+    Both revisions are inclusive, and nil for `to_revision` means the newest. `options` is nil or a
+    map with `pattern`, `key` and `rate_per_s`.
     """
     row = tables.load_group(apply.connection, group)
     if row is None:
@@ -131,9 +132,9 @@ def start(
 
 
 def cancel(apply: Apply, replay_id: Any) -> bool | Rejection:
-    """`replay.cancel`: stop; what was handed out stays so. Whether it was still running."""
+    """Apply `replay.cancel`, and return whether the replay was running. Emitted events remain."""
     if not is_count(replay_id):
-        return malformed("id: an integer is needed")
+        return malformed("id: expected an integer")
     replay = _load(apply.connection, replay_id)
     if replay is None:
         return Rejection("unknown_replay", f"there is no replay {replay_id}")
@@ -144,9 +145,9 @@ def cancel(apply: Apply, replay_id: Any) -> bool | Rejection:
 
 
 def step(apply: Apply, replay_id: Any, events_max: Any) -> int | Rejection:
-    """`replay.step`: go on with one replay; returns how many events were handed out."""
+    """Apply `replay.step`, and return how many events it replayed."""
     if not is_count(replay_id) or not is_count(events_max, 1):
-        return malformed("id and events_max: integers are needed")
+        return malformed("id and events_max must be integers")
     replay = _load(apply.connection, replay_id)
     if replay is None or not replay.is_due(apply.elapsed_ms):
         return 0
@@ -180,7 +181,7 @@ def step(apply: Apply, replay_id: Any, events_max: Any) -> int | Rejection:
 
 
 def due(connection: apsw.Connection, elapsed_ms: int) -> list[int]:
-    """The replays that a step would move on, by id."""
+    """Return the ids of the replays that can make progress."""
     rows: Iterable[Any] = connection.execute(
         "SELECT * FROM replays WHERE state = 'running' ORDER BY id"
     )
@@ -188,7 +189,7 @@ def due(connection: apsw.Connection, elapsed_ms: int) -> list[int]:
 
 
 def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
-    """`replay.list`: those under way and those that ended lately, by id."""
+    """Return the running and recently ended replays, ordered by id."""
     rows: Iterable[Any] = connection.execute(
         "SELECT g.name, r.* FROM replays AS r JOIN consumer_groups AS g ON g.id = r.group_id"
         " ORDER BY r.id"
@@ -205,8 +206,10 @@ def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
 
 
 def _choose(apply: Apply, replay: Replay, own: Pattern, allowed: int) -> tuple[list[Event], int]:
-    """The next events to hand out, and the revision to go on from: looks at topics and keys, and
-    reads only what is wanted."""
+    """Return the next events to replay, and the revision at which to continue.
+
+    It scans topics and keys, and decodes only matching events.
+    """
     narrowed = own if replay.pattern is None else Pattern(replay.pattern)
     wanted: list[Event] = []
     following, looked, looked_bytes = replay.next_revision, 0, 0
@@ -243,7 +246,7 @@ def _choose(apply: Apply, replay: Replay, own: Pattern, allowed: int) -> tuple[l
 def _choose_older(
     connection: apsw.Connection, replay: Replay, own: Pattern, allowed: int
 ) -> tuple[list[Event], int]:
-    """The same in entries of older releases."""
+    """Choose events as `_choose` does, for entries of older releases."""
     narrowed = None if replay.pattern is None else Pattern(replay.pattern)
     wanted: list[Event] = []
     following, looked = replay.next_revision, 0
@@ -270,7 +273,7 @@ def _choose_older(
 
 
 def _make_room(connection: apsw.Connection) -> Rejection | None:
-    """Forget the oldest of those that ended when there are too many."""
+    """Delete the oldest ended replay if there are too many."""
     if int(connection.execute("SELECT count(*) FROM replays").get) < REPLAYS_MAX:
         return None
     connection.execute(
