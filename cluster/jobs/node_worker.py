@@ -1,7 +1,7 @@
-"""A node as a worker of its cluster: the client's loop over jobs, without a connection.
+"""Let a node work on jobs with the client's job loop, without a connection.
 
-The node proposes by its own client, also while it stops: what its jobs came to is written down
-then. Fetches wait among those of its client port.
+The node proposes through its local client, which also works during shutdown, so that the outcomes
+of its jobs are recorded. Its fetches are parked with those of its client port.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class JobOfNode:
         return self._job.until
 
     async def note(self, text: str, percent: int | None) -> None:
-        """See `JobInHand`; a log that cannot be written holds up no job."""
+        """Report progress. A failure to record it must not hold up the job."""
         try:
             await self._job.progress(percent, text)
         except TremulaError:
@@ -80,7 +80,7 @@ class JobOfNode:
         with _for_hooks():
             try:
                 await self._job.complete(result, effects)
-            except (LimitExceeded, Malformed) as error:  # nothing was said yet
+            except (LimitExceeded, Malformed) as error:  # no outcome has been recorded yet
                 await self._job.give_up(error)
                 raise Rejected("malformed", error.message()) from None
 
@@ -96,7 +96,7 @@ class JobOfNode:
 
 
 class LocalRequests(Requesting):
-    """What the loop asks, answered in the process."""
+    """Serves the requests of the job loop within the process."""
 
     def __init__(
         self,
@@ -124,7 +124,7 @@ class LocalRequests(Requesting):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """See `Requesting`; the node has patience enough for any of these."""
+        """See `Requesting`. The local client's timeout is long enough for all of these."""
         if name == "group.describe":
             return consumption.describe_group(
                 self._replica.machine, self._replica.open_index, *args
@@ -155,7 +155,7 @@ class LocalRequests(Requesting):
 
 
 class _Fetching:
-    """The node among those who wait for something to fetch. Implements `Fetching`."""
+    """The node as the sender of a fetch. Implements `Fetching`."""
 
     def __init__(self, principal: str, done: Callable[[object], None]) -> None:
         self.principal = principal
@@ -171,8 +171,11 @@ class _Fetching:
 
 
 class _NoConnection:
-    """In the place of a client's dispatcher: a session that is not closed expires, and of jobs that
-    are to end the pool hears from the node's own state."""
+    """Stands in for a client's dispatcher.
+
+    A session that is not closed expires, and the pool learns of cancelled jobs from the node's own
+    state.
+    """
 
     def start(self, *request: object) -> None:
         """See `Dispatcher`."""

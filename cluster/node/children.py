@@ -1,8 +1,8 @@
-"""How a node starts processes: with as many open files as it was started with itself, and only
-while files are left that its databases do not need.
+"""Start child processes with the node's original limit on open files, and only while enough file
+descriptors remain for its databases.
 
-A node raises its own limit. A program that was made for the usual one may close every number up to
-it, or wait with `select`, which knows a thousand.
+A node raises its own limit. A program written for the usual limit may close every descriptor up to
+it, or use `select`, which handles only about a thousand.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from cluster.net import descriptors
 from hooks.ports import Spawn
 
 PAUSE_S: Final = 0.1
-# Set by a shell that then becomes the program: between fork and exec no Python code may run in a
-# copy of a process with threads. What some shells add to the environment is taken out again.
+# A shell sets the limit and then execs the program, because no Python code may run between fork and
+# exec in a process with threads. Variables that some shells add are removed again.
 _SHELL: Final = "/bin/sh"
 _ADDED: Final = ("PWD", "OLDPWD", "SHLVL")
 
@@ -34,7 +34,7 @@ class Children:
         self._log = log
 
     async def spawn(self, command: Sequence[str], **options: Any) -> trio.Process:
-        """Start it as soon as files may be opened for it; raises OSError if it cannot run."""
+        """Start a process once file descriptors are available. Raise OSError if it cannot run."""
         if descriptors.are_scarce(descriptors.KEPT_FROM_OTHERS):
             self._log.warning("a process has to wait: too many files are open", command=command[0])
             while descriptors.are_scarce(descriptors.KEPT_FROM_OTHERS):  # noqa: ASYNC110 - of all
@@ -46,7 +46,7 @@ class Children:
         if self._files_max in (None, descriptors.limit()) or not _is_there(
             command[0], options.get("cwd"), environment
         ):
-            return command  # in the second case whoever asks for it gets the system's own error
+            return command  # for a missing program, the caller gets the system's own error
         added = [name for name in _ADDED if name not in environment]
         script = f'ulimit -S -n {self._files_max:d}; unset {" ".join(added)}; exec "$@"'
         return [_SHELL, "-c", script, "sh", *command]

@@ -1,5 +1,5 @@
-"""The cluster's clocks as its leader knows them: what to stamp, when the wall clock must be put
-right, and what `cluster doctor` should say of it."""
+"""The cluster's clocks on the leader: timestamps, corrections of the wall clock, and findings for
+`cluster doctor`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from cluster.machine.machine import Machine
 from cluster.raft.clock import OFF_MS_MAX
 from cluster.raft.core import Core
 
-_NTP = "Let all machines follow NTP."
+_NTP = "Synchronize all machines with NTP."
 
 
 class Clocks:
-    """Of one node. Only a leader that is ready has anything to say."""
+    """One node's view of the clocks. All results are empty unless it is a ready leader."""
 
     def __init__(
         self,
@@ -32,12 +32,12 @@ class Clocks:
         self._now = now
 
     def stamps(self) -> tuple[int, int] | None:
-        """`(steady_ms, elapsed_ms)` now."""
+        """Return the current `(steady_ms, elapsed_ms)`."""
         core = self._core
         return core.clock.stamp(self._now(), core.members.voters) if core.ready_to_lead else None
 
     def new_offset(self) -> int | None:
-        """How far the wall clock should be ahead of the steady one, if it must be put right."""
+        """Return the wall clock's new offset from the steady clock, if it needs a correction."""
         core = self._core
         if not core.ready_to_lead:
             return None
@@ -48,7 +48,7 @@ class Clocks:
         return offset_ms
 
     def findings(self) -> Iterator[Finding]:
-        """How far off the cluster's clock is, and those of the nodes."""
+        """Yield findings about the skew of the cluster's clock and of each node's clock."""
         core = self._core
         if not core.ready_to_lead:
             return
@@ -67,12 +67,12 @@ class Clocks:
             return
         text = f"the cluster's clock is {_apart(ahead_ms)} the time that the nodes agree on"
         if ahead_ms > 0:
-            remedy = "It stands still until the time has caught up. Durations are not concerned."
+            remedy = "It stands still until the time has caught up. Durations are not affected."
         else:
-            remedy = "It is put right within seconds once no node is of an older release."
+            remedy = "It is corrected within seconds once all nodes are upgraded."
         yield Finding("clock", "warning", text, remedy)
 
 
 def _apart(ahead_ms: float) -> str:
-    """`3 h ahead of`, `12 s behind`."""
+    """Format a skew, such as `3 h ahead of` or `12 s behind`."""
     return f"{in_words(abs(ahead_ms) / 1000)} {'ahead of' if ahead_ms > 0 else 'behind'}"

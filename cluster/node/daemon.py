@@ -1,4 +1,4 @@
-"""A node as a program: the real network, clock and disk, and the signals that it follows."""
+"""Run a node as a program, with the real network, clock, disk and signals."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class RealPorts:
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.network: Network = TcpNetwork(nursery)
-        self.random: random.Random = random.SystemRandom()  # secrets of tokens come from it as well
+        self.random: random.Random = random.SystemRandom()  # also generates the secrets of tokens
         self.environment: Mapping[str, str] = os.environ
         self.spawn: Spawn = trio.lowlevel.open_process
         self.blocking: Blocking = in_thread
@@ -48,7 +48,7 @@ class RealPorts:
     def asleep_ms(self) -> float:
         if sys.platform != "linux":
             return 0.0
-        # in this order: what comes between the two must not count as sleep
+        # Read in this order, so that the time between the two calls does not count as sleep.
         with_sleep = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
         return (with_sleep - time.clock_gettime_ns(time.CLOCK_MONOTONIC)) / 1_000_000
 
@@ -58,8 +58,10 @@ class RealPorts:
 
 
 async def run(config: NodeConfig, outlets: Outlets, *, until_eof: bool = False) -> None:
-    """Run a node until SIGTERM or SIGINT, or until its standard input ends; SIGHUP has it read its
-    hooks again. Raises what must stop a node, with words for people."""
+    """Run a node until SIGTERM or SIGINT or, with `until_eof`, until standard input ends.
+
+    SIGHUP reloads its hooks. Fatal errors are raised with a message for the operator.
+    """
     files_max = descriptors.limit()
     refused = process.settle(config.node.scheduling)
     async with trio.open_nursery() as nursery:
@@ -75,7 +77,7 @@ async def run(config: NodeConfig, outlets: Outlets, *, until_eof: bool = False) 
             log.warning("the system refused what this node does as well without", **refused)
         for warning in config.warnings:
             log.warning("configuration", problem=warning)
-        nursery.start_soon(outlets.run, partial(_tell_lost, log))
+        nursery.start_soon(outlets.run, partial(_log_lost_lines, log))
         stop = trio.Event()
         on_hangup: list[Callable[[], None]] = []
         await nursery.start(_follow_signals, stop, on_hangup)
@@ -95,12 +97,12 @@ async def run(config: NodeConfig, outlets: Outlets, *, until_eof: bool = False) 
         nursery.cancel_scope.cancel()
 
 
-def _tell_lost(log: NodeLog, lines: int, problem: str) -> None:
+def _log_lost_lines(log: NodeLog, lines: int, problem: str) -> None:
     log.warning("lines of this log were lost", lines=lines, problem=problem)
 
 
 async def _follow_input(stop: trio.Event) -> None:
-    """Whoever started the node holds the other end, and is gone when it is closed."""
+    """Stop when standard input ends, which means that the parent process has gone."""
     await trio.to_thread.run_sync(_read_to_end, abandon_on_cancel=True)
     stop.set()
 

@@ -1,4 +1,4 @@
-"""What a node says of itself to `cluster doctor`."""
+"""The requests with which `cluster doctor` checks a node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 async def findings(node: Node) -> list[dict[str, Any]]:
-    """`doctor.node`: everything that the node's checks find now."""
+    """`doctor.node`: run all checks of the node and return their findings."""
     found: list[Finding] = []
     for check in node.checks:
         found += check()
@@ -47,9 +47,8 @@ def _private_paths(node: Node) -> Iterator[Path | None]:
 
 
 async def scan(node: Node, principal: str) -> dict[str, Any]:
-    """`doctor.scan`: every page of `state.db` against its checksum, and every table against its
-    indexes. In a thread and on a connection of its own, so that the node goes on serving; one scan
-    at a time."""
+    """`doctor.scan`: verify the checksum of every page of `state.db`, and every table against its
+    indexes. One scan runs at a time, in a thread, while the node keeps serving."""
     if node.is_scanning:
         raise Overloaded("doctor.scan", 1)
     node.is_scanning = True

@@ -1,7 +1,7 @@
-"""The gateway beside a node: a process that the node starts, watches, and starts again.
+"""Supervise the gateway process of a node: start it, monitor it and restart it.
 
-Whatever becomes of it, the node goes on: it waits for nothing that the gateway does. One that is
-silent for long hangs, and is ended.
+The node never waits for the gateway, and keeps running whatever happens to it. A gateway that stays
+silent for too long is considered hung and is killed.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from hooks.ports import Spawn
 
 START_S: Final = 30.0
 SILENCE_S_MAX: Final = 15.0
-"""It says every two seconds that it works."""
+"""The gateway sends a heartbeat every two seconds."""
 STOP_S: Final = 4.0
 LOOK_S: Final = 2.0
-"""So often it is told where the other nodes are, if that has changed."""
+"""How often the addresses of the other nodes are checked, and sent if they have changed."""
 PAUSE_S_FIRST: Final = 0.5
 PAUSE_S_MAX: Final = 30.0
 _READ_BYTES: Final = 4_096
@@ -40,7 +40,7 @@ _STARTING: Final = "it is starting"
 
 
 class Gateway:
-    """The process, one life after the other."""
+    """The supervisor of the gateway process."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Gateway:
         spawn: Spawn,
         addresses: Callable[[], dict[str, str]],
     ) -> None:
-        """`addresses` says where clients reach the nodes, by name."""
+        """`addresses` returns the client address of each node, by name."""
         self.restarts = 0
         self.faults = 0  # requests that failed because of a bug in the gateway
         self.pid: int | None = None
@@ -64,22 +64,21 @@ class Gateway:
             self._settings = settings_of(
                 config.gateway, config.tls, config.limits.gateway, incoming_of(config.webhooks)
             )
-        self._problem: str | None = _STARTING  # why it does not serve
+        self._problem: str | None = _STARTING  # why it is not serving
         self._stopping = trio.CancelScope()
 
     @property
     def is_up(self) -> bool:
-        """Whether it serves."""
         return self._problem is None
 
     def status(self) -> dict[str, Any] | None:
-        """Where it is and why it does not run; None where none is wanted."""
+        """Return its URL, problem and process id, or None if no gateway is configured."""
         if self._settings is None:
             return None
         return {"url": self._settings.url, "problem": self._problem, "process": self.pid}
 
     def findings(self) -> Iterator[Finding]:
-        """For `cluster doctor`."""
+        """Yield the gateway's state for `cluster doctor`."""
         if self._settings is None:
             return
         if self._problem in (None, _STARTING):
@@ -87,32 +86,34 @@ class Gateway:
             yield Finding("gateway", "ok", f"{verb} {self._settings.url}/ui/")
         else:
             detail = f"the gateway does not run: {self._problem}"
-            yield Finding("gateway", "problem", detail, "[gateway] of the node's file has its keys")
+            yield Finding(
+                "gateway", "problem", detail, "Check [gateway] in the configuration file."
+            )
 
     def stop(self) -> None:
-        """Let it end its streams and answer; `run` returns when it is gone, which is soon."""
+        """Have the gateway end its streams and exit. `run` returns soon, once it has."""
         self._stopping.cancel()
 
     async def run(self) -> None:
-        """Keep it alive until `stop`."""
+        """Keep the gateway running until `stop` is called."""
         if self._settings is None:
             return
         pause_s = PAUSE_S_FIRST
         with self._stopping:
             while True:
-                began, told = trio.current_time(), self._problem
+                began, previous = trio.current_time(), self._problem
                 try:
-                    await self._live(self._settings)
+                    await self._run_once(self._settings)
                 except OSError as error:
                     self._problem = f"{sys.executable}: {error.strerror}"
-                if self._problem != told:  # the same is not said again and again
+                if self._problem != previous:  # do not log the same problem repeatedly
                     self._log.warning("gateway does not run", problem=self._problem)
-                has_lived = trio.current_time() - began > PAUSE_S_MAX
-                pause_s = PAUSE_S_FIRST if has_lived else min(2 * pause_s, PAUSE_S_MAX)
+                ran_long = trio.current_time() - began > PAUSE_S_MAX
+                pause_s = PAUSE_S_FIRST if ran_long else min(2 * pause_s, PAUSE_S_MAX)
                 self.restarts += 1
                 await trio.sleep(pause_s)
 
-    async def _live(self, settings: Settings) -> None:
+    async def _run_once(self, settings: Settings) -> None:
         process = await self._spawn(
             [sys.executable, "-P", "-m", "cluster.gateway"],
             stdin=PIPE,
@@ -130,47 +131,48 @@ class Gateway:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(printed.follow, process.stderr, trio.Event())
-                nursery.start_soon(self._instruct, process.stdin, settings)
+                nursery.start_soon(self._send_settings, process.stdin, settings)
                 problem = await self._follow(process.stdout)
                 nursery.cancel_scope.cancel()
         finally:
             with trio.CancelScope(shield=True):
-                await self._bury(process)
+                await self._terminate(process)
             self.pid = None
         self._problem = problem or describe_status(process.returncode)
 
-    async def _instruct(self, stream: trio.abc.SendStream, settings: Settings) -> None:
-        """Say what it is to do, and whenever that changes, whom else it may ask."""
-        told: dict[str, str] = {}
-        with suppress(trio.BrokenResourceError):  # it has ended: whoever reads from it notices
-            await stream.send_all(self._task(settings))
+    async def _send_settings(self, stream: trio.abc.SendStream, settings: Settings) -> None:
+        """Send the gateway its settings, then the addresses of the other nodes whenever they
+        change."""
+        sent: dict[str, str] = {}
+        with suppress(trio.BrokenResourceError):  # it has exited, which `_follow` notices
+            await stream.send_all(self._settings_line(settings))
             while True:
                 others = self._addresses()
                 others.pop(self._config.node.name, None)
-                if others != told:
-                    told = others
-                    await stream.send_all(json.dumps(told).encode() + b"\n")
+                if others != sent:
+                    sent = others
+                    await stream.send_all(json.dumps(sent).encode() + b"\n")
                 await trio.sleep(LOOK_S)
 
-    def _task(self, settings: Settings) -> bytes:
-        """What it is to do, in one line."""
+    def _settings_line(self, settings: Settings) -> bytes:
+        """Encode the gateway's settings as one line."""
         tls, listen = self._config.tls, self._config.listen.client
         host = ("::1" if ":" in listen.host else "127.0.0.1") if listen.is_unspecified else None
-        told = {
+        message = {
             "settings": asdict(settings),
             "node": self._config.node.name,
             "node_address": Address(host or listen.host, listen.port),
             "tls": [tls.ca, tls.certificate, tls.key] if tls.enabled else None,
         }
-        return json.dumps(told, default=str).encode() + b"\n"
+        return json.dumps(message, default=str).encode() + b"\n"
 
     async def _follow(self, output: trio.abc.ReceiveStream) -> str:
-        """Read what it says of itself; returns why it is over, if it said so or hangs."""
-        line, patience_s = b"", START_S
+        """Read its status and heartbeats. Return why it failed, if it reported that or hangs."""
+        line, timeout_s = b"", START_S
         while True:
-            data = await _within(patience_s, output)
+            data = await _within(timeout_s, output)
             if data is None:
-                return f"it was silent for {patience_s:.0f} s"
+                return f"it was silent for {timeout_s:.0f} s"
             if not data:
                 return ""
             if self.is_up:
@@ -185,11 +187,11 @@ class Gateway:
                     return f"it said {line!r}"
                 if problem is not None:
                     return problem
-                self._problem, patience_s, line = None, SILENCE_S_MAX, b""
+                self._problem, timeout_s, line = None, SILENCE_S_MAX, b""
                 self._log.info("gateway serves", url=self._settings and self._settings.url)
 
-    async def _bury(self, process: trio.Process) -> None:
-        """End it: in good order if it still works."""
+    async def _terminate(self, process: trio.Process) -> None:
+        """End the process, gracefully if the node is stopping."""
         assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
@@ -204,10 +206,10 @@ class Gateway:
 
 
 async def _within(seconds: float, stream: trio.abc.ReceiveStream) -> bytes | None:
-    """What comes next; None: nothing did."""
+    """Return the next bytes, or None if none arrive in time."""
     with trio.move_on_after(seconds):
         return bytes(await stream.receive_some(_READ_BYTES))
-    # This node itself may have been stopped: then what was said meanwhile is read now.
+    # This node may itself have been suspended, so read what arrived in the meantime.
     with trio.move_on_after(1):
         return bytes(await stream.receive_some(_READ_BYTES))
     return None

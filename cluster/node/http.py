@@ -1,9 +1,9 @@
-"""/metrics, /livez and /readyz: three fixed pages over HTTP/1.1, for probes and for Prometheus.
+"""Serve /metrics, /livez and /readyz over HTTP/1.1, for probes and for Prometheus.
 
-Not a web server: GET and HEAD, no body, one request per connection, and bounds on everything that
-a stranger sends: bytes of a request, time for it, time to take the answer. Connections are bounded
-by the listener (cluster.net). With TLS a probe needs no certificate, since those of Kubernetes have
-none; the metrics want one, like the other ports.
+This is not a general web server: it supports GET and HEAD without a body, and one request per
+connection. The size of a request and the time for the exchange are limited here, and the number of
+connections by the listener (cluster.net). With TLS, probes need no client certificate, because
+those of Kubernetes have none. The metrics require one, like the other ports.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ EXCHANGE_S: Final = 5.0  # Prometheus gives up after 10 s, a Kubernetes probe af
 TEXT: Final = "text/plain; charset=utf-8"
 METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
 
-# A check answers None when all is well, else the reason in words.
+# A check returns None if all is well, or else a description of the problem.
 Check = Callable[[], str | None]
 
 
@@ -34,19 +34,19 @@ class HttpPages:
         self._checks = {"/livez": live, "/readyz": ready}
 
     async def serve(self, session: Session) -> None:
-        """Read one request, answer it, close."""
+        """Read one request and send the response."""
         reason: str | None = "slow"
         with trio.move_on_after(EXCHANGE_S):
             head = await _request_head(session)
             is_known = not self._has_tls or session.peer.subject is not None
-            answer = self._answer(head, is_known)
+            response = self._respond(head, is_known)
             reason = None if head is not None else "malformed"
-            session.send_nowait(answer)
+            session.send_nowait(response)
             await session.drain()
         if reason is not None:
             self._metrics.strangers.labels("http", reason).inc()
 
-    def _answer(self, head: tuple[str, str] | None, is_known: bool) -> bytes:
+    def _respond(self, head: tuple[str, str] | None, is_known: bool) -> bytes:
         if head is None:
             return _response("400 Bad Request", TEXT, b"this is not an HTTP/1.1 request\n")
         method, target = head
@@ -72,7 +72,7 @@ class HttpPages:
 
 
 async def _request_head(session: Session) -> tuple[str, str] | None:
-    """Method and target of the request; None when what came is none."""
+    """Return the method and the target, or None if the bytes are not an HTTP request."""
     received = b""
     while b"\r\n\r\n" not in received:
         chunk = await session.receive()

@@ -1,8 +1,8 @@
-"""Whether the packages that run are Tremula's own.
+"""Detect other installed distributions that own one of Tremula's package names.
 
 `cluster`, `hooks` and `pubsub` are common names (PyPubSub and Debian's python3-cluster use two of
-them), so Tremula belongs in an environment of its own; docs/adr/0001. Two distributions that
-share a name overwrite each other's files, and nobody says so. This does.
+them), so Tremula needs an environment of its own (ADR 0001). Two distributions with the same
+package name overwrite each other's files without any warning.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,9 +1,9 @@
-"""What a node itself asks of its cluster: a client in the process, without a socket.
+"""The in-process client with which a node submits its own operations to the cluster.
 
-One rule for trying again: an attempt that is not answered for ATTEMPT_S, or fails with an error,
-may be repeated after a pause. `submit` does so under one (client_id, request_seq) until the answer
-is definite: it applies once. `propose` makes one attempt without a number, for what the node
-proposes again as long as the state asks for it.
+An attempt that fails, or gets no response within ATTEMPT_S, may be retried after a backoff.
+`submit` retries under one (client_id, request_seq) until the outcome is definite, so the operation
+applies once. `propose` makes one attempt without a session, for operations that the node proposes
+again for as long as the state requires them.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from pubsub.rejection import Rejection
 SYSTEM: Final = "system"
 ATTEMPT_S: Final = 2.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.5
-PATIENCE_S: Final = 30.0  # Raft elects in a second
+PATIENCE_S: Final = 30.0  # an election takes about a second
 SESSIONS_MAX: Final = 16
 
 
 class _Session:
-    """One session of the cluster: its number, and that of the last request in it."""
+    """A client session: its id, and the sequence number of its last request."""
 
     def __init__(self) -> None:
         self.client_id = 0
@@ -37,19 +37,22 @@ class _Session:
 
 
 class OwnClient:
-    """`start(operation, done)` replicates a packed operation and answers once."""
+    """Submits through `start(operation, done)`, which replicates a packed operation."""
 
     def __init__(self, name: str, start: Callable[[bytes, Done], None], random: Random) -> None:
         self.principal = f"hooks@{name}"
         self._start = start
         self._random = random
-        self._sessions: dict[str, _Session] = {}  # a session belongs to whoever asks in it
+        self._sessions: dict[str, _Session] = {}  # by actor: a session has one principal
 
     async def submit(
         self, name: str, arguments: Sequence[object], *, actor: str | None = None
     ) -> Any:
-        """Apply an operation once; its result or a Rejection. Raises Unavailable when it gives up:
-        the operation may have been applied, or may be later."""
+        """Apply an operation once, and return its result or a Rejection.
+
+        Raise Unavailable on timeout, in which case the operation may have been applied or may still
+        be.
+        """
         actor = actor or self.principal
         session = self._session_of(actor)
         with trio.move_on_after(PATIENCE_S):
@@ -66,8 +69,10 @@ class OwnClient:
         raise Unavailable(f"{name}: no answer within {PATIENCE_S:.0f} s")
 
     async def deed(self, principal: str, name: str, arguments: Sequence[object]) -> Any:
-        """The result of an operation in the name of whoever asked this node for it; raises what
-        there is to answer otherwise."""
+        """Apply an operation on behalf of a client, and return its result.
+
+        Raise the error to send to the client if it is rejected or times out.
+        """
         try:
             result = await self.submit(name, arguments, actor=principal)
         except Unavailable:
@@ -77,27 +82,27 @@ class OwnClient:
         return result
 
     async def open_session(self) -> int:
-        """A session of its own, for whoever numbers requests himself."""
+        """Open a separate session, for a caller that numbers its own requests."""
         return await self._open(_Session(), self.principal)
 
     async def propose(
         self, name: str, arguments: Sequence[object], *, actor: str = SYSTEM, hops: int = 0
     ) -> object:
-        """One attempt: a result, a Rejection, or the TremulaError that ended it."""
+        """Make one attempt, and return its result, a Rejection or a TremulaError."""
         meta = [None, None, hops] if hops else None
         return await self._attempt(operations.pack(0, 0, name, list(arguments), actor, meta))
 
     def _session_of(self, actor: str) -> _Session:
         session = self._sessions.pop(actor, None) or _Session()
-        self._sessions[actor] = session  # the last one is the one used last
+        self._sessions[actor] = session  # the most recently used one is last
         if len(self._sessions) > SESSIONS_MAX:
-            del self._sessions[next(iter(self._sessions))]  # the cluster lets it expire
+            del self._sessions[next(iter(self._sessions))]  # it expires in the cluster
         return session
 
     async def _open(self, session: _Session, actor: str) -> int:
         async with session.opening:
             if not session.client_id:
-                # opening twice leaves an idle session behind, which expires: no harm
+                # Opening twice is harmless: the unused session expires.
                 result, _ = await self._repeat(operations.pack(0, 0, "session.open", [], actor))
                 if not isinstance(result, int):
                     raise Unavailable(f"no session: {result}")
@@ -105,7 +110,10 @@ class OwnClient:
         return session.client_id
 
     async def _repeat(self, operation: bytes) -> tuple[Any, bool]:
-        """The definite answer, and whether no earlier attempt can have been applied."""
+        """Retry until the outcome is definite.
+
+        Return it, and whether it is certain that no earlier attempt was applied.
+        """
         pause, certain = PAUSE_MIN_S, True
         while True:
             result = await self._attempt(operation)

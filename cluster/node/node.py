@@ -49,7 +49,7 @@ from cluster.raft.core import CLOCK_NOTE, Bounds, Core
 from cluster.raft.engine import Engine
 from cluster.raft.membership import Membership
 from cluster.raft.sqlite_log import SqliteLog
-from cluster.schedules.file_sync import Declaring
+from cluster.schedules.file_sync import ScheduleFileSync
 from cluster.security.credentials import Credentials
 from cluster.server import Server
 from cluster.server.admission import Admission
@@ -70,20 +70,21 @@ class Ports(Host, Protocol):
     """What a node needs from its machine. The simulator provides its own."""
 
     def asleep_ms(self) -> float:
-        """For how long this machine has slept, which its monotonic clock does not count."""
+        """Return how long this machine has been suspended, which its monotonic clock does not
+        count."""
 
     def disk(self, path: Path) -> Disk: ...
 
 
 class Node:
-    """A running node. `run` is its whole life."""
+    """A node of the cluster. `run` starts it, serves, and stops it."""
 
     def __init__(self, config: NodeConfig, ports: Ports, log: NodeLog) -> None:
         self.config = config
         self.name: str = config.node.name
         self.log = log
         self.metrics = NodeMetrics()
-        # each part's own, for `cluster doctor`
+        # Components add their own checks for `cluster doctor`.
         clients_max = config.limits.client.connections_max
         self.checks: list[findings.Check] = [partial(descriptors.findings, clients_max)]
         self._ports = ports
@@ -117,7 +118,7 @@ class Node:
         )
         self.checks.append(self.gateway.findings)
         runtime = self.hooks.runtime
-        self.schedule_sync = Declaring(replica, runtime, self.client, ports.wall_ms, log)
+        self.schedule_sync = ScheduleFileSync(replica, runtime, self.client, ports.wall_ms, log)
         self.checks.append(self.schedule_sync.findings)
         self.vetoes = Vetoes(replica, runtime, self.hooks.evaluator, self.client, log)
         self.checks.append(self.vetoes.findings)
@@ -125,7 +126,7 @@ class Node:
         self.hooks.reload.on_reloaded += [self.schedule_sync.look, self.vetoes.look]
         self.credentials = Credentials(config, ports.wall_ms)
         self.checks.append(self.credentials.findings)
-        self.readiness: Readiness | None = None  # once the client port is open
+        self.readiness: Readiness | None = None  # set once the client port is open
         self.peering = Peering(
             config,
             self.directory,
@@ -141,22 +142,25 @@ class Node:
         self.transport = self.peering.transport
         self.checks.append(self.peering.findings)
 
-    def _trust_its_own(self, admission: Admission) -> None:
-        """Who can read the data directory can read the data: he is let in, so that nobody locks
-        himself out."""
+    def _trust_local_tokens(self, admission: Admission) -> None:
+        """Trust this node's handlers, and the operator token in its data directory.
+
+        Anyone who can read that directory can read the data anyway, and the token prevents a
+        lockout.
+        """
         admission.trust(self.own_token, of_hooks=True)
         operator = operator_token.ensure(
             self.directory.path, partial(secrets.make, self.random.randbytes)
         )
         admission.trust(operator, f"operator@{self.name}")
 
-    # --- life ---
+    # --- startup and shutdown ---
 
     async def run(self, stop: trio.Event) -> None:
         """Serve until `stop` is set; then hand over leadership, drain, and close."""
         if self.directory.forgot is not None:
             self.log.error(
-                "this node forgot what it may have acknowledged: it votes in nothing until it is "
+                "this node forgot what it may have acknowledged: it does not vote until it is "
                 "removed and added again",
                 missing=self.directory.forgot,
             )
@@ -172,14 +176,14 @@ class Node:
                 http = await self._ports.network.serve(
                     listen.http.host, listen.http.port, http_tls, pages.serve, nursery
                 )
-            nursery.start_soon(self._begin, stop, http, nursery)
+            nursery.start_soon(self._start, stop, http, nursery)
             await stop.wait()
             if self.engine is None:
                 nursery.cancel_scope.cancel()
         self.directory.close()
 
-    async def _begin(self, stop: trio.Event, http: Listener, nursery: trio.Nursery) -> None:
-        # before anybody counts on this node: it may refuse to start over its hooks
+    async def _start(self, stop: trio.Event, http: Listener, nursery: trio.Nursery) -> None:
+        # Load the hooks before other nodes depend on this one: a bad hook prevents the start.
         await nursery.start(self.hooks.run)
         listen = self.config.listen.peer
         with named_by("listen", "peer"):
@@ -204,7 +208,7 @@ class Node:
             clock=trio.current_time,
         )
         self.server = self._make_server()
-        self._trust_its_own(self.server.admission)
+        self._trust_local_tokens(self.server.admission)
         index = self.replica.start_index()
         self.reporting = self._make_reporting(engine.core, storage, index)
         self._publish_metrics(self.server)
@@ -221,7 +225,7 @@ class Node:
             nursery.start_soon(self.reporting.run)
             self.peering.follow_members()
             self.transport.redial()
-            # before the port opens: its requests are known from the first connection on
+            # Start the hook service before the port opens, so that the first client can query it.
             await self.hooks.serve(self.reporting, self.server.fetches)
             nursery.start_soon(self.schedule_sync.run)
             await nursery.start(self.vetoes.run, self.server.gate, self.server.replies)
@@ -293,7 +297,7 @@ class Node:
             needed_index=engine.core.needed_index,
             log_entries_max=raft.log_entries_max,
             log_bytes_max=raft.log_bytes_max,
-            on_cut=self._log_cut,
+            on_cut=self._report_compaction,
             room_bytes=self.room.log_bytes_max,
         )
 
@@ -327,7 +331,7 @@ class Node:
         of_groups = GroupFindings(lambda: self.machine, self.open_index, clocks.stamps)
         known = lambda: self.machine, lambda: clocks.stamps() is not None
         self.checks += [clocks.findings, of_groups, JobFindings(*known), TokenFindings(*known)]
-        return Timekeeper(lambda: self.machine, clocks, self.client, self._tell_lost)
+        return Timekeeper(lambda: self.machine, clocks, self.client, self._log_lost_events)
 
     def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:
         raft = self.config.raft
@@ -355,10 +359,10 @@ class Node:
         )
 
     def reload(self) -> None:
-        """Read the configuration again, as far as that can be done while the node runs."""
+        """Reload the parts of the configuration that can change while the node runs."""
         self.hooks.reload.ask()
 
-    # --- what the client port and the hook service use ---
+    # --- ServedNode, and the state for request functions ---
 
     @property
     def uid(self) -> str:
@@ -389,31 +393,35 @@ class Node:
         return None if self.core is None else self.core.leader
 
     def submit(self, operation: bytes, done: Done) -> None:
-        """Replicate a packed operation; `done` is called once with its result, a Rejection or a
-        TremulaError, after this node has applied it."""
+        """Replicate a packed operation.
+
+        `done` is called once, with a TremulaError, or with the result or a Rejection after this
+        node has applied the operation.
+        """
         if self._stopping:
             done(Stopping())
         else:
             self.replica.propose(operation, done)
 
     def read_index(self, done: Callable[[TremulaError | None], None]) -> None:
-        """`done(None)` once the applied state is at least as fresh as the cluster was now."""
+        """Call `done(None)` once the applied state includes all that was committed before this
+        call."""
         engine = self.replica.engine
         assert engine is not None, "only a node that belongs to a cluster is served"
         engine.core.read(done)  # type: ignore[arg-type]
         engine.wake()
 
     def hasten(self, is_alone: bool) -> None:
-        """Work now on what was submitted and asked, if there is nobody to wait for."""
+        """See `ServedNode`."""
         if (engine := self.replica.engine) is not None:
             engine.hasten(is_alone)
 
     def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
-        """Whether retention took what a reader of `pattern` needs, and where it may go on."""
+        """See `ServedNode`."""
         return retention.compacted(self.machine.connection, pattern, from_revision)
 
     def status(self) -> dict[str, Any]:
-        """Facts for people and for `cluster status`."""
+        """Return the fields that `cluster status` shows."""
         core = self.core
         assert core is not None, "only a node that belongs to a cluster is served"
         machine = self.machine
@@ -480,7 +488,7 @@ class Node:
         )
 
     def not_ready(self) -> str | None:
-        """Why this node cannot serve now, or None."""
+        """Return why this node cannot serve now, or None if it can."""
         core = self.core
         if core is None:
             is_loaded = self.hooks.is_loaded
@@ -491,13 +499,13 @@ class Node:
             return "not a member of the cluster: add it with `cluster member add`"
         return "starting" if self.readiness is None else self.readiness.problem()
 
-    # --- between the parts ---
+    # --- callbacks of components ---
 
-    def _log_cut(self, index: int, term: int) -> None:
-        """The state alone has the entries up to there from now on."""
+    def _report_compaction(self, index: int, term: int) -> None:
+        """Report a snapshot: the entries up to `index` now exist only in the state."""
         if self.reporting is not None:
             size = self.directory.state_path.stat().st_size
             self.reporting.snapshot_created(index, term, size)
 
-    def _tell_lost(self, groups: list[str]) -> None:
-        self.log.error("the cap of the log took events that groups had not read", groups=groups)
+    def _log_lost_events(self, groups: list[str]) -> None:
+        self.log.error("the log's size cap removed events that groups had not read", groups=groups)

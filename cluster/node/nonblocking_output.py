@@ -1,8 +1,8 @@
-"""Standard output and standard error of a node: written as far as they can be.
+"""Standard output and standard error that never block or fail.
 
-Nothing that a node says may end it or hold it up. A pipe may have no reader any more, or one that
-does not read; the disk under a log file may be full. What cannot be written now waits, up to a
-bound, and is tried again; what comes after that is lost and counted.
+Logging must not stop or delay a node. A pipe may have lost its reader or have a stalled one, and
+the disk of a log file may be full. Output that cannot be written is buffered, up to a limit, and
+retried. Beyond the limit it is dropped and counted.
 """
 
 from __future__ import annotations
@@ -25,17 +25,18 @@ from cluster.terminal import protect_streams
 
 WAITING_BYTES_MAX: Final = 1 << 20
 RETRY_S: Final = 0.1
-LAST_WORDS_S: Final = 1.0  # for a reader that is slow, when the process ends
+FINAL_FLUSH_S: Final = 1.0  # how long to wait for a slow reader at exit
 _NUMBERS: Final = {"stdout": 1, "stderr": 2}
-_PIECE_BYTES: Final = select.PIPE_BUF  # of these a pipe takes all or says that it is full
+# a pipe accepts this many bytes whole, or reports that it is full
+_PIECE_BYTES: Final = select.PIPE_BUF
 
 
 class Outlet(io.RawIOBase):
-    """A file descriptor that takes everything at once."""
+    """A stream on a file descriptor whose writes never block."""
 
     def __init__(self, descriptor: int) -> None:
         self.lost = 0  # lines
-        self.problem = ""  # that kept the last ones from being written
+        self.problem = ""  # why the last lines could not be written
         self._descriptor = descriptor
         self._waiting: deque[memoryview] = deque()
         self._waiting_bytes = 0
@@ -53,7 +54,7 @@ class Outlet(io.RawIOBase):
         return True
 
     def write(self, data: bytes) -> int:  # type: ignore[override]
-        """Write it now, or later, or count its lines as lost."""
+        """Write the data now, buffer it, or count its lines as lost."""
         size = len(data)
         with self._lock:
             if self._waiting_bytes + size > WAITING_BYTES_MAX:
@@ -61,22 +62,22 @@ class Outlet(io.RawIOBase):
             else:
                 self._waiting.append(memoryview(bytes(data)))
                 self._waiting_bytes += size
-            self._go_on()
+            self._write_buffered()
         return size
 
     def go_on(self) -> bool:
-        """Write what waits, as far as possible; returns whether nothing waits any more."""
+        """Write as much of the buffer as possible, and return whether it is empty."""
         with self._lock:
-            self._go_on()
+            self._write_buffered()
             return not self._waiting
 
     def is_read(self) -> bool:
-        """Whether everything was written and somebody is there for more."""
+        """Return whether everything has been written and the reader is still there."""
         return not self._waiting and not any(
             event & select.POLLERR for _, event in self._poll.poll(0)
         )
 
-    def _go_on(self) -> None:
+    def _write_buffered(self) -> None:
         while self._waiting:
             piece = self._waiting[0]
             try:
@@ -101,10 +102,10 @@ class Outlet(io.RawIOBase):
 
 
 class Outlets:
-    """Both of a process, for everything that prints."""
+    """The standard output and standard error of this process."""
 
     def __init__(self) -> None:
-        """Take the place of `sys.stdout` and `sys.stderr`."""
+        """Replace `sys.stdout` and `sys.stderr`."""
         _open_closed()
         self._all: list[Outlet] = []
         for name in ("stdout", "stderr"):
@@ -112,7 +113,7 @@ class Outlets:
             try:
                 descriptor = _NUMBERS[name] if stream is None else stream.fileno()
             except OSError:
-                continue  # somebody in this process reads it
+                continue  # it is captured within this process
             self._all.append(Outlet(descriptor))
             setattr(sys, name, _text(self._all[-1]))
         protect_streams()
@@ -120,43 +121,44 @@ class Outlets:
 
     @property
     def lost(self) -> int:
-        """Lines that were never written."""
+        """The number of lines that were never written."""
         return sum(each.lost for each in self._all)
 
     @property
     def problem(self) -> str:
-        """What is, or was last, in the way."""
+        """The most recent reason for which output could not be written."""
         return next((each.problem for each in reversed(self._all) if each.problem), "")
 
     def findings(self) -> Iterator[Finding]:
-        """Whether the log is whole, for `cluster doctor`."""
+        """Yield a `cluster doctor` warning if log lines were lost."""
         if self.lost:
             detail = f"{self.lost} lines of the log were lost: {self.problem}"
-            yield Finding("log", "warning", detail, "Look at what reads or stores the node's log.")
+            yield Finding("log", "warning", detail, "Check the log's reader, or its disk.")
 
     async def run(self, tell_lost: Callable[[int, str], None]) -> None:
-        """Try again what waits, and tell of what was lost once there is room to say it."""
-        told = 0
+        """Retry buffered output until cancelled, and report lost lines once the log works again."""
+        reported = 0
         while True:
             await trio.sleep(RETRY_S)
-            self._go_on()
-            if self.lost > told and all(each.is_read() for each in self._all[-1:]):  # the log's
-                count, told = self.lost - told, self.lost
+            self._write_buffered()
+            if self.lost > reported and all(each.is_read() for each in self._all[-1:]):  # stderr
+                count, reported = self.lost - reported, self.lost
                 tell_lost(count, self.problem)
 
     def end(self) -> None:
-        """Give what waits a last chance."""
-        until = time.monotonic() + LAST_WORDS_S
-        while not self._go_on() and time.monotonic() < until:
+        """Wait briefly for buffered output to be written."""
+        until = time.monotonic() + FINAL_FLUSH_S
+        while not self._write_buffered() and time.monotonic() < until:
             time.sleep(RETRY_S / 10)
 
-    def _go_on(self) -> bool:
-        """Whether nothing waits any more; each is tried, whatever the other says."""
+    def _write_buffered(self) -> bool:
+        """Retry every stream, and return whether all buffers are empty."""
         return not [each for each in self._all if not each.go_on()]
 
 
 def _open_closed() -> None:
-    """A database that got the number of a closed standard stream would be printed into."""
+    """Open /dev/null for closed standard streams, or a database could get one of their descriptors
+    and be printed into."""
     for descriptor in range(3):
         try:
             os.fstat(descriptor)
@@ -165,7 +167,7 @@ def _open_closed() -> None:
 
 
 def _text(outlet: Outlet) -> TextIO:
-    """As the interpreter's own unbuffered streams."""
+    """Wrap a stream like the interpreter's own unbuffered streams."""
     return io.TextIOWrapper(  # type: ignore[type-var]
         outlet,
         encoding="utf-8",

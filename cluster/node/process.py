@@ -1,6 +1,6 @@
-"""How a node's process runs: its garbage collector, its memory and its place among the others.
+"""Tune a node's process: its garbage collector, memory allocation and scheduling.
 
-Each setting was measured to matter on the write or the read path; docs/adr/0013 has the figures.
+Each setting was measured to matter for writes or reads. ADR 0013 has the figures.
 """
 
 from __future__ import annotations
@@ -19,58 +19,58 @@ Scheduling = Literal["batch", "normal"]
 
 COLLECTOR_THRESHOLDS: Final = (100_000, 50, 100)
 KEPT_FREE_BYTES: Final = 64 << 20
-MAPPED_FROM_BYTES: Final = 32 << 20  # the most that glibc takes
-_M_TRIM_THRESHOLD: Final = -1  # of glibc's malloc.h
+MAPPED_FROM_BYTES: Final = 32 << 20  # the maximum that glibc accepts
+_M_TRIM_THRESHOLD: Final = -1  # from glibc's malloc.h
 _M_MMAP_THRESHOLD: Final = -3
-_MADV_HUGEPAGE: Final = 14  # of Linux's mman.h
+_MADV_HUGEPAGE: Final = 14  # from Linux's mman.h
 _MADV_COLLAPSE: Final = 25  # since Linux 6.1
 _HUGE_PAGES: Final = Path("/sys/kernel/mm/transparent_hugepage")
 _STATUS: Final = Path("/proc/self/status")
 
 
 def settle(scheduling: Scheduling) -> dict[str, str]:
-    """Call once, before the node does any work and before it has threads.
+    """Tune the process. Call this once, before the node does any work or starts threads.
 
-    What is asked of the system here are wishes. Returns those that it refused, and why.
+    All settings are optional. Return those that the system refused, with the reasons.
     """
-    # A node makes and drops a million small objects a second and hardly a cycle among them: at
-    # the interpreter's own pace the collector walks the kept log over and over.
+    # A node creates and frees a million small objects a second, with hardly any cycles. At the
+    # default thresholds, the collector would traverse the retained log again and again.
     gc.freeze()
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
     _keep_free_memory()
     _use_huge_pages()
-    wishes = {"open_files": descriptors.raise_limit}
+    settings = {"open_files": descriptors.raise_limit}
     if scheduling == "batch" and hasattr(os, "SCHED_BATCH"):
-        wishes["batch_scheduling"] = _schedule_as_batch
-    return {name: reason for name, wish in wishes.items() if (reason := _refusal(wish))}
+        settings["batch_scheduling"] = _schedule_as_batch
+    return {name: reason for name, setting in settings.items() if (reason := _refusal(setting))}
 
 
-def _refusal(wish: Callable[[], None]) -> str | None:
-    """Ask for something; returns why it was refused."""
-    if _is_filtered() and (number := _killed_by(wish)):
+def _refusal(setting: Callable[[], None]) -> str | None:
+    """Apply a setting, and return why it was refused, if it was."""
+    if _is_filtered() and (number := _killed_by(setting)):
         return f"whoever asks is killed ({signal.Signals(number).name})"
     try:
-        wish()
+        setting()
     except (OSError, ValueError) as error:
         return str(error)
     return None
 
 
 def _is_filtered() -> bool:
-    """Whether some system calls may be forbidden here (seccomp)."""
+    """Return whether a seccomp filter may forbid some system calls."""
     try:
         return "\nSeccomp:\t2" in _STATUS.read_text()
     except OSError:
         return False
 
 
-def _killed_by(wish: Callable[[], None]) -> int:
-    """The signal that a process dies of for this wish, or 0. A filter of system calls may refuse
-    with an error or kill, which is what systemd's do if nothing else is said."""
+def _killed_by(setting: Callable[[], None]) -> int:
+    """Try a setting in a child process, and return the signal that killed it, or 0. A system call
+    filter may return an error or kill the process, which is systemd's default."""
     child = os.fork()
     if child == 0:
         try:
-            wish()
+            setting()
         finally:
             os._exit(0)
     _, status = os.waitpid(child, 0)
@@ -82,21 +82,23 @@ def _schedule_as_batch() -> None:
 
 
 def _keep_free_memory() -> None:
-    """Let malloc keep what large buffers leave at the end of the heap: it would give it back and
-    fault it in again with every message. It no longer learns by itself from which size on a buffer
-    is better mapped alone, once it was told one of the two."""
+    """Make malloc keep free memory at the end of the heap, which it would otherwise return and
+    fault in again with every message. Setting either threshold turns off its automatic choice of
+    the mmap threshold, so both are set."""
     try:
         library = ctypes.CDLL(None)
         library.mallopt(_M_TRIM_THRESHOLD, KEPT_FREE_BYTES)
         library.mallopt(_M_MMAP_THRESHOLD, MAPPED_FROM_BYTES)
     except (AttributeError, OSError):
-        pass  # another C library than glibc
+        pass  # the C library is not glibc
 
 
 def _use_huge_pages() -> None:
-    """Have what the interpreter has loaded in a few large pages: each turn of the loop touches much
-    of it, and finding thousands of small ones anew takes a tenth of a node's time. Nothing changes
-    where the system says `never`, or has no such pages."""
+    """Move the interpreter's memory into huge pages.
+
+    Each turn of the event loop touches much of it, and looking up thousands of small pages costs a
+    tenth of a node's time. This does nothing if huge pages are disabled or unavailable.
+    """
     try:
         if "[never]" in (_HUGE_PAGES / "enabled").read_text():
             return
@@ -109,14 +111,13 @@ def _use_huge_pages() -> None:
     for start, end, is_heap in mappings:
         first, last = -(-start // page) * page, end // page * page
         if is_heap and last > first:
-            advise(first, last - first, _MADV_HUGEPAGE)  # what is added to it as well
+            advise(first, last - first, _MADV_HUGEPAGE)  # also applies to later growth
         for address in range(first, last, page):
-            advise(address, page, _MADV_COLLAPSE)  # an error is no harm: it stays as it is
+            advise(address, page, _MADV_COLLAPSE)  # an error is harmless: the pages stay small
 
 
 def _memory() -> Iterator[tuple[int, int, bool]]:
-    """Start and end of what this process may write to and no file stands behind; and whether it is
-    the heap of malloc."""
+    """Yield the start and end of each writable anonymous mapping, and whether it is the heap."""
     for line in Path("/proc/self/maps").read_text().splitlines():
         addresses, rights, _, _, inode, *name = line.split()
         if inode == "0" and rights.startswith("rw") and name in ([], ["[heap]"]):

@@ -1,9 +1,9 @@
-"""Whether a node does its part in the cluster: what `/readyz` says.
+"""Decide whether a node is ready, for `/readyz`.
 
-By the book the next node is restarted as soon as the one before it is ready. So a node is ready
-when it has everything that was committed, and when any other node may go without the majority
-being lost: it is connected to all voters, or to a majority for as long as the others had time to
-dial.
+A rolling restart stops the next node as soon as the previous one is ready. So a node is ready only
+when it has applied everything that was committed, and any other node can stop without losing the
+majority. It must be connected to all voters, or to a majority for long enough that the others had
+time to connect.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from cluster.raft.core import Core
 from cluster.raft.transport import Transport
 
 SETTLES_S: Final = 5.0
-"""So long a node that starts waits for voters beyond a majority: one may be down for good."""
+"""How long a node waits for voters beyond a majority, since one may be down permanently."""
 LAGS_AFTER_S: Final = 1.0
-"""A node that had no leader for longer than an election takes may have missed a lot."""
-PAUSE_S: Final = 0.05  # between two reads that were refused
+"""A node that had no leader for longer than an election takes may have fallen behind."""
+PAUSE_S: Final = 0.05  # between two failed reads
 
 
 class Readiness:
-    """One node's. `read_index` asks for a linearizable read, as clients do."""
+    """The readiness of one node. `read_index` requests a linearizable read, as clients do."""
 
     def __init__(
         self, name: str, core: Core, links: Transport, read_index: Callable[[Done], None]
@@ -40,7 +40,7 @@ class Readiness:
         self._lags = trio.Event()
 
     def leader_changed(self) -> None:
-        """There is another leader, or none any more."""
+        """Note that the leader has changed or is gone."""
         now = trio.current_time()
         if self._core.leader is None:
             self._leaderless_since = self._leaderless_since or now
@@ -51,17 +51,17 @@ class Readiness:
             self._leaderless_since = None
 
     async def run(self) -> None:
-        """Find out, until cancelled, whether this node has what the others have."""
+        """Track whether this node has caught up, until cancelled."""
         while True:
             self._lags = trio.Event()
-            refusal = await answer_of(self._read_index)  # None: what was committed is applied here
+            refusal = await answer_of(self._read_index)  # None: this node has caught up
             self._has_caught_up = refusal is None and not self._lags.is_set()
             if self._has_caught_up:
                 await self._lags.wait()
             await trio.sleep(PAUSE_S)
 
     def problem(self) -> str | None:
-        """Why the next node had better not be restarted now, nor clients be sent here; or None."""
+        """Return why clients should avoid this node and no other may be restarted now, or None."""
         core = self._core
         voters = core.members.voters
         missing = [v for v in voters if v != self._name and not self._links.is_up(v)]

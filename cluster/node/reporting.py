@@ -1,10 +1,9 @@
-"""What a node reports into the log: its own start and stop, its snapshots, reloads, and, while it
-leads, members that it cannot reach.
+"""Publish events about a node: its start, stop, snapshots and reloads, audit events and, on the
+leader, unreachable members.
 
-Nothing waits for a report: they are sent one after the other by a task of their own, each under its
-number until its answer is definite (`hooks/replicated/reports.py` makes no event of a repeat). The
-time of such an event is when the log took it: a node that starts without a quorum is heard of when
-there is one.
+Nothing waits for a report. One task sends them in order, and retries each under the same number
+until the outcome is definite (hooks/replicated/reports.py drops duplicates). An event's time is
+when it was logged, so a node that starts without a quorum is reported once there is one.
 """
 
 from __future__ import annotations
@@ -41,25 +40,28 @@ from pubsub.rejection import Rejection
 LOOK_EVERY_S: Final = 0.5
 PAUSE_S: Final = 0.1  # between two attempts
 STOP_S: Final = 1.0
-"""So long a node that stops tries to say so."""
+"""How long a stopping node tries to report that."""
 SNAPSHOT_EVERY_S: Final = 10.0
-"""Under load the log is cut every few seconds. Of what comes sooner the newest is reported: a
-report is an entry itself, and handlers of it may write more."""
+"""Under load the log is compacted every few seconds.
+
+Only the newest snapshot in this interval is reported, because a report is itself an entry, and its
+handlers may write more.
+"""
 WAITING_MAX: Final = 64
-"""Reports that wait for a leader; of more the oldest are dropped."""
+"""Reports that may wait for a leader. Beyond that, the oldest are dropped."""
 
 
 class Report(NamedTuple):
-    """An event that the log is to get."""
+    """An event to publish."""
 
     code: int
     data: Sequence[object]
     actor: str = SYSTEM
-    hops: int = 0  # steps that led to it
+    hops: int = 0  # the length of the chain of effects that led to it
 
 
 class Reporting:
-    """`run` sends what the other methods leave; they return at once."""
+    """The reporting methods only queue a report, and `run` sends it."""
 
     def __init__(
         self,
@@ -71,7 +73,7 @@ class Reporting:
         client: OwnClient,
         log: NodeLog,
     ) -> None:
-        """`start` is a number that no earlier start of this node has had."""
+        """`start` is a number that differs for each start of this node."""
         self._name = name
         self._start = start
         self._number = 0
@@ -80,7 +82,7 @@ class Reporting:
         self._client = client
         self._log = log
         self._waiting: list[Report] = []
-        self._rules: Sequence[capture.Rule] = ()  # of a file that was just read
+        self._rules: Sequence[capture.Rule] = ()  # capture rules that were just loaded
         self._snapshot: tuple[int, int, int] | None = None
         self._snapshot_at = float("-inf")  # when the next one may be reported
         self._refusals: Tallies[tuple[str, str | None]] = Tallies()
@@ -89,66 +91,72 @@ class Reporting:
         self._wake = trio.Event()
         self._reachability = Reachability()
 
-    # --- what the node says ---
+    # --- reports ---
 
     def node_started(self, version: str, uid: str) -> None:
-        """This node serves."""
-        self._say(SYSTEM_NODE_STARTED, (version, uid))
+        self._enqueue(SYSTEM_NODE_STARTED, (version, uid))
 
     def seed_capture(self, rules: Sequence[capture.Rule]) -> None:
-        """What this node's file says of capture, as it was just read."""
+        """Queue the capture rules that were just read from the configuration file."""
         self._rules = rules
         self._wake.set()
 
     def leader_changed(self) -> None:
-        """Whoever waited for a leader need not wait for the next look."""
+        """Send waiting reports now instead of at the next poll."""
         self._wake.set()
 
     def snapshot_created(self, index: int, term: int, size_bytes: int) -> None:
-        """The Raft log was cut: the state alone has what stood before `index`."""
+        """Report that the Raft log was compacted up to `index`."""
         self._snapshot = index, term, size_bytes
 
     def snapshot_installed(
         self, index: int, term: int, size_bytes: int, sender: str | None
     ) -> None:
-        """Another node's state became this node's."""
-        self._say(SYSTEM_SNAPSHOT_INSTALLED, (index, term, size_bytes, sender))
+        """Report that this node has installed another node's state."""
+        self._enqueue(SYSTEM_SNAPSHOT_INSTALLED, (index, term, size_bytes, sender))
 
     def config_reloaded(
         self, accepted: bool, changes: Sequence[str], problems: Sequence[str]
     ) -> None:
-        """The configuration was read again; a bad one changes nothing."""
-        self._say(SYSTEM_CONFIG_RELOADED, (accepted, _texts(changes), _texts(problems)))
+        """Report a reload. A configuration that was not accepted changes nothing."""
+        self._enqueue(SYSTEM_CONFIG_RELOADED, (accepted, _texts(changes), _texts(problems)))
 
     def changed(
         self, principal: str, request: str, name: str | None, override: str | None = None
     ) -> None:
-        """Somebody had this node do something that is no operation of the log; `override` says why
-        the veto rules were not asked."""
-        self._say(AUDIT_CHANGED, (request, name), principal)
+        """Audit an action that is not an operation of the log.
+
+        `override` is the caller's reason for bypassing the veto rules.
+        """
+        self._enqueue(AUDIT_CHANGED, (request, name), principal)
         if override is not None:
-            self._say(VETO_OVERRIDDEN, (request, name, override), principal)
+            self._enqueue(VETO_OVERRIDDEN, (request, name, override), principal)
 
     def refused(self, principal: str, grant: str | None) -> None:
-        """A request was refused for want of a grant, or because nobody knows who sent it."""
+        """Count a request that lacked a grant or valid credentials."""
         action = None if grant is None else grant.partition(":")[0]
         self._refusals.note((principal, action), example=grant)
 
     def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:
-        """A command of a handler ended, which was run for an event of this topic. What is run for
-        such reports is not reported: a handler of all events would never come to rest."""
+        """Count a handler's command that ran for an event of `topic`.
+
+        Commands for such reports are not counted, or a handler of all events would trigger itself
+        forever.
+        """
         if not topic.startswith((ABOUT_HOOKS, ABOUT_WHO)):
             self._commands.note(handler, failed=failed, hops=hops)
 
     async def node_stopped(self, reason: str) -> None:
-        """Say so now, if there is somebody to say it to; takes a second at most."""
-        if not self._can_speak():
+        """Report the stop now if there is a leader. This takes at most STOP_S."""
+        if not self._can_propose():
             return
         with trio.move_on_after(STOP_S):
             async with self._sending:
                 await self._send(Report(SYSTEM_NODE_STOPPED, (_short(reason),)))
 
-    def _say(self, code: int, data: Sequence[object], actor: str = SYSTEM, hops: int = 0) -> None:
+    def _enqueue(
+        self, code: int, data: Sequence[object], actor: str = SYSTEM, hops: int = 0
+    ) -> None:
         if len(self._waiting) >= WAITING_MAX:
             del self._waiting[0]
         self._waiting.append(Report(code, data, actor, hops))
@@ -157,7 +165,7 @@ class Reporting:
     # --- sending ---
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Send reports until cancelled."""
         while True:
             rules, self._rules = self._rules, ()
             if rules:
@@ -165,43 +173,45 @@ class Reporting:
             with trio.move_on_after(LOOK_EVERY_S):
                 await self._wake.wait()
             self._wake = trio.Event()
-            if not self._can_speak():
+            if not self._can_propose():
                 self._reachability.forget()
                 continue
-            self._take_snapshot()
-            self._take_tallies()
+            self._enqueue_snapshot()
+            self._enqueue_counts()
             while self._waiting:
                 async with self._sending:
                     await self._send(self._waiting.pop(0))
-            await self._look_after_members()
+            await self._report_reachability()
 
-    def _can_speak(self) -> bool:
+    def _can_propose(self) -> bool:
         return self._core.leader is not None and self._core.role != "outsider"
 
-    def _take_snapshot(self) -> None:
+    def _enqueue_snapshot(self) -> None:
         now = trio.current_time()
         if self._snapshot is not None and now >= self._snapshot_at:
-            self._say(SYSTEM_SNAPSHOT_CREATED, self._snapshot)
+            self._enqueue(SYSTEM_SNAPSHOT_CREATED, self._snapshot)
             self._snapshot, self._snapshot_at = None, now + SNAPSHOT_EVERY_S
 
-    def _take_tallies(self) -> None:
+    def _enqueue_counts(self) -> None:
         now = trio.current_time()
         if self._machine().entry_version < reports.AUDITED_SINCE:
-            return  # a member of an older release would not know them
+            return  # a member of an older release does not know these events
         for who, count in self._refusals.due(now):
             principal = None if who is None else _short(who[0])
             grant = None if count.example is None else _short(count.example)
-            self._say(AUDIT_REFUSED, (principal, grant, count.times))
+            self._enqueue(AUDIT_REFUSED, (principal, grant, count.times))
         for handler, count in self._commands.due(now):
-            self._say(AUDIT_COMMANDS_RAN, (handler, count.times, count.failures), hops=count.hops)
+            self._enqueue(
+                AUDIT_COMMANDS_RAN, (handler, count.times, count.failures), hops=count.hops
+            )
 
     async def _send(self, report: Report) -> None:
-        """Under one number, until the answer is definite."""
+        """Send a report, and retry under the same number until the outcome is definite."""
         self._number += 1
         code, data, actor, hops = report
         arguments = [code, self._name, self._start, self._number, list(data)]
         while True:
-            if self._can_speak():
+            if self._can_propose():
                 result = await self._client.propose(
                     "system.report", arguments, actor=actor, hops=hops
                 )
@@ -211,15 +221,18 @@ class Reporting:
                     return
             await trio.sleep(PAUSE_S)
 
-    # --- of others ---
+    # --- member health and capture rules ---
 
-    async def _look_after_members(self) -> None:
-        """One attempt for each change: what is still so at the next look is tried again."""
+    async def _report_reachability(self) -> None:
+        """Report changes of reachability, one attempt each.
+
+        The next poll retries what still holds.
+        """
         core = self._core
         if not core.ready_to_lead:
             self._reachability.forget()
             return
-        # a process that is stopped or hangs keeps its connections, and answers nothing
+        # A suspended or hung process keeps its connections, but does not respond.
         connected = {n: peer.connected and core.hears(n) for n, peer in core.progress().items()}
         known = reports.unhealthy(self._machine().connection)
         for change in self._reachability.due(trio.current_time(), self._name, connected, known):
@@ -227,19 +240,22 @@ class Reporting:
             await self._client.propose("health.report", change)
 
     async def _seed(self, rules: Sequence[capture.Rule]) -> None:
-        """What the log keeps of values is what the first node says; others hear of differences."""
+        """Seed the cluster's capture rules.
+
+        The first node's rules win, and others log differences.
+        """
         while not capture.is_told(self._machine().connection):
-            if self._can_speak():
+            if self._can_propose():
                 seeds = [list(rule) for rule in rules]
                 result = await self._client.propose("capture.seed", [seeds])
                 if isinstance(result, Rejection):
-                    self._log.warning("the rules of capture were refused", reason=str(result))
+                    self._log.warning("the capture rules were refused", reason=str(result))
                     return
             await trio.sleep(PAUSE_S)
         if differing := capture.differing(self._machine().connection, rules):
             self._log.warning(
-                "this node's file has other rules of capture than are in force:"
-                " `cluster hook capture list` shows those",
+                "this node's capture rules differ from the active ones: see `cluster hook capture "
+                "list`",
                 prefixes=differing,
             )
 

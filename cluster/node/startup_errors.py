@@ -1,4 +1,4 @@
-"""What the configuration names and this machine does not have: said with the key that names it."""
+"""Report a resource that this machine cannot provide with the configuration key that names it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hooks.configuration.terms import Path, Problem
 
 
 class Unusable(OSError):
-    """A node cannot run by its configuration here; `problem` has the key and the reason."""
+    """The configuration cannot be used on this machine. `problem` has the key and the reason."""
 
     def __init__(self, path: Path, error: OSError) -> None:
         super().__init__(error.errno, error.strerror or str(error))
@@ -19,8 +19,10 @@ class Unusable(OSError):
 
 @contextmanager
 def named_by(*path: str) -> Iterator[None]:
-    """What the system refuses in the block is the fault of this key; a name server that is away is
-    nobody's, and starting again may help."""
+    """Blame an OSError in the block on the key `path`.
+
+    A temporary DNS failure is not a configuration error, and a restart may help.
+    """
     try:
         yield
     except OSError as error:

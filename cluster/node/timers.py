@@ -1,6 +1,7 @@
-"""What time asks of the leader: proposing that expired keys, sessions and members go.
+"""The leader's timers: propose the expiry of keys, sessions and members, and other due work.
 
-The leader proposes how far, by the cluster's clocks; applying decides, the same on every node.
+The leader proposes a time from the cluster's clocks. Apply decides what is due by then, identically
+on every node.
 """
 
 from __future__ import annotations
@@ -26,43 +27,43 @@ from pubsub.jobs import changes
 from pubsub.limits import REPLAY_STEP_EVENTS_MAX, RETENTION_SLICE_BATCHES_MAX
 from pubsub.publishing import delayed, message_ids, replies
 
-LOOK_EVERY_S: Final = 0.05  # while nothing is known to end sooner
-LOOK_MIN_S: Final = 0.01  # what ends one after the other is taken together
-PAUSE_MIN_S: Final = 0.001  # between two rounds of what is due already
-SLICE: Final = 500  # keys or events: some 3 ms of each node
+LOOK_EVERY_S: Final = 0.05  # unless something is known to be due sooner
+LOOK_MIN_S: Final = 0.01  # what falls due in quick succession is batched
+PAUSE_MIN_S: Final = 0.001  # between two rounds of overdue work
+SLICE: Final = 500  # keys or events: about 3 ms on each node
 
 
-class FallsDue(NamedTuple):
-    """Something that ends at a time which the state knows."""
+class Timer(NamedTuple):
+    """An operation to propose at a time that is stored in the state."""
 
     operation: str
     next_ms: Callable[[apsw.Connection], int | None]
-    is_steady: bool  # by the steady clock; else by the elapsed one, which stands without a leader
-    slice: tuple[int, ...] = ()  # how much one operation takes
+    is_steady: bool  # the steady clock, or else the elapsed clock, which stops without a leader
+    slice: tuple[int, ...] = ()  # how much one operation processes
     plan: Callable[[apsw.Connection, int], Sequence[object]] | None = None
-    """What the leader finds out for it: the operation's argument, by the wall clock."""
+    """Computes the operation's argument on the leader, from the wall clock."""
 
 
 FALLS_DUE: Final = (
-    FallsDue("kv.expire", kv.next_expiry, True, (SLICE,)),
-    FallsDue("delayed.publish", delayed.next_due, True, (SLICE,)),
-    FallsDue("reply.expire", replies.next_due, True),
-    FallsDue("job.due", changes.next_due, True),
-    FallsDue("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
-    FallsDue("access.expire", access_state.next_due, True),
-    FallsDue("session.expire", sessions.next_expiry, False),
-    FallsDue("message.forget", message_ids.next_due, False),
-    FallsDue("group.expire", membership.next_deadline, False),
-    FallsDue("group.rebalance", membership.next_rebalance, False),
-    FallsDue("lease.expire", competing.next_due, False),
+    Timer("kv.expire", kv.next_expiry, True, (SLICE,)),
+    Timer("delayed.publish", delayed.next_due, True, (SLICE,)),
+    Timer("reply.expire", replies.next_due, True),
+    Timer("job.due", changes.next_due, True),
+    Timer("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
+    Timer("access.expire", access_state.next_due, True),
+    Timer("session.expire", sessions.next_expiry, False),
+    Timer("message.forget", message_ids.next_due, False),
+    Timer("group.expire", membership.next_deadline, False),
+    Timer("group.rebalance", membership.next_rebalance, False),
+    Timer("lease.expire", competing.next_due, False),
 )
 
 
 class Timekeeper:
-    """What falls due together goes on at once, a bounded slice of each kind after the other.
+    """Proposes everything that is due, a bounded slice of each kind in turn.
 
-    Between two rounds there is a pause as long as the last one took: half of the time is for
-    others.
+    The pause between two rounds is as long as the last round, which leaves half of the time for
+    other work.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Timekeeper:
         client: OwnClient,
         tell_lost: Callable[[list[str]], None] = lambda groups: None,
     ) -> None:
-        """`tell_lost` hears of groups that lost unread events to the cap of the whole log."""
+        """`tell_lost` is called with the groups that lost unread events to the log's size cap."""
         self._machine = machine
         self._clocks = clocks
         self._client = client
@@ -81,7 +82,7 @@ class Timekeeper:
         self._slots = Slots()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Propose due operations until cancelled."""
         pause_s = LOOK_EVERY_S
         while True:
             await trio.sleep(pause_s)
@@ -94,7 +95,7 @@ class Timekeeper:
             pause_s = max(took_s, PAUSE_MIN_S) if is_left else self._idle_s()
 
     async def _move_slots(self) -> None:
-        """Of schedules, where the rules of a time zone have changed."""
+        """Move the slots of schedules whose time zone rules have changed."""
         stamps = self._clocks.stamps()
         if stamps is None:
             self._slots.followed()
@@ -105,8 +106,10 @@ class Timekeeper:
             await self._propose("schedule.move", [moves])
 
     async def _work(self) -> bool:
-        """Propose what is due, a slice of each kind; whether some of that is left. What fell due
-        meanwhile is a matter of the next look."""
+        """Propose a slice of each kind that is due, and return whether some of it is left.
+
+        What falls due in the meantime waits for the next round.
+        """
         stamps = self._clocks.stamps()
         if stamps is None:
             return False
@@ -115,7 +118,7 @@ class Timekeeper:
         if not due:
             return False
         is_done = [await self._propose(name, arguments) for name, arguments in due]
-        self._tell_of_losers()
+        self._report_lost_events()
         return all(is_done) and bool(self._due(*stamps, revision))
 
     def _due(
@@ -139,7 +142,7 @@ class Timekeeper:
         return due
 
     def _idle_s(self) -> float:
-        """Until the next look: sooner where a key or an event is known to be due sooner."""
+        """Return the time until the next poll, which is shorter if something is known to be due."""
         stamps = self._clocks.stamps()
         if stamps is None:
             return LOOK_EVERY_S
@@ -148,14 +151,16 @@ class Timekeeper:
         left_s = [(next_ms - stamps[0]) / 1000 for next_ms in known if next_ms is not None]
         return min(max(min(left_s, default=LOOK_EVERY_S), LOOK_MIN_S), LOOK_EVERY_S)
 
-    def _tell_of_losers(self) -> None:
+    def _report_lost_events(self) -> None:
         known, self._lost = self._lost, retention.told_losers(self._machine().connection)
         if lost := [group for group in self._lost if group not in known]:
             self._tell_lost(lost)
 
     async def _propose(self, name: str, arguments: Sequence[object]) -> bool:
-        """One at a time: the next look must see what this one did. False: the cluster could not do
-        it now."""
+        """Propose an operation and wait for it, so that the next poll sees its effect.
+
+        Return False if the cluster could not apply it now.
+        """
         result = await self._client.propose(name, arguments)
         if isinstance(result, TremulaError):
             return False

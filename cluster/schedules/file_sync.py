@@ -1,6 +1,6 @@
-"""What a node tells the cluster of the schedules in its files: each entry that has changed.
+"""Propose the schedules in this node's configuration files to the cluster when they change.
 
-Which of several files counts is decided where it is applied: `hooks.schedules.file_state`.
+If the files of several nodes differ, apply decides which one is active.
 """
 
 from __future__ import annotations
@@ -23,14 +23,17 @@ from hooks.schedules.timing import parse
 from pubsub.rejection import Rejection
 
 LOOK_EVERY_S: Final = 5.0
-"""What other nodes tell may make this node's file count. One without schedules never looks."""
+"""Another node's change can make this node's definition the active one.
+
+A node without schedules does not poll.
+"""
 
 
-_REMEDY: Final = "`cluster schedule show NAME` has what is in force: let all files say the same."
+_REMEDY: Final = "Make all files match the active schedule: `cluster schedule show NAME`."
 
 
-class Declaring:
-    """`run` tells what is new; `look` after a reload."""
+class ScheduleFileSync:
+    """Keeps the cluster up to date with this node's files. Call `look` after a reload."""
 
     def __init__(
         self,
@@ -45,36 +48,36 @@ class Declaring:
         self._client = client
         self._wall_ms = wall_ms
         self._log = log
-        self._asked = trio.Event()
-        self._refused: dict[str, str] = {}  # schedule -> why, so that it is said once
+        self._requested = trio.Event()
+        self._refused: dict[str, str] = {}  # schedule -> reason, to log it only once
 
     def look(self) -> None:
-        """The files may say something else now."""
+        """Check the files again, because they may have changed."""
         self._refused.clear()
-        self._asked.set()
+        self._requested.set()
 
     def findings(self) -> Iterator[Finding]:
-        """Entries of this node's files that are not in force."""
+        """Yield the schedules in this node's files that are not active."""
         if self._replica.storage is None:
             return
         for name, reason in sorted(self._refused.items()):
             yield Finding("schedules", "problem", f"{name} was refused: {reason}", _REMEDY)
         for name, node in file_state.differing(self._replica.machine.connection):
             if node == self._replica.name:
-                text = f"the file of {node} says something else of {name} than is in force"
+                text = f"the file of {node} differs from the active schedule {name}"
                 yield Finding("schedules", "warning", text, _REMEDY)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Propose changes until cancelled."""
         while True:
-            self._asked = trio.Event()
+            self._requested = trio.Event()
             for change in self._changes():
-                await self._tell(change)
+                await self._propose(change)
             has_any = self._runtime.schedules or file_state.has_any(
                 self._replica.machine.connection, self._replica.name
             )
             with trio.move_on_after(LOOK_EVERY_S if has_any else float("inf")):
-                await self._asked.wait()
+                await self._requested.wait()
 
     def _changes(self) -> list[Change]:
         runtime, replica = self._runtime, self._replica
@@ -84,7 +87,7 @@ class Declaring:
         )
         return [change for change in found if change.name not in self._refused]
 
-    async def _tell(self, change: Change) -> None:
+    async def _propose(self, change: Change) -> None:
         replica, name = self._replica, change.name
         arguments: list[object] = [replica.name, name, change.definition]
         if change.definition is not None:
@@ -93,13 +96,13 @@ class Declaring:
         try:
             verdict = await self._client.submit("schedule.declare", arguments)
         except Unavailable:
-            return  # the next look finds it again
+            return  # the next poll finds the change again
         if isinstance(verdict, Rejection):
             if verdict.code in ("unknown_operation", "unknown_member"):
-                return  # until all nodes have this release, or this one belongs to the cluster
+                return  # until all nodes are upgraded, or this one is a member
             self._refused[name] = str(verdict)
             self._log.error("schedule refused", schedule=name, reason=verdict.detail)
         elif verdict == file_state.KEPT and change.definition is not None:
-            self._log.warning("the file of another node counts", schedule=name)
+            self._log.warning("another node's schedule is active", schedule=name)
         else:
             self._log.info("schedule of a file", schedule=name, verdict=verdict)

@@ -1,11 +1,11 @@
-"""Who a client is, and whether a request of it is let in.
+"""Authenticate clients and authorize their requests.
 
-Until somebody makes the first token, everybody may do everything. From then on a client needs a
-token or a certificate; a certificate without a row of its own has the cluster's default role for
+Until the first token is created, every client may do everything. After that, a client needs a token
+or a certificate. A certificate without an entry of its own gets the cluster's default role for
 certificates.
 
-A change of rights closes the connections that it concerns: their clients come back by themselves,
-and are let in as what they are now. So no stream outlives what allowed it.
+When a client's rights change, its connection is closed, and it reconnects with the new rights. So
+no stream outlives the grant that allowed it.
 """
 
 from __future__ import annotations
@@ -32,24 +32,25 @@ _FOREIGN: Final = "jwt:"
 
 
 class Rights(NamedTuple):
-    """Who somebody is, and what he may do."""
+    """The identity and the grants of a client."""
 
     principal: str
     grants: tuple[Grant, ...] | None  # None: everything
-    until_s: float = inf  # since 1970
-    is_of_hooks: bool = False  # a handler of this node: what it does is never under veto
+    until_s: float = inf  # expiry, in Unix time
+    is_of_hooks: bool = False  # a handler of this node, which veto rules never apply to
 
 
 class Credentials(NamedTuple):
-    """What a client shows of itself."""
+    """What a client presents to authenticate itself."""
 
-    certificate: str | None  # the name in it
+    certificate: str | None  # the name in its certificate
     token: str | None = None
-    for_others: bool = False  # it asks in the name of whoever asks it
+    # a proxy, such as the gateway, which sends the requests of its own clients
+    for_others: bool = False
 
     @classmethod
     def of(cls, certificate: str | None, facts: dict[str, Any]) -> Credentials:
-        """From the greeting of a client."""
+        """Read the credentials from the fields of a client's greeting."""
         token = facts.get("token")
         is_text = isinstance(token, str)
         return cls(certificate, token if is_text else None, bool(facts.get("for_others")))
@@ -66,7 +67,7 @@ C = TypeVar("C", bound=Client)
 
 
 def whoami(client: Client) -> dict[str, Any]:
-    """`whoami`: who a client is for this node, and all that it may do, its roles taken apart."""
+    """`whoami`: return the client's principal and all its grants, with roles expanded."""
     rights = client.rights
     assert rights is not None, "it has greeted"
     held = (Grant(ADMIN),) if rights.grants is None else rights.grants
@@ -80,7 +81,7 @@ def certificate_role(context: ReadContext) -> dict[str, Any]:
 
 
 class Admission:
-    """Lets clients in, and their requests."""
+    """Maps credentials to rights, and checks requests against them."""
 
     def __init__(
         self, node: ServedNode, *, certificate_required: bool, provider: Provider | None
@@ -93,19 +94,21 @@ class Admission:
         self._reviewed: object = None  # the machine's fingerprints when connections were reviewed
 
     def trust(self, token: str, principal: str | None = None, of_hooks: bool = False) -> None:
-        """Let in with all rights who shows this token, which no other node knows. Without a
-        principal he is whoever he would be without it."""
+        """Give all rights to the holder of a token that only this node knows.
+
+        Without `principal`, the holder keeps the name that it would have without the token.
+        """
         presented = secrets.take_apart(token)
         assert presented is not None, "of secrets.make"
         self._own[presented] = principal, of_hooks
 
     def rights(self, shown: Credentials) -> Rights | None:
-        """What a client may do that shows this; None: it is not let in."""
-        standing, name = self._now(), shown.certificate
+        """Return the rights for these credentials, or None if they are not accepted."""
+        standing, name = self._current_state(), shown.certificate
         if shown.token is not None:
             presented = secrets.take_apart(shown.token)
             if presented is None:
-                return self._of_visitor(shown.token, standing)
+                return self._rights_of_jwt(shown.token, standing)
             if presented in self._own:
                 principal, is_of_hooks = self._own[presented]
                 return Rights(principal or name or ANONYMOUS, None, is_of_hooks=is_of_hooks)
@@ -125,7 +128,7 @@ class Admission:
         is_valid = holder.is_valid(self._node.machine.steady_ms)
         return Rights(_principal(name), holder.grants if is_valid else ())
 
-    def _of_visitor(self, token: str, standing: access_state.Standing) -> Rights | None:
+    def _rights_of_jwt(self, token: str, standing: access_state.Standing) -> Rights | None:
         visitor = None if self._provider is None else self._provider.check(token)
         if visitor is None:
             return None
@@ -133,19 +136,22 @@ class Admission:
         return Rights(f"{_FOREIGN}{visitor.name}", tuple(dict.fromkeys(grants)), visitor.until_s)
 
     def refusal(self, shown: Credentials) -> Unauthorized:
-        """What somebody is told who is not let in; of a token not what is wrong with it."""
+        """Return the error for rejected credentials.
+
+        It does not reveal what is wrong with a token.
+        """
         if (
             shown.token is not None or not shown.for_others
-        ):  # a gateway asks whether a node is there
+        ):  # a gateway's health check is not audited
             self._node.tell_refused(shown.certificate or ANONYMOUS, None)
         if shown.token is not None:
-            return Unauthorized("the token is unknown, has ended or was revoked")
+            return Unauthorized("the token is unknown, expired or revoked")
         if shown.certificate is not None and not shown.for_others:
             return Unauthorized(
                 f'the certificate "{shown.certificate}" has no rights of its own: add a token'
             )
         if self._certificate_required:
-            return Unauthorized("a certificate is needed, or a token")
+            return Unauthorized("a client certificate or a token is required")
         return Unauthorized("a token is needed")
 
     def allows(self, rights: Rights, name: str, args: list[Any]) -> bool:
@@ -153,7 +159,7 @@ class Admission:
         return self._missing(rights, name, args) is None
 
     def check(self, rights: Rights, name: str, args: list[Any]) -> None:
-        """Refuse a request that needs more than what is granted; raises Forbidden."""
+        """Raise Forbidden, and audit that, if a request needs a grant that the client lacks."""
         if (need := self._missing(rights, name, args)) is not None:
             self._node.tell_refused(rights.principal, str(need))
             raise Forbidden(rights.principal, str(need))
@@ -165,14 +171,14 @@ class Admission:
         return missing(rights.grants, needs_of(row, args, self._node.machine.connection))
 
     def changed(self, connections: Iterable[C]) -> list[C]:
-        """Entries were applied: those whose rights they changed. Who has not greeted has none."""
+        """Return the authenticated clients whose rights have changed since the last call."""
         reviewed, self._reviewed = self._reviewed, self._node.machine.fingerprints
         if reviewed is self._reviewed:
             return []
         greeted = (each for each in connections if each.rights is not None)
         return [each for each in greeted if each.rights != self.rights(each.shown)]
 
-    def _now(self) -> access_state.Standing:
+    def _current_state(self) -> access_state.Standing:
         connection = self._node.machine.connection
         if self._standing is None or self._standing.changes != access_state.changes(connection):
             self._standing = access_state.standing(connection)
@@ -180,7 +186,7 @@ class Admission:
 
 
 def _principal(certificate: str) -> str:
-    """How the holder of a certificate is called; never like that of a token."""
+    """Return the principal of a certificate, which must never look like that of a token."""
     return (
         f"certificate:{certificate}" if certificate.startswith((_OURS, _FOREIGN)) else certificate
     )

@@ -23,8 +23,11 @@ LoggedMeta = list[Any] | int | None
 
 
 class Authorizer:
-    """`admitted` are the rights from the greeting. If they change, the connection is closed, but
-    requests that are under way by then are checked against the new ones."""
+    """Authorizes the requests of one client.
+
+    `admitted` are the rights from the handshake. If they change, the connection is closed, and
+    requests that are still pending are checked against the new rights.
+    """
 
     def __init__(
         self,
@@ -92,8 +95,11 @@ class Authorizer:
             return self._contain(row.name, error)
 
     def may_start(self, name: str, args: list[Any]) -> bool:
-        """Check a request that has just arrived. False: the node must catch up to decide, since it
-        may have missed a new grant, or a change of what the request is about. HOT."""
+        """Check a request that has just arrived.
+
+        Return False if the node must catch up to decide, since it may have missed a new grant or a
+        change to the request's target. Hot path.
+        """
         if self._admission.allows(self.admitted, name, args):
             return name not in CHECKED_ON_CURRENT_STATE
         if _is_local(name, args):

@@ -1,10 +1,10 @@
-"""Consumer groups at the client port: the stream of a member, and what groups look like.
+"""Requests about consumer groups: a member's stream of events, and descriptions of groups.
 
-`group.consume` is to a partitioned group what `subscribe` is to the log. It begins behind a
-barrier: the node's state is then at least as new as all that the member was told before, by
-whichever node, so that what it does not mention is no longer the member's.
+`group.consume` is to a partitioned group what `subscribe` is to the log. It starts after a read
+barrier, so this node's state is at least as new as anything that the member has received from any
+node. A partition that the stream does not mention is therefore no longer the member's.
 
-May not: decide what a member gets (pubsub/consumer_groups/consumption.py does).
+pubsub/consumer_groups/consumption.py decides what a member gets.
 """
 
 from __future__ import annotations
@@ -45,23 +45,22 @@ class GroupStream(Stream):
         self.consumption = consumption
 
     def grant(self, credits: int) -> None:
-        """See `Stream`."""
         self.consumption.grant(credits)
         self.wake()
 
     def tell_position(self) -> None:
-        """See `Stream`; while nothing is held, a sign of life."""
+        """See `Stream`. If the member owns no partition, this is only a sign of life."""
         revision = self.consumption.bookmark() or 0
         self.caller.send(self.request_id, BOOKMARK, revision)
 
     def begin(self, node: ServedNode) -> None:
-        """Tell of every partition that is held; the bookmark after them says that it was all."""
+        """Send each partition that the member owns, then a bookmark that marks the end of the
+        list."""
         self.pump(node, 0)
         if not self.is_over:
             self.tell_position()
 
     def pump(self, node: ServedNode, events_max: int) -> bool:
-        """See `Stream`."""
         sent = self.consumption.pump(node, node.machine.connection, events_max)
         # The group may have another pattern by now, or the caller other rights. A replayed or
         # redriven event may be of an earlier pattern, or of an earlier group with this name.
@@ -88,8 +87,8 @@ class GroupStream(Stream):
 def consume(
     streams: Streams, caller: Caller, request_id: int, group: str, member: str, credits: int
 ) -> None:
-    """`group.consume`: what the member owns, until it is none any more."""
-    streams.check_room(caller)
+    """`group.consume`: stream the member's partitions for as long as it is a member."""
+    streams.check_limit(caller)
     consumption = Consumption(group, member, min(credits, CREDITS_MAX))
     streams.node.read_index(partial(_begin, streams, caller, request_id, consumption))
 
@@ -126,8 +125,8 @@ def _begin(
     consumption: Consumption,
     error: TremulaError | None,
 ) -> None:
-    """The barrier was passed."""
-    if not caller.is_pending(request_id):  # It took too long, or the client is gone.
+    """Start the stream after the read barrier."""
+    if not caller.is_pending(request_id):  # It timed out, or the client has disconnected.
         return
     described = groups.describe(streams.node.machine.connection, consumption.group)
     if error is None and described is not None and described.get("mode") == COMPETING:

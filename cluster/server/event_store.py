@@ -1,9 +1,8 @@
-"""Requests that look for events: by revision, by what they have in common, by what caused them.
+"""Requests that find events: by revision, by filter, or by correlation id.
 
-Queries run in a thread, on connections of their own to the state and to the index; one that is
-behind, or gone, makes them slower and changes no answer.
-
-May not: look at more for one answer than the limits of pubsub say.
+Queries run in a thread, on their own connections to the state and the index. A lagging or missing
+index makes them slower, but does not change their results. The limits of pubsub bound the work for
+one response.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ _HIGHEST = 2**63 - 1
 def read(
     context: ReadContext, from_revision: int, pattern: str | None, limit: int | None
 ) -> tuple[list[Event], int, int]:
-    """`events.read` -> [events, next revision, newest revision]; a page may be empty and still not
-    be the last."""
+    """`events.read` -> [events, next revision, newest revision]. An empty page need not be the last
+    one."""
     node = context.node
     found = node.read_events(from_revision, context.page_rows(limit), context.limits.page_bytes_max)
     if log.has_gap(found, from_revision):
@@ -53,14 +52,13 @@ def read(
 
 
 def get(context: ReadContext, revision: int) -> Event | None:
-    """`events.get` -> event, or nil if it is not there, yet or any more."""
+    """`events.get` -> the event, or nil if it does not exist yet or any more."""
     found = context.node.read_events(revision, 1, READ_BYTES_MAX)
     return found[0] if found and found[0].revision == revision else None
 
 
 def kept_from(context: ReadContext, first: int, pattern: str | None) -> int:
-    """`events.kept` -> the first revision from which on retention has taken nothing that
-    matches."""
+    """`events.kept` -> the first revision from which retention has removed no matching event."""
     lost = context.node.compacted(pattern or ">", first)
     return first if lost is None else lost.first_revision
 
@@ -102,8 +100,10 @@ def trace(
 def find_events(
     node: ServedNode, state: apsw.Connection, fields: dict[str, Any], limit: int
 ) -> list[Event]:
-    """The oldest events that a filter lets through, for a question of the node's own. In a
-    thread, with a connection of its own to the state."""
+    """Return the oldest events that match a filter, for the node's own use.
+
+    Call it in a thread, with a connection of its own to the state.
+    """
     found: list[Event] = []
     cursor: int | None = None
     while True:
@@ -120,7 +120,7 @@ def find_events(
         cursor = page.next_revision
         if cursor is None or len(found) >= limit:
             return found
-        state.execute("COMMIT")  # `_find` begins anew
+        state.execute("COMMIT")  # `_find` begins a new transaction
 
 
 def _find(
@@ -128,14 +128,14 @@ def _find(
     find: Callable[[apsw.Connection, list[Source]], T],
     state: apsw.Connection,
 ) -> T:
-    """The answer with the index, or without it if it cannot be read. In a thread."""
-    state.execute("BEGIN")  # one state of the log for all that is read
+    """Run `find` with the index, or without it if the index cannot be read. Runs in a thread."""
+    state.execute("BEGIN")  # all reads see the same state of the log
     parts = node.open_index()
     try:
         return find(state, parts.sources)
     except apsw.Error as error:
         if parts.connection is None:
-            raise  # then it was the state that could not
+            raise  # there is no index, so the error came from the state
         parts.distrust(error)
         return find(state, [])
     finally:
@@ -167,7 +167,7 @@ def _query(
 
 
 def _bounds(state: apsw.Connection, fields: dict[str, Any]) -> tuple[int, int]:
-    """The first and the last revision that a filter lets through."""
+    """Return the first and the last revision that can match a filter."""
     low, high = fields.get("from_revision") or 1, fields.get("to_revision")
     high = _HIGHEST if high is None else high
     if (from_ms := fields.get("from_ms")) is not None:

@@ -1,15 +1,15 @@
-"""Fetches of competing groups: parked while there is nothing, so that waiting costs no entry.
+"""Serve the fetches of competing groups. A waiting fetch is parked, so it costs no log entry.
 
 A fetch is the operation `group.fetch` under the client's own (client_id, seq). It is proposed only
-when the applied state of this node says that something may be due; then it is answered with the
-events themselves, which this node has applied, and with how long it was parked: the lease counts
-from the entry, so from that long after the request was sent.
+when this node's applied state says that an event may be available. The response has the events
+themselves and the time that the fetch was parked, because the lease starts at the entry, that long
+after the request was sent.
 
-Fetches of a group are woken in the order in which they came, no more of them than there seem to be
-events. What another node's members took meanwhile makes an empty answer, and the client asks again:
-under the next number, because the cluster remembers the empty answer of this one.
+The fetches of a group are woken in order of arrival, and no more of them than there seem to be
+events. If members on another node were faster, the response is empty. The client then fetches again
+under the next number, because the cluster remembers the empty result.
 
-May not: decide what a member gets (pubsub/consumer_groups/competing.py does), or keep an event.
+This module keeps no events. pubsub/consumer_groups/competing.py decides what a member gets.
 """
 
 from __future__ import annotations
@@ -37,34 +37,33 @@ from pubsub.topics import Pattern
 
 FETCH: Final = "group.fetch"
 LOOK_EVERY_S: Final = 0.05
-"""What no event announces (a redelivery that becomes due) is noticed so much later at most."""
+"""The longest delay in noticing a change that has no event, such as a redelivery becoming due."""
 LEADERLESS_S: Final = 2.0
-"""So long may a node that knows no leader keep a fetch that could be served elsewhere."""
+"""How long a node without a leader keeps a fetch that another node could serve."""
 LOOK_EVENTS_MAX: Final = 64
 JOB_SUBMITTED: Final = SYSTEM_TOPICS[_JOB_SUBMITTED]
 READ_GAP_MAX: Final = 16
-"""Events nearer to each other than this are read in one go, with those between them."""
+"""Events that are at most this far apart are read in one call, together with those in between."""
 
-# After one of these a group may have something to hand out that no new event speaks of.
-_UNSPOKEN: Final = tuple(name for name, row in REQUESTS.items() if row.wakes_fetches)
+# These operations can make events available to a group without publishing a new event.
+_SILENT_OPERATIONS: Final = tuple(name for name, row in REQUESTS.items() if row.wakes_fetches)
 
 
 class Fetching(Protocol):
-    """Whoever fetches: the caller of a request, or the node itself."""
+    """The sender of a fetch: a client, or the node itself."""
 
     @property
-    def principal(self) -> str:
-        """In whose name."""
+    def principal(self) -> str: ...
 
     def respond(self, request_id: int, result: object) -> None:
-        """Answer with a result, a Rejection or a TremulaError."""
+        """Respond with a result, a Rejection or a TremulaError."""
 
     def is_pending(self, request_id: int) -> bool:
-        """Whether it still waits for the answer."""
+        """Return whether the request still waits for its response."""
 
 
 class _Fetch:
-    """One fetch that waits or is under way."""
+    """A fetch that is parked or proposed."""
 
     __slots__ = (
         "caller",
@@ -103,10 +102,10 @@ class _Group:
         self.name = name
         self.parked: dict[_Fetch, None] = {}
         self.has_jobs = False
-        self.under_way = 0  # how many events they may take
-        self.looked = 0  # nothing up to here matches that is after the cursor
+        self.under_way = 0  # how many events the proposed fetches may take
+        self.looked = 0  # no event between the cursor and this revision matches
         self.pattern: Pattern | None = None
-        self.retry_at = 0.0  # an empty answer: not again before something changed, or this
+        self.retry_at = 0.0  # after an empty result, wait for a change or until this time
 
 
 class Fetches:
@@ -117,15 +116,15 @@ class Fetches:
         self._node = node
         self._flush = flush
         self._groups: dict[str, _Group] = {}
-        self._seen = 0  # the log was looked through up to here
-        self._unspoken = 0
+        self._seen = 0  # events up to this revision have been checked
+        self._silent_changes = 0
         self._elapsed: tuple[int, float] = (0, 0.0)  # the elapsed clock, and when it was read
         self._leaderless_at: float | None = None
         self._work = trio.Event()
 
     @property
     def parked(self) -> int:
-        """How many fetches wait."""
+        """The number of parked fetches."""
         return sum(len(group.parked) for group in self._groups.values())
 
     def start(
@@ -136,7 +135,7 @@ class Fetches:
         identity: tuple[int, int],
         meta: list[Any] | int | None,
     ) -> None:
-        """Take a fetch: propose it now if something may be due, else park it."""
+        """Propose a fetch now if an event may be available, or else park it."""
         name, member, events_max, bytes_max, wait_ms, tells_lease = args
         arguments = [name, member, events_max, bytes_max]
         operation = pack_operation(*identity, FETCH, arguments, caller.principal, meta)
@@ -146,40 +145,42 @@ class Fetches:
         if group is None:
             group = self._groups[name] = _Group(name)
         if not wait_ms:
-            self._expected(group)  # it has to be known whether the group hands out jobs
+            self._expected(group)  # finds out whether the group is a job queue
             self._propose(group, fetch)
             return
         group.parked[fetch] = None
         self._work.set()
-        self._look(group)
+        self._propose_parked(group)
 
     def applied(self) -> None:
-        """Entries were applied: wake those whose group may have something now."""
+        """Wake the fetches of groups that the applied entries may have given new events."""
         if not self._groups:
             return
         machine = self._node.machine
         self._elapsed = (machine.elapsed_ms, trio.current_time())
         counts = machine.operations
-        unspoken = sum(counts[name][0] for name in _UNSPOKEN if name in counts)
-        everybody = unspoken != self._unspoken
-        self._unspoken = unspoken
+        silent_changes = sum(counts[name][0] for name in _SILENT_OPERATIONS if name in counts)
+        wake_all = silent_changes != self._silent_changes
+        self._silent_changes = silent_changes
         topics: dict[str, None] = {}
-        if not everybody and machine.revision > self._seen:
+        if not wake_all and machine.revision > self._seen:
             found = self._node.read_events(self._seen + 1, LOOK_EVENTS_MAX, 1 << 20)
-            everybody = len(found) >= LOOK_EVENTS_MAX
+            wake_all = len(found) >= LOOK_EVENTS_MAX
             topics = {event.topic: None for event in found}
         self._seen = machine.revision
         for group in list(self._groups.values()):
-            if group.parked and (everybody or group.pattern is None or self._speaks(group, topics)):
+            if group.parked and (
+                wake_all or group.pattern is None or self._has_match(group, topics)
+            ):
                 group.retry_at = 0.0
-                self._look(group)
+                self._propose_parked(group)
 
     def stop(self) -> None:
-        """Let everybody go who waits: there is another node."""
+        """Fail all parked fetches with `Stopping`, so that their clients retry on another node."""
         self._refuse(Stopping())
 
     async def run(self) -> None:
-        """Look for what becomes due with time, and answer who has waited long enough."""
+        """Poll for events that become due, and end fetches that time out, until cancelled."""
         while True:
             await self._work.wait()
             await trio.sleep(LOOK_EVERY_S)
@@ -188,15 +189,15 @@ class Fetches:
             for group in list(self._groups.values()):
                 self._end_waiting(group, now)
                 if group.parked:
-                    self._look(group)
+                    self._propose_parked(group)
                 elif not group.under_way:
                     del self._groups[group.name]
             if not self._groups:
                 self._work = trio.Event()
             self._flush()
 
-    def _speaks(self, group: _Group, topics: dict[str, None]) -> bool:
-        assert group.pattern is not None, "asked for before"
+    def _has_match(self, group: _Group, topics: dict[str, None]) -> bool:
+        assert group.pattern is not None, "`_expected` has set it"
         if group.has_jobs:
             return JOB_SUBMITTED in topics
         return any(topic in ADDRESSED or group.pattern.matches(topic) for topic in topics)
@@ -217,7 +218,8 @@ class Fetches:
         self._flush()
 
     def _end_waiting(self, group: _Group, now: float) -> None:
-        """Answer those with nothing whose time is over; forget those that are gone."""
+        """Send an empty response to fetches that have timed out, and drop those of closed
+        connections."""
         for fetch in list(group.parked):
             if not fetch.caller.is_pending(fetch.request_id):
                 del group.parked[fetch]
@@ -225,8 +227,8 @@ class Fetches:
                 del group.parked[fetch]
                 fetch.caller.respond(fetch.request_id, [0, 0, [], 0])
 
-    def _look(self, group: _Group) -> None:
-        """Propose the first of those that wait if there may be something for them."""
+    def _propose_parked(self, group: _Group) -> None:
+        """Propose parked fetches, oldest first, while there may be events for them."""
         while group.parked and trio.current_time() >= group.retry_at:
             if self._expected(group) <= group.under_way:
                 return
@@ -236,11 +238,11 @@ class Fetches:
                 self._propose(group, fetch)
 
     def _expected(self, group: _Group) -> int:
-        """About how many events the group could hand out now."""
+        """Estimate how many events the group could deliver now."""
         machine = self._node.machine
         standing = competing.standing(machine.connection, group.name)
         if standing is None:
-            return 1 << 30  # Not there, or of the other mode: the operation says so to each.
+            return 1 << 30  # An unknown or partitioned group: the operation rejects each fetch.
         if group.pattern is None or group.pattern.text != standing.pattern:
             group.pattern, group.looked = Pattern(standing.pattern), 0
         group.has_jobs = standing.jobs is not None
@@ -258,10 +260,10 @@ class Fetches:
         return expected
 
     def _unread(self, group: _Group, cursor: int) -> int:
-        """About how many events after the cursor match, judged by the first of them."""
-        assert group.pattern is not None, "asked for before"
+        """Estimate how many events after the cursor match, from a sample of the first ones."""
+        assert group.pattern is not None, "`_expected` has set it"
         if cursor < group.looked - BOOKMARK_REVISIONS:
-            return 1  # Nothing for anybody; but the cursor must move, or retention waits for it.
+            return 1  # Nothing matches, but the cursor must advance, or retention waits for it.
         position = max(cursor, group.looked)
         found = self._node.read_events(position + 1, LOOK_EVENTS_MAX, 1 << 20)
         matching = 0
@@ -281,7 +283,7 @@ class Fetches:
         self._node.submit(fetch.operation, partial(self._fetched, group, fetch, waited_ms))
 
     def _fetched(self, group: _Group, fetch: _Fetch, waited_ms: int, result: Any) -> None:
-        """The operation was applied here, or ended in an error."""
+        """Respond to a fetch that has been applied here or has failed."""
         group.under_way -= fetch.events_max
         if not isinstance(result, (Rejection, TremulaError)):
             try:
@@ -296,13 +298,14 @@ class Fetches:
             group.retry_at = trio.current_time() + LOOK_EVERY_S
         group.has_jobs = is_queue(self._node.machine.connection, group.name)
         found = self._with_jobs(group, leased) if group.has_jobs else self._with_events(leased)
-        answer = [token, deadline_ms, found, waited_ms]
+        response = [token, deadline_ms, found, waited_ms]
         if fetch.tells_lease:
-            answer.append(max(0, deadline_ms - self._node.machine.elapsed_ms))
-        return answer
+            response.append(max(0, deadline_ms - self._node.machine.elapsed_ms))
+        return response
 
     def _with_jobs(self, group: _Group, leased: list[list[int]]) -> list[list[object]]:
-        """`[[attempt, job as an event], ...]`; the bare id of one that is gone by now."""
+        """Return `[[attempt, job as an event], ...]`, with only the id for a job that no longer
+        exists."""
         connection = self._node.machine.connection
         return [
             [attempt, event_of(connection, group.name, identity) or identity]
@@ -310,10 +313,13 @@ class Fetches:
         ]
 
     def _with_events(self, leased: list[list[int]]) -> list[list[object]]:
-        """`[[attempt, event], ...]`, and `[attempt, event, original, redrives]` of one that is
-        handed out again; the bare revision where retention took the event."""
+        """Return `[[attempt, event], ...]`.
+
+        A replayed or redriven event is `[attempt, event, original, redrives]`, and an event that
+        retention has removed is only its revision.
+        """
         found: dict[int, Event] = {}
-        answer: list[list[object]] = []
+        response: list[list[object]] = []
         revisions = sorted(revision for revision, _ in leased)
         position = 0
         while position < len(revisions):
@@ -325,19 +331,19 @@ class Fetches:
         for revision, attempt in leased:
             event = found.get(revision)
             if event is None:
-                answer.append([attempt, revision])
+                response.append([attempt, revision])
             elif event.topic not in ADDRESSED:
-                answer.append([attempt, event])
+                response.append([attempt, event])
             else:
                 resolved = resolve(event, partial(read_one, self._node))
                 if resolved is None:
-                    answer.append([attempt, revision])
+                    response.append([attempt, revision])
                 else:
-                    answer.append([attempt, event, resolved.event, resolved.redrives])
-        return answer
+                    response.append([attempt, event, resolved.event, resolved.redrives])
+        return response
 
     def _read(self, first: int, last: int) -> dict[int, Event]:
-        """The events from `first` to `last` that are still there."""
+        """Return the events from `first` to `last` that still exist."""
         found: dict[int, Event] = {}
         while first <= last:
             page = self._node.read_events(first, last - first + 1, 1 << 20)

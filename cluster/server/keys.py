@@ -1,4 +1,4 @@
-"""Requests that look at keys, and facts about the node and its cluster."""
+"""Requests that read keys, the node's status and the cluster's members."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def count(context: ReadContext, start: str, end: str | None, connection: apsw.Co
 
 
 def ping(node: ServedNode) -> None:
-    """`ping`: the node is there, whatever the cluster does."""
+    """`ping`: succeed whatever state the cluster is in."""
 
 
 def status(node: ServedNode) -> dict[str, Any]:
-    """`status` -> facts for people."""
+    """`status` -> the fields that `cluster status` shows."""
     return node.status()
 
 

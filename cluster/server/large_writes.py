@@ -1,10 +1,10 @@
-"""Large mutations take turns, so that small ones need not wait behind them.
+"""Limit the large mutations in flight, so that small ones do not wait behind them.
 
-The log is one line: whatever is replicated delays what comes after it, and a value of 1 MiB takes
-as long as thousands of small ones. So few bytes of large mutations are with the cluster at a time;
-the others wait here, each client's in their order and the clients in turn, and small ones pass by.
+The log is sequential: whatever is replicated delays what follows, and a value of 1 MiB takes as
+long as thousands of small ones. So only a few bytes of large mutations are proposed at a time. The
+others wait here, in order for each client and round robin between clients, while small ones pass.
 
-May not: refuse anything (the connection does, before) or know what an operation means.
+This module refuses nothing, and does not know what an operation means.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cluster.callback_result import Done
 from cluster.server.caller import Caller
 
 LARGE_BYTES: Final = 64 * 1024
-"""What is larger shares no entry of the log with others (`Bounds` in cluster/raft/core.py)."""
+"""A larger operation gets a log entry of its own (`Bounds` in cluster/raft/core.py)."""
 
 
 Submit = Callable[[bytes, Done], None]
@@ -31,45 +31,45 @@ class _Waiting(NamedTuple):
     submit: Submit
 
 
-class Turns:
-    """Hands large operations to the cluster, `bytes_max` at a time or one that is larger."""
+class LargeWriteQueue:
+    """Submits large operations: up to `bytes_max` at a time, or a single larger one."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._under_way_bytes = 0
+        self._inflight_bytes = 0
         self._waiting: dict[Caller, deque[_Waiting]] = {}  # the next client first
         self._submitting = False
 
     def submit(
         self, client: Caller, request_id: int, operation: bytes, done: Done, submit: Submit
     ) -> None:
-        """Replicate an operation by `submit` when its turn has come."""
+        """Queue an operation, and pass it to `submit` when it is the client's turn."""
         waiting = _Waiting(request_id, operation, done, submit)
         self._waiting.setdefault(client, deque()).append(waiting)
-        self._go_on()
+        self._submit_next()
 
-    def _go_on(self) -> None:
+    def _submit_next(self) -> None:
         if self._submitting:
-            return  # an answer that came at once: the loop below goes on
+            return  # called by an immediate result: the loop below continues
         self._submitting = True
         while self._waiting:
             client, queue = next(iter(self._waiting.items()))
             request_id, operation, done, submit = queue[0]
             size = len(operation)
-            if self._under_way_bytes and self._under_way_bytes + size > self._bytes_max:
+            if self._inflight_bytes and self._inflight_bytes + size > self._bytes_max:
                 break
             queue.popleft()
             del self._waiting[client]
             if queue:
                 self._waiting[client] = queue
             if client.is_pending(request_id):
-                self._under_way_bytes += size
+                self._inflight_bytes += size
                 submit(operation, partial(self._done, size, done))
             else:
-                done(None)  # given up in the meantime: nobody hears it, and nothing happened
+                done(None)  # the request has timed out, and was never proposed
         self._submitting = False
 
     def _done(self, size: int, done: Done, result: object) -> None:
-        self._under_way_bytes -= size
+        self._inflight_bytes -= size
         done(result)
-        self._go_on()
+        self._submit_next()

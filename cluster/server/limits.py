@@ -1,7 +1,7 @@
-"""The bounds of the client port: unit, reason, precedent. All can be configured per node.
+"""The limits of the client port, with units and reasons. All can be configured per node.
 
-They protect the node from its clients, so hitting one slows a client down (it is not read from for
-a while) or answers it with a named error; nothing is ever dropped.
+They protect the node from its clients. A client that hits one is slowed down (the node stops
+reading from it for a while) or gets a named error. Nothing is dropped.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ class ServerLimits:
 
     @property
     def request_values_max(self) -> int:
-        """Items of all arrays and maps in one request."""
+        """The maximum number of items in all arrays and maps of one request."""
         return REQUEST_VALUES_PER_OPERATION * max(self.batch_operations_max, 1_000)
 
     def __post_init__(self) -> None:
-        """The relations without which a legal request could never be served."""
+        """Check the relations without which a valid request could never be served."""
         assert CHUNK_BYTES_MAX <= self.request_bytes_max <= REQUEST_BYTES_MAX
         assert self.request_bytes_max <= self.pipelined_bytes_max <= self.inflight_bytes_max
         assert self.large_bytes_max > 0

@@ -1,5 +1,5 @@
-"""Requests that list what is kept: topics, delayed events, dead letters, replays, rules and
-tokens."""
+"""Requests that list stored objects: topics, delayed events, dead letters, replays, jobs,
+schedules, rules and tokens."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def delayed_events(context: ReadContext, after_id: int | None, limit: int | None
 
 
 def no_group(connection: apsw.Connection, name: str) -> Rejected:
-    """The refusal of a question about a group that is not defined."""
+    """Return the error for a request about a group that does not exist."""
     hint = did_you_mean(name, groups.names(connection))
     return Rejected("unknown_group", f'there is no consumer group "{name}"{hint}')
 
@@ -128,7 +128,7 @@ def schedule(context: ReadContext, name: str) -> dict[str, Any]:
 
 
 def retention_rules(context: ReadContext) -> object:
-    """`retention.list` -> maps, in the order in which the rules are asked."""
+    """`retention.list` -> maps, in the order in which the rules are evaluated."""
     return retention.listing(context.machine.connection)
 
 
@@ -160,7 +160,7 @@ def roles(context: ReadContext) -> list[dict[str, Any]]:
 
 
 def rows(limit: int | None) -> int:
-    """How many rows a page of these has."""
+    """Return the number of rows in a page, given the client's limit."""
     return min(limit or READ_ROWS_MAX, READ_ROWS_MAX)
 
 

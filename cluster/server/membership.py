@@ -1,5 +1,7 @@
-"""Requests that change the cluster itself. They are answered once the cluster has done it, and the
-log tells who asked for it."""
+"""Requests that change the membership or the leader.
+
+Each returns once the change is complete, and is audited.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,10 @@ from pubsub.limits import NAME_BYTES_MAX
 async def add(
     node: ServedNode, principal: str, name: str, address: str, override: str | None = None
 ) -> object:
-    """`member.add [name, address, override]`: a learner. The one change of members that veto rules
-    are asked about: all others may be a repair."""
+    """`member.add [name, address, override]`: add a learner.
+
+    Veto rules see only this membership change, because any other may be a repair.
+    """
     if override is None:
         await node.judge([Item(Operation.MEMBER, name, [name, address], [])], principal)
     elif not override or not is_text(override, NAME_BYTES_MAX):
@@ -25,17 +29,18 @@ async def add(
 
 
 async def promote(node: ServedNode, principal: str, name: str) -> object:
-    """`member.promote [name]`: a learner becomes a voter."""
+    """`member.promote [name]`: make a learner a voter."""
     return await _administer(node, principal, "member.promote", "promote", name)
 
 
 async def remove(node: ServedNode, principal: str, name: str, members: list[str] | None) -> object:
-    """`member.remove [name, members]`; with the names of all members, only while they are these."""
+    """`member.remove [name, members]`: if `members` is given, only while it names exactly the
+    current members."""
     return await _administer(node, principal, "member.remove", "remove", name, seen=members)
 
 
 async def transfer(node: ServedNode, principal: str, name: str | None) -> object:
-    """`leader.transfer [name]`: to a member, or to whoever is best."""
+    """`leader.transfer [name]`: transfer the leadership to a member, by default the best one."""
     return await _administer(node, principal, "leader.transfer", "transfer", name)
 
 

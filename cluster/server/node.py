@@ -1,7 +1,7 @@
-"""What the client port needs from the node that it serves: the consumer states its own interface.
+"""The interface that the client port needs from its node.
 
-All calls are synchronous and made from the node's trio thread. A `done` is called exactly once, by
-the engine or on the spot, with a result, a `Rejection` or a `TremulaError`.
+All calls are made from the node's trio thread. A `done` callback is called exactly once,
+immediately or later by the engine, with a result, a `Rejection` or a `TremulaError`.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ class ServedNode(Protocol):
     name: str
     blocking: Blocking
     on_applied: list[Callable[[], None]]  # called once per tick that applied something
-    on_flush: list[Callable[[], None]]  # called once per tick, after the waiting were answered
+    on_flush: list[Callable[[], None]]  # called in each tick, after responses were queued
 
     def wall_ms(self) -> int:
-        """What the machine's clock shows."""
+        """Return the time of this machine's wall clock."""
 
     @property
     def cluster_id(self) -> str | None:
@@ -39,55 +39,63 @@ class ServedNode(Protocol):
 
     @property
     def leader(self) -> str | None:
-        """Who leads, as far as this node knows."""
+        """The current leader, as far as this node knows."""
 
     @property
     def machine(self) -> Machine:
-        """The applied state; another object after a snapshot was installed."""
+        """The applied state. Installing a snapshot replaces this object."""
 
     def open_reader(self) -> apsw.Connection:
-        """Another connection to the applied state, for one read in a thread; the caller closes."""
+        """Open another connection to the applied state for a read in a thread.
+
+        The caller closes it.
+        """
 
     def open_index(self) -> Parts:
-        """The event index as it is now, for one query in a thread; the caller closes."""
+        """Open the current event index for one query in a thread. The caller closes it."""
 
     def submit(self, operation: bytes, done: Done) -> None:
-        """Replicate a packed operation and answer once it is applied here."""
+        """Replicate a packed operation, and call `done` once this node has applied it."""
 
     def disk_refusal(self) -> DiskFull | None:
         """Return the error for requests that grow the state, while the disks are nearly full."""
 
     def read_index(self, done: Callable[[TremulaError | None], None]) -> None:
-        """Answer None once the applied state is as fresh as the cluster was at this call."""
+        """Call `done(None)` once the applied state includes all that was committed before this
+        call."""
 
     def hasten(self, is_alone: bool) -> None:
-        """Start now on what was submitted and asked, if nobody else is to share it: `is_alone` says
-        that no other request is under way here."""
+        """Start on submitted operations and reads now, unless waiting could batch them with others.
+        `is_alone` says that no other request is pending on this node."""
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
-        """The log from a revision on."""
+        """Return applied events from a revision on."""
 
     def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
-        """Whether retention took events that match, from a revision on."""
+        """Return where a reader can continue if retention has removed events that it needs."""
 
     def status(self) -> dict[str, Any]:
-        """Facts for people."""
+        """Return the fields that `cluster status` shows."""
 
     def tell_changed(
         self, principal: str, request: str, name: str | None, override: str | None = None
     ) -> None:
-        """Have the log tell that somebody changed how the cluster works, and why the veto rules
-        were not asked if he had that."""
+        """Publish an audit event for an administrative action.
+
+        `override` is the caller's reason for bypassing the veto rules.
+        """
 
     def tell_refused(self, principal: str, grant: str | None) -> None:
-        """Have the log tell, now and then, that requests are refused for want of a grant, or
-        because nobody knows who sends them."""
+        """Count a request that lacked a grant or valid credentials, for periodic audit events."""
 
     def tell_fault(self, request: str, mistake: Exception) -> None:
         """Log that a request hit a bug."""
 
     async def judge(self, items: Sequence[Item], principal: str) -> None:
-        """Ask the veto rules about what is no operation of the log; raises Vetoed."""
+        """Evaluate the veto rules for a request that is not an operation of the log.
+
+        Raise Vetoed if they refuse it.
+        """
 
     async def administer(
         self, request: Request, name: str | None, address: str = "", seen: list[str] | None = None

@@ -19,7 +19,7 @@ from cluster.server.admission import Rights
 from cluster.server.authorizer import LoggedMeta
 from cluster.server.caller import Caller, Callers
 from cluster.server.cost import check_replaced_bytes
-from cluster.server.large_writes import LARGE_BYTES, Submit, Turns
+from cluster.server.large_writes import LARGE_BYTES, LargeWriteQueue, Submit
 from cluster.server.node import ServedNode
 from cluster.server.series import Series
 from cluster.vetoes.gate import Gate
@@ -37,7 +37,7 @@ class Proposer:
         self._callers = callers
         self._gate = gate
         self._inflight_bytes_max = callers.limits.inflight_bytes_max
-        self._large = Turns(callers.limits.large_bytes_max)
+        self._large = LargeWriteQueue(callers.limits.large_bytes_max)
 
     @property
     def is_overloaded(self) -> bool:

@@ -1,7 +1,7 @@
-"""Whoever waits on this node for a reply is told as soon as the reply is applied here.
+"""Wait for the reply to a request, and return it as soon as this node has applied it.
 
-A waiter costs nothing while entries are applied that do not concern it: one look at an index finds
-the new replies, and a heap those whose time is over.
+Waiters cost nothing while unrelated entries are applied: one index lookup finds the new replies,
+and a heap finds the requests that have expired.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from cluster.server.node import ServedNode
 from pubsub.publishing import replies
 
 WAIT_MS: Final = 10_000
-LOOK_EVERY_S: Final = 0.005  # for a request that another node has applied and this one has not
+LOOK_EVERY_S: Final = 0.005  # for a request that this node has not applied yet
 LEADERLESS_MS: Final = 100
 OVER: Final[list[Any]] = []
-"""Nobody answered in time, and nobody can any more."""
+"""The request has expired without a reply."""
 
 
 class Replies:
-    """The waiters of one node."""
+    """The clients of one node that wait for replies."""
 
     def __init__(
         self,
@@ -40,8 +40,8 @@ class Replies:
         self._flush = flush
         self._contain = contain
         self._waiting: dict[int, dict[trio.Event, None]] = {}
-        self._dues: list[tuple[int, int]] = []  # a heap, also of those that wait no more
-        self._seen = 0  # the log was looked through up to this index
+        self._deadlines: list[tuple[int, int]] = []  # a heap of deadlines, including stale ones
+        self._seen = 0  # replies up to this log index have been seen
 
     def start(self, caller: Caller, request_id: int, identity: int, timeout_ms: int) -> None:
         """Serve a client's `reply.wait` from a task of its own."""
@@ -61,8 +61,8 @@ class Replies:
         self._flush()
 
     async def wait(self, identity: int, asker: str | None, timeout_ms: int) -> list[Any] | None:
-        """The reply to a request: `[payload, content type, headers, by whom, wall_ms]`, or `OVER`.
-        None: neither is known yet."""
+        """Return the reply as `[payload, content type, headers, responder, wall_ms]`, `OVER` if the
+        request has expired, or None if neither is known within the timeout."""
         with trio.move_on_after(timeout_ms * 0.001):
             while True:
                 machine = self._node.machine
@@ -76,16 +76,16 @@ class Replies:
                     return found.reply
                 if found.due_ms < machine.steady_ms:
                     return OVER
-                await self._news(identity, found.due_ms)
+                await self._wait_for_change(identity, found.due_ms)
         return None
 
-    async def _news(self, identity: int, due_ms: int) -> None:
+    async def _wait_for_change(self, identity: int, due_ms: int) -> None:
         if not self._waiting:
             self._seen = self._node.machine.applied_index
-            self._dues.clear()
+            self._deadlines.clear()
         event = trio.Event()
         if identity not in self._waiting:
-            heappush(self._dues, (due_ms, identity))
+            heappush(self._deadlines, (due_ms, identity))
         others = self._waiting.setdefault(identity, {})
         others[event] = None
         try:
@@ -96,15 +96,15 @@ class Replies:
                 del self._waiting[identity]
 
     def applied(self) -> None:
-        """Entries were applied."""
+        """Wake the waiters whose request has got a reply or has expired."""
         if not self._waiting:
             return
         machine = self._node.machine
         for identity in replies.answered_after(machine.connection, self._seen):
             self._wake(identity)
         self._seen = machine.applied_index
-        while self._dues and self._dues[0][0] < machine.steady_ms:
-            self._wake(heappop(self._dues)[1])
+        while self._deadlines and self._deadlines[0][0] < machine.steady_ms:
+            self._wake(heappop(self._deadlines)[1])
 
     def _wake(self, identity: int) -> None:
         for event in self._waiting.pop(identity, ()):
@@ -114,5 +114,6 @@ class Replies:
 def wait(
     waiters: Replies, caller: Caller, request_id: int, identity: int, timeout_ms: int | None
 ) -> None:
-    """`reply.wait [id, timeout_ms]` -> the reply, an empty list when it is over, nil before."""
+    """`reply.wait [id, timeout_ms]` -> the reply, an empty list if it expired, or nil if
+    neither."""
     waiters.start(caller, request_id, identity, min(timeout_ms or WAIT_MS, WAIT_MS))

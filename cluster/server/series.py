@@ -1,9 +1,8 @@
-"""Requests that a client sent as one and that are logged as one operation (ADR 0013). HOT.
+"""A series: requests that a client sends as one message, logged as one operation (ADR 0013).
 
-They are small and many: sent and logged alone, what surrounds one costs more than it does itself. A
-series has requests of one name and session, whose ids and numbers follow each other.
-
-May not: know a connection.
+For small requests, the overhead of sending and logging each alone exceeds the work itself. The
+requests of a series have the same name and session, and consecutive ids and sequence numbers. This
+module is on the hot path.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ class Series(NamedTuple):
     client_id: int
     first_seq: int
     timeout_ms: int | None
-    is_whole: bool = True  # what a client sent as one; only that may be answered as one
+    is_whole: bool = True  # not split by `parts`, so it may get a single response
 
     @classmethod
     def of(cls, first_id: int, args: list[Any], raw_meta: Any) -> Series:
-        """From a request `series [name, calls]`; raises Malformed."""
+        """Decode the request `series [name, calls]`, or raise Malformed."""
         client_id, first_seq, timeout_ms, trace = decode_meta(raw_meta)
         if len(args) != 2 or args[0] not in SERIES_NAMES or args[1].__class__ is not bytes:
             raise Malformed(f"a series is [name, bin] of one of {', '.join(SERIES_NAMES)}")
@@ -55,7 +54,7 @@ class Series(NamedTuple):
         return cls(ids, name, calls, client_id, first_seq, timeout_ms)
 
     def parts(self, calls_max: int) -> Iterator[Series]:
-        """The same requests in parts of so many."""
+        """Split the series into parts of at most `calls_max` requests."""
         if len(self.calls) <= calls_max:
             yield self
             return
@@ -69,11 +68,11 @@ class Series(NamedTuple):
             )
 
     def operation(self, actor: str | None, meta: list[Any] | int | None = None) -> bytes:
-        """All of them as one."""
+        """Pack all requests as one operation."""
         return pack(self.client_id, self.first_seq, EACH, [self.name, self.calls], actor, meta)
 
     def requests(self) -> list[list[Any]]:
-        """Each as the client could have sent it alone."""
+        """Return each request as the client would have sent it alone."""
         return [
             [request_id, self.name, call, [self.client_id, seq, self.timeout_ms]]
             for seq, (request_id, call) in enumerate(

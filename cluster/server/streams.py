@@ -1,12 +1,13 @@
-"""Subscriptions of clients: one task reads the log for all of them, a bounded step each in turn.
+"""Serve subscriptions: one task reads the log for all of them, in bounded steps, round robin.
 
-Who has everything up to the end of the log rests, however many those are: the write path looks at
-each new event once, and wakes those whom it concerns. To a few it delivers the event itself,
-because another turn of the loop is a good part of the time that an event is under way; for more it
-wakes the task. A client that has no credits left, or does not take what it was sent, is left out of
-the round and loses nothing: it goes on from its revision, if need be from disk.
+A stream that has reached the end of the log is idle and costs nothing. The write path checks each
+new event once and wakes the streams that match. If there are few, it delivers the event itself,
+because another turn of the event loop would add noticeably to the latency. Otherwise it wakes the
+task.
 
-May not: skip an event, or keep one in memory for a slow reader.
+A client that has no credits left, or does not read its responses, is skipped and loses nothing: it
+later continues from its revision, from disk if necessary. No event is ever skipped, or kept in
+memory for a slow reader.
 """
 
 from __future__ import annotations
@@ -45,63 +46,65 @@ TIME: Final = "time"
 
 AT_ONCE_STREAMS_MAX = 4
 AT_ONCE_EVENTS_MAX = 32
-"""What the write path may deliver itself: a fraction of a millisecond's work."""
-LOOKED_AT_EVENTS_MAX = 1_024
-"""New events that the write path looks at for those who rest; after more, each looks itself."""
+"""How much the write path may deliver itself: a fraction of a millisecond of work."""
+CHECKED_EVENTS_MAX = 1_024
+"""How many new events the write path checks for idle streams. Above that, it wakes them all."""
 
 LEADERLESS_S = 2.0
-"""So long may a node that knows no leader, or is no member any more, keep a subscription: another
-endpoint may have what it will never hear of. An election is over well before."""
+"""How long a node keeps a subscription when it has no leader or is no longer a member.
+
+Another node may have events that this one will never get. An election takes much less time.
+"""
 
 
 class Stream(ABC):
-    """A request that is answered again and again: events in order, until one side ends it."""
+    """A request with many responses: events in order, until either side ends it."""
 
-    REQUEST: ClassVar[str]  # the name of its row
+    REQUEST: ClassVar[str]  # the name of its row in the request table
     __slots__ = ("_streams", "caller", "is_silent", "leaderless", "request_id")
 
     def __init__(self, streams: Streams, caller: Caller, request_id: int) -> None:
         self.caller = caller
         self.request_id = request_id
         self.is_silent = False  # Nothing was sent since the last round of bookmarks.
-        self.leaderless = False  # The node has known no leader since the last look.
+        self.leaderless = False  # The node had no leader at the last check.
         self._streams = streams
 
     @abstractmethod
     def grant(self, credits: int) -> None:
-        """The client takes `credits` more events."""
+        """Allow `credits` more events to be sent."""
 
     @abstractmethod
     def tell_position(self) -> None:
-        """Send a bookmark: everything up to this revision was looked at."""
+        """Send a bookmark: the revision up to which the log has been read."""
 
     def begin(self, node: ServedNode) -> None:
-        """Send the first response: where it starts."""
+        """Send the first response, which says where the stream starts."""
         self.tell_position()
 
     @property
     def is_over(self) -> bool:
-        """True once the last response was sent."""
+        """Whether the last response has been sent."""
         return self not in self._streams.active
 
     @abstractmethod
     def pump(self, node: ServedNode, events_max: int) -> bool:
-        """Send what comes next, a bounded step of it; True if there may be more at once."""
+        """Send a bounded number of events. Return True if more may be ready."""
 
-    def can_rest(self, looked_at: int) -> bool:
-        """Whether there is nothing to send until `wake`, or until `Streams` finds an event of
-        interest after the revision `looked_at`."""
+    def can_idle(self, looked_at: int) -> bool:
+        """Return whether there is nothing to send until `wake` is called, or until `Streams` finds
+        a matching event after the revision `looked_at`."""
         return False
 
-    def rise(self, looked_at: int) -> None:  # noqa: B027 - only some ever rest
-        """It rests no longer; while it did, nothing up to this revision concerned it."""
+    def resume(self, looked_at: int) -> None:  # noqa: B027 - only some ever rest
+        """Leave the idle state. No event up to `looked_at` matched in the meantime."""
 
     def wake(self) -> None:
-        """There may be something to send."""
+        """Schedule the stream, because there may be something to send."""
         self._streams.wake(self)
 
     def count(self, events: int) -> None:
-        """Events were sent."""
+        """Record that events were sent."""
         self._streams.events_delivered += events
         self.is_silent = False
 
@@ -114,14 +117,17 @@ class Stream(ABC):
         self.end()
 
     def end(self) -> None:
-        """Forget the subscription."""
+        """Remove the stream without sending a response."""
         self.caller.streams.pop(self.request_id, None)
         self._streams.forget(self)
 
 
 class SubscriptionStream(Stream):
-    """One subscription of one connection. A watch of keys gets every change of them; any other goes
-    by what `publish_topics` says when it is served, also of what is older than the setting."""
+    """A subscription to topics, or a watch of keys.
+
+    A watch gets every change of its keys. Other subscriptions follow the current `publish_topics`
+    setting, even for events that are older than the setting.
+    """
 
     REQUEST = "subscribe"
     __slots__ = ("is_following", "is_watch", "subscription")
@@ -137,7 +143,7 @@ class SubscriptionStream(Stream):
         super().__init__(streams, caller, request_id)
         self.subscription = subscription
         self.is_watch = is_watch
-        self.is_following = False  # It rests at the end of the log, wherever that is.
+        self.is_following = False  # It is idle at the end of the log.
 
     def begin(self, node: ServedNode) -> None:
         wanted = self.subscription
@@ -150,12 +156,12 @@ class SubscriptionStream(Stream):
             self._streams.interests.remove(self, wanted.pattern, wanted.key_prefix)
         super().end()
 
-    def can_rest(self, looked_at: int) -> bool:
+    def can_idle(self, looked_at: int) -> bool:
         wanted = self.subscription
         self.is_following = wanted.credits > 0 and wanted.next_revision > looked_at
         return self.is_following or not wanted.credits
 
-    def rise(self, looked_at: int) -> None:
+    def resume(self, looked_at: int) -> None:
         if self.is_following:
             self.subscription.pass_over(looked_at)
             self.is_following = False
@@ -189,7 +195,7 @@ class SubscriptionStream(Stream):
 
 
 class Streams:
-    """All subscriptions of a node's client port."""
+    """All streams of a node's client port."""
 
     def __init__(
         self, node: ServedNode, limits: ServerLimits, flush: Callable[[], None], contain: Contain
@@ -197,9 +203,9 @@ class Streams:
         self._contain = contain
         self.active: dict[Stream, None] = {}
         self.interests: Interests[SubscriptionStream] = Interests()
-        self.looked_at = node.machine.revision  # up to there no event concerns who rests
+        self.looked_at = node.machine.revision  # no event up to here matches an idle stream
         self.events_delivered = 0
-        self._awake: dict[Stream, None] = {}  # those of the active that do not rest
+        self._awake: dict[Stream, None] = {}  # the active streams that are not idle
         self.node = node
         self._limits = limits
         self._flush = flush
@@ -207,11 +213,11 @@ class Streams:
 
     @property
     def resting(self) -> int:
-        """How many wait for an event that concerns them, or for credits."""
+        """The number of streams that wait for a matching event or for credits."""
         return len(self.active) - len(self._awake)
 
-    def check_room(self, caller: Caller) -> None:
-        """Refuse one more than a caller may have."""
+    def check_limit(self, caller: Caller) -> None:
+        """Raise LimitExceeded if the caller may not open another stream."""
         actual, maximum = len(caller.streams) + 1, self._limits.subscriptions_max
         if actual > maximum:
             raise LimitExceeded("subscriptions_max", actual, maximum)
@@ -227,22 +233,22 @@ class Streams:
         self.wake(stream)
 
     def wake(self, stream: Stream) -> None:
-        """It can take more."""
+        """Schedule a stream that may have something to send."""
         if stream in self.active:
-            self._rouse(stream, self.looked_at)
+            self._activate(stream, self.looked_at)
             self._wake.set()
 
     def forget(self, stream: Stream) -> None:
-        """It has ended."""
+        """Remove a stream that has ended."""
         self.active.pop(stream, None)
         self._awake.pop(stream, None)
 
     def applied(self) -> None:
-        """Entries were applied: deliver to a few at once, to many in their turn."""
+        """Deliver newly applied events: to a few streams at once, to many from the task."""
         if not self.active:
             self.looked_at = self.node.machine.revision
             return
-        self._look()
+        self._wake_matching()
         if len(self._awake) > AT_ONCE_STREAMS_MAX:
             self._wake.set()
             return
@@ -253,48 +259,48 @@ class Streams:
         if more:
             self._wake.set()
 
-    def _look(self) -> None:
-        """Wake those whom a new event concerns. HOT."""
+    def _wake_matching(self) -> None:
+        """Wake the streams that match a new event. Hot path."""
         newest, seen = self.node.machine.revision, self.looked_at
         if newest == seen:
             return
         if self.resting:
-            events = self.node.read_events(seen + 1, LOOKED_AT_EVENTS_MAX, READ_BYTES_MAX)
+            events = self.node.read_events(seen + 1, CHECKED_EVENTS_MAX, READ_BYTES_MAX)
             if len(events) == newest - seen:
                 concerned = self.interests.concerned
                 for event in events:
                     for reader in concerned(event.topic, event.key):
                         if reader not in self._awake:
-                            self._rouse(reader, event.revision - 1)
-            else:  # they are too many, or retention took some: each finds out what that means
+                            self._activate(reader, event.revision - 1)
+            else:  # too many events, or retention removed some: each stream reads for itself
                 for stream in self.active:
-                    self._rouse(stream, seen)
+                    self._activate(stream, seen)
         self.looked_at = newest
 
-    def _rouse(self, stream: Stream, looked_at: int) -> None:
-        stream.rise(looked_at)
+    def _activate(self, stream: Stream, looked_at: int) -> None:
+        stream.resume(looked_at)
         self._awake[stream] = None
 
     def _pump(self, stream: Stream, events_max: int) -> bool:
-        """See `Stream.pump`; who has all that there is may rest."""
+        """Call `Stream.pump`, and let a stream that has caught up become idle."""
         try:
             more = stream.pump(self.node, events_max)
         except Exception as error:
             stream.finish(self._contain(stream.REQUEST, error))
             return False
-        if not more and stream.can_rest(self.looked_at):
+        if not more and stream.can_idle(self.looked_at):
             self._awake.pop(stream, None)
         return more
 
     def stop(self) -> None:
-        """End all of them: their readers go on at another node."""
+        """End all streams with `Stopping`, so that their clients continue on another node."""
         for stream in list(self.active):
             stream.finish(Stopping())
 
     async def run(self) -> None:
-        """Deliver, until cancelled."""
+        """Deliver events until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tell_positions)
+            nursery.start_soon(self._send_bookmarks)
             nursery.start_soon(self._end_leaderless)
             while True:
                 await self._wake.wait()
@@ -322,8 +328,9 @@ class Streams:
         caller.draining = False
         self._wake.set()
 
-    async def _tell_positions(self) -> None:
-        """A reader can tell "nothing happened" from "cut off": silence has a longest length."""
+    async def _send_bookmarks(self) -> None:
+        """Send bookmarks on silent streams, so that clients can tell silence from a lost
+        connection."""
         while True:
             await trio.sleep(self._limits.bookmark_s)
             for stream in list(self.active):
@@ -333,7 +340,7 @@ class Streams:
             self._flush()
 
     async def _end_leaderless(self) -> None:
-        """Two looks at which nobody leads end a subscription."""
+        """End the streams that see no leader at two checks in a row."""
         while True:
             await trio.sleep(LEADERLESS_S / 2)
             is_leaderless = self.node.leader is None
@@ -353,8 +360,9 @@ def subscribe(
     credits: int,
     watch: bool | str | None,
 ) -> None:
-    """`subscribe [pattern, start, credits, watch]`: of a watch of keys perhaps their prefix."""
-    streams.check_room(caller)
+    """`subscribe [pattern, start, credits, watch]`: for a watch of keys, `watch` is true or the
+    prefix of the keys."""
+    streams.check_limit(caller)
     first, intact_from = _start_of(streams.node, start)
     key_prefix = watch if isinstance(watch, str) else ""
     subscription = Subscription(
@@ -366,21 +374,25 @@ def subscribe(
 
 
 def credit(caller: Caller, request_id: int, credits: int) -> None:
-    """`credit`: the client takes more. The stream may have ended meanwhile."""
+    """`credit`: allow more events. The stream may already have ended."""
     if (stream := caller.streams.get(request_id)) is not None:
         stream.grant(credits)
 
 
 def cancel(caller: Caller, request_id: int) -> None:
-    """`cancel`: the client takes no more."""
+    """`cancel`: end a stream."""
     if (stream := caller.streams.get(request_id)) is not None:
         stream.finish(None)
 
 
 def _start_of(node: ServedNode, start: Any) -> tuple[int, int]:
-    """The revision at which a subscription starts: a number, a word, ["time", wall_ms] or
-    ["earliest", revision]; and the one from which on nothing may be missing. Who begins with
-    the earliest or at a time takes what retention has left until then."""
+    """Return the first revision of a subscription, and the revision from which no event may be
+    missing.
+
+    `start` is a revision, "latest", "earliest", ["time", wall_ms] or ["earliest", revision]. A
+    subscription that starts at the earliest event or at a time accepts what retention has already
+    removed.
+    """
     if start == LATEST:
         first = node.machine.revision + 1
         return first, first
@@ -395,4 +407,4 @@ def _start_of(node: ServedNode, start: Any) -> tuple[int, int]:
             return log.revision_at_or_after(connection, start[1]), intact_from
         if start[0] == EARLIEST:
             return max(start[1], log.first_revision(connection)), intact_from
-    raise Malformed('a start is a revision from 1 on, "latest", "earliest" or ["time", wall_ms]')
+    raise Malformed('start must be a revision >= 1, "latest", "earliest" or ["time", wall_ms]')

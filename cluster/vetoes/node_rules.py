@@ -1,7 +1,7 @@
-"""The veto rules of a node's file: the cluster learns of them, and their code is asked here.
+"""Declare the veto rules of a node's configuration file to the cluster, and run their code.
 
-Until the cluster has them this node takes no writes (`has_news`): a rule that stands in a file
-counts from the first write on.
+Until the cluster has the rules, this node accepts no writes (`has_news`), so a rule in a file
+applies from the first write on.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ from pubsub.rejection import Rejection
 
 RULE_REQUEST_BYTES_MAX: Final = 32 << 10  # checked before parsing; above every valid rule
 PAUSE_S: Final = 0.5
-LATE_MS: Final = 1_000  # until the cluster says that the time of a request is over
+LATE_MS: Final = 1_000  # extra time for the cluster to expire the request
 UPGRADE_PAUSE_S: Final = 5.0
-"""Until all members have this release, writes go on without the rules."""
+"""Until all members are upgraded, writes proceed without the rules."""
 
 
 class Vetoes(OwnRules):
-    """`run` tells the cluster what is new; `look` after a reload."""
+    """The rules of this node's configuration file. Call `look` after a reload."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Vetoes(OwnRules):
         self._client = client
         self._log = log
         self._gate: Gate | None = None  # set by `run`
-        self._asked = trio.Event()
+        self._requested = trio.Event()
         self._asker: Asker | None = None
         self._problem = ""  # why the cluster does not have these rules
 
@@ -88,14 +88,14 @@ class Vetoes(OwnRules):
                 pause_s = await self._declare()
                 self._look_at_gate()
                 with trio.move_on_after(pause_s):
-                    await self._asked.wait()
-                self._asked = trio.Event()
+                    await self._requested.wait()
+                self._requested = trio.Event()
 
     def look(self) -> None:
-        """The file may say something else now."""
+        """Check the configuration again, because it may have changed."""
         self.has_news = self._is_missing()
         self._look_at_gate()
-        self._asked.set()
+        self._requested.set()
 
     async def ask(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
         """See `OwnRules`."""
@@ -103,29 +103,30 @@ class Vetoes(OwnRules):
         await self._asker.ask(rules, verdict, transforms=transforms)
 
     def findings(self) -> Iterator[Finding]:
-        """Rules whose code this node lacks, or that its file has otherwise."""
+        """Yield the rules whose code this node lacks, or that differ in its file."""
         if self._replica.storage is None:
             return
         if self._problem:
-            yield Finding("veto", "problem", f"this node's rules are not in force: {self._problem}")
+            yield Finding("veto", "problem", f"this node's rules are not active: {self._problem}")
         own = {veto.rule.name: veto for veto in self._runtime.config.vetoes}
         for shown in veto_state.listing(self._replica.machine.connection):
             rule = shown.rule
             if rule.type not in ASKS and (rule.name not in own or own[rule.name].code is None):
-                text = f"this node lacks the code of {rule.name}: here it has no answer"
+                text = f"this node lacks the code of {rule.name}: the rule fails here"
                 yield Finding(
                     "veto", "warning", text, "Put the rule into this node's file as well."
                 )
             elif self._replica.name in shown.differing:
-                text = f"this node's file says something else of {rule.name} than is in force"
-                yield Finding("veto", "warning", text, "Let all files say the same.")
+                text = f"this node's file differs from the active rule {rule.name}"
+                yield Finding("veto", "warning", text, "Use the same rule in all files.")
 
     def _wanted(self) -> list[dict[str, Any]]:
         config = self._runtime.config
         return [veto.rule.as_map() for veto in config.vetoes] if config.enabled else []
 
     def _unknown(self) -> tuple[bool, bool]:
-        """Whether the cluster lacks one of the rules, and whether it has something else of them."""
+        """Return whether the cluster lacks one of the rules, and whether it has a different
+        number."""
         known = veto_state.declared(self._replica.machine.connection, self._replica.name)
         wanted = self._wanted()
         return any(rule not in known for rule in wanted), len(known) != len(wanted)
@@ -134,7 +135,7 @@ class Vetoes(OwnRules):
         return self._unknown()[0]
 
     async def _declare(self) -> float:
-        """Tell the cluster, if there is something to tell; returns when to look again."""
+        """Declare the rules if they have changed, and return the seconds until the next check."""
         if not any(self._unknown()):
             self.has_news = False
             return float("inf")
@@ -147,7 +148,7 @@ class Vetoes(OwnRules):
         if not isinstance(verdict, Rejection):
             self.has_news, self._problem = self._is_missing(), ""
             for name in verdict:
-                self._log.warning("another veto rule of this name is in force", rule=name)
+                self._log.warning("another veto rule of this name is active", rule=name)
             return PAUSE_S if self.has_news else float("inf")
         if verdict.code in ("unknown_operation", "unknown_member"):
             pause_s = UPGRADE_PAUSE_S
@@ -164,7 +165,10 @@ class Vetoes(OwnRules):
 
 
 class Subscribers(Runner):
-    """Asks whoever answers the requests of a topic: an empty reply is a yes, any other a reason."""
+    """Sends a rule's event as a request to a topic.
+
+    An empty reply allows the change, and any other reply is the reason for refusing it.
+    """
 
     def __init__(self, client: OwnClient, replies: Replies, topic: str) -> None:
         self._client = client
@@ -172,7 +176,7 @@ class Subscribers(Runner):
         self._topic = topic
 
     async def execute(self, attempt: Attempt) -> Outcome:
-        """Publish the event of the attempt as a request. That is never under veto itself."""
+        """Publish the attempt's event as a request, which veto rules do not apply to."""
         timeout_ms = attempt.handler.timeout_ms
         body = exact_json.dumps(attempt.delivery.cloud_event(attempt.cluster_id)).encode()
         request = [self._topic, None, body, JSON_TYPE, None, None, timeout_ms]
@@ -182,10 +186,10 @@ class Subscribers(Runner):
         principal = self._client.principal
         reply = await self._replies.wait(identity, principal, timeout_ms + LATE_MS)
         if not reply:
-            return Failed(FailureKind.TIMEOUT, f"nobody answered {self._topic}")
+            return Failed(FailureKind.TIMEOUT, f"no reply on {self._topic}")
         await self._client.propose("reply.forget", [identity], actor=principal)
-        said = bytes(reply[0]).decode(errors="replace").strip()
-        return Failed(FailureKind.ERROR, said, final=True) if said else Succeeded()
+        reason = bytes(reply[0]).decode(errors="replace").strip()
+        return Failed(FailureKind.ERROR, reason, final=True) if reason else Succeeded()
 
 
 class _RuleHost(Protocol):
@@ -196,7 +200,7 @@ class _RuleHost(Protocol):
 
 
 async def set_rule(node: _RuleHost, principal: str, table: dict[str, Any]) -> object:
-    """`veto.set [rule]`, the keys of a `[[hooks.veto]]` table -> whether it is news."""
+    """`veto.set [rule]`, with the keys of a `[[hooks.veto]]` table -> whether it changed."""
     if len(table) > len(KEYS):
         raise Malformed(f"a veto rule has at most {len(KEYS)} keys, got {len(table)}")
     if (size := len(msgpack.packb(table))) > RULE_REQUEST_BYTES_MAX:

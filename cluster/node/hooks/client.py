@@ -1,10 +1,10 @@
-"""The client that handlers find in their context: `context.client`, a client of their own node.
+"""Create `context.client`, the client that handlers use to reach their own node.
 
-A handler host is another process. It imports this module when the first of its handlers wants a
-client, and connects to the client port of its node; a node whose handlers run in its own process
-(simulation, embedding) gives them a client on its own network. What a handler requests names its
-event as the cause and counts one hop more than it, so that a node refuses the requests of a handler
-that feeds itself as it refuses its effects.
+A handler host is a separate process. It imports this module when a handler first needs a client,
+and connects to its node's client port. Handlers that run in the node's process (simulation,
+embedding) get a client on the node's own network. A handler's requests name its event as their
+cause and count one more hop, so the node stops a handler that triggers itself through requests just
+as it does for effects.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ FACTORY = "cluster.node.hooks.client:open_clients"
 
 
 def factory(config: NodeConfig, token: str) -> ClientFactory:
-    """How a handler host of this node comes to its clients; `token` lets them in."""
+    """Describe how a handler host creates its clients, which authenticate with `token`."""
     tls = config.tls
     files = [str(file) for file in (tls.ca, tls.certificate, tls.key)] if tls.enabled else None
     host, port = _own_endpoint(config)
@@ -47,14 +47,14 @@ def factory(config: NodeConfig, token: str) -> ClientFactory:
 
 
 def open_clients(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> HostClients:
-    """The clients of a handler host; they connect when they are used."""
+    """Create the clients of a handler host. They connect on first use."""
     tls = None if arguments["tls"] is None else client_context(*map(Path, arguments["tls"]))
     endpoint = (arguments["host"], arguments["port"])
     return HostClients(nursery, arguments["node"], endpoint, tls, arguments["token"])
 
 
 class HostClients:
-    """One client for the loop of a handler host, and one for all of its threads."""
+    """One client for the event loop of a handler host, and one for all of its threads."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class HostClients:
         )
 
     def of_async(self, origin: Origin) -> Client:
-        """For async handlers, in the loop of the host."""
+        """Return the client for an async handler, in the host's event loop."""
         if self._client is None:
             network = _ToNode(TcpNetwork(self._nursery), self._node)
             self._client = make_client(
@@ -93,13 +93,15 @@ class HostClients:
         return self._client.with_meta(**meta(origin))
 
     def of_sync(self, origin: Origin) -> BlockingClient:
-        """For sync handlers, in their threads. Its loop is its own: that of the host may be held up
-        by an async handler."""
+        """Return the client for a sync handler.
+
+        It has its own event loop, because an async handler may block that of the host.
+        """
         return BlockingClient(self._lifetime, lambda client: client.with_meta(**meta(origin)))
 
 
 class InlineClients:
-    """The clients of handlers that run in the loop of their node."""
+    """The clients of handlers that run in their node's event loop."""
 
     def __init__(
         self,
@@ -117,7 +119,7 @@ class InlineClients:
         self._client: Client | None = None
 
     def of_async(self, origin: Origin) -> Client:
-        """A client on the node's own network."""
+        """Return a client on the node's own network."""
         if self._client is None:
             self._client = make_client(
                 self._nursery,
@@ -129,7 +131,7 @@ class InlineClients:
         return self._client.with_meta(**meta(origin))
 
     def of_sync(self, origin: Origin) -> Any:
-        """None: it would wait in the loop that has to answer it."""
+        """Raise ClientUnavailable: a blocking client would block the loop that has to serve it."""
         raise ClientUnavailable(
             f'handler "{origin.handler}" is sync and runs in the loop of its node, where nothing '
             "can wait for an answer: make it async, or return effects"
@@ -137,8 +139,8 @@ class InlineClients:
 
 
 class _ToNode:
-    """A network whose connections expect the own node at the other end: its certificate holds its
-    name, and need not hold every address that it listens on."""
+    """A network that verifies the node's name in TLS, because its certificate need not list every
+    address that it listens on."""
 
     def __init__(self, network: Dialer, node: str) -> None:
         self._network = network
@@ -155,7 +157,7 @@ class _ToNode:
 
 
 def meta(origin: Origin) -> Meta:
-    """What a handler's requests say about their cause."""
+    """Return the fields that link a handler's requests to the event that caused them."""
     return {
         "correlation_id": origin.correlation_id,
         "causation_id": origin.causation_id,
@@ -165,7 +167,7 @@ def meta(origin: Origin) -> Meta:
 
 
 def _own_endpoint(config: NodeConfig) -> Endpoint:
-    """Where the node's client port is reached from its own machine."""
+    """Return the address of the node's client port from its own machine."""
     listen = config.listen.client
     everywhere = {"0.0.0.0": "127.0.0.1", "::": "::1"}
     return everywhere.get(listen.host, listen.host), listen.port

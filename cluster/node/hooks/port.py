@@ -1,7 +1,4 @@
-"""The hook service's place on a node: its port to the cluster.
-
-What the service submits goes through the node's own client.
-"""
+"""Connect the hook service to its node. Its operations go through the node's local client."""
 
 from __future__ import annotations
 
@@ -41,9 +38,9 @@ from hooks.webhooks import state as webhook_state
 from pubsub.events import Event
 
 READS_MAX = 3
-JOBS_SINCE = 7  # the entry version
-FILE_NOTES_SINCE = 4  # the entry version that was new when handlers began to leave them
-PAGE_ROWS = 256  # read between two chances for Raft to run
+JOBS_SINCE = 7  # the entry version that introduced jobs
+FILE_NOTES_SINCE = 4  # the newest entry version when handlers began to write file notes
+PAGE_ROWS = 256  # rows read before Raft gets a chance to run
 
 
 _FORWARDING: Final = "cluster.forwarding.handler:open_forwards"
@@ -75,7 +72,7 @@ class HookPort:
         log: NodeLog,
     ) -> None:
         self.log = log
-        self.on_replaced: list[Callable[[], None]] = []  # called by `take`
+        self.on_replaced: list[Callable[[], None]] = []  # called by `replace`
         self._config = config
         self._host = host
         self._replica = replica
@@ -96,7 +93,7 @@ class HookPort:
         surroundings = Surroundings(
             port=self,
             environment=host.environment,
-            module_paths=(str(config.folder),),  # modules lie beside the file that names them
+            module_paths=(str(config.folder),),  # modules are next to the configuration file
             limits=limits,
             spawn=host.spawn,
             client=client.factory(config, token),
@@ -118,8 +115,10 @@ class HookPort:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Load and report that, or raise what is wrong with the handlers; serve from `serve` on,
-        until `stop`."""
+        """Load the handlers, or raise what is wrong with them.
+
+        They run from `serve` until `stop`.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -130,11 +129,11 @@ class HookPort:
             self._nursery = None
 
     async def serve(self, reporting: Reporting, fetches: Fetches) -> None:
-        """Run handlers and answer requests about them, now that the node has a state."""
+        """Start running handlers and serving requests about them. The node must have a state."""
         self._reporting, self._fetches = reporting, fetches
         nursery = self._nursery
         assert nursery is not None, "the handlers are loaded first"
-        # before anything waits: the cluster may go over to newer entries at once
+        # Read this before the first await: the cluster may switch to a newer entry version at once.
         machine = self._replica.machine
         self.is_upgraded = machine.applied_index > 1 and machine.entry_version < FILE_NOTES_SINCE
         await self._compile_filters()
@@ -153,11 +152,11 @@ class HookPort:
 
     @property
     def is_running(self) -> bool:
-        """Whether it serves and has not ended."""
+        """Whether the service has started and not stopped."""
         return self.runtime.service is not None and self._nursery is not None
 
     def findings(self) -> Iterator[Finding]:
-        """What `cluster doctor` should say of handlers that get nowhere."""
+        """Yield a `cluster doctor` warning for each handler that keeps failing on an event."""
         if self.runtime.service is None:
             return
         for each in failing(self.runtime.service):
@@ -168,16 +167,16 @@ class HookPort:
 
     @property
     def in_flight(self) -> int:
-        """Attempts of handlers that run at the moment."""
+        """The number of running attempts."""
         return 0 if self.runtime.service is None else self.runtime.service.in_flight
 
     def reload_soon(self, config: HooksConfig) -> None:
-        """Let `config` take the place of what runs, for programs whose hooks come from no file."""
+        """Start `replace` in a task, for programs whose hooks do not come from a file."""
         assert self._nursery is not None, "it must run"
-        self._nursery.start_soon(self.take, config)
+        self._nursery.start_soon(self.replace, config)
 
-    async def take(self, config: HooksConfig) -> None:
-        """Run what `config` says from now on, and tell the cluster of its schedules."""
+    async def replace(self, config: HooksConfig) -> None:
+        """Replace the running hooks with those of `config`."""
         await self.runtime.reload(config)
         for callback in self.on_replaced:
             callback()
@@ -187,12 +186,13 @@ class HookPort:
         return client.InlineClients(nursery, self._config, host.network, host.random, self._token)
 
     async def wait_free_to_follow(self) -> None:
-        """While it stops: wait until no handler runs that only the leader may run."""
+        """During shutdown, wait until no leader-only handler is running."""
         if self.runtime.service is not None:
             await self.runtime.service.free_to_follow.wait()
 
     async def stop(self) -> None:
-        """Finish what runs, write it down and leave the groups; nothing of it runs again."""
+        """Finish running attempts, checkpoint them and leave the groups, so that none runs
+        again."""
         await self.runtime.stop()
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
@@ -237,8 +237,11 @@ class HookPort:
     async def read_prefix(
         self, prefix: str, keys_max: int, bytes_max: int
     ) -> list[tuple[str, bytes]] | None:
-        """See ClusterPort.read_prefix. Begins again when a page was read of another state, unless
-        the state never stands still: whatever changed last has an event that is still to come."""
+        """See ClusterPort.read_prefix.
+
+        Start over if the state changes between pages. If it keeps changing, return the mixed
+        result: the event of the last change is still to be delivered.
+        """
         start, end = prefix_range(prefix)
         found: list[tuple[str, bytes]] = []
         for _ in range(READS_MAX):

@@ -1,9 +1,9 @@
-"""Reading the node's file again, and running what its [hooks] say in the place of what runs.
+"""Reload the `[hooks]` of the configuration file while the node runs.
 
-On SIGHUP, and when a file that the hooks are made from has changed: the node's own, those of the
-hooks directory, the modules. What cannot be loaded changes nothing; what stands the same does
-nothing; of the other sections it is only said that they need a restart. Each attempt is told by the
-log and by an event.
+A reload happens on SIGHUP, and when the configuration file, a file in the hooks directory or a
+module changes. Hooks that cannot be loaded change nothing, and neither do unchanged files. Changes
+to other sections are only reported as needing a restart. Each reload is logged and published as an
+event.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from hooks.handlers.host import HostNotStarted
 from hooks.schedules.config import DeclaredSchedule
 
 SECTIONS: Final = ("node", "cluster", "listen", "tls", "raft", "limits", "log")
-"""Those of a node's file that count only from its next start on."""
+"""The sections of the configuration file that take effect only at the next start."""
 
 
 class _Files(NamedTuple):
-    """What the files were like when they were looked at."""
+    """The state of the watched files at the last check."""
 
     stamps: Mapping[str, Stamp]
     contents: Mapping[str, bytes | None]
 
 
 class HookReload:
-    """Reloads the hooks of one node; one reload at a time."""
+    """Reloads the hooks of one node, one reload at a time."""
 
     def __init__(
         self,
@@ -54,22 +54,22 @@ class HookReload:
         self._blocking = blocking
         self._log = log
         self._runtime = runtime
-        self._asked = trio.Event()
+        self._requested = trio.Event()
         self._known = _Files({}, {})
-        self._began_ns = started_ms * 1_000_000
+        self._started_ns = started_ms * 1_000_000
 
     def ask(self) -> None:
-        """Read the files again now, as far as they have changed."""
-        self._asked.set()
+        """Request a reload of the files that have changed."""
+        self._requested.set()
 
     async def run(self, reporting: Reporting) -> None:
-        """Until cancelled."""
+        """Watch for changes and reload, until cancelled."""
         if self._config.file is None or self._runtime.is_inline:
-            return  # what runs came from no file
+            return  # the hooks did not come from a file
         self._known = await self._loaded()
         while True:
             await self._wait()
-            stamps = await self._look()
+            stamps = await self._stat_files()
             contents = await self._read(stamps)
             if contents == self._known.contents:
                 self._known = _Files(stamps, contents)
@@ -79,42 +79,47 @@ class HookReload:
             is_loaded = await self._reload(
                 _changed_files(self._known.contents, contents), reporting
             )
-            # other files may count now; what changes from here on is seen against these
-            after = await self._look()
+            # The set of watched files may have changed. Later changes are compared with these.
+            after = await self._stat_files()
             read = await self._read([path for path in after if path not in before.contents])
             known = {path: before.contents.get(path, read.get(path)) for path in after}
             self._known = _Files(
                 {path: before.stamps.get(path, stamp) for path, stamp in after.items()},
-                # What was refused may name a file that nobody looks at yet: who asks again, after
-                # he has mended that one, is not told that nothing has changed.
+                # A rejected configuration may name a file that is not watched yet. Forget the
+                # contents, so that a reload after that file is fixed is not skipped as unchanged.
                 known if is_loaded else {},
             )
 
     async def _loaded(self) -> _Files:
-        """What the node has started with. A file that was written meanwhile may have been read
-        before that: it counts as changed."""
-        stamps = await self._look()
-        settled = [path for path, stamp in stamps.items() if stamp.changed_ns < self._began_ns]
+        """Return the files that the node started with.
+
+        A file written during the start may have been read before the write, so it counts as
+        changed.
+        """
+        stamps = await self._stat_files()
+        settled = [path for path, stamp in stamps.items() if stamp.changed_ns < self._started_ns]
         return _Files({path: stamps[path] for path in settled}, await self._read(settled))
 
     async def _wait(self) -> None:
-        """Until somebody asks, or files have changed and are the same at two looks in a row: who
-        writes several files, or one in pieces, is not caught in the middle."""
+        """Wait for a request, or until files have changed and are the same in two checks in a row.
+
+        This avoids a reload in the middle of writing several files, or one file in pieces.
+        """
         pause_s = self._config.limits.hooks.watch_poll_ms / 1000
         last: Mapping[str, Stamp] = self._known.stamps
         while True:
             timeout = pause_s if self._runtime.config.watch_files else float("inf")
             with trio.move_on_after(timeout):
-                await self._asked.wait()
-            if self._asked.is_set():
-                self._asked = trio.Event()
+                await self._requested.wait()
+            if self._requested.is_set():
+                self._requested = trio.Event()
                 return
-            stamps = await self._look()
+            stamps = await self._stat_files()
             if stamps == last and stamps != self._known.stamps:
                 return
             last = stamps
 
-    async def _look(self) -> Mapping[str, Stamp]:
+    async def _stat_files(self) -> Mapping[str, Stamp]:
         runtime = self._runtime
         config = self._config
         own = [str(file) for file in (config.file, config.included) if file is not None]
@@ -126,7 +131,7 @@ class HookReload:
         return await self._blocking(file_watch.contents, list(paths))
 
     async def _reload(self, files: list[str], reporting: Reporting) -> bool:
-        """Run what the files say now, or say why not; returns whether they were taken."""
+        """Load the current files or report why that failed. Return whether they were loaded."""
         log, runtime = self._log, self._runtime
         log.info("reloading", files=files)
         path = self._config.file
@@ -156,9 +161,9 @@ class HookReload:
         if is_loaded:
             log.info("reloaded", changes=changes or ["code"])
         else:
-            log.error("reload refused: everything goes on as before")
-            if runtime.service is not None:  # what takes its place says nothing of this any more
-                text = f"not reloaded, everything goes on as before: {'; '.join(problems)}"
+            log.error("reload refused: the previous hooks keep running")
+            if runtime.service is not None:  # the next successful reload clears this problem
+                text = f"not reloaded, the previous hooks keep running: {'; '.join(problems)}"
                 runtime.service.note_problem(str(path), text)
         reporting.config_reloaded(is_loaded, changes or files, problems)
         return is_loaded
@@ -182,7 +187,7 @@ def _schedules(runtime: HookRuntime) -> dict[str, DeclaredSchedule]:
 
 
 def _changed(noun: str, before: Mapping[str, object], after: Mapping[str, object]) -> list[str]:
-    """What a reload did to the handlers or schedules, one text each."""
+    """Describe each handler or schedule that a reload added, changed or removed."""
     names = sorted({*before, *after})
     return [
         f"{noun} {name} {_change(before.get(name), after.get(name))}"

@@ -1,8 +1,7 @@
-"""Requests about the handlers of a node, answered by `hooks.control`.
+"""Requests about the handlers of a node, which `hooks.control` serves.
 
-What changes the cluster (enabling, settings) is a mutation like any other and does not come here.
-
-May not: decide anything about handlers.
+Requests that change the cluster, such as enabling a handler, are ordinary mutations and are not
+handled here.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from pubsub.rejection import Rejection
 if TYPE_CHECKING:
     from cluster.node.node import Node
 
-PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one question looks at
+PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one request examines
 
 
 async def list_(node: Node) -> object:
@@ -71,11 +70,11 @@ async def explain(node: Node, question: dict[str, Any]) -> object:
 async def wait(node: Node, handler: str, revision: int, timeout_ms: int | None) -> object:
     """`hooks.wait [handler, revision, timeout_ms]`."""
     limit_ms = node.config.limits.hooks.wait_ms_max
-    patience_ms = min(timeout_ms or limit_ms, limit_ms)
+    wait_ms = min(timeout_ms or limit_ms, limit_ms)
     published = partial(_published, node)
-    with _place(node.hooks.waits, "hooks.wait"):
+    with _slot(node.hooks.waits, "hooks.wait"):
         return await waiting.wait(
-            service_of(node), node.hooks.waiters, handler, revision, patience_ms, published
+            service_of(node), node.hooks.waiters, handler, revision, wait_ms, published
         )
 
 
@@ -88,7 +87,7 @@ async def test(
     options: dict[str, Any] | None,
 ) -> object:
     """`hooks.test [handler, first revision, last, options]`."""
-    with _place(node.hooks.backtests, "hooks.test"):
+    with _slot(node.hooks.backtests, "hooks.test"):
         return await backtest.test(service_of(node), handler, first, last, options or {})
 
 
@@ -107,14 +106,14 @@ async def trigger(
             service, topic, payload, key, content_type, actor=principal
         )
     except Unavailable as problem:
-        node.log.warning("a trigger without an answer", reason=str(problem))
+        node.log.warning("a trigger timed out", reason=str(problem))
         raise Timeout(int(PATIENCE_S * 1000)) from None
 
 
 def service_of(node: Node) -> HookService:
-    """The hook service of a node that belongs to a cluster."""
+    """Return the hook service, or raise NoLeader if the node is not a member."""
     if not node.peering.is_member:
-        raise NoLeader  # a client goes to another node with that
+        raise NoLeader  # this makes a client try another node
     service = node.hooks.runtime.service
     assert service is not None, "requests come after the start"
     return service
@@ -130,7 +129,7 @@ async def _collect(rows: Iterator[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 async def _published(node: Node, topic: str, revision: int) -> list[Event]:
-    """The events of a topic from a revision on, the oldest first."""
+    """Return the events of a topic from a revision on, oldest first."""
     fields = {"pattern": topic, "from_revision": revision}
     node.machine.commit()  # so that another connection sees what is applied
 
@@ -145,8 +144,8 @@ async def _published(node: Node, topic: str, revision: int) -> list[Event]:
 
 
 @contextmanager
-def _place(limiter: trio.CapacityLimiter, what: str) -> Iterator[None]:
-    """A place among those that do the same at one time; Overloaded when there is none."""
+def _slot(limiter: trio.CapacityLimiter, what: str) -> Iterator[None]:
+    """Take a slot of `limiter`, or raise Overloaded if none is free."""
     borrower = object()
     try:
         limiter.acquire_on_behalf_of_nowait(borrower)

@@ -1,7 +1,7 @@
-"""Metrics of the consumer groups, as the applied state of this node has them.
+"""Metrics of the consumer groups, from this node's applied state.
 
-One look at all groups serves all metrics of a scrape. Labels are bounded: beyond `GROUPS_SHOWN_MAX`
-groups, by name, the others are one series called `(others)`.
+One pass over all groups serves all metrics of a scrape. To bound the labels, groups after the first
+`GROUPS_SHOWN_MAX` by name are combined into one series, `(others)`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NAMES: Final = (
     "tremula_group_lost_total",
     "tremula_group_paused",
 )
-# Of these, groups that are shown together show the largest; of all others the sum.
+# Combined groups show the maximum of these metrics, and the sum of all others.
 _LARGEST: Final = (
     "tremula_group_lag_events",
     "tremula_group_oldest_seconds",
@@ -39,7 +39,7 @@ Values = dict[tuple[str, ...], float]
 
 
 def publish_group_metrics(metrics: NodeMetrics, replica: Replica) -> None:
-    """Name the source of each metric of groups."""
+    """Register the source of each group metric."""
     seen: list[tuple[int, dict[str, Values]]] = []
 
     def values(metric: str) -> Values:
@@ -53,7 +53,7 @@ def publish_group_metrics(metrics: NodeMetrics, replica: Replica) -> None:
 
 
 def collect(machine: Any, node_name: str, open_index: OpenIndex) -> dict[str, Values]:
-    """Every metric of every group. `machine` is the applied state."""
+    """Return every metric of every group. `machine` is the applied state."""
     with counting(machine.connection, open_index) as ask:
         return _collect(machine, node_name, ask)
 
@@ -95,7 +95,7 @@ def _measured(
 
 
 def age_s(machine: Any, revision: int | None, now_ms: int) -> float:
-    """How long ago the event of a revision was applied, by the cluster's clock."""
+    """Return how long ago the event of a revision was applied, by the cluster's clock."""
     if revision is None:
         return 0.0
     wall_ms = machine.connection.execute(

@@ -1,7 +1,7 @@
-"""Metrics of the handlers of one node, as its hook service counts them.
+"""Metrics of one node's handlers, from the counters of its hook service.
 
-Labels are bounded: the handlers that a node has code for (`handlers_max`), and outcomes that stand
-here. What the cluster counts of a handler stands with its consumer group (`groups`).
+Labels are bounded by the handlers that the node has code for (`handlers_max`) and the outcomes
+listed here. Cluster-wide counts of a handler are metrics of its consumer group.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ COUNTERS: Final[Mapping[str, Mapping[str, Number]]] = {
 
 
 def publish_handler_metrics(registry: NodeMetrics, replica: Replica, hooks: HookRuntime) -> None:
-    """Name the source of each metric of handlers."""
+    """Register the source of each handler metric."""
     sample = registry.sample
 
     def works() -> list[HandlerWork]:

@@ -1,4 +1,4 @@
-"""Where a node's sampled metrics come from: its parts, asked at each scrape."""
+"""Connect the sampled metrics to the node's components, which are read at each scrape."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _PORT_EVENTS = ("timeouts", "violations", "stalls", "faults")
 
 
 def publish_strangers(metrics: NodeMetrics, listeners: Mapping[str, Listener]) -> None:
-    """Count whom the ports themselves turned away: above their bound, or in the TLS handshake."""
+    """Count the connections that listeners refused: above their limit, or in the TLS handshake."""
     for port, listener in listeners.items():
         metrics.strangers_from(port, lambda one=listener: _refused(one))  # type: ignore[misc]
 
@@ -116,7 +116,7 @@ def publish_identity(metrics: NodeMetrics, certificate_expiry: datetime | None) 
 
 
 def _counted(counts: Mapping[str, int], prefix: str) -> Values:
-    """The counters of one family, by what follows the prefix of their names."""
+    """Return the counters whose names start with `prefix`, by the rest of the name."""
     return {
         (name.removeprefix(prefix),): count
         for name, count in counts.items()

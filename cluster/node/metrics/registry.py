@@ -1,10 +1,9 @@
-"""The metrics of one node, in a registry of its own: /metrics shows these and
-docs/reference/metrics.md describes them (a test compares the two).
+"""The Prometheus registry of one node, which /metrics serves.
 
-There are two ways in. What happens rarely is counted here (`metrics.strangers.labels(...).inc()`).
-What happens on a hot path is counted by its owner as a plain integer, and asked for when somebody
-scrapes: `metrics.sample("tremula_raft_term", lambda: {(): engine.term})`. Labels are bounded by
-configuration (peers, handlers, groups) or by code (operations, reasons): never a key or a topic.
+Rare events are counted here (`metrics.strangers.labels(...).inc()`). On hot paths, the owner keeps
+a plain integer that is sampled at each scrape: `metrics.sample("tremula_raft_term", lambda: {():
+engine.term})`. Labels are bounded by the configuration (peers, handlers, groups) or by the code
+(operations, reasons). A key or a topic is never a label.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ Values = Mapping[tuple[str, ...], float]
 
 
 class Counts(NamedTuple):
-    """What a histogram has counted: one more count than bounds."""
+    """The data of a histogram. `counts` has one more item than `bounds`."""
 
     bounds: Sequence[float]
     counts: Sequence[int]
     sum: float
 
 
-# 50 us is an fsync on a disk with a write cache, 10 s is a handler's patience.
+# From an fsync on a disk with a write cache (50 us) to a handler's timeout (10 s).
 SECONDS_BUCKETS = (
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
@@ -76,23 +75,23 @@ SAMPLED: Mapping[str, Sampled] = {
     "tremula_sessions": Sampled("Client sessions in the retry window."),
     "tremula_revision": Sampled("Revision of the newest event."),
     "tremula_requests_waiting": Sampled(
-        "Requests that wait for a reply, or for somebody who fetches it."
+        "Requests that wait for a reply, or whose reply has not been fetched."
     ),
-    "tremula_replies_bytes": Sampled("Bytes of the replies that nobody has fetched yet."),
+    "tremula_replies_bytes": Sampled("Bytes of replies not fetched yet."),
     "tremula_state_bytes": Sampled("Size of state.db without its write-ahead file."),
-    "tremula_state_free_bytes": Sampled("Of them those that are free for what comes."),
-    "tremula_disk_free_bytes": Sampled("What the disk of the data directory has left."),
+    "tremula_state_free_bytes": Sampled("Bytes inside state.db that are free for reuse."),
+    "tremula_disk_free_bytes": Sampled("Free bytes on the disk of the data directory."),
     "tremula_disk_reserve_bytes": Sampled(
-        "What is to stay free there: below it the node counts as short of room."
+        "Bytes to keep free on that disk. With less, the node is low on disk space."
     ),
     "tremula_disk_refuses_writes": Sampled(
-        "1 while writes are refused because no majority of the nodes has room."
+        "1 while writes are refused because no majority of the nodes has enough disk space."
     ),
     "tremula_kv_reads_total": Sampled(
         "Reads served by this node: linearizable or local.", ("level",)
     ),
     # Event log
-    "tremula_log_first_revision": Sampled("Oldest revision that retention has left."),
+    "tremula_log_first_revision": Sampled("Oldest revision that is still retained."),
     "tremula_log_lost_groups": Sampled(
         "Protected groups that lost unread events to the cap and have not caught up."
     ),
@@ -100,7 +99,7 @@ SAMPLED: Mapping[str, Sampled] = {
     "tremula_log_events_delivered_total": Sampled("Events sent to subscribers."),
     "tremula_event_index_lag_events": Sampled("Events that are not in the event index yet."),
     "tremula_event_index_rebuilds_total": Sampled(
-        "Times the event index was thrown away and built anew."
+        "Times the event index was discarded and rebuilt."
     ),
     # Consumer groups
     "tremula_group_members": Sampled("Members of the group.", ("group",)),
@@ -112,19 +111,19 @@ SAMPLED: Mapping[str, Sampled] = {
     ),
     "tremula_group_dead_letters": Sampled("Dead letters kept for the group.", ("group",)),
     "tremula_group_in_flight": Sampled(
-        "Of a competing group: events leased to members.", ("group",)
+        "Events leased to members of a competing group.", ("group",)
     ),
     "tremula_group_waiting": Sampled(
-        "Of a competing group: events that wait to be delivered again.", ("group",)
+        "Events of a competing group that wait for redelivery.", ("group",)
     ),
     "tremula_group_oldest_seconds": Sampled(
-        "Age of the event after the slowest floor; 0: nothing is left.", ("group",)
+        "Age of the group's oldest unprocessed event, or 0 if there is none.", ("group",)
     ),
     "tremula_group_completed_total": Sampled(
-        "Events dealt with since the group was defined.", ("group",)
+        "Events processed since the group was defined.", ("group",)
     ),
     "tremula_group_lost_total": Sampled(
-        "Events that retention took before the group had read them.", ("group",)
+        "Events that retention removed before the group had read them.", ("group",)
     ),
     "tremula_group_paused": Sampled("1 while the group is paused, or held.", ("group",)),
     # Handlers
@@ -134,14 +133,14 @@ SAMPLED: Mapping[str, Sampled] = {
     ),
     "tremula_handler_retries_total": Sampled("Attempts that followed a failed one.", ("handler",)),
     "tremula_handler_events_total": Sampled(
-        "Events that this node is done with, by outcome: completed (skipped and coalesced ones "
-        "among them), skipped, dead_letter, filtered (the condition is false) or coalesced (a "
-        "newer one stood for it).",
+        "Events finished on this node, by outcome: completed (includes skipped and coalesced), "
+        "skipped, dead_letter, filtered (the condition is false) or coalesced (replaced by a newer "
+        "event).",
         ("handler", "outcome"),
     ),
     "tremula_handler_in_flight": Sampled("Attempts running now.", ("handler",)),
     "tremula_handler_in_hand": Sampled(
-        "Events that were read and are not finished: they run or wait.", ("handler",)
+        "Events that have been read and are running or waiting.", ("handler",)
     ),
     "tremula_handler_lag_events": Sampled(
         "Events between the slowest partition that this node works on and the newest event.",
@@ -154,43 +153,42 @@ SAMPLED: Mapping[str, Sampled] = {
         "Checkpoints sent, by outcome: accepted, fenced or refused.", ("handler", "outcome")
     ),
     "tremula_handler_effects_refused_total": Sampled(
-        "Events whose effects the state refused.", ("handler",)
+        "Events whose effects were rejected.", ("handler",)
     ),
     "tremula_handler_parked_total": Sampled(
-        "Times that a partition had so much unfinished that reading it stopped.", ("handler",)
+        "Times that reading a partition paused because of too many unfinished events.", ("handler",)
     ),
     "tremula_handler_lost_events_total": Sampled(
-        "Events that retention took before the handler had read them. Must stay 0.", ("handler",)
+        "Events that retention removed before the handler had read them. Must stay 0.", ("handler",)
     ),
     "tremula_handler_filter_failures_total": Sampled(
         "Times that the handler's condition could not be evaluated.", ("handler",)
     ),
     "tremula_handler_held_total": Sampled(
-        "Starts that were held, by reason: throttle, rate_limit or after.", ("handler", "reason")
+        "Attempts that were delayed, by reason: throttle, rate_limit or after.",
+        ("handler", "reason"),
     ),
     "tremula_handler_batches_total": Sampled(
-        "Attempts at several events, by outcome: whole, or split into single ones after a failure.",
+        "Batch attempts, by outcome: whole, or split into single events after a failure.",
         ("handler", "outcome"),
     ),
-    "tremula_handler_batched_events_total": Sampled(
-        "Events that were in such attempts.", ("handler",)
-    ),
+    "tremula_handler_batched_events_total": Sampled("Events in batch attempts.", ("handler",)),
     "tremula_handler_breaker_opened_total": Sampled(
         "Times that the handler's breaker opened on this node.", ("handler",)
     ),
     "tremula_handler_problem": Sampled(
-        "1 while this node has a handler that does not run as it should.", ("handler",)
+        "1 while the handler has a problem on this node.", ("handler",)
     ),
     "tremula_handler_host_restarts_total": Sampled(
         "Times the handler host was started again after it died or was killed."
     ),
     "tremula_handler_strays_total": Sampled(
-        "Processes that handlers left behind outside of their group, and were killed."
+        "Orphaned processes of handlers, outside their process group, that were killed."
     ),
     "tremula_gateway_up": Sampled(
-        "1 while the gateway beside this node serves; there is none without [gateway]."
+        "1 while this node's gateway is serving. Absent without [gateway]."
     ),
-    "tremula_gateway_restarts_total": Sampled("Times it was started again."),
+    "tremula_gateway_restarts_total": Sampled("Times the gateway was restarted."),
     "tremula_gateway_faults_total": Sampled("HTTP requests that failed because of a gateway bug."),
     "tremula_log_lines_lost_total": Sampled(
         "Lines of the node's log that could not be written: no reader, or a full disk."
@@ -199,27 +197,26 @@ SAMPLED: Mapping[str, Sampled] = {
         "Times this node's state differed from that of a peer. Must stay 0."
     ),
     "tremula_digest_peer_mismatches_total": Sampled(
-        "The same by peer: the one that most nodes name is the one whose state is wrong.", ("peer",)
+        "State mismatches by peer. The peer that most nodes report has the wrong state.", ("peer",)
     ),
     "tremula_veto_objections_total": Sampled(
-        "How often a veto rule objected, counted by the cluster: `refused`, or `passed` in another "
-        "mode.",
+        "Objections of a veto rule in the whole cluster: `refused`, or `passed` if the rule is not "
+        "enforced.",
         ("rule", "outcome"),
     ),
     # Ports
     "tremula_certificate_ends_seconds": Sampled(
-        "Unix time at which the node's certificate ends; without TLS there is none."
+        "Unix time at which the node's certificate expires. Absent without TLS."
     ),
     "tremula_connections": Sampled("Open connections, by port.", ("port",)),
     "tremula_client_port_total": Sampled(
-        "On the client port: timeouts, violations of the protocol, faults, which are mistakes of "
-        "Tremula itself, and stalls, which are clients that were not read from for a while "
-        "because too much of theirs was under way.",
+        "Events on the client port: timeouts, violations (of the protocol), faults (bugs in "
+        "Tremula) and stalls (reading from a client paused because it had too much pending).",
         ("event",),
     ),
     "tremula_limit_hits_total": Sampled(
-        "Requests and clients that this node refused for a limit's sake, by the limit or queue "
-        "that the error names; for a limit of the whole cluster, by the request.",
+        "Requests and clients that this node refused because of a limit, by the limit or queue "
+        "that the error names, or by the request for a cluster-wide limit.",
         ("limit",),
     ),
 }
@@ -237,11 +234,11 @@ class NodeMetrics:
             "tremula_raft_fsync_seconds", "One commit of the Raft log, with its fsync."
         )
         self.raft_tick_seconds = self._histogram(
-            "tremula_raft_tick_seconds", "One pass of the engine, from receiving to answering."
+            "tremula_raft_tick_seconds", "One tick of the engine, from receiving to responding."
         )
         self.apply_seconds = self._histogram(
             "tremula_apply_seconds",
-            "Applying one entry to state.db, without the commit that many share.",
+            "Applying one entry to state.db, without the shared commit.",
         )
         self.entry_operations = self._histogram(
             "tremula_raft_entry_operations",
@@ -250,13 +247,13 @@ class NodeMetrics:
         )
         self.handler_attempt_seconds = SampledDistributions(
             "tremula_handler_attempt_seconds",
-            "Attempts that ended, by how long they took.",
+            "Duration of finished attempts.",
             "handler",
         )
         self.registry.register(self.handler_attempt_seconds)
         self.strangers = Counter(
             "tremula_strangers_total",
-            "Connections closed because of who called or how it spoke, by port and reason.",
+            "Connections refused before or during the handshake, by port and reason.",
             ("port", "reason"),
             registry=self.registry,
         )
@@ -265,11 +262,11 @@ class NodeMetrics:
         ] = []
 
     def strangers_from(self, port: str, counts: Callable[[], Mapping[str, int]]) -> None:
-        """Also count as strangers what the owner of a port counted, by reason, when scraped."""
+        """Add the connections that a port has refused, by reason, to the counter at each scrape."""
         self._stranger_sources.append((port, counts, {}))
 
     def sample(self, name: str, values: Callable[[], Values]) -> None:
-        """Ask `values` for the metric `name` at each scrape: label values -> number."""
+        """Call `values` at each scrape to get the metric `name`, as label values -> number."""
         if name not in SAMPLED:
             raise KeyError(f"{name} is not in the table of cluster/node/metrics/registry.py")
         self._sampler.sources[name] = values
@@ -291,8 +288,11 @@ class NodeMetrics:
 
 
 class Distribution(Collector):
-    """A histogram for one thread: the library's own takes a lock for each bucket and sum, which
-    at three observations a tick was a twentieth of a node's time."""
+    """A histogram for a single thread.
+
+    The library's own takes a lock for each bucket and for the sum, which cost a twentieth of a
+    node's time at three observations per tick.
+    """
 
     def __init__(self, name: str, text: str, bounds: tuple[float, ...]) -> None:
         self._name = name
@@ -302,7 +302,7 @@ class Distribution(Collector):
         self._sum = 0.0
 
     def observe(self, value: float) -> None:
-        """Count one value. HOT."""
+        """Count one value. Hot path."""
         self._counts[bisect_left(self._bounds, value)] += 1
         self._sum += value
 

@@ -64,5 +64,5 @@ async def test_a_reload_says_what_the_log_should_keep_of_values(tmp_path: Path) 
     assert len(said) == 1
     ((name, problem),) = told
     assert name == str(file)
-    assert problem.startswith("not reloaded, everything goes on as before: ")
+    assert problem.startswith("not reloaded, the previous hooks keep running: ")
     assert 'did you mean "hooks"?' in problem

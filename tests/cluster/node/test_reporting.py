@@ -234,7 +234,7 @@ async def test_the_rules_of_a_file_are_what_the_cluster_begins_with(
     await node.run(5.0, Rule("s/", "hash"))
     assert capture.listing(node.driver.connection) == [Rule("s/", "none")]
     assert node.proposed == proposed
-    assert "other rules of capture" in node.text.getvalue()
+    assert "capture rules differ" in node.text.getvalue()
 
 
 async def test_rules_that_a_file_has_later_count_like_those_of_a_start(

@@ -87,7 +87,7 @@ async def test_the_first_token_closes_the_door_for_everybody_else() -> None:
             said = {"principal": "token:t", "grants": ["keys.read:"]}
             assert await client.request("whoami") == said
         async with client_with(cluster, token[:-1] + "x") as client:
-            with pytest.raises(Unauthorized, match="unknown, has ended or was revoked"):
+            with pytest.raises(Unauthorized, match="unknown, expired or revoked"):
                 await client.get("k")
 
 
