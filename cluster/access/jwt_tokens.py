@@ -17,7 +17,6 @@ from pubsub.encoding import decode
 
 LEEWAY_S: Final = 30
 """So far may the provider's clock be off."""
-JWT_DOTS: Final = 2
 
 
 class Visitor(NamedTuple):
@@ -77,8 +76,3 @@ def _of_certificate(text: str) -> Any:
     from cryptography.x509 import load_pem_x509_certificate
 
     return load_pem_x509_certificate(text.encode()).public_key()
-
-
-def is_foreign(token: str) -> bool:
-    """Whether it has the form of a JWT."""
-    return token.count(".") == JWT_DOTS
