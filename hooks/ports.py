@@ -3,19 +3,19 @@
 One port per node, no module state: many nodes live in one process.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import apsw
 import trio
 
 from hooks.effects import Effect
+from hooks.system_ports import Log as Log
+from hooks.system_ports import Spawn as Spawn
 from pubsub.events import Event
 
 if TYPE_CHECKING:
     from hooks.conditions.evaluator import Evaluator
-
-Spawn = Callable[..., Awaitable[trio.Process]]  # the signature of trio.lowlevel.open_process
 
 
 class OnCommand(Protocol):
@@ -118,15 +118,6 @@ class JobsOfQueue(Protocol):
     async def __anext__(self) -> JobInHand:
         """The next job, as soon as there is one. Raises JobLost when there will be none: the queue
         was removed, or the cluster does not know jobs yet."""
-
-
-class Log(Protocol):
-    """A structured log: a fixed sentence and its facts."""
-
-    def debug(self, message: str, /, **fields: object) -> None: ...
-    def info(self, message: str, /, **fields: object) -> None: ...
-    def warning(self, message: str, /, **fields: object) -> None: ...
-    def error(self, message: str, /, **fields: object) -> None: ...
 
 
 class ClusterPort(Protocol):

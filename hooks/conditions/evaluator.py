@@ -17,7 +17,7 @@ import trio
 
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation
-from hooks.ports import Log, Spawn
+from hooks.system_ports import Log, Spawn
 
 SLICE_S: Final = 0.005  # of evaluations in a row in the event loop; a heartbeat is due every 50 ms
 EVALUATION_CPU_S_MAX: Final = 10.0  # of one evaluation in the worker; others wait meanwhile
