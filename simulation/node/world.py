@@ -17,17 +17,16 @@ from random import Random
 import trio
 
 from cluster.machine.corruption import CorruptState
-from cluster.node.node import Node
 from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
 from cluster.storage.datadir import DataDirError
 from hooks.registry import Registry
 from pubsub.events import Event
 from simulation.faults import draw_strikes
 from simulation.history import History, Kind
-from simulation.node.archive import Archive
 from simulation.node.determinism import Scheduler
+from simulation.node.environment import Environment
 from simulation.node.faults import NodeFaults
-from simulation.node.hosts import Hosts, agree
+from simulation.node.hosts import agree
 from simulation.node.machine import Machine
 from simulation.node.models import Replica
 from simulation.node.sqlite_disk import SimulatedDisks
@@ -107,7 +106,7 @@ ROUND_SEEDS = 8
 """Every workload runs in each round of this many consecutive seeds."""
 
 
-class World(Hosts):
+class World(Environment):
     """A cluster of production nodes, its clients and its faults. `run` is its whole life."""
 
     def __init__(
@@ -124,7 +123,6 @@ class World(Hosts):
         options = options or _draw_options(random, seed, nodes)
         founders = [chr(ord("a") + number) for number in range(nodes)]
         super().__init__(random, options, founders, trace or Trace())
-        self.trimmed_topics: list[str] = []  # that retention may take events of
         self.registers = Registers(self, self.draw())
         self.workloads: list[Workload] = [
             self.registers,
@@ -139,19 +137,9 @@ class World(Hosts):
         self._replica: Replica | None = None  # while a run with models lasts
 
     @property
-    def has_operator(self) -> bool:
-        """Whether somebody removes nodes, and adds them again."""
-        return bool(self.options.membership_rate or "rot" in self.options.faults)
-
-    @property
     def history(self) -> History:
         """What clients of the registers asked and were told."""
         return self.registers.history
-
-    @property
-    def archive(self) -> Archive:
-        """Every event that was ever applied."""
-        return self.observer.archive
 
     @property
     def acknowledged(self) -> int:
@@ -315,35 +303,6 @@ class World(Hosts):
         for event in applied:
             if event.revision not in kept and event.topic not in self.trimmed_topics:
                 raise Violation(f"the log of {name} has a gap: {event} is not there")
-
-    # --- for workloads and faults ---
-
-    def members(self) -> list[Machine]:
-        """Those of whom the leader says that they belong to the cluster; none without a leader."""
-        leader = self.leader()
-        if leader is None:
-            return []
-        return [self.machines[member.name] for member in leader.core.members.members]
-
-    def any_node(self) -> Node | None:
-        """One that serves, if there is any."""
-        leader = self.leader()
-        return leader.node if leader is not None and leader.is_up else None
-
-    def revision(self) -> int:
-        """The newest that any node has applied; one whose disk is new has no state yet."""
-        nodes = (machine.node for machine in self.machines.values() if machine.has_core)
-        return max((node.machine.revision for node in nodes if node is not None), default=0)
-
-    def time_s(self) -> float:
-        """What has passed since the beginning, sleep and all."""
-        return trio.current_time() + self.observer.sky.slept_ms / 1000
-
-    def wall_ms(self) -> int:
-        """The newest time of the cluster's clock that any node has applied."""
-        nodes = (machine.node for machine in self.machines.values() if machine.has_core)
-        machines = [node.machine for node in nodes if node is not None]
-        return max((machine.steady_ms + machine.offset_ms for machine in machines), default=0)
 
 
 def _draw_options(random: Random, seed: int, nodes: int) -> Options:

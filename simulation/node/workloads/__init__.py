@@ -17,13 +17,13 @@ from simulation.node.machine import Machine
 from simulation.node.models import Model
 
 if TYPE_CHECKING:
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 
 class Workload:
     """Made with the world and a Random of its own. What one does not need it leaves out."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.world = world
         self.random = random
         self.models: Sequence[Model] = ()  # checked against each committed operation

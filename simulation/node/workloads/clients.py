@@ -23,7 +23,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.subscription import Subscription
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 W = TypeVar("W")
 
@@ -53,7 +53,7 @@ class Answer(NamedTuple):
 class LoopingClient(ABC, Generic[W]):
     """One client of a workload; `operate` is one step of it."""
 
-    def __init__(self, world: World, number: int, random: Random, workload: W) -> None:
+    def __init__(self, world: Environment, number: int, random: Random, workload: W) -> None:
         """`number` names its host: no other client has it."""
         self.number = number
         self.workload = workload
@@ -121,7 +121,7 @@ class RoundsClient(LoopingClient[W]):
 
     ROUNDS: int
 
-    def __init__(self, world: World, number: int, random: Random, workload: W) -> None:
+    def __init__(self, world: Environment, number: int, random: Random, workload: W) -> None:
         super().__init__(world, number, random, workload)
         self._rounds = 0
 
@@ -166,7 +166,7 @@ class FollowingClient(ABC):
 
     lasts_s = (0.5 * OPEN_S, 1.5 * OPEN_S)
 
-    def __init__(self, world: World, number: int, random: Random) -> None:
+    def __init__(self, world: Environment, number: int, random: Random) -> None:
         self.newest = 0  # revision that it has seen, or was told that retention took
         self.world = world
         self.number = number
@@ -207,9 +207,9 @@ class ClientsWorkload(Workload):
 
     def __init__(
         self,
-        world: World,
+        world: Environment,
         random: Random,
-        make: Callable[[World, int, Random, Any], LoopingClient[Any]],
+        make: Callable[[Environment, int, Random, Any], LoopingClient[Any]],
         numbers: Iterable[int],
     ) -> None:
         super().__init__(world, random)

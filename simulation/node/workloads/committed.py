@@ -13,7 +13,7 @@ from cluster.machine.operations import REGULAR
 from pubsub.rejection import Rejection
 
 if TYPE_CHECKING:
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 
 class Committed(NamedTuple):
@@ -24,7 +24,7 @@ class Committed(NamedTuple):
     operations: bytes
 
 
-def committed_entries(world: World) -> dict[int, Committed]:
+def committed_entries(world: Environment) -> dict[int, Committed]:
     """Return the stamped entries that any node was seen to apply, by log index."""
     found = {}
     for index, (_, command) in world.observer.invariants.applied.items():
@@ -35,7 +35,9 @@ def committed_entries(world: World) -> dict[int, Committed]:
     return found
 
 
-def without_outdated_verdicts(world: World, entries: dict[int, Committed]) -> dict[int, Committed]:
+def without_outdated_verdicts(
+    world: Environment, entries: dict[int, Committed]
+) -> dict[int, Committed]:
     """Drop the operations that were not executed because veto rules had to be evaluated again."""
     if "vetoes" not in world.options.workloads:
         return entries

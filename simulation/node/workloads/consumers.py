@@ -29,7 +29,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.delivery import Delivery
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 MEMBERS = 3
 NUMBER_FROM = 600
@@ -76,7 +76,7 @@ class Consumers(Workload):
 
     def __init__(
         self,
-        world: World,
+        world: Environment,
         random: Random,
         plan: Plan,
         topic: str | None = None,
@@ -190,14 +190,14 @@ class Consumers(Workload):
 class Partitioned(Consumers):
     """Members own partitions."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, partitioned(random, PARTITIONED, 10))
 
 
 class Competing(Consumers):
     """Members lease events."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, competing(random, COMPETING, 20))
         self.models = [CompetingModel(self.group, self.topic, self.options)]
 

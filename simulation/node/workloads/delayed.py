@@ -25,7 +25,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 CLIENTS = 3
 NUMBER_FROM = 700
@@ -70,7 +70,7 @@ class Message:
 class Later(ClientsWorkload):
     """Several clients that publish the same messages, and cancel each other's."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.messages: list[Message] = []
         self._found: dict[str, Event] = {}  # by name; those of the log up to _read
         self._read = 0

@@ -34,7 +34,7 @@ from simulation.node.workloads.handler_checks import (
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NAME: Final = "in_jobs"
 QUEUE: Final = "events"
@@ -49,7 +49,7 @@ OPTIONS: Final = {"lease_ms": 1_000, "losses_max": 1_000, "backoff_ms": [100]}
 class EventJobs(Workload):
     """What the jobs left in the log, judged."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self._jobs = JobsModel([QUEUE])
         self.models = [self._jobs]

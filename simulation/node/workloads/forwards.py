@@ -29,7 +29,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBER: Final = 1_400
 """Its host is not that of another client."""
@@ -76,7 +76,7 @@ keys = "{PREFIX}"
 class Forwards(ClientsWorkload):
     """Runs the other cluster and its operator, and checks every transaction there."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Exporter, [NUMBER])
         self.there = Elsewhere(random, self._now_ms)
         self.written: set[tuple[str, bytes]] = set()  # keys and values that were ever sent here

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 if TYPE_CHECKING:
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 POLL_S: Final = 0.1
 SETTLE_S: Final = 0.5
@@ -29,7 +29,7 @@ async def wait_until(condition: Callable[[], object]) -> None:
 class Health:
     """The cluster is healthy when the faults are over and all members keep up with one leader."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Environment) -> None:
         self.since_s = math.inf  # start of the current healthy interval
         self._world = world
 

@@ -29,7 +29,7 @@ from simulation.node.workloads.handler_checks import (
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NAME = "recorder"
 GROUP = f"hook.{NAME}"
@@ -60,7 +60,7 @@ class _Attempt:
 class Handlers(Workload):
     """Keeps what the handler did, on all nodes, and judges it."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.ended: list[tuple[str, int]] = []  # (key, revision), in the order of their ends
         self.overlaps = 0
         self._running: defaultdict[str, list[_Attempt]] = defaultdict(list)

@@ -39,7 +39,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBER: Final = 1_200
 """The host of the gateways, which is not that of another client."""
@@ -78,7 +78,7 @@ class Delivery:
 class Deliveries(ClientsWorkload):
     """The senders, their secrets, and what they were told."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Gateway, [NUMBER] * GATEWAYS)
         self.health = Health(world)
         self.deliveries: list[Delivery] = []

@@ -29,7 +29,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.job_handle import Job
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 PRODUCER, WORKERS = 930, (931, 932)
 ON_NODES, ON_CLIENTS = "handled", "worked"
@@ -50,7 +50,7 @@ logging.getLogger("tremula.jobs").addHandler(logging.NullHandler())
 class JobHandlers(ClientsWorkload):
     """One producer, two handlers on every node, and two client workers."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Producer, [PRODUCER])
         self.is_defined = False
         self.running: list[Run] = []

@@ -26,7 +26,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.job_handle import Job
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBER_FROM = 900
 """Their hosts are not those of other clients."""
@@ -44,7 +44,7 @@ OPTIONS = {"lease_ms": LEASE_MS, "max_attempts": 40, "losses_max": 40, "backoff_
 class Jobs(ClientsWorkload):
     """Clients that submit and cancel, and workers."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         numbers = range(NUMBER_FROM, NUMBER_FROM + PRODUCERS)
         super().__init__(world, random, Producer, numbers)
         self.models = [JobsModel([QUEUE])]

@@ -16,7 +16,7 @@ from cluster.errors import Rejected, TremulaError
 from simulation.node.workloads import Workload
 
 if TYPE_CHECKING:
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBER = 900
 PATIENCE_MS = 2_000
@@ -33,7 +33,7 @@ class Operator(Workload):
     """Acts at the rate that the seed drew. The members that are left have one state, as every run
     checks."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self._stopping = False
         self._is_done = False

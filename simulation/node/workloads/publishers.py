@@ -17,7 +17,7 @@ from simulation.node.workloads.submissions import DELETE, WRITE, Planned, Submis
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 PUBLISHERS = 3
 NUMBER_FROM = 500
@@ -33,7 +33,7 @@ REFUSED = 0.2
 class Publishers(ClientsWorkload):
     """Several, each of which waits for its answer before it goes on."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.submissions = Submissions("b")
         super().__init__(world, random, Publisher, range(NUMBER_FROM, NUMBER_FROM + PUBLISHERS))
 

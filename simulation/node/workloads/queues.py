@@ -19,7 +19,7 @@ from simulation.node.workloads.workers import PlainWorker
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBERS: Final = (920, 921)
 KEYED: Final = ("one", "two")
@@ -50,7 +50,7 @@ JOB_OPTIONS: Final[dict[str, tuple[object, ...]]] = {
 class Queues(ClientsWorkload):
     """Clients that each act as producer, worker and operator."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.jobs: list[tuple[str, int, dict[str, Any]]] = []  # (queue, id, options)
         self.defined: list[str] = []
         super().__init__(world, random, QueuesClient, NUMBERS)
@@ -62,7 +62,7 @@ class QueuesClient(RoundsClient[Queues]):
 
     ROUNDS = 45
 
-    def __init__(self, world: World, number: int, random: Random, workload: Queues) -> None:
+    def __init__(self, world: Environment, number: int, random: Random, workload: Queues) -> None:
         super().__init__(world, number, random, workload)
         self._unfinished = list(QUEUES)
         self._workers = {

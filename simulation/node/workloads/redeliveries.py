@@ -17,7 +17,7 @@ from simulation.node.workloads.workers import PlainWorker
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBER: Final = 940
 TOPIC: Final = "work.redelivered"
@@ -26,7 +26,7 @@ TOPIC: Final = "work.redelivered"
 class Redeliveries(ClientsWorkload):
     """One ordered and one unordered group of the same topic."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.groups: dict[str, dict[str, Any]] = {
             name: {
                 "mode": "competing",
@@ -47,7 +47,9 @@ class RedeliveriesClient(RoundsClient[Redeliveries]):
 
     ROUNDS = 40
 
-    def __init__(self, world: World, number: int, random: Random, workload: Redeliveries) -> None:
+    def __init__(
+        self, world: Environment, number: int, random: Random, workload: Redeliveries
+    ) -> None:
         super().__init__(world, number, random, workload)
         self._undefined = dict(workload.groups)
         self._workers = [PlainWorker(self, group) for group in workload.groups]

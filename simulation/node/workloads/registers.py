@@ -16,7 +16,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 
 BURSTS = 0.3
@@ -29,7 +29,7 @@ APART = 1_000
 class Registers(ClientsWorkload):
     """Several clients on a few keys."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.history = History()
         super().__init__(world, random, RegisterClient, range(world.options.clients))
 

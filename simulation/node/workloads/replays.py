@@ -27,7 +27,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.delivery import Delivery
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 TOPIC = "work.again"
 REPLAYED = "hooks.group.event_replayed"
@@ -55,7 +55,7 @@ class Handed(NamedTuple):
 class Taker(Consumers):
     """One of the groups."""
 
-    def __init__(self, world: World, random: Random, number: int) -> None:
+    def __init__(self, world: Environment, random: Random, number: int) -> None:
         draw = random.choice([consumers.partitioned, consumers.competing])
         plan = draw(random, f"again.{number}", number)
         super().__init__(world, random, plan, TOPIC, members=MEMBERS, gives_up=GIVES_UP)
@@ -138,7 +138,7 @@ class Replay:
 class Again(Workload):
     """Both groups and their operators."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self.takers = [Taker(world, Random(random.getrandbits(64)), number) for number in NUMBERS]
         self.takers[1].producer.stopping = True  # one is enough

@@ -44,7 +44,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.subscription import Subscription
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBER_FROM: Final = 1_100
 """Their hosts are not those of other clients."""
@@ -102,7 +102,7 @@ class Position(NamedTuple):
 class Requests(ClientsWorkload):
     """Records requests, replies and results, and compares them with the log."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         numbers = range(NUMBER_FROM, NUMBER_FROM + REQUESTERS)
         super().__init__(world, random, Requester, numbers)
         self.health = Health(world)
@@ -376,7 +376,7 @@ class Requester(LoopingClient[Requests]):
 class Responder(FollowingClient):
     """Replies to requests at once or close to their deadline, and to some of them twice."""
 
-    def __init__(self, world: World, number: int, random: Random, workload: Requests) -> None:
+    def __init__(self, world: Environment, number: int, random: Random, workload: Requests) -> None:
         super().__init__(world, number, random)
         self.seen: list[int] = []
         self._workload = workload

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.subscription import Subscription
     from cluster.node.node import Node
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 HELD, FREE = TOPICS = ["kept.held", "kept.free"]
 PATTERN = "kept.*"
@@ -75,7 +75,7 @@ class Rule(NamedTuple):
 class Retained(Workload):
     """The rules, a protected group, and those who read beside it."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         draw = random.choice([consumers.partitioned, consumers.competing])
         plan = draw(random, "retained", NUMBER)
@@ -201,7 +201,7 @@ def _has_lost_a_transaction(node: Node) -> bool:
 class Follower(FollowingClient):
     """Subscribes to the topics, over links that break, and dawdles."""
 
-    def __init__(self, world: World, number: int, random: Random) -> None:
+    def __init__(self, world: Environment, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self.seen: list[Event] = []
         self._missed: list[range] = []  # revisions of which it was told that some are gone

@@ -19,7 +19,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 CLIENTS = 3
 NUMBER_FROM = 300
@@ -43,7 +43,7 @@ class Seen(NamedTuple):
 class Ring(ClientsWorkload):
     """Several clients on one ring."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.submissions = Submissions("ring")
         self.pages: list[Seen] = []
         super().__init__(world, random, RingClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))

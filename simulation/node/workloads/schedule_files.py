@@ -25,7 +25,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     import apsw
 
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 PREFIX: Final = "files."
 LOOK_S: Final = 0.1
@@ -38,7 +38,7 @@ LAST: Final = 9
 class ScheduleFiles(Workload):
     """The operator, and what the schedules left in the log."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self._number = 1
         self._is_ending = False  # some files have lost it

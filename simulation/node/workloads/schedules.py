@@ -30,7 +30,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBERS: Final = (800, 801)
 PREFIX: Final = "slots."
@@ -61,7 +61,7 @@ CLOCK_SLACK_MS: Final = 2_000
 class Schedules(ClientsWorkload):
     """Clients that each manage schedules of their own, and work on their jobs."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.backfills: list[tuple[str, list[int]]] = []  # that were acknowledged
         self.outages = random.sample([*OUTAGES, *CALENDARS], len(OUTAGES) + len(CALENDARS))
         super().__init__(world, random, SchedulesClient, NUMBERS)
@@ -81,7 +81,9 @@ class SchedulesClient(RoundsClient[Schedules]):
 
     ROUNDS = 30
 
-    def __init__(self, world: World, number: int, random: Random, workload: Schedules) -> None:
+    def __init__(
+        self, world: Environment, number: int, random: Random, workload: Schedules
+    ) -> None:
         super().__init__(world, number, random, workload)
         self._worker = PlainWorker(self, f"job.{QUEUE}")
         self._has_queue = False

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from hooks import effects
 from hooks.configuration.definition import group_name
@@ -25,9 +24,6 @@ from simulation.node.workloads.handler_checks import (
     work,
 )
 from simulation.violation import Violation
-
-if TYPE_CHECKING:
-    pass
 
 EVERYWHERE = "everywhere"
 LEADING = "leading"

@@ -18,7 +18,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.subscription import Subscription
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 COUNT = 2
 NUMBER_FROM = 100
@@ -27,7 +27,7 @@ NUMBER_FROM = 100
 class Subscribers(Workload):
     """Some of them, each on its own. They go on until they have seen everything."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self._subscribers = [
             Subscriber(world, NUMBER_FROM + number, Random(random.getrandbits(64)))
@@ -57,7 +57,7 @@ class Subscriber(FollowingClient):
 
     lasts_s = (2.0, 12.0)
 
-    def __init__(self, world: World, number: int, random: Random) -> None:
+    def __init__(self, world: Environment, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self.told: list[int] = []  # the last revision of each gap that it was told of
 

@@ -25,7 +25,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.server.caller import Caller
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBER_FROM: Final = 1_000
 """Their hosts are not those of other clients."""
@@ -40,7 +40,7 @@ LEAVES_S: Final = 0.5
 class Tokens(ClientsWorkload):
     """Operators, holders, and somebody who looks into the nodes."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         numbers = range(NUMBER_FROM, NUMBER_FROM + OPERATORS)
         super().__init__(world, random, Operator, numbers)
         self.known: list[str] = []  # every token that was handed out
@@ -151,7 +151,7 @@ class Operator(LoopingClient[Tokens]):
 class Holder:
     """Reads and writes with one token after the other: mostly new ones, but also revoked ones."""
 
-    def __init__(self, world: World, number: int, random: Random, workload: Tokens) -> None:
+    def __init__(self, world: Environment, number: int, random: Random, workload: Tokens) -> None:
         self._world = world
         self._number = number
         self._random = random

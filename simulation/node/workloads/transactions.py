@@ -21,7 +21,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 CLIENTS = 3
 NUMBER_FROM = 200
@@ -45,7 +45,7 @@ class Known(NamedTuple):
 class Transactions(ClientsWorkload):
     """Several clients on a few keys."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.history = History()
         self.submissions = Submissions("t")
         self.expected: dict[str, dict[str, str | None]] = {}  # submission -> key -> value
@@ -88,7 +88,9 @@ class Transactions(ClientsWorkload):
 class TransactionsClient(LoopingClient[Transactions]):
     """Goes by what it knows, which is soon out of date, and learns from what is refused."""
 
-    def __init__(self, world: World, number: int, random: Random, workload: Transactions) -> None:
+    def __init__(
+        self, world: Environment, number: int, random: Random, workload: Transactions
+    ) -> None:
         super().__init__(world, number, random, workload)
         self._history = workload.history
         self._known: dict[str, Known | None] = dict.fromkeys(KEYS)

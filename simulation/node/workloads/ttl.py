@@ -22,7 +22,7 @@ from simulation.violation import Violation
 if TYPE_CHECKING:
     from cluster.client import Client
     from cluster.client.subscription import Subscription
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 CLIENTS = 3
 NUMBER_FROM = 400
@@ -37,7 +37,7 @@ ROUNDING_MS = 2
 class Ttl(ClientsWorkload):
     """Several clients that write keys for a short time, and one watcher of these keys."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.submissions = Submissions("ttl")
         self.ttls_ms: dict[str, int | None] = {}  # of the write of each submission
         self.begun_s: dict[str, float] = {}
@@ -128,7 +128,7 @@ class TtlClient(LoopingClient[Ttl]):
 class Watcher(FollowingClient):
     """Watches the keys from the beginning."""
 
-    def __init__(self, world: World, number: int, random: Random) -> None:
+    def __init__(self, world: Environment, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self.seen_s: dict[int, float] = {}  # revision -> when, in the order of sight
 

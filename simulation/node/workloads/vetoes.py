@@ -62,8 +62,8 @@ if TYPE_CHECKING:
     import apsw
 
     from cluster.client import Client
+    from simulation.node.environment import Environment
     from simulation.node.machine import Machine
-    from simulation.node.world import World
 
 NUMBER_FROM: Final = 1_400
 CLIENTS: Final = 4  # the first one changes the rules
@@ -95,7 +95,7 @@ class Request:
 class Vetoes(ClientsWorkload):
     """One client that changes the rules, and several that write."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         self.requests: list[Request] = []
         self.ids = 0
         super().__init__(world, random, VetoClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import trio
 
@@ -18,7 +18,7 @@ from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.workloads import webhook_checks as checks
 from simulation.node.workloads.clients import Answer, LoopingClient
-from simulation.node.workloads.health import wait_until
+from simulation.node.workloads.health import Health, wait_until
 from simulation.node.workloads.webhook_model import (
     AGAIN,
     FILTER,
@@ -29,13 +29,12 @@ from simulation.node.workloads.webhook_model import (
     Webhook,
     public_key,
 )
-from simulation.node.workloads.webhook_receiver import Receiver
+from simulation.node.workloads.webhook_receiver import Network, Outlet, Receiver
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.workloads.webhooks import Webhooks
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 Step = Callable[["Client"], Awaitable[None]]
 PATTERNS: Final = ("shop.*.*", "shop.order.>", "shop.*.created", "shop.order.*")
@@ -59,7 +58,21 @@ DELIVERED_S: Final = 15.0
 """A healthy cluster has delivered everything within this time, after dead members have expired."""
 
 
-class Owner(LoopingClient["Webhooks"]):
+class SharedState(Protocol):
+    """The part of the workload that its owners share."""
+
+    health: Health
+    network: Network
+    outlets: dict[str, Outlet]
+    secrets: list[str]
+    shown: list[str]
+
+    @property
+    def is_published(self) -> bool:
+        """Whether the last event has been published."""
+
+
+class Owner(LoopingClient[SharedState]):
     """Takes every step once, in a random order, and then waits until everything is delivered.
 
     It has at most one change of the definition with an unknown outcome, so the log shows which
@@ -68,7 +81,9 @@ class Owner(LoopingClient["Webhooks"]):
 
     receiver: Receiver
 
-    def __init__(self, world: World, number: int, random: Random, workload: Webhooks) -> None:
+    def __init__(
+        self, world: Environment, number: int, random: Random, workload: SharedState
+    ) -> None:
         super().__init__(world, number, random, workload)
         self.enables: list[list[float]] = []  # the revisions before and after each request
         self._name = f"ep_{number}"

@@ -22,7 +22,7 @@ from simulation.node.machine import Machine, SimulatedPorts
 from simulation.node.workloads.webhook_model import Version, Webhook, proof
 
 if TYPE_CHECKING:
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 TICK_S: Final = 0.1
 STALE_TICKS: Final = 4
@@ -163,7 +163,7 @@ class Outlet:
     It ticks on the machine, so ticks stand still while the node is frozen or waits for its disk.
     """
 
-    def __init__(self, world: World, machine: Machine, network: Network) -> None:
+    def __init__(self, world: Environment, machine: Machine, network: Network) -> None:
         self.machine = machine
         self.network = network
         self.ticks = 0

@@ -30,7 +30,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from simulation.node.world import World
+    from simulation.node.environment import Environment
 
 NUMBER_FROM: Final = 1_300
 """Their hosts are not those of other clients."""
@@ -69,7 +69,7 @@ secret_file = "receiver.secret"
 class Webhooks(ClientsWorkload):
     """Runs the clients and the receivers, and checks what they recorded."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, Shop, [NUMBER_FROM])
         self.health = Health(world)
         self.network = Network(random)
@@ -158,7 +158,7 @@ class Outage(LoopingClient[Webhooks]):
     last outage happens in a healthy cluster.
     """
 
-    def __init__(self, world: World, number: int, random: Random, workload: Webhooks) -> None:
+    def __init__(self, world: Environment, number: int, random: Random, workload: Webhooks) -> None:
         super().__init__(world, number, random, workload)
         self._version = Version(IN_FILE, [Secret(FILE_SECRETS[0])])
         webhook = Webhook("alerts", "alerts.example", [self._version], 0, [State(0, 0, True)])

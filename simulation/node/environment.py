@@ -1,0 +1,64 @@
+"""The simulated cluster as workloads see it. `World` adds the workloads and the phases of a run."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from random import Random
+
+import trio
+
+from cluster.node.node import Node
+from simulation.node.archive import Archive
+from simulation.node.hosts import Hosts
+from simulation.node.machine import Machine
+from simulation.options import Options
+from simulation.trace import Trace
+
+
+class Environment(Hosts):
+    """The machines of a run, with the queries that workloads need."""
+
+    def __init__(self, random: Random, options: Options, founders: list[str], trace: Trace) -> None:
+        super().__init__(random, options, founders, trace)
+        self.trimmed_topics: list[str] = []  # topics whose events retention may remove
+
+    @abstractmethod
+    def add(self, name: str, *, joins: bool = False) -> Machine:
+        """Add a machine whose node is an initial member, or joins the cluster."""
+
+    @property
+    def archive(self) -> Archive:
+        """Every event that was ever applied."""
+        return self.observer.archive
+
+    @property
+    def has_operator(self) -> bool:
+        """Whether an operator removes nodes and adds them again."""
+        return bool(self.options.membership_rate or "rot" in self.options.faults)
+
+    def members(self) -> list[Machine]:
+        """Return the members according to the leader, or none without a leader."""
+        leader = self.leader()
+        if leader is None:
+            return []
+        return [self.machines[member.name] for member in leader.core.members.members]
+
+    def any_node(self) -> Node | None:
+        """Return the leader's node, if it is serving."""
+        leader = self.leader()
+        return leader.node if leader is not None and leader.is_up else None
+
+    def revision(self) -> int:
+        """Return the newest revision that any node has applied."""
+        nodes = (machine.node for machine in self.machines.values() if machine.has_core)
+        return max((node.machine.revision for node in nodes if node is not None), default=0)
+
+    def time_s(self) -> float:
+        """Return the time since the start of the run, including machine sleep."""
+        return trio.current_time() + self.observer.sky.slept_ms / 1000
+
+    def wall_ms(self) -> int:
+        """Return the newest cluster time that any node has applied."""
+        nodes = (machine.node for machine in self.machines.values() if machine.has_core)
+        machines = [node.machine for node in nodes if node is not None]
+        return max((machine.steady_ms + machine.offset_ms for machine in machines), default=0)
