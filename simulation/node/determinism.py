@@ -52,6 +52,7 @@ class Scheduler(trio.abc.Instrument):
         self._clock._autojump = self._jump  # type: ignore[method-assign]
         self._queue = _RunQueue()
         self._until: dict[str, float] = {}  # host -> when its stall ends
+        self._stalls: dict[str, tuple[float, float]] = {}  # host -> its last unbroken stall
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timers_made = 0
         self._sooner = trio.Event()
@@ -119,8 +120,14 @@ class Scheduler(trio.abc.Instrument):
         if until <= self._until.get(host, 0.0):
             return
         self._until[host] = until
+        self._stalls[host] = (self._now() - self.stalled_s(host), until)
         self._queue.kept.setdefault(host, [])
         self.after(seconds, lambda: self._wake(host))
+
+    def stalled_s(self, host: str) -> float:
+        """Return how long the host has been stalled, if the stall lasts or has just ended."""
+        began, until = self._stalls.get(host, (0.0, -1.0))
+        return self._now() - began if self._now() <= until + 0.001 else 0.0
 
     def go_on(self, host: str) -> None:
         """End its stall now."""

@@ -32,7 +32,6 @@ from simulation.node.models import Replica
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload
 from simulation.node.workloads.consumers import Competing, Partitioned
-from simulation.node.workloads.debounced import Debounced
 from simulation.node.workloads.delayed import Later
 from simulation.node.workloads.event_jobs import EventJobs
 from simulation.node.workloads.forwards import Forwards
@@ -41,6 +40,7 @@ from simulation.node.workloads.incoming_webhooks import Deliveries
 from simulation.node.workloads.job_handlers import JobHandlers
 from simulation.node.workloads.jobs import Jobs
 from simulation.node.workloads.operator import Operator
+from simulation.node.workloads.policies import Policies
 from simulation.node.workloads.publishers import Publishers
 from simulation.node.workloads.queues import Queues
 from simulation.node.workloads.redeliveries import Redeliveries
@@ -76,7 +76,7 @@ CLOCK_OFF_MS_MAX = 2_000
 WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "again": Again,
     "competing": Competing,
-    "debounced": Debounced,
+    "policies": Policies,  # the position decides which seeds get it
     "deliveries": Deliveries,
     "event_jobs": EventJobs,
     "forwards": Forwards,

@@ -8,6 +8,7 @@ import pytest
 
 import cluster.storage.storage
 from cluster.client.job_worker import Work
+from hooks.execution import roster
 from hooks.execution.checkpoints import Checkpoints
 from hooks.jobs.attempts import JobAttempts
 from hooks.jobs.pool import Pool
@@ -16,7 +17,7 @@ from hooks.schedules import file_state
 from pubsub.apply import Apply
 from pubsub.consumer_groups import competing, competing_leases, competing_settle
 from pubsub.consumer_groups.competing_tables import CompetingGroup
-from pubsub.jobs import changes, fairness, moving, submitting
+from pubsub.jobs import changes, fairness, moving, removing, submitting
 from pubsub.jobs.queue import Queue
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.node_mutants import any_token_settles
@@ -260,5 +261,14 @@ JOB_MUTANTS = [
         edit("a_client_worker_ignores_the_timeout", Work._reason,
              "now >= attempt.due", "False"),
         "after its timeout", pinned=HANDLERS,
+    ),
+    Mutant(
+        edit("a_removed_queue_leaves_its_jobs", removing.remove,
+             "tables.delete_queue(connection, found.id)", "pass"),
+        "outlived its queue", pinned=QUEUES,
+    ),
+    Mutant(
+        edit("any_node_runs_a_job", roster.place, "does_jobs=fits and ", "does_jobs="),
+        "the selector excludes it", pinned=HANDLERS,
     ),
 ]  # fmt: skip

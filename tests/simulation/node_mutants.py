@@ -484,7 +484,7 @@ BUSY_CUT = {**CUT, "workloads": ("retained", "ring", "partitioned")}
 COMPETING = {"workloads": ("competing",)}
 PARTITIONED = {"workloads": ("partitioned",)}
 RELOADS = {**HANDLERS, "faults": {"reload": 1.0}, "membership_rate": 0.0}
-DEBOUNCED = {"workloads": ("debounced",)}
+POLICIES = {"workloads": ("policies",)}
 ABSENCE = {**HANDLERS, "faults": {"absence": 1.0}}
 LATER = {"workloads": ("later",)}
 SCHEDULES = {"workloads": ("schedules",)}
@@ -538,7 +538,7 @@ MUTANTS = [
     Mutant(a_failed_event_counts_as_done, "never handled|no effect of", pinned=HANDLERS, begin=1),
     Mutant(effects_leave_the_cursor_behind, "effects more than once|are done", pinned=HANDLERS),
     Mutant(a_reload_forgets_what_was_done, "handled again though", pinned=RELOADS),
-    Mutant(the_newest_event_is_coalesced, "the newest write of", pinned=DEBOUNCED),
+    Mutant(the_newest_event_is_coalesced, "never handled", pinned=POLICIES),
     # groups of clients
     Mutant(a_partition_has_two_owners, "under the token of", pinned=PARTITIONED),
     Mutant(acks_are_lost, "which is done or must wait", pinned=COMPETING),

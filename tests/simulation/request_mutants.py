@@ -20,6 +20,11 @@ def a_waiter_that_went_away_is_kept(patch: pytest.MonkeyPatch) -> None:
 
 
 REQUEST_MUTANTS = [
+    Mutant(
+        edit("a_wait_ends_a_millisecond_early", Replies.wait, "due_ms < ", "due_ms <= "),
+        "while a reply still counts",
+        pinned=REQUESTS,
+    ),
     Mutant(a_waiter_that_went_away_is_kept, "after (it|they) expired", pinned=REQUESTS),
     Mutant(
         edit("the_last_reply_wins", replies.accept, " AND answered IS NULL", ""),

@@ -85,4 +85,9 @@ SCHEDULE_MUTANTS = [
              "before_ms=end_ms", "before_ms=end_ms + 1"),
         "no backfill", pinned=SCHEDULES, begin=1,
     ),
+    Mutant(
+        edit("a_fired_slot_counts_as_skipped", firing._firings,
+             "len(slots) - (not is_left_out)", "len(slots)"),
+        "the skipped slots", pinned=SCHEDULES,
+    ),
 ]  # fmt: skip

@@ -13,6 +13,7 @@ from tests.simulation.forward_mutants import FORWARD_MUTANTS
 from tests.simulation.job_mutants import JOB_MUTANTS
 from tests.simulation.mutant import Mutant
 from tests.simulation.node_mutants import MUTANTS
+from tests.simulation.policy_mutants import POLICY_MUTANTS
 from tests.simulation.request_mutants import REQUEST_MUTANTS
 from tests.simulation.schedule_mutants import SCHEDULE_MUTANTS
 from tests.simulation.veto_mutants import VETO_MUTANTS
@@ -25,7 +26,7 @@ SEEDS_MAX = 50
 ALL = (
     *MUTANTS, *JOB_MUTANTS, *SCHEDULE_MUTANTS,
     *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS,
-    *REQUEST_MUTANTS,
+    *REQUEST_MUTANTS, *POLICY_MUTANTS,
 )  # fmt: skip
 BY_NAME = {str(mutant): mutant for mutant in ALL}
 

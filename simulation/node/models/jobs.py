@@ -44,6 +44,8 @@ class JobsModel:
             return
         self._changed, self._events = {}, []
         self._run(step)
+        if step.name == "queue.remove" and step.code is None and step.args[0] in self.queues:
+            self._remove(step, connection)
         self.leases.follow_sessions(step)
         states = job_views.read_states(connection, self._groups)
         running = {job_id for job_id, state in states.items() if state == "running"}
@@ -211,6 +213,16 @@ class JobsModel:
     def _define(self, queue: Queue, step: Step) -> None:
         if step.code is None and len(step.args) > 1:
             queue.define(step.args[1] or {})
+
+    def _remove(self, step: Step, connection: apsw.Connection) -> None:
+        """Check that a small queue is removed in one step, with all of its jobs."""
+        name = step.args[0]
+        expect(f"the jobs left in queue {name}", step.result, 0)
+        for job_id in self.queues[name].jobs:
+            if connection.execute("SELECT 1 FROM jobs WHERE id = ?", (job_id,)).get:
+                raise Violation(f"job {job_id} outlived its queue")
+        self.queues[name] = self._groups[f"job.{name}"] = Queue(name)
+        self.leases.forget_group(f"job.{name}")
 
     def _pause(self, queue: Queue, step: Step) -> None:
         queue.is_paused = step.name == "group.pause"

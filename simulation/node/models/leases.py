@@ -66,6 +66,12 @@ class Leases(dict[int, Lease]):
         is_held = key in self and self[key].token == token
         return token <= self._tokens.get(group, 0) and not is_held
 
+    def forget_group(self, group: str) -> None:
+        """Drop the leases and the tokens of a group that was removed."""
+        self._tokens.pop(group, None)
+        for key in [key for key, lease in self.items() if lease.group == group]:
+            del self[key]
+
     def follow_sessions(self, step: Step) -> None:
         """End the leases of a member that leaves, joins again, or lets its session expire."""
         if step.code is not None:

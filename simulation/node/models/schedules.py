@@ -66,6 +66,7 @@ class Schedule:
     paused_ms: int | None = None
     last_ms: int = 0
     fired: int = 0
+    skipped: int = 0
     failures: int = 0
     shows_error: bool = False
     jitters: dict[int, int] = field(default_factory=dict)  # by slot
@@ -122,6 +123,7 @@ class SchedulesModel:
         expect("the schedules", sorted(rows), sorted(self._schedules))
         for name, row in rows.items():
             _check_row(self._schedules[name], row)
+            self._schedules[name].skipped = row.skipped
         due = [each.due_ms for each in self._schedules.values() if each.next_ms is not None]
         offset_ms = correction_at(connection).offset_ms
         expect_timer(connection, "schedule.fire", min(due) - offset_ms if due else None)
@@ -185,7 +187,8 @@ class SchedulesModel:
                 raise Violation(f"schedule {name} fired or moved on while it was paused or over")
             if step.wall_ms < max([schedule.next_ms, schedule.due_ms - HANDOVER_MS, *units]):
                 raise Violation(f"schedule {name} fired early, at {step.wall_ms}")
-            _check_policy(schedule, list(units), row.slot_ms, step.wall_ms)
+            passed = _check_policy(schedule, list(units), row.slot_ms, step.wall_ms)
+            _check_skipped(schedule, passed, len(units), row)
             for slot_ms, unit in units.items():
                 self._fire(schedule, slot_ms, unit, step)
             if schedule.is_used_up or schedule.paused_ms is not None:
@@ -229,9 +232,11 @@ class SchedulesModel:
         expect(f"the events of {firing}", published, [] if is_refused else expected)
 
 
-def _check_policy(schedule: Schedule, fired: list[int], next_ms: int | None, wall_ms: int) -> None:
-    """Check which of the slots before `next_ms` fired. The leader chose them at some time between
-    `next_since_ms` and `wall_ms`."""
+def _check_policy(
+    schedule: Schedule, fired: list[int], next_ms: int | None, wall_ms: int
+) -> list[int]:
+    """Check which of the slots before `next_ms` fired, and return all of them. The leader chose
+    at some time between `next_since_ms` and `wall_ms`."""
     assert schedule.next_ms is not None, "it is running"
     name, definition = schedule.name, schedule.definition
     missed, jitter_ms = definition.get("missed", "latest"), definition["timing"].get("jitter_ms", 0)
@@ -259,6 +264,19 @@ def _check_policy(schedule: Schedule, fired: list[int], next_ms: int | None, wal
         allowed = [[latest]] * (is_fresh and not is_late) + [[]] * (may_be_late or not is_fresh)
     if fired not in allowed:
         raise Violation(f"schedule {name} with {missed=} fired {fired} of the slots {passed[-5:]}")
+    return passed
+
+
+def _check_skipped(
+    schedule: Schedule, passed: list[int], fired: int, row: schedule_state.Schedule
+) -> None:
+    """Check that `skipped` rose by the slots that a firing passed and did not fire. The number is
+    not defined for the last firing, for slots that fired before, or above `MISSED_MAX`."""
+    is_new = passed[0] > schedule.last_ms and not schedule.is_used_up
+    if is_new and row.slot_ms is not None and len(passed) <= MISSED_MAX:
+        expect(
+            f"the skipped slots of {row.name}", row.skipped - schedule.skipped, len(passed) - fired
+        )
 
 
 def _set_next(schedule: Schedule, slot_ms: int | None, due_ms: int | None, wall_ms: int) -> None:

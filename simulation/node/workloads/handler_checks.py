@@ -11,9 +11,17 @@ import trio
 from cluster.node.node import Node
 from pubsub import groups
 from pubsub.events import Event
+from simulation.node.machine import Machine
 from simulation.violation import Violation
 
 WRITES = "hooks.kv.write_committed"
+SELECTOR = {"pool": "main"}
+
+
+def add_labels(machine: Machine) -> None:
+    """Give the labels of `SELECTOR` to every machine except one."""
+    if machine.name != "b":
+        machine.labels = SELECTOR
 
 
 async def work(random: Random, takes_s: float, fails: float) -> None:

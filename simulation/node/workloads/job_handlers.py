@@ -24,6 +24,7 @@ from simulation.node.machine import Machine
 from simulation.node.models.attempts import RACES_MAX, SNOOZE_MS, AttemptsModel, Run
 from simulation.node.models.jobs import JobsModel
 from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.node.workloads.handler_checks import SELECTOR, add_labels
 from simulation.violation import Violation
 
 if TYPE_CHECKING:
@@ -61,8 +62,10 @@ class JobHandlers(ClientsWorkload):
 
     def register(self, machine: Machine, registry: Registry) -> None:
         """See `Workload`."""
+        add_labels(machine)
         for name, concurrency in CONCURRENCY.items():
-            options = {"concurrency": concurrency, "timeout_ms": HANDLER_TIMEOUT_MS}
+            options: Any = {"concurrency": concurrency, "timeout_ms": HANDLER_TIMEOUT_MS}
+            options |= {"scope": "selector", "selector": SELECTOR}
             registry.add(job(ON_NODES, name, name=name, **options)(self._handler(machine, name)))
 
     def begin(self, nursery: trio.Nursery) -> None:
@@ -82,6 +85,10 @@ class JobHandlers(ClientsWorkload):
         async def handle(context: HookContext) -> object:
             if context.topic != name:
                 raise self._violation(f"handler {name} got a job called {context.topic}")
+            if machine.labels != SELECTOR:
+                raise self._violation(
+                    f"{machine.name} runs a job although the selector excludes it"
+                )
             node, plan = machine.node, context.payload()
             assert node is not None, "it runs this handler"
             run = Run(

@@ -25,6 +25,7 @@ NUMBERS: Final = (920, 921)
 KEYED: Final = ("one", "two")
 FAIR: Final = "fair"  # all of its jobs have a tenant
 QUEUES: Final = (*KEYED, FAIR)
+REMOVED: Final = "removed"  # removed once in a run, with jobs that run, wait and are held
 KEYS: Final = {"a": "normal", "b": "high", "c": "low"}
 """Jobs of a key share a priority: their order is promised only within one."""
 OPTIONS: Final[dict[str, tuple[object, ...]]] = {
@@ -54,7 +55,7 @@ class Queues(ClientsWorkload):
         self.jobs: list[tuple[str, int, dict[str, Any]]] = []  # (queue, id, options)
         self.defined: list[str] = []
         super().__init__(world, random, QueuesClient, NUMBERS)
-        self.models = [JobsModel(QUEUES)]
+        self.models = [JobsModel([*QUEUES, REMOVED])]
 
 
 class QueuesClient(RoundsClient[Queues]):
@@ -80,6 +81,8 @@ class QueuesClient(RoundsClient[Queues]):
                     return
                 self.workload.defined.append(queue)
         async with trio.open_nursery() as nursery:
+            if (self.number, self._rounds) == (NUMBERS[0], 5):
+                nursery.start_soon(self._remove_queue, client)
             nursery.start_soon(self._submit, client)
             for _ in range(2):
                 nursery.start_soon(self._give_command, client)
@@ -92,6 +95,13 @@ class QueuesClient(RoundsClient[Queues]):
             for queue in self._unfinished:
                 nursery.start_soon(self._drain, client, queue)
         return not self._unfinished
+
+    async def _remove_queue(self, client: Client) -> None:
+        options = ({"key": "a"}, {"key": "a"}, {"delay_ms": 500})
+        jobs = [["job.submit", REMOVED, "job", b"", None, None, each] for each in options]
+        await self.send(client, "txn", [], jobs, [])
+        await PlainWorker(self, f"job.{REMOVED}").work(client)
+        await self.send(client, "queue.remove", REMOVED)
 
     async def _drain(self, client: Client, queue: str) -> None:
         answer = await self.send(client, "queue.show", queue)

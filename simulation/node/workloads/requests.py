@@ -23,6 +23,7 @@ from hooks import effects
 from hooks.configuration.definition import group_name
 from hooks.registry import HookContext, Registry, hook
 from pubsub.events import Event
+from pubsub.publishing import replies
 from simulation.history import Outcome
 from simulation.node.machine import Machine
 from simulation.node.workloads.clients import (
@@ -302,6 +303,8 @@ class Requester(LoopingClient[Requests]):
                 workload.wants_late_fetch = False
                 workload.late_fetches += 1
                 self.world.site.nursery.start_soon(self._fetch_late, question, answer.result)
+            elif topic == IGNORED and kind < 0.85:
+                await self._wait_at_the_deadline(answer.result)
             elif kind < 0.7:
                 await self._fetch_once(question, answer.result)
             else:
@@ -344,6 +347,24 @@ class Requester(LoopingClient[Requests]):
             await self.ask(f"and discards {request}", client.request("reply.forget", [request]))
         if (await self._wait(question, request, keep=False)).result is not None:
             await self._expect_gone(request, "after it was fetched", FORGET_S + PROMPT_S)
+
+    async def _wait_at_the_deadline(self, request: int) -> None:
+        """Commit an entry in the last millisecond in which a reply counts, and check that the
+        leader does not report the request as over yet. No remote client can aim that well."""
+        leader = self.world.leader()
+        if leader is None or (node := leader.node) is None or node.server is None:
+            return
+        if (stored := replies.find(node.machine.connection, request)) is None:
+            return
+        left_ms = stored.due_ms - leader.core.clock.shown(trio.current_time())
+        with trio.move_on_after(1):
+            await trio.sleep(max(0, left_ms) / 1000)
+            if leader.node is node and leader.is_up:
+                await node.client.propose("reply.expire", [0])
+        if leader.node is node and leader.has_core and node.machine.steady_ms == stored.due_ms:
+            is_stored = replies.find(node.machine.connection, request) is not None
+            if is_stored and await node.server.replies.wait(request, stored.asker, 0) == []:
+                raise Violation(f"request {request} is over while a reply still counts")
 
     async def _fetch_late(self, question: Question, request: int) -> None:
         """Check that a reply stays for fifteen seconds, and no longer."""

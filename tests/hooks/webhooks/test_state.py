@@ -8,7 +8,12 @@ import pytest
 
 from cluster.machine import operations
 from cluster.machine.operations import REGULAR
-from hooks.limits import DEFAULT_LIMITS, DELIVERIES_KEPT_MAX, ENDPOINT_SECRETS_BYTES_MAX
+from hooks.limits import (
+    DEFAULT_LIMITS,
+    DELIVERIES_AGE_MS_MAX,
+    DELIVERIES_KEPT_MAX,
+    ENDPOINT_SECRETS_BYTES_MAX,
+)
 from hooks.replicated import registrations
 from hooks.webhooks import attempt_log
 from hooks.webhooks import state as webhook_state
@@ -224,6 +229,19 @@ def test_attempts_come_with_checkpoints() -> None:
     driver.do("group.checkpoint", "hook.ep_shop", "a/1", [[*row, many]], [])
     count = driver.connection.execute("SELECT count(*) FROM deliveries").get
     assert count == DELIVERIES_KEPT_MAX
+
+
+def test_old_attempts_leave_the_history() -> None:
+    """They are hidden as soon as they are too old, and deleted when the next attempt is stored."""
+    driver = Driver()
+    add(driver)
+    row = working(driver)
+    driver.do("group.checkpoint", "hook.ep_shop", "a/1", [[*row, [attempt(1)]]], [])
+    driver.wall_ms = 1_002 + DELIVERIES_AGE_MS_MAX
+    assert attempt_log.page(driver.connection, "ep_shop", None, 10, driver.wall_ms - 1)
+    assert not attempt_log.page(driver.connection, "ep_shop", None, 10, driver.wall_ms)
+    driver.do("group.checkpoint", "hook.ep_shop", "a/1", [[*row, [attempt(2)]]], [])
+    assert driver.connection.execute("SELECT attempt FROM deliveries").get == 2
 
 
 def test_an_owner_of_before_adds_nothing() -> None:

@@ -1,0 +1,171 @@
+"""Check the calls of a handler against its policy: shaping, retries, `after` and scope.
+
+Times are lower bounds ("not earlier than"), so they hold under every fault.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import combinations, pairwise
+from typing import Any, Final
+
+from hooks.registry import HookContext
+from pubsub.consumer_groups.assignment import partition_of
+from simulation.node.archive import Archive
+from simulation.node.workloads.handler_checks import refuse_disorder, refuse_repeats
+from simulation.violation import Violation
+
+TOPIC: Final = "shaped.event"
+PARTITIONS: Final = 2
+DONE: Final = "shaped.done."
+ROUNDING_S: Final = 0.003
+FIRST_BACKOFF_S: Final = 0.05  # half of the documented 0.1 s; the other half is random
+
+
+@dataclass
+class Call:
+    """One attempt of a handler."""
+
+    context: HookContext
+    labels: Mapping[str, str]  # of its node
+    applied: int  # the revision that its node had applied
+    running: int  # other calls of the handler in the same hook service
+    decided_s: float  # the service started it no earlier than this
+    began_s: float
+    ended_s: float = 0.0
+    outcome: str = "stopped"
+
+    @property
+    def revisions(self) -> list[int]:
+        return [event.revision for event in self.context.events]
+
+
+class HandlerCheck:
+    """The checks for one handler."""
+
+    def __init__(
+        self, name: str, policy: dict[str, Any], calls: Mapping[str, list[Call]], archive: Archive
+    ) -> None:
+        self._name, self._policy, self._all_calls, self._archive = name, policy, calls, archive
+        self._events = {e.revision: e for e in archive.events if e.topic == TOPIC}
+        if "filter" in policy:
+            passing = (e for e in self._events.values() if json.loads(e.payload)["number"] > 1)
+            self._events = {event.revision: event for event in passing}
+
+    def run(self) -> None:
+        """Raise Violation if a promise is broken."""
+        by_key: defaultdict[tuple[object, ...], list[Call]] = defaultdict(list)
+        for call in self._all_calls[self._name]:
+            self._check_call(call)
+            self._check_wait(call)
+            self._check_after(call)
+            for key in {event.key: None for event in call.context.events}:
+                by_key[call.context.fencing_token, key].append(call)
+        for calls in by_key.values():
+            self._check_retries(calls)
+            self._check_key_rates(calls)
+        self._check_results()
+
+    def _require(self, condition: object, call: Call, problem: str) -> None:
+        if not condition:
+            what = f"attempt {call.context.attempt} at {call.revisions} ({call.began_s:.3f} s)"
+            raise Violation(f"{self._name}: {what} {problem}")
+
+    def _check_call(self, call: Call) -> None:
+        policy, revisions = self._policy, call.revisions
+        self._require(self._events.keys() >= set(revisions), call, "ignores the filter")
+        self._require(call.outcome != "outlasted its timeout", call, call.outcome)
+        self._require(call.running < policy.get("concurrency", 64), call, "exceeds concurrency")
+        fits = policy.get("selector", {}).items() <= call.labels.items()
+        self._require(fits, call, "ignores the selector")
+        size_max = policy.get("batch_max", 1) if call.context.attempt == 1 else 1
+        partitions = {partition_of(event.key or "", PARTITIONS) for event in call.context.events}
+        is_batch = len(revisions) <= size_max and len(partitions) == 1
+        self._require(is_batch and revisions == sorted(revisions), call, "is not a valid batch")
+
+    def _check_wait(self, call: Call) -> None:
+        """Check that a debounced event, or a batch that is not full, waited long enough."""
+        policy, seen_s, revision = self._policy, self._archive.seen_s, call.revisions[0]
+        due_s = seen_s[revision - 1]
+        earlier = [r for r, e in self._events.items() if e.key == call.context.key and r < revision]
+        self._require(call.context.coalesced <= len(earlier), call, "coalesced too many events")
+        if "debounce_ms" in policy:
+            first = [*earlier, revision][-1 - call.context.coalesced]
+            longest_s = seen_s[first - 1] + policy["debounce_ms_max"] / 1000
+            due_s = min(due_s + policy["debounce_ms"] / 1000, longest_s)
+        elif len(call.revisions) < policy.get("batch_max", 1):
+            before = (each for each in self._all_calls[self._name] if each.began_s <= call.began_s)
+            if not any(each is not call and revision in each.revisions for each in before):
+                due_s += policy["batch_wait_ms"] / 1000
+        self._require(call.began_s >= due_s - ROUNDING_S, call, "did not wait")
+
+    def _check_after(self, call: Call) -> None:
+        """Check that the predecessor's effect is applied on this node, or that it gave up."""
+        if (other := self._policy.get("after")) is None:
+            return
+        revision = call.context.revision
+        if self._effects(other, call.applied).count(revision):
+            return
+        attempts = (each for each in self._all_calls[other] if each.revisions == [revision])
+        failed = (each for each in attempts if each.outcome != "succeeded")
+        has_failed = any(0 < each.ended_s <= call.began_s for each in failed)
+        self._require(has_failed, call, f"did not wait for {other}")
+
+    def _is_last(self, call: Call) -> bool:
+        is_last = call.outcome == "gave up" or call.context.attempt > self._policy["retry_count"]
+        return is_last and self._policy.get("on_failure") != "block"
+
+    def _check_retries(self, calls: list[Call]) -> None:
+        """Check the number and the backoff of retries under one fencing token."""
+        for before, call in pairwise(calls):
+            if call.revisions == before.revisions and call.context.attempt > before.context.attempt:
+                self._require(not self._is_last(before), call, "follows the last attempt")
+                pause_s = min(FIRST_BACKOFF_S * 2 ** (before.context.attempt - 1), 5.0)
+                is_due = call.began_s >= before.ended_s + pause_s - ROUNDING_S
+                self._require(is_due, call, "ignores the backoff")
+
+    def _check_key_rates(self, calls: list[Call]) -> None:
+        """Check `throttle` and `rate_limit_per_key` under one fencing token."""
+        first_calls = {call.context.revision: call for call in reversed(calls)}
+        for call, before in pairwise(first_calls.values() if "throttle_ms" in self._policy else ()):
+            if before.context.revision < call.context.revision and before.began_s <= call.began_s:
+                due_s = before.decided_s + self._policy["throttle_ms"] / 1000
+                self._require(call.began_s >= due_s - ROUNDING_S, call, "ignores the throttle")
+        if rate := int(self._policy.get("rate_limit_per_key", "0/s").removesuffix("/s")):
+            for first, last in combinations(range(len(calls)), 2):
+                seconds = calls[last].began_s - calls[first].decided_s + ROUNDING_S
+                is_within = last - first + 1 <= rate * (1 + seconds)
+                self._require(is_within, calls[last], "exceeds the rate of its key")
+
+    def _effects(self, handler: str, up_to: int | None = None) -> list[int]:
+        events = self._archive.events[:up_to]
+        return [int(event.payload) for event in events if event.topic == f"{DONE}{handler}"]
+
+    def _check_results(self) -> None:
+        """Check that each event has one effect, was given up after its last attempt, or was
+        coalesced with a newer one."""
+        name, policy, done = self._name, self._policy, self._effects(self._name)
+        refuse_disorder(name, ((self._events[revision].key, revision) for revision in done))
+        verdict = "skipped" if policy.get("on_failure") == "skip" else "dead_letter"
+        last_attempts = {
+            (call.context.revision, call.context.attempt, verdict)
+            for call in self._all_calls[name]
+            if self._is_last(call) and call.outcome != "succeeded"
+        }
+        for event in self._archive.events:
+            if event.topic == "hooks.hook.failed" and event.data[0] == name:
+                _, revision, _, _, attempts, _, _, found = event.data
+                if (revision, attempts, found) not in last_attempts:
+                    raise Violation(f"{name} gave up wrongly: {event.data}")
+                done.append(revision)
+        refuse_repeats(name, done)
+        wanted = list(self._events)
+        if policy.keys() & {"debounce_ms", "throttle_ms"}:
+            wanted = list(
+                {event.key: revision for revision, event in self._events.items()}.values()
+            )
+        if missing := sorted(set(wanted) - set(done)):
+            raise Violation(f"{name} never handled {missing[:10]}")

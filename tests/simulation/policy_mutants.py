@@ -1,0 +1,41 @@
+"""Bugs planted into the shaping and the failure policies of handlers."""
+
+from __future__ import annotations
+
+from hooks.execution import batches, coalescing, retry, roster
+from hooks.execution.predecessors import Predecessors
+from hooks.execution.rates import KeyRate
+from hooks.execution.start_queue import Starts
+from hooks.execution.work import HandlerWork
+from tests.simulation.mutant import Mutant, edit
+from tests.simulation.webhook_mutants import QUIET
+
+POLICIES = {**QUIET, "workloads": ("policies",)}
+
+POLICY_MUTANTS = [
+    Mutant(edit(name, function, old, new), by, pinned=POLICIES)
+    for name, function, old, new, by in (
+        ("debounce_is_halved", coalescing.debounced_until_ms,
+         "+ definition.debounce_ms,", "+ definition.debounce_ms // 2,", "debounced: .* not wait"),
+        ("the_throttle_is_halved", coalescing.Throttle.until_ms,
+         "+ throttle_ms", "+ throttle_ms // 2", "ignores the throttle"),
+        ("a_key_has_no_rate", KeyRate.due_ms, "excess > 0", "False", "the rate of its key"),
+        ("a_batch_does_not_wait", batches.due_ms, " + wait_ms", "", "batched: .* did not wait"),
+        ("a_batch_has_one_more", Starts._gather,
+         "found[: shaped.batch_max]", "found[: shaped.batch_max + 1]", "not a valid batch"),
+        ("concurrency_admits_one_more", HandlerWork.take,
+         "self.running >=", "self.running >", "exceeds concurrency"),
+        ("an_event_gets_one_retry_more", retry.is_last,
+         "> retry_count", "> retry_count + 1", "follows the last attempt"),
+        ("retries_do_not_back_off", retry.backoff_ms,
+         "<< doublings", ">> doublings", "ignores the backoff"),
+        ("skip_keeps_a_dead_letter", HandlerWork.end,
+         "on_failure is OnFailure.SKIP", "False", "skipping gave up wrongly"),
+        ("block_gives_up", HandlerWork.end,
+         "on_failure is OnFailure.BLOCK", "False", "blocking gave up wrongly"),
+        ("after_does_not_wait", Predecessors.is_blocked,
+         "delivery is None or", "True or", "did not wait for strict"),
+        ("a_selector_is_ignored", roster.takes_part,
+         "definition.scope is Scope.SELECTOR", "False", "ignores the selector"),
+    )
+]  # fmt: skip
