@@ -1,6 +1,6 @@
-"""What a seed draws before a run: sizes, speeds and the mix of faults (swarm testing).
+"""The options that a seed draws before a run: sizes, speeds and the mix of faults (swarm testing).
 
-Printed first, so that a failing run says what it was.
+A report prints them first.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ class Options:
 
     nodes: int
     safety_s: float
-    latency_s: tuple[float, float]  # at least, and at random more
+    latency_s: tuple[float, float]  # minimum, and maximum random extra
     fsync_s: tuple[float, float]
     clients: int
     think_s: float
@@ -24,16 +24,16 @@ class Options:
     write_share: float
     fault_rate: float
     faults: dict[str, float]  # name -> weight
-    clock_skew_ms: int  # of the one node whose clock is wrong
-    compact_entries: int  # kept in a log before it is cut; 0: what the product keeps
+    clock_skew_ms: int  # of the one node with a wrong clock
+    compact_entries: int  # log length before compaction; 0: the product's default
     membership_rate: float
-    workloads: tuple[str, ...] = ()  # beside the registers, at the node level
-    member_ttl_ms: int = 10_000  # of a node in the groups of its handlers
-    clocks_off_ms: int = 0  # of all nodes, from the first start until they are put right
+    workloads: tuple[str, ...] = ()  # in addition to the registers (node level)
+    member_ttl_ms: int = 10_000  # session TTL of a node in its handlers' groups
+    clocks_off_ms: int = 0  # error of all clocks, until they are corrected
 
     @classmethod
     def draw_core(cls, random: Random, nodes: int, kinds: Sequence[str]) -> Options:
-        """For the core level, where a virtual second costs next to nothing."""
+        """Draw options for the core level, where virtual time is cheap."""
         return cls(
             nodes=nodes,
             faults=_mix(random, kinds),
@@ -54,7 +54,7 @@ class Options:
     def draw_node(
         cls, random: Random, nodes: int, kinds: Sequence[str], workloads: Sequence[str]
     ) -> Options:
-        """For the node level, where every operation passes through the whole product."""
+        """Draw options for the node level, where every operation runs through the whole product."""
         return cls(
             nodes=nodes,
             faults=_mix(random, kinds),
@@ -75,7 +75,7 @@ class Options:
         )
 
     def lines(self) -> list[str]:
-        """One line each, the drawn faults last and one by one."""
+        """Format one line per option, with the faults last."""
         plain = [name for name in self.__slots__ if name != "faults"]
         lines = [f"  {name:<16}{getattr(self, name)}" for name in plain]
         faults = (f"{kind} {weight:.2f}" for kind, weight in self.faults.items())

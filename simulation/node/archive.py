@@ -1,4 +1,4 @@
-"""Every event that any node of a run has applied, and when: what retention took later is here."""
+"""Every event that any node has applied in a run, including those that retention removed later."""
 
 from __future__ import annotations
 
@@ -9,17 +9,19 @@ from pubsub.log import Batch
 
 
 class Archive:
-    """The event of revision n is `events[n - 1]`. Whether the nodes have the same is judged in the
-    end: what somebody applies again is passed over here."""
+    """The event with revision n is `events[n - 1]`.
+
+    Repeated applications are ignored here; the nodes' logs are compared at the end of the run.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.events: list[Event] = []
-        self.seen_s: list[float] = []  # when somebody first applied it
+        self.seen_s: list[float] = []  # when a node first applied each event
         self.commands: dict[int, tuple[int, bytes]] = {}  # (term, command) by log index
         self._now = now
 
     def note(self, batch: Batch) -> None:
-        """A node has applied an entry that made events."""
+        """Record the events of an entry that a node has applied."""
         first_revision, count = batch.first_revision, batch.count
         if first_revision == len(self.events) + 1:
             self.events += batch.events(first_revision, count)

@@ -1,11 +1,11 @@
-"""trio on virtual time, with one seed for the order in which its tasks run, and hosts that stall.
+"""Run trio on virtual time, with a seeded task order and hosts that can stall.
 
-A task belongs to the host that its context names. What a host does without waiting (an fsync) can
-take virtual time: the clock runs ahead for the rest of the step, and then none of the host's tasks
-goes on before time has come so far. A frozen host (SIGSTOP) is the same thing for longer.
+A task belongs to the host named in its context. A blocking call such as fsync can take virtual
+time: the clock runs ahead for the rest of the step, and the host's tasks then wait until real
+virtual time catches up. A frozen host (SIGSTOP) is a longer stall.
 
-The only file that touches trio's private switches; tests/simulation/test_canary.py names the
-version that they were read in.
+This is the only file that uses trio's private settings. tests/simulation/test_canary.py names the
+trio version that it was written for.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _HOST: ContextVar[str] = ContextVar("host", default="")
 
 
 class _RunQueue(deque[trio.lowlevel.Task]):
-    """The tasks that may run: those of stalled hosts are kept back."""
+    """The run queue, which holds back the tasks of stalled hosts."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,10 +43,10 @@ class _RunQueue(deque[trio.lowlevel.Task]):
 
 
 class Scheduler(trio.abc.Instrument):
-    """What a simulated world asks of time and tasks."""
+    """Virtual time, timers and stalls for a simulated world."""
 
     def __init__(self) -> None:
-        self._ahead_s = 0.0  # of virtual time, in the step in progress
+        self._ahead_s = 0.0  # virtual time spent in the current step
         self._clock = MockClock(autojump_threshold=0)
         self._clock.current_time = self._now  # type: ignore[method-assign]
         self._clock._autojump = self._jump  # type: ignore[method-assign]
@@ -61,7 +61,7 @@ class Scheduler(trio.abc.Instrument):
         return self._clock._virtual_base + self._ahead_s
 
     def _jump(self) -> None:
-        """To the next deadline, without trio's statistics of everything."""
+        """Jump to the next deadline, without computing trio's expensive statistics."""
         seconds = trio_run.GLOBAL_RUN_CONTEXT.runner.deadlines.next_deadline() - self._now()
         if 0 < seconds < float("inf"):
             self._clock.jump(seconds)
@@ -86,7 +86,7 @@ class Scheduler(trio.abc.Instrument):
 
     @contextmanager
     def on(self, host: str) -> Iterator[None]:
-        """What begins in here runs on `host`."""
+        """Assign the tasks that start in this block to `host`."""
         token = _HOST.set(host)
         try:
             yield
@@ -94,7 +94,7 @@ class Scheduler(trio.abc.Instrument):
             _HOST.reset(token)
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Call `action` then. It must not raise."""
+        """Call `action` after a delay. It must not raise."""
         self._timers_made += 1
         heapq.heappush(self._timers, (self._now() + delay_s, self._timers_made, action))
         if self._timers[0][1] == self._timers_made:
@@ -103,11 +103,11 @@ class Scheduler(trio.abc.Instrument):
     # --- stalls ---
 
     def spend(self, seconds: float) -> None:
-        """The step in progress has worked for so long."""
+        """Charge virtual time to the current step."""
         self._ahead_s += seconds
 
     def spent_aside(self, work: Callable[[], T]) -> tuple[T, float]:
-        """Do in a thread what would take time: the result, and the seconds."""
+        """Run work as if in a thread. Return its result and the virtual time that it took."""
         before = self._ahead_s
         try:
             return work(), self._ahead_s - before
@@ -115,7 +115,7 @@ class Scheduler(trio.abc.Instrument):
             self._ahead_s = before
 
     def stall(self, host: str, seconds: float) -> None:
-        """None of the host's tasks runs for so long, from now."""
+        """Stop all tasks of a host for this long."""
         until = self._now() + seconds
         if until <= self._until.get(host, 0.0):
             return
@@ -130,7 +130,7 @@ class Scheduler(trio.abc.Instrument):
         return self._now() - began if self._now() <= until + 0.001 else 0.0
 
     def go_on(self, host: str) -> None:
-        """End its stall now."""
+        """End a host's stall now."""
         self._until.pop(host, None)
         for task in self._queue.kept.pop(host, []):
             self._queue.append(task)

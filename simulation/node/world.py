@@ -1,8 +1,8 @@
-"""One run of whole nodes: a safety phase under faults, then a phase in which all must come right.
+"""One run of whole nodes: a safety phase with faults, then a liveness phase without them.
 
-The seed decides everything: sizes and speeds, the workloads, faults and their times, latencies, the
-order of tasks. The trace is what clients, faults and nodes do, with virtual times; its hash is the
-run's fingerprint.
+The seed decides everything: sizes and speeds, workloads, faults and their times, latencies, and the
+order of tasks. The trace records what clients, faults and nodes do, in virtual time. Its hash is
+the run's fingerprint.
 """
 
 from __future__ import annotations
@@ -64,14 +64,14 @@ from simulation.true_time import EPOCH_MS
 from simulation.violation import Violation
 
 BLAMES_THE_DISK = (StorageFailed, CorruptLog, CorruptState, DataDirError, ForgottenEntries)
-"""How a node ends whose disk is full, fails or rots: with words for people, and nothing else."""
+"""The only errors with which a node may exit when its disk is full, failing or corrupt."""
 LOOKS_EVERY_S = 0.25
 MEMORY = next((folder for folder in ("/dev/shm",) if os.access(folder, os.W_OK)), None)
-"""Where files cost least: the simulated disks say what survives, not this one."""
+"""A RAM disk for cheap files. The simulated disks decide what survives a crash."""
 RECOVERY_S = 30.0
-"""Virtual time in which everything must come right once the faults are over."""
+"""The virtual time within which the cluster must recover after the faults."""
 CLOCK_OFF_MS_MAX = 2_000
-"""The cluster's clock is right that is no further off: readings of clocks travel."""
+"""The tolerance for the cluster's clock, because clock readings take time to arrive."""
 
 WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "again": Again,
@@ -101,13 +101,13 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "vetoes": Vetoes,
     "webhooks": Webhooks,
 }
-"""What a run may have beside the registers."""
+"""The workloads that a run may have in addition to the registers."""
 ROUND_SEEDS = 8
 """Every workload runs in each round of this many consecutive seeds."""
 
 
 class World(Environment):
-    """A cluster of production nodes, its clients and its faults. `run` is its whole life."""
+    """A cluster of production nodes with its clients and faults. `run` simulates it."""
 
     def __init__(
         self,
@@ -134,11 +134,11 @@ class World(Environment):
         self.faults = NodeFaults(self.stage, self.strikes, kept)
         self.virtual_s = 0.0
         self._problem: Exception | None = None
-        self._replica: Replica | None = None  # while a run with models lasts
+        self._replica: Replica | None = None  # only during a run with models
 
     @property
     def history(self) -> History:
-        """What clients of the registers asked and were told."""
+        """The requests and responses of the register clients."""
         return self.registers.history
 
     @property
@@ -156,7 +156,7 @@ class World(Environment):
     # --- the run ---
 
     def run(self) -> None:
-        """The whole run; raises Violation, or what a node or client raised."""
+        """Simulate the whole run. Raise Violation, or the error of a node or client."""
         with (
             tempfile.TemporaryDirectory(prefix="tremula-", dir=MEMORY) as folder,
             SimulatedDisks.installed() as disks,
@@ -170,7 +170,7 @@ class World(Environment):
             finally:
                 if self._replica is not None:
                     self._replica.connection.close()
-                self.observer.raise_broken()  # where it began tells more than where it ended
+                self.observer.raise_broken()  # the first violation explains the most
 
     async def _run(self, folder: Path, disks: SimulatedDisks, scheduler: Scheduler) -> None:
         async with trio.open_nursery() as nursery:
@@ -198,7 +198,7 @@ class World(Environment):
         self.virtual_s = trio.current_time()
 
     def add(self, name: str, *, joins: bool = False) -> Machine:
-        """A place for one more node, which starts the cluster with the others or joins it."""
+        """Add a machine whose node is an initial member, or joins the cluster."""
         machine = self.place(Machine(name, self.site, self.founders, self.draw(), joins=joins))
         machine.options = self.options
         machine.registry = Registry()
@@ -230,7 +230,7 @@ class World(Environment):
         )
 
     def _look_after_nodes(self) -> None:
-        """Nodes end by themselves only when their disks gave them a reason."""
+        """Check the invariants, and that a node exits by itself only after a disk fault."""
         self.observer.raise_broken()
         self._check_models()
         for machine in self.machines.values():
@@ -260,7 +260,10 @@ class World(Environment):
     # --- what must hold ---
 
     def _knows_the_time(self) -> bool:
-        """What the leader would say: the clock of events may stand still where it was ahead."""
+        """Return whether the leader's clock is right.
+
+        Event times may stand still if it was ahead.
+        """
         leader = self.leader()
         if leader is None or leader.node is None:
             return False
@@ -295,7 +298,8 @@ class World(Environment):
             workload.check(self.archive.events)
 
     def _check_log(self, name: str, log: list[Event]) -> None:
-        """It is what was applied, but for what retention may take."""
+        """Check that a log has exactly the applied events, except those that retention may
+        remove."""
         kept = dict.fromkeys(event.revision for event in log)
         applied = self.archive.events
         if [event for event in applied if event.revision in kept] != log:
@@ -313,8 +317,10 @@ def _draw_options(random: Random, seed: int, nodes: int) -> Options:
 
 
 def _choose_workloads(seed: int, nodes: int) -> tuple[str, ...]:
-    """Deal all workloads out to the seeds of a round, shuffled anew for each round. Dealing them
-    evenly keeps a run cheap: its cost grows faster than the number of its workloads."""
+    """Deal all workloads to the seeds of a round, reshuffled for each round.
+
+    An even deal keeps runs cheap, because a run's cost grows faster than its number of workloads.
+    """
     round_number, position = divmod(seed, ROUND_SEEDS)
     shuffled = Random(f"{round_number}/{nodes}").sample(list(WORKLOADS), len(WORKLOADS))
     return tuple(sorted(shuffled[position::ROUND_SEEDS]))

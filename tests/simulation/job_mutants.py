@@ -265,7 +265,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("a_removed_queue_leaves_its_jobs", removing.remove,
              "tables.delete_queue(connection, found.id)", "pass"),
-        "outlived its queue", pinned=QUEUES,
+        "outlived its queue", pinned={**QUEUES, "faults": {}},
     ),
     Mutant(
         edit("any_node_runs_a_job", roster.place, "does_jobs=fits and ", "does_jobs="),

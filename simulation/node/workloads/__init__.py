@@ -1,6 +1,6 @@
-"""What clients and handlers do in a run of whole nodes, and what must be true of it.
+"""Workloads: what clients and handlers do in a run of whole nodes, and the invariants to check.
 
-Each module is one workload; `simulation/node/world.py` draws some of them for a run.
+Each module is one workload; `simulation/node/world.py` chooses some of them for a run.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class Workload:
-    """Made with the world and a Random of its own. What one does not need it leaves out."""
+    """The base class of workloads.
+
+    Each has its own Random, and overrides only the steps it needs.
+    """
 
     def __init__(self, world: Environment, random: Random) -> None:
         self.world = world
@@ -29,17 +32,20 @@ class Workload:
         self.models: Sequence[Model] = ()  # checked against each committed operation
 
     def register(self, machine: Machine, registry: Registry) -> None:
-        """Add the in-process handlers that it needs on this machine."""
+        """Register the workload's in-process handlers on this machine."""
 
     def begin(self, nursery: trio.Nursery) -> None:
-        """Start its clients."""
+        """Start the clients."""
 
     def stop(self) -> None:
-        """The faults are over: finish what was begun, and begin nothing."""
+        """Finish the work in progress and start nothing new. Called when the faults are over."""
 
     def is_done(self) -> bool:
-        """Whether all is finished and everybody has caught up; asked now and then after `stop`."""
+        """Return whether all work is finished and all readers have caught up.
+
+        Polled after `stop`.
+        """
         return True
 
     def check(self, events: Sequence[Event]) -> None:
-        """Hold what was seen against the whole log; raises Violation."""
+        """Compare the observations with the whole log, and raise Violation if they differ."""

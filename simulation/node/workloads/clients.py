@@ -1,7 +1,6 @@
-"""What workloads share whose clients do one thing after the other, or follow events: the loops of
-clients, and what an answer means.
+"""Base classes for the clients of workloads: their loops, and the classification of responses.
 
-May not: judge. A workload derives from these classes and adds what is asked, and what must hold.
+This module checks no promises. A workload subclasses it and adds its requests and invariants.
 """
 
 from __future__ import annotations
@@ -28,22 +27,25 @@ if TYPE_CHECKING:
 W = TypeVar("W")
 
 OPEN_S = 4.0
-"""About so long a client keeps its connection and its session."""
+"""The average lifetime of a client's connection and session."""
 FAVOURS = 0.6
-"""So many of the clients ask the node that the faults want to be asked."""
+"""The share of clients that connect to the node which the faults prefer."""
 PACE_S = 0.02
-"""Added to what clients think, because each operation here is dearer than one on a register."""
+"""Added to the think time, because these operations cost more than those on a register."""
 HANGS_UP = 0.1
-"""So many requests of some clients are not waited for: they hang up while these are under way."""
+"""The share of requests during which some clients disconnect without waiting for the response."""
 HANGS_UP_S = 0.05
 OVERTIME_S = 6.0
-"""So long do clients play rounds after the faults; the rest of the recovery time is to finish."""
+"""How long clients go on playing rounds after the faults.
+
+The rest of the recovery time is for finishing.
+"""
 TIMEOUTS_MS = (1_000, 10_000)
-"""What clients wait; after the shorter one more outcomes are unknown."""
+"""Request timeouts. The shorter one produces more unknown outcomes."""
 
 
 class Answer(NamedTuple):
-    """How a request ended: `result` where it is OK, else the code of the error."""
+    """The outcome of a request: `result` if it succeeded, otherwise the error code."""
 
     outcome: Outcome
     result: Any
@@ -51,24 +53,24 @@ class Answer(NamedTuple):
 
 
 class LoopingClient(ABC, Generic[W]):
-    """One client of a workload; `operate` is one step of it."""
+    """A client that calls `operate` in a loop."""
 
     def __init__(self, world: Environment, number: int, random: Random, workload: W) -> None:
-        """`number` names its host: no other client has it."""
+        """`number` identifies its host, and must be unique among clients."""
         self.number = number
         self.workload = workload
         self.world = world
         self.random = random
         self.stopping = False
         self.stopped = False
-        self._until_s = 0.0  # this connection ends, unless the favourite changes before
+        self._until_s = 0.0  # when to reconnect, at the latest
 
     def hang_up(self) -> None:
-        """This was the last step on this connection."""
+        """Close the connection after this step."""
         self._until_s = 0.0
 
     async def run(self) -> None:
-        """Until it is told to stop: a connection, and one step after the other on it."""
+        """Connect and run one step after another, reconnecting regularly, until stopped."""
         world, random = self.world, self.random
         while not self.stopping:
             self._until_s = trio.current_time() + random.uniform(0.5, 1.5) * OPEN_S
@@ -86,10 +88,10 @@ class LoopingClient(ABC, Generic[W]):
 
     @abstractmethod
     async def operate(self, client: Client) -> None:
-        """Ask something and keep what came of it."""
+        """Send a request and record its outcome."""
 
     async def ask(self, what: str, request: Awaitable[Any]) -> Answer:
-        """The answer to one request, with both ends of it in the trace."""
+        """Await a request, and record its start and its end in the trace."""
         self.world.note(f"client-{self.number}", what)
         try:
             answer = Answer(Outcome.OK, await request)
@@ -102,7 +104,7 @@ class LoopingClient(ABC, Generic[W]):
         return answer
 
     async def ask_or_hang_up(self, what: str, request: Awaitable[Any]) -> Answer:
-        """The answer, or none: the client crashes before it comes."""
+        """Await a request, or sometimes crash before the response arrives."""
         patience_s = HANGS_UP_S * self.random.random() if self.random.random() < HANGS_UP else 1e9
         with trio.move_on_after(patience_s):
             return await self.ask(what, request)
@@ -161,13 +163,15 @@ class RoundsClient(LoopingClient[W]):
 
 
 class FollowingClient(ABC):
-    """Follows events until the world ends, over clients that it closes now and then: another node,
-    and a resume by revision."""
+    """A client that follows events until the run ends.
+
+    It regularly reconnects, often to another node, and resumes by revision.
+    """
 
     lasts_s = (0.5 * OPEN_S, 1.5 * OPEN_S)
 
     def __init__(self, world: Environment, number: int, random: Random) -> None:
-        self.newest = 0  # revision that it has seen, or was told that retention took
+        self.newest = 0  # the last revision seen, or reported as compacted
         self.world = world
         self.number = number
         self.random = random
@@ -191,19 +195,19 @@ class FollowingClient(ABC):
 
     @abstractmethod
     def subscribe(self, client: Client) -> AbstractAsyncContextManager[Subscription]:
-        """What it follows, behind `newest`."""
+        """Subscribe to the events after `newest`."""
 
     @abstractmethod
     async def saw(self, event: Event, before: int) -> None:
-        """An event came, after that of revision `before`."""
+        """Handle an event. `before` is the revision of the previous one."""
 
     def learn(self, first_revision: int) -> None:
-        """It was told to go on there: what is before it is gone."""
+        """Resume at `first_revision`, because earlier events were compacted."""
         self.newest = first_revision - 1
 
 
 class ClientsWorkload(Workload):
-    """Several clients that do one thing after the other."""
+    """A workload that consists of several looping clients."""
 
     def __init__(
         self,

@@ -1,9 +1,9 @@
-"""Consumer groups of clients, in both modes, over members that come, crash, dawdle and go.
+"""Consumer groups in both modes, with members that join, crash, stall and leave.
 
-Each event of the group's topic is completed once: its effect, which commits with the ack, is in the
-log exactly once, or the event is a dead letter and has none. Where the group keeps order, effects
-of one key are in the order of their events. A delivery, which is an event under a token, is handed
-to one member only, and a later delivery of an event has a higher token.
+Each event of the group's topic is completed once: either its effect, which commits with the ack, is
+in the log exactly once, or it is a dead letter without an effect. In an ordered group the effects
+of a key follow the order of its events. A delivery (an event under a token) goes to one member
+only, and a redelivery has a higher token.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ NUMBER_FROM = 600
 KEYS = [f"k{number}" for number in range(5)]
 BATCH_MAX = 4
 LIFE_S = 5.0
-"""About so long a member lives before it crashes or leaves."""
+"""The average lifetime of a member before it crashes or leaves."""
 TTL_MS = 2_000
 LEASE_MS = 1_000
 MAX_DELIVERIES = 40
-"""More than bad luck needs: members crash and fail all the time."""
+"""High enough that random crashes and failures never exhaust it."""
 AGAIN_S = 0.2
 GIVES_UP = 0.02
 
 
 class Plan(NamedTuple):
-    """How a group is defined. `number`: of its clients, beginning with that."""
+    """The definition of a group. `number` is the first of its client numbers."""
 
     mode: str
     name: str
@@ -55,12 +55,12 @@ class Plan(NamedTuple):
 
 
 def partitioned(random: Random, name: str, number: int) -> Plan:
-    """A group whose members own partitions."""
+    """Plan a group whose members own partitions."""
     return Plan(PARTITIONED, name, number, {"cooldown_ms": random.choice([0, 0, 500])})
 
 
 def competing(random: Random, name: str, number: int) -> Plan:
-    """A group whose members lease events."""
+    """Plan a group whose members lease events."""
     options = {
         "lease_ms": LEASE_MS,
         "max_deliveries": MAX_DELIVERIES,
@@ -84,7 +84,7 @@ class Consumers(Workload):
         members: int = MEMBERS,
         gives_up: float = GIVES_UP,
     ) -> None:
-        """`gives_up`: so many deliveries become dead letters."""
+        """`gives_up` is the share of deliveries that members dead-letter."""
         super().__init__(world, random)
         self.mode = plan.mode
         self.group = f"sim.{plan.name}"
@@ -95,8 +95,8 @@ class Consumers(Workload):
         self.gives_up = gives_up
         self.is_defined = False
         self.stopping = False
-        self.given: dict[tuple[int, int], str] = {}  # (revision, token): the run of a member
-        self.tokens: dict[int, int] = {}  # by revision, the highest
+        self.given: dict[tuple[int, int], str] = {}  # member process by (revision, token)
+        self.tokens: dict[int, int] = {}  # the highest, by revision
         self.given_up: set[int] = set()
         self._number = NUMBER_FROM + plan.number
         self.producer = Producer(world, self._number, Random(random.getrandbits(64)), self)
@@ -112,8 +112,11 @@ class Consumers(Workload):
         self.stopping = self.producer.stopping = True
 
     def is_done(self) -> bool:
-        """Whether the cluster knows that every event of the group was dealt with. The floor of a
-        partition in which nothing happens follows only where a member lives for seconds."""
+        """Return whether the group has completed every event.
+
+        The floor of an idle partition advances only if a member lives for seconds, so completions
+        are checked too.
+        """
         node = self.world.any_node()
         if not self.producer.stopped or node is None:
             return False
@@ -135,11 +138,11 @@ class Consumers(Workload):
         return True
 
     def concerns(self, event: Event) -> bool:
-        """Whether the group is to deal with it."""
+        """Return whether the group must consume an event."""
         return event.topic == self.topic
 
     def deliver(self, run: str, delivery: Delivery) -> None:
-        """A member was handed an event."""
+        """Record a delivery to a member."""
         revision, token = delivery.revision, delivery.token
         owner = self.given.setdefault((revision, token), run)
         if owner != run:
@@ -147,7 +150,7 @@ class Consumers(Workload):
         self.tokens[revision] = max(token, self.tokens.get(revision, 0))
 
     def check(self, events: Sequence[Event]) -> None:
-        """Hold the effects against the events."""
+        """Compare the effects with the events."""
         key_of = {event.revision: event.key for event in events if self.concerns(event)}
         done = [int(event.data[0]) for event in events if event.topic == self.done_topic]
         dead = self._dead()
@@ -163,7 +166,7 @@ class Consumers(Workload):
             refuse_disorder(self.group, ((key_of[revision], revision) for revision in done))
 
     def check_missing(self, events: Sequence[Event], missing: set[int]) -> None:
-        """Of these events there is neither an effect nor a dead letter."""
+        """Fail for events that have neither an effect nor a dead letter."""
         if missing:
             raise Violation(f"{self.group}: never completed {sorted(missing)[:10]}")
 
@@ -174,7 +177,7 @@ class Consumers(Workload):
         return {int(letter["revision"]) for letter in letters}
 
     async def _define(self) -> None:
-        """An operator defines it, and does not give up."""
+        """Define the group, retrying until that succeeds."""
         partitions = 4 if self.mode == PARTITIONED else 1
         arguments = [self.group, self.topic, partitions, "earliest", 1, self.options]
         async with self.world.open_client(self._number, self.random) as client:
@@ -203,7 +206,7 @@ class Competing(Consumers):
 
 
 class Producer(LoopingClient[Consumers]):
-    """Publishes what is to be done, and does not care for the answers: the log tells."""
+    """Publishes events. It ignores the responses, because the checks use the log."""
 
     async def operate(self, client: Client) -> None:
         topic = self.workload.topic
@@ -214,7 +217,7 @@ class Producer(LoopingClient[Consumers]):
 
 
 class Member:
-    """One after the other: runs of a process that consumes."""
+    """A consumer process that is restarted again and again."""
 
     def __init__(self, consumers: Consumers, number: int) -> None:
         self._consumers = consumers
@@ -223,7 +226,7 @@ class Member:
         self._runs = 0
 
     async def run(self) -> None:
-        """Until the world ends: now and then a crash, a leave in good order, or another name."""
+        """Consume until the run ends, with random crashes, clean exits and changes of name."""
         consumers, random = self._consumers, self._random
         while True:
             await trio.sleep(random.random() * 0.5)

@@ -1,11 +1,11 @@
-"""Events that are published under message ids, and events that wait for their time.
+"""Deduplication by message id, and delayed events.
 
-A message is published again and again under its id, by any client, over any node, whether or not
-the attempt before was answered: it is one event, and all answers name it. A delayed event comes
-out once, never before its time, or it was cancelled: one of the two, never both.
+Any client may publish a message again under its id, through any node, whether or not the previous
+attempt got a response. It becomes one event, and all responses name that event. A delayed event is
+either published once, never early, or cancelled.
 
-A delay counts the time that really passed, as for keys that expire
-(`simulation.node.workloads.ttl`); a named time is one of the cluster's wall clock.
+A delay counts real elapsed time, as a key's TTL does (`simulation.node.workloads.ttl`). An absolute
+time refers to the cluster's wall clock.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ PREFIX = "later."
 TOPICS = [f"{PREFIX}one", f"{PREFIX}two"]
 BATCH_MAX = 3
 NEW = 0.5
-"""So many of the steps are about something new; the others repeat or cancel what came lately."""
+"""The share of steps that publish a new message. The others repeat or cancel a recent one."""
 LATELY = 8
 DELAYS_MS = [0, 300, 1_000, 3_000]
 TIMES_MS = [-1_000, 200, 1_000, 3_000]
-"""From the cluster's clock, for what is to come at a named time."""
+"""Offsets from the cluster's clock, for events with an absolute time."""
 WITHOUT_ID = 0.3
 ROUNDING_MS = 2
 
 
 @dataclass(slots=True, eq=False)
 class Message:
-    """Something to publish: its name is its payload and its message id."""
+    """A message to publish. Its name is both its payload and its message id."""
 
     name: str
     topic: str
@@ -53,7 +53,7 @@ class Message:
     has_id: bool = True
     begun_s: float = 0.0
     attempts: list[Outcome] = field(default_factory=list)
-    answer: int | None = None  # the revision, or the id of what waits
+    answer: int | None = None  # the revision, or the id of the delayed event
     cancels: list[Outcome | bool] = field(default_factory=list)
 
     @property
@@ -62,7 +62,7 @@ class Message:
 
     @property
     def item(self) -> list[Any]:
-        """As a batch takes it."""
+        """The message as an item of a batch."""
         options = {"message_id": self.name} if self.has_id else None
         return [self.topic, None, self.name.encode(), None, None, options]
 
@@ -72,19 +72,19 @@ class Later(ClientsWorkload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         self.messages: list[Message] = []
-        self._found: dict[str, Event] = {}  # by name; those of the log up to _read
+        self._found: dict[str, Event] = {}  # by name, up to revision _read
         self._read = 0
         super().__init__(world, random, LaterClient, range(NUMBER_FROM, NUMBER_FROM + CLIENTS))
 
     def is_done(self) -> bool:
-        """Whether nothing waits any more."""
+        """Return whether no delayed event is pending."""
         node = self.world.any_node()
         if node is None or not super().is_done():
             return False
         return delayed.next_due(node.machine.connection) is None
 
     def find(self, message: Message) -> Event | None:
-        """Its event, as soon as anybody has applied it."""
+        """Return the message's event, if any node has applied it."""
         events = self.world.archive.events
         for event in events[self._read :]:
             if event.topic.startswith(PREFIX):
@@ -93,7 +93,7 @@ class Later(ClientsWorkload):
         return self._found.get(message.name)
 
     def answered(self, message: Message, answer: int) -> None:
-        """A publish of it was acknowledged."""
+        """Record and check the acknowledgement of a publish."""
         if message.answer is None:
             message.answer = answer
         if message.answer != answer:
@@ -103,12 +103,12 @@ class Later(ClientsWorkload):
             raise Violation(f"{message} was answered, and is in the log as {event}")
 
     def cancelled(self, message: Message) -> None:
-        """Some cancel of it was answered: if each came too late, the event is there."""
+        """Check after a cancel that the event exists if every cancel came too late."""
         if all(outcome is False for outcome in message.cancels) and self.find(message) is None:
             raise Violation(f"{message} did not wait any more, and did not come")
 
     def check(self, events: Sequence[Event]) -> None:
-        """Each is in the log as often as it was promised, and not before its time."""
+        """Check that each message is in the log as often as promised, and not early."""
         found: dict[str, list[Event]] = defaultdict(list)
         for event in events:
             if event.topic.startswith(PREFIX):
@@ -144,7 +144,7 @@ class Later(ClientsWorkload):
 
 
 class LaterClient(LoopingClient[Later]):
-    """Publishes, at once and for later, what is new and what was published before; cancels."""
+    """Publishes new and repeated messages, immediately or delayed, and cancels delayed ones."""
 
     async def operate(self, client: Client) -> None:
         random, lately = self.random, self.workload.messages[-LATELY:]
@@ -173,7 +173,7 @@ class LaterClient(LoopingClient[Later]):
         return message
 
     async def _publish(self, client: Client, message: Message) -> None:
-        """Alone, in a transaction, or in a batch with others, some of which may be itself."""
+        """Publish alone, in a transaction, or in a batch that may contain the message twice."""
         verb = self.random.choice(["publish", "txn", "batch"])
         messages = [message]
         timeout_ms = self.timeout_ms()

@@ -1,4 +1,4 @@
-"""What handlers of several workloads do, and what is asked of their effects and groups."""
+"""Handler behaviour and checks that several workloads share."""
 
 from __future__ import annotations
 
@@ -25,25 +25,26 @@ def add_labels(machine: Machine) -> None:
 
 
 async def work(random: Random, takes_s: float, fails: float) -> None:
-    """What a handler does: it takes up to so long, and so many of its attempts fail."""
+    """Simulate a handler that takes up to `takes_s` and fails with probability `fails`."""
     await trio.sleep(random.random() * takes_s)
     if random.random() < fails:
         raise ValueError("now and then")
 
 
 def log_of(node: Node) -> list[Event]:
-    """All that retention has left."""
+    """Return all events that retention has kept."""
     return node.read_events(1, 1 << 30, 1 << 40)
 
 
 def floor_of(node: Node, group: str) -> int:
-    """The group has dealt with everything up to there; -1: there is no such group."""
+    """Return the revision up to which a group has completed everything, or -1 if it does not
+    exist."""
     described = groups.describe(node.machine.connection, group)
     return min((int(p["floor"]) for p in described["partitions"]), default=0) if described else -1
 
 
 def are_past_writes(node: Node | None, names: Iterable[str]) -> bool:
-    """Whether the cluster knows that these groups have dealt with every write of a key."""
+    """Return whether these groups have completed every write of a key."""
     if node is None:
         return False
     newest = max((event.revision for event in log_of(node) if event.topic == WRITES), default=0)
@@ -51,13 +52,13 @@ def are_past_writes(node: Node | None, names: Iterable[str]) -> bool:
 
 
 def refuse_repeats(who: str, revisions: Iterable[int]) -> None:
-    """Each event has one effect at most."""
+    """Check that each event has at most one effect."""
     if repeated := [revision for revision, times in Counter(revisions).items() if times > 1]:
         raise Violation(f"{who}: effects more than once of revisions {repeated[:10]}")
 
 
 def refuse_disorder(who: str, handled: Iterable[tuple[str | None, int]]) -> None:
-    """The events of each key were handled in their order: `(key, revision)` as they were."""
+    """Check the order per key, given `(key, revision)` pairs in the order of handling."""
     by_key: dict[str | None, list[int]] = defaultdict(list)
     for key, revision in handled:
         by_key[key].append(revision)

@@ -1,7 +1,7 @@
-"""The hook workload: one handler on every node, with effects, and what must be true of it.
+"""One handler with effects, on every node.
 
-Each event of its pattern is handled at least once, in order per key, by one node at a time; its
-effect, and the news that it was handled, are in the log exactly once.
+Each event of its pattern is handled at least once, in order per key, by one node at a time. Its
+effect and its execution report are in the log exactly once.
 """
 
 from __future__ import annotations
@@ -39,35 +39,35 @@ TAKES_S = 0.05
 FAILS = 0.1
 
 HARMLESS = frozenset(("reload", "transfer"))
-"""Faults after which nothing is handled again."""
+"""Faults that never cause an event to be handled again."""
 
 AWAKENS_S = 0.1
-"""A node that was stopped notices soon that its attempts are not its own any more."""
+"""A node that was frozen notices within this time that it no longer owns its attempts."""
 
 
 class _Attempt:
-    """A handler that runs."""
+    """A running call of the handler."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
 
     @property
     def is_awake(self) -> bool:
-        """Whether its node can stop it when the lease ends: not while that is stopped itself."""
+        """Whether its node can stop it when the lease expires, which a frozen node cannot."""
         return trio.current_time() > self._machine.frozen_until_s + AWAKENS_S
 
 
 class Handlers(Workload):
-    """Keeps what the handler did, on all nodes, and judges it."""
+    """Records the handler's calls on all nodes, and checks them."""
 
     def __init__(self, world: Environment, random: Random) -> None:
-        self.ended: list[tuple[str, int]] = []  # (key, revision), in the order of their ends
+        self.ended: list[tuple[str, int]] = []  # (key, revision), in order of completion
         self.overlaps = 0
         self._running: defaultdict[str, list[_Attempt]] = defaultdict(list)
         super().__init__(world, random)
 
     def register(self, machine: Machine, registry: Registry) -> None:
-        """The handler of one node, which does nothing any more once its node is dead."""
+        """Register the handler. It records nothing once its node is dead."""
 
         @hook(
             WRITES,
@@ -94,7 +94,7 @@ class Handlers(Workload):
 
     @property
     def _nothing_repeats(self) -> bool:
-        """No node was lost, replaced or cut off: they only read their hooks again."""
+        """Whether the run's faults are harmless: no node is lost, replaced or cut off."""
         options = self.world.options
         return options.faults.keys() <= HARMLESS and not options.membership_rate
 
@@ -102,7 +102,7 @@ class Handlers(Workload):
         return are_past_writes(self.world.any_node(), [GROUP])
 
     def check(self, events: Sequence[Event]) -> None:
-        """Hold what was recorded against the log."""
+        """Compare the recorded calls with the log."""
         wanted = {event.revision for event in events if event.topic == WRITES}
         seen = {revision for _, revision in self.ended}
         if missing := wanted - seen:

@@ -1,7 +1,7 @@
-"""An operator who changes the members while faults run: adds nodes, promotes, removes, replaces.
+"""An operator who adds, promotes, removes and replaces members during the faults.
 
-One procedure at a time, each gone through to its end, as docs/guides/operations.md tells people to
-do it: a voter whose disk is lost is removed before its successor is added.
+The operator completes one procedure at a time, as the operations guide describes: a voter whose
+disk is lost is removed before its successor is added.
 """
 
 from __future__ import annotations
@@ -24,14 +24,16 @@ AGAIN_S = 0.2
 CATCH_UP_TRIES = 25
 NEW_NODES_MAX = 2
 LOOKS_PER_S = 0.3
-"""How often an operator looks after disks, at least."""
+"""The minimum rate at which the operator checks for damaged disks."""
 DONE_ALREADY = ("member_exists", "unknown_member", "member_votes")
-"""An earlier attempt, whose answer was lost, has done it."""
+"""Error codes that mean that an earlier attempt succeeded, although its response was lost."""
 
 
 class Operator(Workload):
-    """Acts at the rate that the seed drew. The members that are left have one state, as every run
-    checks."""
+    """Changes the membership at the seed's rate.
+
+    Every run checks that the final members have the same state.
+    """
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
@@ -95,8 +97,10 @@ class Operator(Workload):
         await act(client, name)
 
     async def add(self, client: Client, name: str) -> None:
-        """A node that runs becomes a learner, and a voter once it has caught up. One that does not
-        catch up is added again: after a power cut its former directory may still have seemed there.
+        """Add a running node as a learner, and promote it once it has caught up.
+
+        If it does not catch up, remove it and add it again: after a power cut its former directory
+        may have seemed intact.
         """
         while True:
             await self._ask(client, "member.add", [name, self.world.site.places.now[name]])
@@ -108,7 +112,7 @@ class Operator(Workload):
         await self._ask(client, "member.remove", [name])
 
     async def replace(self, client: Client, name: str) -> None:
-        """Its disk is lost; a new one of the same name takes its place."""
+        """Wipe a node's disk, and replace the node with a new one of the same name."""
         machine = self.world.machines[name]
         while machine.is_alive:
             machine.crash(power=True)
@@ -122,7 +126,7 @@ class Operator(Workload):
     async def _ask(
         self, client: Client, request: str, arguments: list[str], tries: int = 1_000_000
     ) -> bool:
-        """Until it is done, or was tried so often."""
+        """Send a request until it succeeds, at most `tries` times."""
         for _ in range(tries):
             try:
                 await client.request(request, arguments, timeout_ms=PATIENCE_MS)
@@ -143,4 +147,4 @@ class Operator(Workload):
         try:
             await client.request("leader.transfer", [None], timeout_ms=PATIENCE_MS)
         except TremulaError:
-            pass  # it is asked again when it matters
+            pass  # the caller retries if necessary

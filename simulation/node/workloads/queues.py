@@ -66,6 +66,7 @@ class QueuesClient(RoundsClient[Queues]):
     def __init__(self, world: Environment, number: int, random: Random, workload: Queues) -> None:
         super().__init__(world, number, random, workload)
         self._unfinished = list(QUEUES)
+        self._removes_queue = number == NUMBERS[0]
         self._workers = {
             # tenants take turns in the order in which jobs return, which a leave does not define
             queue: PlainWorker(self, f"job.{queue}", may_leave=queue != FAIR)
@@ -81,7 +82,8 @@ class QueuesClient(RoundsClient[Queues]):
                     return
                 self.workload.defined.append(queue)
         async with trio.open_nursery() as nursery:
-            if (self.number, self._rounds) == (NUMBERS[0], 5):
+            if self._removes_queue:
+                self._removes_queue = False
                 nursery.start_soon(self._remove_queue, client)
             nursery.start_soon(self._submit, client)
             for _ in range(2):

@@ -1,9 +1,8 @@
-"""Events that are handed out again: replays of a range, and dead letters that are redriven.
+"""Replays of ranges, and redrives of dead letters.
 
-Two groups read one topic, while operators start and cancel replays and redrive letters. What a
-replay is to hand out stands in the log once for each event of its range, and so does each letter
-that was redriven; the group that it names deals with it once, as with any event, and is told what
-it is. The other group never gets it.
+Two groups read one topic while operators start and cancel replays and redrive dead letters. The log
+has one record for each replayed or redriven event. The addressed group completes it once, like any
+event, and sees that it is a repetition. The other group never receives it.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ PAUSE_S = 0.3
 
 
 class Handed(NamedTuple):
-    """What a group deals with under some revision."""
+    """The event that a group receives at some revision."""
 
     original: int
     is_again: bool
@@ -60,7 +59,7 @@ class Taker(Consumers):
         plan = draw(random, f"again.{number}", number)
         super().__init__(world, random, plan, TOPIC, members=MEMBERS, gives_up=GIVES_UP)
         self.handed: dict[int, Handed] = {}
-        self.redriven: dict[int, int] = {}  # letter -> event, as it was told
+        self.redriven: dict[int, int] = {}  # new revision by dead letter
 
     def concerns(self, event: Event) -> bool:
         if event.topic in (REPLAYED, REDRIVEN):
@@ -68,7 +67,7 @@ class Taker(Consumers):
         return super().concerns(event)
 
     def deliver(self, run: str, delivery: Delivery) -> None:
-        """A member was handed an event; it is one that concerns the group."""
+        """Record a delivery, and check that it is meant for this group."""
         super().deliver(run, delivery)
         fact = self.world.archive.events[delivery.revision - 1]
         event = delivery.event
@@ -80,7 +79,7 @@ class Taker(Consumers):
             raise Violation(f"{self.group} was handed {event} for {original}")
 
     def meant(self, fact: Event) -> Handed:
-        """What an event of the log stands for."""
+        """Return the delivery that a record in the log stands for."""
         if fact.topic == REPLAYED:
             return Handed(fact.data[1], True, 0)
         if fact.topic == REDRIVEN:
@@ -88,14 +87,14 @@ class Taker(Consumers):
         return Handed(fact.revision, False, 0)
 
     def told(self, pairs: Iterable[Sequence[int]]) -> None:
-        """Letters were redriven, as these events."""
+        """Record the `(dead letter, new revision)` pairs of a redrive."""
         for letter, revision in pairs:
             if letter in self.redriven:
                 raise Violation(f"{self.group}: letter {letter} was redriven twice")
             self.redriven[letter] = revision
 
     def check_missing(self, events: Sequence[Event], missing: set[int]) -> None:
-        """They were dead letters, each of which went back once."""
+        """Check that the missing events were dead letters, each redriven once."""
         if killed := missing - self.given_up:
             raise Violation(f"{self.group}: never completed {sorted(killed)[:10]}")
         gone = (self.meant(events[revision - 1]) for revision in missing)
@@ -115,7 +114,7 @@ class Taker(Consumers):
 
 @dataclass(slots=True, eq=False)
 class Replay:
-    """A replay that was asked for."""
+    """A requested replay."""
 
     group: str
     from_revision: int
@@ -126,7 +125,7 @@ class Replay:
     was_cancelled: bool = False
 
     def is_that(self, row: Mapping[str, Any]) -> bool:
-        """Whether a row of the cluster can be this one."""
+        """Return whether a row of the replay listing can belong to this request."""
         return (
             row["group"] == self.group
             and row["from_revision"] == self.from_revision
@@ -141,7 +140,7 @@ class Again(Workload):
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self.takers = [Taker(world, Random(random.getrandbits(64)), number) for number in NUMBERS]
-        self.takers[1].producer.stopping = True  # one is enough
+        self.takers[1].producer.stopping = True  # one producer is enough
         self.replays: list[Replay] = []
         self.operators = [
             Rewinder(world, OPERATORS_FROM + number, Random(random.getrandbits(64)), self)
@@ -161,7 +160,7 @@ class Again(Workload):
             operator.stopping = True
 
     def is_done(self) -> bool:
-        """Whether nobody replays any more, and the groups have dealt with all of it."""
+        """Return whether all replays have ended and the groups have completed their events."""
         return (
             all(operator.stopped for operator in self.operators)
             and all(row["state"] != replays.RUNNING for row in self._rows())
@@ -169,7 +168,7 @@ class Again(Workload):
         )
 
     def check(self, events: Sequence[Event]) -> None:
-        """Each group did what it had to; what it had to is what the replays asked for."""
+        """Check each group, and that exactly the requested events were replayed."""
         for taker in self.takers:
             taker.check(events)
         rows = self._rows()

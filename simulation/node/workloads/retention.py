@@ -1,8 +1,8 @@
-"""Retention: topics whose oldest events go, by age or by count, while others still want them.
+"""Retention by age and by count, while readers still need the events.
 
-What goes of the one topic a protected group has dealt with; nobody waits for the other topic. A
-follower that is overtaken is told so and misses nothing else. Who looks back gets what is kept,
-and what was gone once is gone for ever. A rule takes no event that it is to keep.
+A protected group holds one topic back, and nothing holds the other. A subscriber that retention
+overtakes gets `Compacted` and misses nothing else. Queries return what is retained, and a removed
+event never returns. A rule removes no event that it must keep.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 HELD, FREE = TOPICS = ["kept.held", "kept.free"]
 PATTERN = "kept.*"
-NUMBER = 60  # of the group's clients, among those of groups
+NUMBER = 60  # first client number of the group
 NUMBER_FROM = 670
 MEMBERS = 2
 READERS = 2
@@ -48,7 +48,7 @@ AGAIN_S = 0.2
 
 
 class Rule(NamedTuple):
-    """What is kept of some topics."""
+    """A retention rule."""
 
     pattern: str
     topics: Sequence[str]
@@ -61,7 +61,7 @@ class Rule(NamedTuple):
         return HELD in self.topics
 
     def over(self, events: Iterable[Event], node: Node) -> list[Event]:
-        """Those that it may take, of all events of a node's log or of those that are left."""
+        """Return the events that the rule may remove, from a node's full or remaining log."""
         mine = [event for event in events if event.topic in self.topics]
         kept_max = len(mine) if self.max_events is None else self.max_events
         since_ms = -1
@@ -73,7 +73,7 @@ class Rule(NamedTuple):
 
 
 class Retained(Workload):
-    """The rules, a protected group, and those who read beside it."""
+    """The rules, a protected group, and other readers of the same topics."""
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
@@ -83,7 +83,7 @@ class Retained(Workload):
         both = random.random() < 0.3
         chosen = {PATTERN: TOPICS} if both else {HELD: [HELD], FREE: [FREE]}
         self.rules = [self._draw_rule(pattern, topics) for pattern, topics in chosen.items()]
-        self.gone: set[int] = set()  # as is known: nobody who asks now may get them
+        self.gone: set[int] = set()  # known to be removed, so no new request may return them
         self.followers = [
             Follower(world, NUMBER_FROM + number, Random(random.getrandbits(64)))
             for number in range(FOLLOWERS)
@@ -115,8 +115,8 @@ class Retained(Workload):
             reader.stopping = True
 
     def is_done(self) -> bool:
-        """Whether the group has dealt with its events, the rules have taken theirs, and those who
-        follow know about all of them."""
+        """Return whether the group has completed its events, the rules have removed theirs, and the
+        subscribers have caught up."""
         node = self.world.any_node()
         if node is None or not all(reader.stopped for reader in self.readers):
             return False
@@ -132,11 +132,11 @@ class Retained(Workload):
         return True
 
     def events(self, first: int = 1) -> list[Event]:
-        """Of these topics, all that there ever were from a revision on."""
+        """Return all events of these topics from a revision on, including removed ones."""
         return [e for e in self.world.archive.events[first - 1 :] if e.topic in TOPICS]
 
     def check(self, events: Sequence[Event]) -> None:
-        """Hold what everybody saw against what there was."""
+        """Compare what the readers saw with the full log."""
         self.group.check(events)
         node = self.world.any_node()
         assert node is not None, "checked when all agree"
@@ -154,7 +154,7 @@ class Retained(Workload):
         return {event.revision: event for event in log_of(node) if event.topic in TOPICS}
 
     async def _look(self) -> None:
-        """Whether a node has taken what it may not."""
+        """Check regularly that no node has removed an event that it must keep."""
         while True:
             await trio.sleep(LOOKS_EVERY_S)
             node = self.world.any_node()
@@ -162,7 +162,7 @@ class Retained(Workload):
                 self._judge(node)
 
     def _judge(self, node: Node) -> None:
-        """Between two ticks: the rules, against the log and the group of one node."""
+        """Check the rules against one node's log and group, between two ticks."""
         floor, kept = floor_of(node, self.group.group), self._kept(node)
         newest = node.machine.revision
         were = [event for event in self.events() if event.revision <= newest]
@@ -178,7 +178,7 @@ class Retained(Workload):
                 self.gone.add(event.revision)
 
     async def _set_rules(self) -> None:
-        """An operator sets them as soon as the group is there, and does not give up."""
+        """Set the rules as soon as the group exists, retrying until that succeeds."""
         left = [[rule.pattern, rule.max_age_ms, rule.max_events] for rule in self.rules]
         async with self.world.open_client(NUMBER_FROM + 9, self.random) as client:
             while left:
@@ -192,19 +192,21 @@ class Retained(Workload):
 
 
 def _has_lost_a_transaction(node: Node) -> bool:
-    """Whether its disk has just refused one: the tables are older than what it has applied, and it
-    ends as soon as it comes to that."""
+    """Return whether the node's disk has just refused a transaction.
+
+    Its tables are then older than its applied index, and it exits as soon as it notices.
+    """
     connection, applied = node.machine.connection, node.machine.applied_index
     return not connection.in_transaction and state.load(connection).applied_index < applied
 
 
 class Follower(FollowingClient):
-    """Subscribes to the topics, over links that break, and dawdles."""
+    """A slow subscriber of the topics, on unreliable links."""
 
     def __init__(self, world: Environment, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self.seen: list[Event] = []
-        self._missed: list[range] = []  # revisions of which it was told that some are gone
+        self._missed: list[range] = []  # revisions reported as partly compacted
 
     def subscribe(self, client: Client) -> Subscription:
         return client.subscribe(PATTERN, self.newest + 1, credits=CREDITS)
@@ -222,7 +224,7 @@ class Follower(FollowingClient):
         super().learn(first_revision)
 
     def check(self, events: Sequence[Event], kept: dict[int, Event]) -> None:
-        """It saw every event, or was told of a gap: and that was a gap."""
+        """Check that it saw every event outside the reported gaps, and that the gaps are real."""
         told = {revision for missed in self._missed for revision in missed}
         wanted = [e for e in events if e.revision <= self.newest and e.revision not in told]
         if self.seen != wanted:
@@ -235,7 +237,7 @@ class Follower(FollowingClient):
 
 
 class Reader(LoopingClient[Retained]):
-    """Publishes to the topic that nobody waits for, and looks back."""
+    """Publishes to the unprotected topic, and queries past events."""
 
     async def operate(self, client: Client) -> None:
         random, newest = self.random, len(self.world.archive.events)
@@ -251,7 +253,7 @@ class Reader(LoopingClient[Retained]):
         await self.ask(f"publish {len(items)} to {FREE}", request)
 
     async def _get(self, client: Client, first: int, last: int) -> None:
-        """One event by its revision."""
+        """Read one event by its revision."""
         wanted = self.workload.events(first)[:1]
         if wanted:
             gone = set(self.workload.gone)
@@ -261,7 +263,7 @@ class Reader(LoopingClient[Retained]):
                 self._judge(wanted, [] if answer.result is None else [answer.result], gone)
 
     async def _query(self, client: Client, first: int, last: int) -> None:
-        """All events between two revisions, in pages."""
+        """Query all events between two revisions, in pages."""
         descending, limit = self.random.random() < 0.5, self.random.choice([2, 10, 100])
         wanted = [e for e in self.workload.events(first) if e.revision <= last]
         gone, found, cursor = set(self.workload.gone), list[Event](), None
@@ -280,7 +282,7 @@ class Reader(LoopingClient[Retained]):
         self._judge(wanted, found[::-1] if descending else found, gone)
 
     async def _page(self, client: Client, first: int, last: int) -> None:
-        """A part of the log, of which nothing may be missing."""
+        """Read a part of the log, which must have no gaps."""
         gone = set(self.workload.gone)
         request = client.read_events(
             first, pattern=PATTERN, limit=self.random.choice([5, 50]), timeout_ms=self.timeout_ms()
@@ -294,7 +296,7 @@ class Reader(LoopingClient[Retained]):
             self._judge(wanted, found, gone)
 
     def _judge(self, wanted: list[Event], found: list[Event], gone: set[int]) -> None:
-        """`gone`: what was known to be gone when this was asked for."""
+        """Check a result. `gone` are the events known to be removed when the request began."""
         there = {event.revision for event in found}
         if [event for event in wanted if event.revision in there] != found:
             raise Violation(f"{found} was found, and there were {wanted}")

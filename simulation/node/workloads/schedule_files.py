@@ -1,9 +1,9 @@
-"""Schedules in the files of nodes, which an operator changes one after the other: the cluster has
-one of each name, and what a file says counts once.
+"""Schedules in configuration files, which an operator changes node by node.
 
-Each schedule lives the same life. It is new on one node and changed there; another node gets an old
-copy of the file, which changes nothing; then all files have the newest version; at last they lose
-it, and it ends with the last of them. Meanwhile nodes die, start again and reload, as faults will.
+The cluster has one schedule per name, and each version of an entry takes effect once. Every
+schedule goes through the same steps. It is created on one node and changed there. Another node gets
+an old copy of the file, which changes nothing. Then all files get the newest version. Finally all
+files drop it, and it ends with the last one. Meanwhile the faults kill, restart and reload nodes.
 """
 
 from __future__ import annotations
@@ -30,24 +30,24 @@ if TYPE_CHECKING:
 PREFIX: Final = "files."
 LOOK_S: Final = 0.1
 AGAIN_S: Final = 2.0
-"""A node that was about to start when its file was written is told again to read it."""
+"""How often to repeat a reload, which a node misses if it was starting when its file changed."""
 LAST: Final = 9
-"""The version of which all files are in the end."""
+"""The final version of all files."""
 
 
 class ScheduleFiles(Workload):
-    """The operator, and what the schedules left in the log."""
+    """The operator, and the checks of the schedules' events."""
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random)
         self._number = 1
-        self._is_ending = False  # some files have lost it
+        self._is_ending = False  # some files have dropped the schedule
         self._stopping = False
         self._told_at_s = 0.0
 
     @property
     def _name(self) -> str:
-        """Of the schedule that lives now."""
+        """The name of the current schedule."""
         return f"{PREFIX}{self._number}"
 
     def begin(self, nursery: trio.Nursery) -> None:
@@ -57,12 +57,12 @@ class ScheduleFiles(Workload):
     def stop(self) -> None:
         """See `Workload`."""
         self._stopping = True
-        self._number += self._is_ending  # what has ended does not come back under its name
+        self._number += self._is_ending  # never reuse the name of an ended schedule
         for machine in self.world.machines.values():
             self._write(machine, LAST)
 
     def is_done(self) -> bool:
-        """Whether what all files say is in force, and nothing else."""
+        """Return whether exactly the schedule in the files is active."""
         node = self.world.any_node()
         if node is None:
             return False
@@ -75,12 +75,12 @@ class ScheduleFiles(Workload):
         found = [
             each.name for each in schedule_state.page(connection) if each.name.startswith(PREFIX)
         ]
-        # One whose last file has left together with its node is for people to remove.
+        # A schedule whose last file left with its node must be removed by hand.
         is_alone = found == [self._name] or self.world.has_operator
         return is_alone and _in_force(connection, self._name) == LAST
 
     def check(self, events: Sequence[Event]) -> None:
-        """No slot twice or too soon, and no version comes back."""
+        """Check that no slot fires twice or early, and that no old version returns."""
         newest: dict[str, tuple[int, int]] = defaultdict(lambda: (0, 0))
         for event in events:
             if not event.topic.startswith(PREFIX):
@@ -114,7 +114,7 @@ class ScheduleFiles(Workload):
                 self._is_ending = False
 
     async def _change(self, machine: Machine, version: int | None) -> None:
-        """Write one file, and wait until the cluster has heard of it."""
+        """Write one file, and wait until the cluster has recorded it."""
         if self._stopping:
             return
         self._write(machine, version)
@@ -129,8 +129,8 @@ class ScheduleFiles(Workload):
             await trio.sleep(LOOK_S)
 
     def _compare(self, files: dict[str, int], in_force: int | None) -> None:
-        """The newest version counts, since nobody changes a file back, and the schedule goes with
-        the last file that has it. A node that is removed takes its file along."""
+        """Check that the newest version is active, since no file is reverted, and that the schedule
+        ends with its last file. A removed node's file no longer counts."""
         if in_force != max(files.values(), default=None) and not self.world.has_operator:
             raise Violation(f"the files say {files} of {self._name}, and in force is {in_force}")
 
@@ -151,7 +151,7 @@ class ScheduleFiles(Workload):
 
 
 def _in_files(connection: apsw.Connection, name: str) -> dict[str, int]:
-    """The version in the file of each node, as far as the cluster knows."""
+    """Return the version in each node's file, as the cluster recorded it."""
     found = schedule_state.in_files(connection, name)
     return {node: _version(msgpack.unpackb(packed)) for node, packed in found.items()}
 

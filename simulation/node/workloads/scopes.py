@@ -1,7 +1,7 @@
-"""A handler that every node runs, and one that only the leader's node runs.
+"""One handler with scope `node`, and one with scope `leader`.
 
-Each node of the end has handled every write, and its effect is in the log once for each node that
-was a member all the time; the leader's handler leaves one effect of each write, in order per key.
+Every final member has handled every write, with exactly one effect if it was a member throughout.
+The leader's handler leaves one effect for each write, in order per key.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ FAILS = 0.05
 
 
 class Scopes(Workload):
-    """What the handlers of all nodes left in the log, judged."""
+    """Checks the effects that the handlers of all nodes left in the log."""
 
     def register(self, machine: Machine, registry: Registry) -> None:
-        """The two handlers of one node."""
+        """Register both handlers."""
 
         @hook(WRITES, name=EVERYWHERE, scope="node", start="earliest", retry_count=10)
         async def everywhere(context: HookContext) -> list[Effect]:
@@ -44,7 +44,7 @@ class Scopes(Workload):
 
         @hook(WRITES, name=LEADING, scope="leader", start="earliest", retry_count=10)
         async def leading(context: HookContext) -> list[Effect]:
-            if context.triggered:  # by another workload: it is no write
+            if context.triggered:  # by another workload, not by a write
                 return []
             await work(self.random, TAKES_S, FAILS)
             return [effects.publish(f"done.{LEADING}", str(context.revision), key=context.key)]
@@ -57,7 +57,7 @@ class Scopes(Workload):
         return are_past_writes(self.world.any_node(), [group_name(LEADING), *names])
 
     def check(self, events: Sequence[Event]) -> None:
-        """Hold the effects against the writes."""
+        """Compare the effects with the writes."""
         key_of = {event.revision: event.key for event in events if event.topic == WRITES}
         led = [int(e.data[0]) for e in events if e.topic == f"done.{LEADING}"]
         self._check_once(LEADING, led, key_of)
@@ -69,7 +69,7 @@ class Scopes(Workload):
                 done[name].append(int(revision))
         for machine in self.world.members():
             found = done[machine.name]
-            if self.world.has_operator:  # who was removed begins anew
+            if self.world.has_operator:  # a removed node starts over
                 found = list(dict.fromkeys(found))
             self._check_once(f"{EVERYWHERE} on {machine.name}", found, key_of)
 

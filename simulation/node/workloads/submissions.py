@@ -1,9 +1,9 @@
-"""What clients asked the cluster to do in one step, and whether the log has it so.
+"""Atomic requests of clients, and the check that the log agrees with their responses.
 
-Each submission has a name of its own, which its events carry as correlation id. Its events are in
-the log all or not at all, once, side by side in one entry; where it was acknowledged, at the
-revision that was told; where it was refused, not; and behind everything that was acknowledged
-before it began.
+Each submission has a unique name, which its events carry as their correlation id. The log has all
+of its events or none, once, and adjacent in one entry. An acknowledged submission is at the
+revisions in its response, and a refused one is absent. Each follows everything that was
+acknowledged before it began.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from simulation.history import Outcome
 from simulation.violation import Violation
 
 Planned = tuple[str, str | None, bytes | None]
-"""Topic, key, and value or payload. None: a delete, which makes no event where nothing stands."""
+"""Topic, key, and value or payload.
+
+None is a delete, which creates no event if the key is absent.
+"""
 
 WRITE = "hooks.kv.write_committed"
 DELETE = "hooks.kv.delete_committed"
@@ -27,48 +30,51 @@ DELETE = "hooks.kv.delete_committed"
 
 @dataclass(slots=True, eq=False)
 class Submission:
-    """One request that makes events."""
+    """One request that creates events."""
 
     name: str
-    floor: int  # the newest revision that anybody had been told when it began
+    floor: int  # the newest acknowledged revision when it began
     planned: list[Planned] = field(default_factory=list)  # its events, in their order
     outcome: Outcome = Outcome.OPEN
-    revisions: Sequence[int] = ()  # told, of an acknowledged one
+    revisions: Sequence[int] = ()  # from its acknowledgement
 
     @property
     def trace(self) -> list[Any]:
-        """What makes a request carry its name."""
+        """The trace context that attaches the name to a request."""
         return [self.name, None, 0, None]
 
     @property
     def items(self) -> list[list[Any]]:
-        """What is planned, as a batch or a transaction takes it."""
+        """The planned events as the items of a batch or a transaction."""
         return [_item(*planned) for planned in self.planned]
 
 
 class Submissions:
-    """All of a workload's."""
+    """The submissions of one workload."""
 
     def __init__(self, prefix: str) -> None:
         self.by_name: dict[str, Submission] = {}
         self._prefix = f"{prefix}-"
-        self.newest = 0  # revision that anybody was told
+        self.newest = 0  # the newest acknowledged revision
 
     def begin(self) -> Submission:
-        """A request is about to be sent; the caller plans its events."""
+        """Start a submission. The caller plans its events."""
         name = f"{self._prefix}{len(self.by_name)}"
         self.by_name[name] = submission = Submission(name, self.newest)
         return submission
 
     def end(self, submission: Submission, outcome: Outcome, revisions: Sequence[int] = ()) -> None:
-        """It was answered. `revisions`: of its events, in their order."""
+        """Record the response. `revisions` are those of its events, in order."""
         submission.outcome = outcome
         submission.revisions = revisions
         self.newest = max(self.newest, *revisions, 0)
 
     def find(self, event: Event) -> str | None:
-        """The name of the submission that made this event. What handlers make of an event keeps
-        its correlation id, but has hops, or is news about handlers."""
+        """Return the name of the submission that created an event.
+
+        Events that handlers cause inherit the correlation id, but they have hops or are reports
+        about handlers.
+        """
         name = event.correlation_id
         if event.topic.startswith(ABOUT_HOOKS):
             return None
@@ -77,7 +83,7 @@ class Submissions:
         return None
 
     def check(self, events: Sequence[Event]) -> None:
-        """Raises Violation."""
+        """Raise Violation if the log contradicts a submission."""
         found: dict[str, list[Event]] = defaultdict(list)
         for event in events:
             name = self.find(event)
@@ -110,7 +116,7 @@ def _check_one(submission: Submission, events: list[Event]) -> None:
 
 
 def _is_whole(planned: list[Planned], events: list[Event]) -> bool:
-    """Whether these are the planned events in their order; only deletes may be missing."""
+    """Return whether these are the planned events in order. Only deletes may be missing."""
     left = iter(events)
     event = next(left, None)
     for topic, key, value in planned:
