@@ -1,6 +1,6 @@
-"""The deterministic simulator: many nodes in one process, one seed decides everything.
+"""The deterministic simulator: many nodes in one process, with one seed that decides everything.
 
-Two levels that share their faults and checkers. `core/` drives the Raft core and its log with a
-toy state in heap-ordered virtual time; `node/` drives whole production nodes and clients on trio's
-virtual clock. `python -m simulation` sweeps seeds of either, or replays one.
+Its two levels share faults and checkers. `core/` runs the Raft core and its log with a toy state
+machine on a virtual-time event queue. `node/` runs whole production nodes and clients on trio's
+virtual clock. `python -m simulation` runs many seeds at either level, or replays one.
 """

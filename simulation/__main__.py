@@ -1,7 +1,7 @@
-"""`python -m simulation`: replay one seed, or sweep many. Exit code 1 when a promise broke.
+"""Replay one seed, or run many. The exit code is 1 if an invariant is violated.
 
-Two levels: `core` drives the Raft core and its log with a toy state, for masses of seeds; `node`
-drives whole production nodes, hook services and clients.
+Level `core` runs the Raft core and its log with a toy state machine, and is fast enough for many
+seeds. Level `node` runs whole production nodes, hook services and clients.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def main() -> int:
     parser = _parser()
     arguments = parser.parse_args()
     if arguments.seed is None and (arguments.html or arguments.edn or arguments.strikes):
-        parser.error("--html, --edn and --strikes are about one run: name it with --seed")
+        parser.error("--html, --edn and --strikes apply to one run: select it with --seed")
     if arguments.seed is None:
         return _sweep(arguments)
     recipes = [
@@ -41,7 +41,7 @@ def main() -> int:
         for nodes in arguments.nodes or [3]
     ]
     if len(recipes) > 1 and (arguments.html or arguments.edn):
-        parser.error("--html and --edn are about one run: name one number of nodes")
+        parser.error("--html and --edn apply to one run: give --nodes a single value")
     return max(_replay(recipe, arguments) for recipe in recipes)
 
 
@@ -51,20 +51,22 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--level", choices=LEVELS, default="core")
     parser.add_argument("--nodes", type=int, nargs="+", choices=NODES, help="default: 3 5")
-    parser.add_argument("--events", type=int, default=EVENTS_SHOWN, help="how many to show")
+    parser.add_argument("--events", type=int, default=EVENTS_SHOWN, help="number of events to show")
     sweep = parser.add_argument_group("many runs")
     sweep.add_argument(
         "--seeds", type=_range, default=range(200), metavar="A:B", help="seeds A to B-1 (0:200)"
     )
-    sweep.add_argument("--minutes", type=float, help="fresh seeds for so long, instead")
-    sweep.add_argument("--jobs", type=int, default=2, help="processes at once (2)")
+    sweep.add_argument("--minutes", type=float, help="run random seeds for this long instead")
+    sweep.add_argument("--jobs", type=int, default=2, help="parallel processes (2)")
     one = parser.add_argument_group("one run")
-    one.add_argument("--seed", type=int, help="replay this one and show its last events")
+    one.add_argument("--seed", type=int, help="replay this seed and show its last events")
     one.add_argument(
-        "--strikes", type=_numbers, metavar="N,N", help="only these faults of its schedule"
+        "--strikes", type=_numbers, metavar="N,N", help="inject only these faults of its schedule"
     )
-    one.add_argument("--html", type=Path, metavar="FILE", help="write a timeline to look at")
-    one.add_argument("--edn", type=Path, metavar="FILE", help="write the history as Jepsen does")
+    one.add_argument("--html", type=Path, metavar="FILE", help="write an HTML timeline")
+    one.add_argument(
+        "--edn", type=Path, metavar="FILE", help="write the history in Jepsen's format"
+    )
     parser.add_argument(
         "--shrink", action="store_true", help="look for a smaller schedule that still fails"
     )
@@ -74,7 +76,7 @@ def _parser() -> argparse.ArgumentParser:
 def _range(text: str) -> range:
     first, separator, end = text.partition(":")
     if not (separator and first.isdigit() and end.isdigit() and int(first) < int(end)):
-        raise argparse.ArgumentTypeError(f"{text!r} is no range of seeds; one is 0:200")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a range of seeds, such as 0:200")
     return range(int(first), int(end))
 
 
@@ -82,7 +84,9 @@ def _numbers(text: str) -> tuple[int, ...]:
     try:
         return tuple(int(part) for part in text.split(",") if part)
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} are no numbers; some are 0,3,7") from None
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a list of numbers, such as 0,3,7"
+        ) from None
 
 
 def _replay(recipe: Recipe, arguments: argparse.Namespace) -> int:
@@ -149,7 +153,7 @@ def _sweep(arguments: argparse.Namespace) -> int:
                     print(f"\n{outcome.report}", flush=True)
     except KeyboardInterrupt:
         was_stopped = True
-        print("stopped; until here:")
+        print("stopped; results so far:")
     spent = time.monotonic() - began
     failed = [outcome for outcome in outcomes if outcome.problem]
     virtual = sum(outcome.virtual_s for outcome in outcomes)
@@ -167,18 +171,21 @@ def _sweep(arguments: argparse.Namespace) -> int:
 def _outcomes(
     recipes: Iterator[Recipe], jobs: int, events: int, ends_at: float
 ) -> Iterator[Outcome]:
-    """In the order of the recipes, with a bounded number under way; none is begun too late."""
+    """Yield the outcomes in order, with a bounded number in flight.
+
+    Start no run after `ends_at`.
+    """
     work = partial(run, events=events)
-    # Ctrl-C is for this process only: the others finish what they have begun
+    # Only this process handles Ctrl-C. The workers finish their current runs.
     with ProcessPoolExecutor(jobs, initializer=_ignore_interrupts) as pool:
-        under_way: list[Future[Outcome]] = []
+        in_flight: list[Future[Outcome]] = []
         for recipe in recipes:
             if time.monotonic() >= ends_at:
                 break
-            under_way.append(pool.submit(work, recipe))
-            if len(under_way) >= 4 * jobs:
-                yield under_way.pop(0).result()
-        for future in under_way:
+            in_flight.append(pool.submit(work, recipe))
+            if len(in_flight) >= 4 * jobs:
+                yield in_flight.pop(0).result()
+        for future in in_flight:
             yield future.result()
 
 

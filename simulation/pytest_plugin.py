@@ -1,7 +1,7 @@
-"""The plugin `tremula.pytest_plugin` under its earlier name, for those who load it by that.
+"""The former name of `tremula.pytest_plugin`, kept for projects that load it explicitly.
 
-pytest loads a plugin in every run. One that lies in a package called `simulation` would keep users
-from a folder of that name.
+pytest imports a plugin in every run, so a plugin inside a package called `simulation` would shadow
+a user's folder of that name.
 """
 
 from tremula.pytest_plugin import (

@@ -1,4 +1,4 @@
-"""Tests of your own hooks on a simulated cluster, with pytest (docs/guides/testing-hooks.md).
+"""Test your own hooks on a simulated cluster, with pytest (docs/guides/testing-hooks.md).
 
     def test_each_order_is_charged_once(simulated_cluster):
         bank = Bank()
@@ -8,7 +8,7 @@
 
         simulated_cluster.run(scenario, hooks=[payments], outside={"charge": bank.charge})
 
-What stands here is for users; the rest of `simulation` is for us, and may change with any release.
+This package is public. The rest of `simulation` is internal and may change in any release.
 """
 
 from simulation.testing.cluster import Cluster

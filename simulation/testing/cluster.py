@@ -1,6 +1,6 @@
-"""What a scenario is given: a cluster whose nodes it breaks by name, and what became of its events.
+"""The cluster that a scenario receives: inject faults by node name, and inspect events.
 
-All seconds are virtual: they take as long as the computer needs for what happens in them.
+All seconds are virtual. They pass as fast as the computer can simulate them.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ PATIENCE_S = 30.0
 
 
 class Cluster:
-    """Every fault stays until `heal`, `restart` or the end of its seconds takes it back."""
+    """A simulated cluster. A fault lasts until `heal`, `restart` or the end of its duration."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
 
-    # --- looking ---
+    # --- inspection ---
 
     @property
     def names(self) -> list[str]:
-        """Of all nodes: "a", "b", "c" ... unless the test has named them."""
+        """The names of all nodes: "a", "b", "c" and so on, unless the test chose others."""
         return list(self._run.names)
 
     @property
@@ -48,18 +48,18 @@ class Cluster:
 
     @property
     def leader(self) -> str:
-        """The node that leads. Right after its death there is none: see `wait_leader`."""
+        """The name of the leader. There is none right after it crashes; see `wait_leader`."""
         leader = self._run.leader()
         if leader is None:
-            raise ValueError("no node leads at the moment: await cluster.wait_leader() gives one")
+            raise ValueError("there is no leader at the moment: use await cluster.wait_leader()")
         return leader.name
 
     def is_running(self, node: str) -> bool:
-        """Whether its process lives."""
+        """Return whether the node's process is alive."""
         return self._machine(node).is_connected
 
     def events(self, topic: str = ">") -> list[Event]:
-        """The committed events whose topic matches the pattern, in the order of the log."""
+        """Return the committed events whose topic matches the pattern, in log order."""
         problem = validate_pattern(topic)
         if problem:
             raise ValueError(problem)
@@ -68,13 +68,13 @@ class Cluster:
         return [event for event in self._run.log if matches(event.topic)]
 
     def attempts(self, handler: str | None = None) -> list[Attempt]:
-        """Every attempt so far, of one handler or of all, in the order in which they began."""
+        """Return every attempt so far, of one handler or of all, in the order of their starts."""
         if handler is not None:
             self._known("handler", handler, [h.name for h in self._run.modules.definitions])
         return [a for a in self._run.attempts.all if handler in (None, a.handler)]
 
     def dead_letters(self, handler: str) -> dict[int, str]:
-        """The events that a handler has given up after its last retry: revision -> error."""
+        """Return the errors of the events that a handler has dead-lettered, by revision."""
         definitions = {h.name: h for h in self._run.modules.definitions}
         self._known("handler", handler, list(definitions))
         return self._run.dead_letters(definitions[handler])
@@ -82,11 +82,11 @@ class Cluster:
     # --- waiting ---
 
     async def sleep(self, seconds: float) -> None:
-        """Let the cluster run for so long."""
+        """Let the cluster run for this long."""
         await trio.sleep(seconds)
 
     async def wait_leader(self, within_s: float = PATIENCE_S) -> str:
-        """Wait until a node leads; its name."""
+        """Wait for a leader, and return its name."""
         await self.eventually(lambda: self._run.leader() is not None, within_s, "a node leads")
         return self.leader
 
@@ -101,15 +101,18 @@ class Cluster:
     async def eventually(
         self, condition: Callable[[], Any], within_s: float = PATIENCE_S, what: str = ""
     ) -> Any:
-        """Wait until `condition()`, which may be async, is true; what it returned. While it raises
-        AssertionError, it is not true yet, and the last of them is raised in the end."""
+        """Wait until `condition()`, which may be async, returns a true value, and return that
+        value.
+
+        An AssertionError counts as false. If time runs out, the last one is raised.
+        """
         __tracebackhide__ = True
         last: AssertionError | None = None
         with trio.move_on_after(within_s):
             while True:
                 try:
                     result = condition()
-                    if isawaitable(result):  # to be true is more than to exist
+                    if isawaitable(result):  # an awaitable itself is always true
                         result = await result
                 except AssertionError as problem:
                     last = problem
@@ -123,8 +126,8 @@ class Cluster:
         raise AssertionError(f"not within {within_s:g} virtual s: {what or 'the condition'}")
 
     async def settle(self, within_s: float = PATIENCE_S) -> None:
-        """Heal everything, start every node that is down, and wait until every handler has done
-        with every event: what has not happened by then never will."""
+        """Heal all faults, start every node that is down, and wait until all handlers have finished
+        all events. Anything that has not happened by then never will."""
         __tracebackhide__ = True
         self._run.note("test", "settle")
         self._run.heal()
@@ -137,45 +140,48 @@ class Cluster:
                 missing = self._run.unhandled() if self._run.is_whole() else ["the nodes agree"]
             return
         running = [f"  {attempt}" for attempt in self._run.attempts.all if attempt.is_running]
-        said = [f"not settled within {within_s:g} virtual s:", *(f"  {m}" for m in missing)]
-        raise AssertionError("\n".join([*said, *running]))
+        lines = [f"not settled within {within_s:g} virtual s:", *(f"  {m}" for m in missing)]
+        raise AssertionError("\n".join([*lines, *running]))
 
     # --- clients ---
 
     def client(self) -> AbstractAsyncContextManager[Client]:
-        """`async with cluster.client() as client`: a client that reaches every living node."""
+        """Open a client that can reach every live node: `async with cluster.client() as client`."""
         return self._run.client()
 
-    # --- breaking ---
+    # --- faults ---
 
     def crash(self, *nodes: str) -> None:
-        """kill -9: what was written survives, the handlers' memory does not."""
+        """Kill nodes as `kill -9` does. Written data survives; the handlers' memory does not."""
         for machine in self._machines(nodes):
             self._run.stage.crash(machine.name)
 
     def power_loss(self, *nodes: str) -> None:
-        """The same at once for all of them, and what was not synced may be lost or torn."""
+        """Cut the power of these nodes at once. Data that was not synced may be lost or torn."""
         for machine in self._machines(nodes):
             self._run.stage.crash(machine.name, power=True)
 
     def stop(self, node: str) -> None:
-        """SIGTERM: it finishes its attempts and hands over."""
+        """Stop a node as SIGTERM does. It finishes its attempts and hands over its work."""
         self._run.stage.stop(self._machine(node).name)
 
     def restart(self, *nodes: str) -> None:
-        """Start them again on their disks, as soon as their last process is gone."""
+        """Restart nodes on their disks, as soon as their previous processes have exited."""
         for machine in self._machines(nodes):
             machine.start()
 
     def freeze(self, node: str, seconds: float) -> None:
-        """SIGSTOP, and SIGCONT after so long: it sleeps, and does not know it."""
+        """Suspend a node for this long without its knowledge, as SIGSTOP and SIGCONT do."""
         self._run.stage.freeze(self._machine(node).name, seconds)
 
     def partition(self, *sides: str | Sequence[str]) -> None:
-        """Nothing passes between the sides; a node that is in none of them sees them all."""
+        """Block all traffic between the sides.
+
+        A node that is on no side still reaches all others.
+        """
         groups = [[side] if isinstance(side, str) else list(side) for side in sides]
         if len(groups) < 2:
-            raise ValueError('partition: two sides or more, as in partition("a", ["b", "c"])')
+            raise ValueError('partition: give two or more sides, as in partition("a", ["b", "c"])')
         for node in (node for group in groups for node in group):
             self._machine(node)
         self._run.note("fault", "partition " + " | ".join(" ".join(group) for group in groups))
@@ -186,33 +192,33 @@ class Cluster:
                     self._cut(other, one)
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Nothing gets from one node to another; the other way is open."""
+        """Block the traffic from one node to another. The opposite direction stays open."""
         for node in (sender, receiver):
             self._machine(node)
         self._run.note("fault", f"cut {sender} → {receiver}")
         self._cut(sender, receiver)
 
     def slow_link(self, sender: str, receiver: str, seconds: float) -> None:
-        """Whatever one node sends to another takes so much longer."""
+        """Add latency to the traffic from one node to another."""
         for node in (sender, receiver):
             self._machine(node)
         self._run.note("fault", f"{sender} → {receiver} takes {seconds:g} s more")
         self._run.stage.delay(sender, receiver, seconds)
 
     def slow_disk(self, node: str, seconds: float) -> None:
-        """Each sync of its disk takes so long."""
+        """Make each fsync of a node's disk take this long."""
         self._machine(node)
         self._run.note(node, f"a sync takes {seconds:g} s")
         self._run.stage.slow_disk(node, (seconds, 0.0))
 
     def set_clock(self, node: str, off_ms: int) -> None:
-        """Let its wall clock be wrong by so much."""
+        """Offset a node's wall clock."""
         machine = self._machine(node)
         self._run.note(node, f"its clock is {off_ms} ms off")
         machine.clock_off_ms = off_ms
 
     def heal(self) -> None:
-        """Take back every fault; the dead nodes start."""
+        """Undo all faults, and start the dead nodes."""
         self._run.note("fault", "all healed")
         self._run.heal()
 
@@ -224,8 +230,11 @@ class Cluster:
         power: bool = False,
         restart_s: float | None = None,
     ) -> None:
-        """Kill the node that makes the next call of `name`, one of the things `outside`: before the
-        call takes effect, or after it and before the handler knows."""
+        """Kill the node that makes the next call to `name`, which is one of the `outside` objects.
+
+        The node dies either before the call takes effect, or after that and before the handler sees
+        the result.
+        """
         things = list(self._run.outside.things)
         self._known("thing outside", name.partition(".")[0], things)
         if when not in ("before", "after"):
@@ -240,10 +249,12 @@ class Cluster:
         kinds: Sequence[str] | None = None,
         rate: float | None = None,
     ) -> AsyncIterator[None]:
-        """Faults that the seed draws strike the cluster, during the block and at least for so long;
-        then all is healed. `kinds` are names of faults, `rate` is how many there are a second."""
+        """Inject random faults during the block and for at least `seconds`, then heal them all.
+
+        `kinds` are the names of faults, and `rate` is the number of faults per second.
+        """
         if seconds <= 0 or (rate is not None and rate <= 0):
-            raise ValueError("chaos: seconds and rate are more than 0")
+            raise ValueError("chaos: seconds and rate must be greater than 0")
         for kind in kinds or ():
             self._known("kind of fault", kind, CHAOS)
         until = self.now + seconds
@@ -254,13 +265,13 @@ class Cluster:
         finally:
             self.heal()
 
-    # --- judging ---
+    # --- assertions ---
 
     def assert_exactly_once(self, topic: str, found: Iterable[Hashable], *, by: By = "key") -> None:
-        """Every committed event of the topic is in `found` once, and nothing else is.
+        """Assert that `found` has every committed event of the topic once, and nothing else.
 
-        `by` says what an event is there: its "key", "revision" or "event_id", or what a function
-        makes of it. Call it after `settle`.
+        `by` says how `found` identifies an event: by "key", "revision" or "event_id", or by the
+        result of a function. Call this after `settle`.
         """
         __tracebackhide__ = True
         wrong = expectations.once(topic, *self._subject(topic, found, by), self._run.about)
@@ -275,8 +286,8 @@ class Cluster:
         by: By = "revision",
         per_key: bool = True,
     ) -> None:
-        """What is in `found` came in the order of the log: for each key, which is what is promised,
-        or over all keys. What came again counts where it came first."""
+        """Assert that `found` is in log order: per key, which is the guarantee, or across all keys.
+        A repeated item counts at its first position."""
         __tracebackhide__ = True
         wrong = expectations.order(topic, *self._subject(topic, found, by), per_key=per_key)
         if wrong is not None:

@@ -1,6 +1,6 @@
-"""Exactly once, in order: what was found outside, held against the committed events.
+"""Compare what an external system received with the committed events: exactly once, in order.
 
-Deciding code: says in words what is wrong, with the revisions of the events.
+Pure code. It describes each mismatch, with the revisions of the events.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from pubsub.events import Event
 from pubsub.topics import closest
 
 By = Literal["key", "revision", "event_id"] | Callable[[Event], Hashable]
-"""How an event is recognised outside."""
+"""How the external system identifies an event."""
 
 LINES_MAX = 10
-"""More of a kind are counted, not listed."""
+"""Further mismatches of one kind are counted, not listed."""
 
 Tell = Callable[[Event], Sequence[str]]
-"""What else is known of an event: lines for people."""
+"""Returns additional details about an event, as lines of text."""
 
 
 def identify(by: By, cluster_id: str) -> Callable[[Event], Hashable]:
-    """The function that `by` stands for."""
+    """Return the function that `by` names."""
     if callable(by):
         return by
     named: dict[str, Callable[[Event], Hashable]] = {
@@ -44,9 +44,9 @@ def once(
     events: Sequence[Event],
     found: Iterable[Hashable],
     of: Callable[[Event], Hashable],
-    tell: Tell,
+    describe: Tell,
 ) -> str | None:
-    """What is wrong, unless `found` has every event exactly once; None if it is right."""
+    """Describe the mismatches, or return None if `found` has every event exactly once."""
     wanted: dict[Hashable, list[Event]] = {}
     for event in events:
         wanted.setdefault(of(event), []).append(event)
@@ -55,9 +55,9 @@ def once(
     repeated: list[str] = []
     for value, same in wanted.items():
         if counts[value] < len(same):
-            missing += _about(f"{_times(counts[value], len(same))} {value!r}", same, tell)
+            missing += _about(f"{_times(counts[value], len(same))} {value!r}", same, describe)
         elif counts[value] > len(same):
-            repeated += _about(f"{_times(counts[value], len(same))} {value!r}", same, tell)
+            repeated += _about(f"{_times(counts[value], len(same))} {value!r}", same, describe)
     unknown = [
         f"{count} x {value!r}, of no event"
         for value, count in counts.items()
@@ -65,16 +65,16 @@ def once(
     ]
     if not (missing or repeated or unknown):
         return None
-    heads = (
+    headings = (
         (missing, "missing"),
         (repeated, "too often"),
         (unknown, "not wanted"),
     )
-    counted = ", ".join(f"{len(lines)} {head}" for lines, head in heads if lines)
-    said = [f"of {len(events)} events on {topic}, each wanted exactly once: {counted}"]
-    for lines, head in heads:
-        said += _listed(head, lines)
-    return "\n".join(said)
+    counted = ", ".join(f"{len(lines)} {heading}" for lines, heading in headings if lines)
+    report = [f"of {len(events)} events on {topic}, each wanted exactly once: {counted}"]
+    for lines, heading in headings:
+        report += _listed(heading, lines)
+    return "\n".join(report)
 
 
 def order(
@@ -85,8 +85,10 @@ def order(
     *,
     per_key: bool,
 ) -> str | None:
-    """What is wrong, unless what is in `found` came in the order of the log. Repetitions are
-    another matter: the first time counts."""
+    """Describe the items that are out of log order, or return None.
+
+    A repeated item counts at its first position.
+    """
     by_value: dict[Hashable, Event] = {}
     for event in events:
         other = by_value.setdefault(of(event), event)
@@ -115,12 +117,12 @@ def order(
     if not wrong:
         return None
     how = "in order per key" if per_key else "in order"
-    said = f"of {len(events)} events on {topic}, wanted {how}: {len(wrong)} out of order"
-    return "\n".join([said, *_listed("out of order", wrong)])
+    report = f"of {len(events)} events on {topic}, wanted {how}: {len(wrong)} out of order"
+    return "\n".join([report, *_listed("out of order", wrong)])
 
 
 def nothing_there(topic: str, log: Iterable[Event]) -> str:
-    """Nothing was committed there: an assertion about it would hold whatever the hooks do."""
+    """Explain that a topic has no events, so that any assertion about it would pass."""
     topics = sorted({event.topic for event in log})
     nearest = closest(topic, topics)
     meant = f' (did you mean "{nearest}"?)' if nearest else ""
@@ -137,15 +139,15 @@ def _times(count: int, wanted: int) -> str:
     return many if wanted == 1 else f"{many} instead of {wanted} times"
 
 
-def _about(what: str, events: Sequence[Event], tell: Tell) -> list[str]:
+def _about(what: str, events: Sequence[Event], describe: Tell) -> list[str]:
     revisions = ", ".join(str(event.revision) for event in events)
     noun = "revision" if len(events) == 1 else "revisions"
-    details = [f"    {line}" for event in events for line in tell(event)]
+    details = [f"    {line}" for event in events for line in describe(event)]
     return ["\n".join([f"{what} ({noun} {revisions})", *details])]
 
 
-def _listed(head: str, lines: Sequence[str]) -> list[str]:
-    shown = [f"  {head}: {line}" for line in lines[:LINES_MAX]]
+def _listed(heading: str, lines: Sequence[str]) -> list[str]:
+    shown = [f"  {heading}: {line}" for line in lines[:LINES_MAX]]
     if len(lines) > LINES_MAX:
-        shown.append(f"  {head}: {len(lines) - LINES_MAX} more")
+        shown.append(f"  {heading}: {len(lines) - LINES_MAX} more")
     return shown

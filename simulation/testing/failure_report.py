@@ -1,4 +1,4 @@
-"""What a failed run tells: what was drawn, what happened last on each node, what they logged."""
+"""The report of a failed run: its random options, and each node's last events and log lines."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NODE_COLUMN = 28
 
 
 class Story:
-    """Of one run, for people."""
+    """A readable account of one run."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self.trace = Trace(MOMENTS_KEPT)
@@ -36,16 +36,16 @@ class Story:
 
 
 def _table(moments: Iterable[Moment], names: Sequence[str]) -> list[str]:
-    """A line per moment: its time, a column for each node, and last, at any length, what was of no
-    node: the events of the log say most when they are whole."""
+    """Format one line per trace entry: its time, a column for each node, and a last column for
+    entries of no node. That one is not truncated, because log events are most useful whole."""
     lines = [f"{'time':>9}  " + "".join(f"{name:<{NODE_COLUMN}}" for name in names) + "log, faults"]
     for moment in moments:
         what = " ".join(moment.what.split())
         if moment.who in names:
             if len(what) >= NODE_COLUMN:
                 what = f"{what[: NODE_COLUMN - 2]}…"
-            place = names.index(moment.who)
+            column = names.index(moment.who)
         else:
-            what, place = f"{moment.who}: {what}", len(names)
-        lines.append(f"{moment.now_s:9.4f}  {' ' * NODE_COLUMN * place}{what}")
+            what, column = f"{moment.who}: {what}", len(names)
+        lines.append(f"{moment.now_s:9.4f}  {' ' * NODE_COLUMN * column}{what}")
     return lines

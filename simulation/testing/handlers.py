@@ -1,9 +1,8 @@
-"""The user's hooks on simulated nodes: modules that each life of a node loads anew, and a record
-of every attempt.
+"""Load the user's hook modules on simulated nodes, and record every attempt.
 
-In production the handlers of a node live in a process that dies with it. Here all nodes share one
-process, so that what a module keeps in its globals would survive every crash and be known on all
-nodes. Each life therefore executes the modules again and runs the functions of its own copies.
+In production a node's handlers run in a process that dies with it. Here all nodes share one
+process, so a module's globals would survive crashes and be visible on every node. Each start of a
+node therefore executes the modules again and runs the functions of its own copies.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class Attempt:
 
 
 class HookModules:
-    """What a test names as its hooks, checked."""
+    """The validated hooks of a test."""
 
     def __init__(
         self,
@@ -64,7 +63,7 @@ class HookModules:
         outside: Mapping[str, object],
         reload: Sequence[ModuleType] = (),
     ) -> None:
-        """Modules, names of modules, or single functions; raises what is wrong with them."""
+        """Accept modules, module names or single functions, and raise if one is invalid."""
         if isinstance(hooks, ModuleType | str) or not isinstance(hooks, Sequence):
             name = getattr(hooks, "__name__", hooks)
             raise TypeError(f"hooks={name}: a list is expected, as in hooks=[{name}]")
@@ -112,7 +111,7 @@ class HookModules:
                 raise ValueError(f'outside: no module of hooks has the name "{name}"{meant}')
 
     def load(self, outside: Mapping[str, object]) -> Registry:
-        """Copies of the modules for one life, with `outside` in the place of their own names."""
+        """Load copies of the modules for one start of a node, with the `outside` names replaced."""
         registry = Registry()
         with _loading([*self._imported, *self._modules]) as copies:
             for module, copy in copies:
@@ -131,8 +130,10 @@ class HookModules:
 
 @contextmanager
 def _loading(modules: Sequence[ModuleType]) -> Iterator[Iterator[tuple[ModuleType, ModuleType]]]:
-    """Each module with an empty copy, which takes its place among the imported ones meanwhile: a
-    module that imports one before it in the list gets the copy."""
+    """Yield each module with an empty copy that temporarily replaces it in `sys.modules`.
+
+    A module that imports an earlier one of the list gets the copy.
+    """
 
     def copies() -> Iterator[tuple[ModuleType, ModuleType]]:
         for module in modules:
@@ -150,7 +151,7 @@ def _loading(modules: Sequence[ModuleType]) -> Iterator[Iterator[tuple[ModuleTyp
 
 
 def _place(name: str, module: ModuleType | None) -> None:
-    """What an import of this name gives, also as an attribute of its package."""
+    """Make imports of this name return `module`, also as an attribute of its package."""
     if module is None:
         sys.modules.pop(name, None)
         return
@@ -168,7 +169,8 @@ class Attempts:
         self._note = note
 
     def watch(self, registry: Registry, machine: Machine) -> Registry:
-        """Let the handlers of one life be recorded, and none begin once its node is dead."""
+        """Wrap a node's handlers so that they are recorded, and none starts after the node is
+        dead."""
         for handler_id, function in registry.functions.items():
             watch = self._watch_async if is_async(function) else self._watch_sync
             registry.functions[handler_id] = watch(function, machine)

@@ -1,8 +1,8 @@
-"""The world outside of the cluster, as a test models it: what handlers call and no crash undoes.
+"""External systems as a test models them: handlers call them, and no crash undoes a call.
 
-A call crosses a border: a dead node's reaches nobody; one that has left is carried out whatever
-becomes of its node; the answer reaches only a node that still lives. The two moments at the border
-are where hooks break, so that a node can be made to die exactly there.
+A dead node's call reaches nothing. A call that was sent is carried out whatever happens to its
+node, and its result reaches only a live node. Hooks tend to break just before and just after such a
+call, so a test can kill a node at exactly these two moments.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from simulation.node.machine import Died, Machine
 When = Literal["before", "after"]
 
 LATENCY_S = (0.001, 0.02)
-"""Of an async call, each way: from, to."""
+"""The minimum and maximum one-way latency of an async call."""
 RESTARTS_S = (0.05, 0.5, 2.0)
-"""After a death that was drawn at random, one of these."""
+"""The possible delays before a restart after a random crash."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trap:
-    """The next call of this name is its node's death."""
+    """Kills the node that makes the next call of this name."""
 
     name: str
     when: When
@@ -39,17 +39,17 @@ class Trap:
 
 
 class Outside:
-    """All that is outside, by the names that the hook modules have for it."""
+    """The external objects, by the names that the hook modules use for them."""
 
     def __init__(self, things: Mapping[str, object], random: Random, run: Hosts) -> None:
         self.things = dict(things)
         self.traps: list[Trap] = []
-        self.deaths = 0.0  # the chance that a call is its node's death
+        self.deaths = 0.0  # the probability that a call kills its node
         self._random = random
         self._run = run
 
     def as_seen_from(self, machine: Machine) -> dict[str, object]:
-        """What one life of a node has in the place of each thing."""
+        """Return the proxies that replace the external objects for one start of a node."""
         return {name: _Thing(self, machine, name, thing) for name, thing in self.things.items()}
 
     def call(
@@ -60,7 +60,7 @@ class Outside:
         arguments: tuple[Any, ...],
         named: dict[str, Any],
     ) -> Any:
-        """A handler calls: the result, or for an async function what to await."""
+        """Make a handler's call. Return its result, or an awaitable for an async function."""
         if not machine.is_connected:
             raise Died
         call = partial(function, *arguments, **named)
@@ -84,7 +84,7 @@ class Outside:
     async def _answer(
         self, machine: Machine, call: Callable[[], Awaitable[Any]], trap: Trap | None
     ) -> Any:
-        """Carry out an async call out there, where no crash and no freeze of the node reaches."""
+        """Run an async call outside the node, unaffected by its crashes and freezes."""
         answered = trio.Event()
         answers: list[outcome.Outcome[Any]] = []
 
@@ -113,7 +113,7 @@ class Outside:
         return answers[0].unwrap()
 
     def _guarded(self, call: Callable[[], Any]) -> Any:
-        """What a fake asserts is the test's affair, and no failure for the handler to handle."""
+        """Call a fake. If one of its assertions fails, the test fails, not just the handler."""
         try:
             return call()
         except AssertionError as problem:
@@ -141,7 +141,7 @@ class Outside:
 
 
 class _Thing:
-    """One thing outside, and what hangs on it, for one life of a node."""
+    """A proxy for one external object and its attributes, for one start of a node."""
 
     def __init__(self, outside: Outside, machine: Machine, name: str, thing: object) -> None:
         self._outside = outside

@@ -1,7 +1,7 @@
-"""One run: production nodes with the user's hooks on virtual time, under one scenario.
+"""One run of a scenario: production nodes with the user's hooks, on virtual time.
 
-The seed decides everything: latencies, how long a sync takes, faults that are drawn, the order of
-tasks. Cluster (cluster.py) is what a scenario sees of it.
+The seed decides everything: latencies, fsync times, random faults and the order of tasks. The
+scenario sees the run through `Cluster` (cluster.py).
 """
 
 from __future__ import annotations
@@ -42,15 +42,18 @@ C = TypeVar("C")
 T = TypeVar("T")
 
 READY_S = 30.0
-"""Virtual seconds in which the cluster must form and its handlers must have their partitions."""
+"""Virtual seconds within which the cluster must form and its handlers must own their partitions."""
 CHAOS = tuple(kind for kind in NodeFaults.KINDS if kind != "rot")
-"""What may happen to a user's cluster: a rotten disk has to be replaced, and nobody is there to."""
+"""The faults for a user's cluster.
+
+Disk corruption is excluded, because no operator replaces the disk.
+"""
 LOOK_S = 0.02
-"""Virtual seconds between two looks at the nodes."""
+"""Virtual seconds between two polls of the nodes."""
 
 
 class Run(Hosts):
-    """Its observer holds our own promises, all along."""
+    """One run. Its observer checks Tremula's own invariants throughout."""
 
     def __init__(
         self,
@@ -59,7 +62,7 @@ class Run(Hosts):
         modules: HookModules,
         outside: Mapping[str, object],
     ) -> None:
-        """`labels` of every node, by its name."""
+        """`labels` has an entry for every node, by name."""
         random = Random(seed)
         drawn = Random(random.getrandbits(64))
         options = Options.draw_node(drawn, len(labels), CHAOS, ["hooks"])
@@ -71,17 +74,17 @@ class Run(Hosts):
         self.outside = Outside(outside, self.draw(), self)
         self.faults = NodeFaults(self.stage, [])
         self.log: list[Event] = []  # as far as any node has applied it
-        self.deaths: list[tuple[str, float]] = []  # of nodes, without their orderly ends
+        self.deaths: list[tuple[str, float]] = []  # crashes, without clean stops
         self.problem: BaseException | None = None
         self.cluster_id = ""
         self.is_over = False
         self._scope = trio.CancelScope()
         self._clients = 0
 
-    # --- its life ---
+    # --- life cycle ---
 
     def play(self, cluster: C, scenario: Callable[[C], Awaitable[T]], limit_s: float) -> T:
-        """The whole run; raises what the scenario raised, or what went wrong beside it."""
+        """Simulate the run. Raise the scenario's error, or any other that occurred meanwhile."""
         __tracebackhide__ = True
         state = global_random.getstate()
         global_random.seed(self.random.getrandbits(64))  # handlers may use it
@@ -117,7 +120,7 @@ class Run(Hosts):
         return results[0]
 
     def fail(self, problem: BaseException) -> None:
-        """The run ends with this, unless something has ended it before."""
+        """End the run with this error, unless an earlier one has ended it."""
         self.problem = self.problem or sole(problem)
         self._scope.cancel()
 
@@ -133,7 +136,7 @@ class Run(Hosts):
         self.site.nursery.start_soon(self._look)
 
     async def _begin(self) -> None:
-        """The scenario finds a leader, and every handler with its share on every node."""
+        """Wait for a leader, and until every node has its share of each handler's partitions."""
         with trio.move_on_after(READY_S):
             while not self.handlers_are_ready():  # noqa: ASYNC110 - on virtual time
                 await trio.sleep(LOOK_S)
@@ -154,7 +157,7 @@ class Run(Hosts):
         await self.end()
 
     async def _look(self) -> None:
-        """Keep up with the log, and with nodes that end by themselves."""
+        """Follow the log, and detect nodes that exit by themselves."""
         while True:
             self.read_log()
             self._look_for_our_own_bugs()
@@ -171,10 +174,10 @@ class Run(Hosts):
         if self.observer.broken is not None:
             self.fail(self.observer.broken)
 
-    # --- what is known of it ---
+    # --- queries ---
 
     def read_log(self) -> None:
-        """Up to what any living node has applied, which is committed for good."""
+        """Read the log as far as any live node has applied it."""
         serving = [machine.node for machine in self.machines.values() if machine.is_connected]
         nodes = [node for node in serving if node is not None and node.storage is not None]
         newest = max(nodes, key=lambda node: node.machine.revision, default=None)
@@ -188,18 +191,18 @@ class Run(Hosts):
             self.note("log", f"{event.revision} {event.topic} {event.key or ''}".rstrip())
 
     def is_whole(self) -> bool:
-        """Every node is up, and all are at one applied index under one leader."""
+        """Return whether all nodes are up, at the same applied index, and under one leader."""
         machines = self.machines.values()
         return all(machine.is_connected for machine in machines) and agree(machines)
 
     def handlers_are_ready(self) -> bool:
-        """Every handler has a member on each node that is to have it, and an owner for each
+        """Return whether every handler has a member on each eligible node and an owner for each
         partition."""
         return self.is_whole() and all(map(self._is_ready, self.modules.definitions))
 
     def _is_ready(self, handler: HandlerDefinition) -> bool:
-        """Each group of the handler has the members that its scope gives it, and so has the queue
-        of its jobs."""
+        """Return whether the handler's groups and its job queue have the members that its scope
+        implies."""
         if handler.queue is not None and not self._has_workers(handler, handler.queue):
             return False
         if not handler.gets_events:
@@ -229,7 +232,7 @@ class Run(Hosts):
         return group is not None and len(group["members"]) >= wanted
 
     def unhandled(self) -> list[str]:
-        """What handlers still have to do, in words; asked when all nodes agree."""
+        """Describe the work that handlers have left. Call this only when all nodes agree."""
         self.read_log()
         found: list[str] = []
         for handler in self.modules.definitions:
@@ -249,8 +252,7 @@ class Run(Hosts):
         return found
 
     def dead_letters(self, handler: HandlerDefinition) -> dict[int, str]:
-        """The events that the handler has given up, and the jobs of its queue: revision or id ->
-        error."""
+        """Return the errors of the handler's dead events and jobs, by revision or job id."""
         found: dict[int, str] = {}
         queue = [] if handler.queue is None else [QUEUE_PREFIX + handler.queue]
         for group in [*self._groups(handler), *queue]:
@@ -261,24 +263,24 @@ class Run(Hosts):
         return found
 
     def _groups(self, handler: HandlerDefinition) -> list[str]:
-        """The handler's consumer groups: one, or with scope node one for each."""
+        """Return the handler's consumer groups: one, or one per node with scope `node`."""
         return list(dict.fromkeys(handler.group_of(name) for name in self.names))
 
     def _described(self, handler: HandlerDefinition) -> list[dict[str, Any]]:
-        """Those of its groups that are there."""
+        """Describe those of the handler's groups that exist."""
         connection = self._connection()
         found = [groups.describe(connection, group) for group in self._groups(handler)]
         return [group for group in found if group is not None]
 
     def _connection(self) -> apsw.Connection:
-        """Of a node that serves."""
+        """Return the state connection of a running node."""
         for machine in self.machines.values():
             if machine.is_connected and machine.has_core and machine.node is not None:
                 return machine.node.machine.connection
         raise AssertionError("no node runs: restart one first")
 
     def about(self, event: Event) -> list[str]:
-        """Every attempt at it, and what became of the node that made it."""
+        """Describe every attempt at an event, and what happened to the node that made it."""
         lines: list[str] = []
         for attempt in self.attempts.all:
             if attempt.revision != event.revision:
@@ -294,17 +296,17 @@ class Run(Hosts):
                 lines.append(str(attempt))
         return lines
 
-    # --- what happens to it ---
+    # --- faults and clients ---
 
     def heal(self) -> None:
-        """Take every fault back: all paths are open, all disks work, all nodes run."""
+        """Undo all faults: open all links, repair all disks and start all nodes."""
         self.outside.deaths = 0.0
         self.outside.traps.clear()
         self.faults.heal_all()
         self.stage.wrong_clock(0)
 
     def begin_chaos(self, seconds: float, kinds: Sequence[str] | None, rate: float | None) -> None:
-        """Faults at random times of the next `seconds`."""
+        """Schedule faults at random times within the next `seconds`."""
         random = self.draw()
         options = Options.draw_node(random, len(self.names), CHAOS, ["hooks"])
         options = replace(options, safety_s=seconds, fault_rate=rate or options.fault_rate)
@@ -323,13 +325,13 @@ class Run(Hosts):
         self.faults.begin()
 
     def client(self) -> AbstractAsyncContextManager[Client]:
-        """One whose ways to the nodes are always open."""
+        """Open a client whose links to the nodes never fail."""
         self._clients += 1
         return self.open_client(self._clients, self.draw())
 
 
 class _HookMachine(Machine):
-    """Each life of its node has hook modules of its own."""
+    """A machine that loads fresh hook modules at each start."""
 
     def __init__(self, name: str, run: Run) -> None:
         super().__init__(name, run.site, run.founders, run.draw())

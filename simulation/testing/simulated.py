@@ -1,4 +1,4 @@
-"""What the fixture `simulated_cluster` is: one seed, and runs of scenarios under it."""
+"""The object behind the `simulated_cluster` fixture, which runs scenarios under one seed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LIMIT_S = 600.0
 
 
 class SimulatedCluster:
-    """Plays scenarios; the same seed gives the same runs."""
+    """Runs scenarios. The same seed gives the same runs."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -42,13 +42,14 @@ class SimulatedCluster:
         reload: Sequence[ModuleType] = (),
         within_s: float = LIMIT_S,
     ) -> T:
-        """Play `scenario(cluster)` on a fresh cluster with these hooks; what it returned.
+        """Run `scenario(cluster)` on a fresh cluster with these hooks, and return its result.
 
-        `hooks`: modules with @hook functions, or their names. `nodes`: how many, or their names.
-        `labels`: those of a node, by its name, for handlers of scope "selector".
-        `outside`: what stands in the place of names that the modules have, as seen from each node;
-        a dead node reaches none of it. `reload`: modules that the hooks import and that keep what
-        dies with a node. `within_s`: virtual seconds that the scenario may take.
+        - `hooks`: modules with @hook functions, or their names.
+        - `nodes`: the number of nodes, or their names.
+        - `labels`: labels by node name, for handlers with scope "selector".
+        - `outside`: replacements for names in the modules. A dead node cannot call them.
+        - `reload`: modules that the hooks import and whose state must die with a node.
+        - `within_s`: the virtual seconds that the scenario may take.
         """
         __tracebackhide__ = True
         if not inspect.iscoroutinefunction(scenario):
@@ -67,7 +68,7 @@ class SimulatedCluster:
         return run.play(Cluster(run), scenario, within_s)
 
     def story(self) -> list[str]:
-        """What happened in the last run; empty without one."""
+        """Return the report of the last run, or an empty list if there was none."""
         return [] if self._last is None else self._last.story.lines()
 
 
@@ -83,7 +84,7 @@ def _names(nodes: int | Sequence[str]) -> list[str]:
 
 
 def _refuse_open_states() -> None:
-    """A node's state that is open in this process would lose its VFS under its feet."""
+    """Refuse to run while a node's state is open in this process, because it would lose its VFS."""
     gc.collect()
     open_states = [c.filename for c in apsw.connections() if c.open_vfs == CHECKSUMS]
     if open_states:

@@ -81,11 +81,11 @@ def test_a_page_and_a_history_are_written(tmp_path: Path, simulation: Simulation
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("--seeds", "5"), "no range of seeds"),
-        (("--seeds", "9:3"), "no range of seeds"),
-        (("--seed", "1", "--strikes", "a"), "are no numbers"),
-        (("--html", "x.html"), "name it with --seed"),
-        (("--edn", "x.edn"), "name it with --seed"),
+        (("--seeds", "5"), "not a range of seeds"),
+        (("--seeds", "9:3"), "not a range of seeds"),
+        (("--seed", "1", "--strikes", "a"), "not a list of numbers"),
+        (("--html", "x.html"), "select it with --seed"),
+        (("--edn", "x.edn"), "select it with --seed"),
         (("--seed", "1", "--nodes", "3", "5", "--html", "x"), "one number of nodes"),
         (("--nodes", "4"), "invalid choice: 4"),
         (("--level", "moon"), "invalid choice: 'moon'"),

@@ -186,7 +186,7 @@ def test_an_unknown_name_is_answered_with_the_nearest() -> None:
         with pytest.raises(ValueError, match=r'did you mean "isolate"'):
             async with cluster.chaos(kinds=["isolat"]):
                 pass
-        with pytest.raises(ValueError, match="two sides or more"):
+        with pytest.raises(ValueError, match="two or more sides"):
             cluster.partition("oslo")
 
     SimulatedCluster(1).run(
