@@ -32,7 +32,7 @@ retry_count = 0
 
 def overview(dashboard: Dashboard) -> None:
     """Everybody is there, and the sentence says so."""
-    dashboard.go("overview", "All is well: 3 nodes")
+    dashboard.go("overview", "Healthy: 3 nodes")
 
 
 def events(dashboard: Dashboard) -> None:
@@ -44,9 +44,9 @@ def events(dashboard: Dashboard) -> None:
     page.wait_for("the second")
     page.press("Pause")
     revision = api("POST", "/topics/shop.ordered", b"the third").json["revision"]
-    page.wait_for("Go on (1 new)")
+    page.wait_for("Resume (1 new)")
     assert "the third" not in page.text()
-    page.press("Go on (1 new)")
+    page.press("Resume (1 new)")
     page.wait_for("the third")
     dashboard.go(f"events?event={revision}", f"cluster event get {revision}")
     page.wait_for("It caused no other event.")
@@ -66,9 +66,9 @@ def dead_letters(dashboard: Dashboard) -> None:
     answer = {"receipt": found["receipt"], "verdict": "dead", "error": MARKUP}
     api("POST", "/groups/billing/settle", {"member": "w", "answers": [answer]})
     dashboard.go("groups?group=billing", MARKUP)
-    page.press("Go to another place …")
-    page.fill("Place", "earliest")
-    page.wait_for("3 events would be handed out")
+    page.press("Seek …")
+    page.fill("Position", "earliest")
+    page.wait_for("3 events would be delivered")
     page.press("Cancel")
     page.press("Discard 1 …")
     page.wait_for("cluster dlq purge billing --all")
@@ -105,7 +105,7 @@ def jobs(dashboard: Dashboard) -> None:
     timing = {"cron": "0 3 * * *"}
     api("PUT", "/schedules/nightly", {"timing": timing, "effects": effects})
     dashboard.go("jobs?schedule=nightly", "cluster schedule show nightly")
-    for verb, told in (("Pause", "is paused."), ("Resume", "goes on.")):
+    for verb, told in (("Pause", "is paused."), ("Resume", "is resumed.")):
         page.press(f"{verb} …")
         page.press(verb)
         page.wait_for(f"nightly {told}")
@@ -134,8 +134,8 @@ def handlers(dashboard: Dashboard) -> None:
     page.wait_for(f"cluster hook replay charge_card {revision}..")
     page.wait_for("1 event of shop.failing")
     page.press("Replay")
-    page.wait_for("charge_card gets them again.")
-    page.wait_for("1 event handed out")
+    page.wait_for("charge_card will receive the events again.")
+    page.wait_for("1 event replayed")
     page.wait_until(lambda: len(api("GET", "/groups/hook.charge_card/letters").json) == 2)
     api("POST", "/groups/billing/replays", {"from_revision": 1, "options": {"rate_per_s": 1}})
     dashboard.go("groups?group=billing", "Replays")
@@ -163,7 +163,7 @@ def keys(dashboard: Dashboard) -> None:
     page.wait("document.querySelector('dialog [role=alert]')")
     assert api("GET", "/kv/shop/%3Cb%3Econfig").body == b"theirs"
     page.press("Cancel")
-    page.press("Use again …")
+    page.press("Restore …")
     page.press("Write")
     page.wait_for("config is at revision")
     assert api("GET", "/kv/shop/%3Cb%3Econfig").body == MARKUP.encode()
@@ -216,7 +216,7 @@ async def test_every_screen_works_and_survives_the_leader(tmp_path: Path, browse
             killed = await cluster.leader()
             await cluster.kill(killed)
             leader = await cluster.leader(other_than=killed)
-            await in_thread(browser.wait_for, f"{leader} leads now")
+            await in_thread(browser.wait_for, f"{leader} is now the leader")
             await in_thread(dashboard.api, "POST", "/topics/shop.ordered", b"the leader died")
             await in_thread(browser.wait_for, "the leader died")
             await in_thread(dashboard.go, "overview", "unreachable")
@@ -226,7 +226,7 @@ async def test_every_screen_works_and_survives_the_leader(tmp_path: Path, browse
         await in_thread(browser.wait_for, "Connection lost")
         with ExitStack() as stack:
             await in_thread(stack.enter_context, running_gateway(endpoints, port))
-            await in_thread(browser.wait_for, "Connected again")
+            await in_thread(browser.wait_for, "Reconnected")
             await in_thread(dashboard.api, "POST", "/topics/shop.ordered", b"the gateway is back")
             await in_thread(browser.wait_for, "the gateway is back")
         assert browser.complaints == []

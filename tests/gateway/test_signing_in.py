@@ -10,7 +10,7 @@ from tests.gateway.dashboard import Guarded
 def test_a_token_is_asked_for_and_kept_by_the_tab_alone(guarded: Guarded) -> None:
     """A wrong one is refused in the form; the right one opens what was asked for, streams too."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page
-    dashboard.go("events?pattern=shop.>", "This cluster wants to know who you are.")
+    dashboard.go("events?pattern=shop.>", "This cluster requires a token.")
     assert page.unnamed() == []
     assert page.evaluate("document.activeElement.autocomplete") == "current-password"
     page.fill("Token", f"{guarded.boss}x")
@@ -18,7 +18,7 @@ def test_a_token_is_asked_for_and_kept_by_the_tab_alone(guarded: Guarded) -> Non
     page.wait_for("the token is wrong")
     page.fill("Token", "no token, for sure")
     page.press("Sign in")
-    page.wait_for("This is no token")
+    page.wait_for("This is not a token")
     dashboard.sign_in(guarded.boss)
     page.wait_for("token:boss")
     page.wait_for("live")
@@ -61,7 +61,7 @@ def test_few_grants_show_what_they_allow(guarded: Guarded) -> None:
     page.wait_for("token:few lacks the grant schedules.read.")
     page.press("Overview")
     guarded.api("PUT", "/tokens/few", {"grants": [*grants, "observe"]})
-    page.wait_for("The cluster works, and one thing wants a look.")
+    page.wait_for("The cluster works, and one finding needs attention.")
     assert all("403" in each for each in page.refusals[1:]), page.refusals
 
 
@@ -76,7 +76,7 @@ def test_each_role_is_asked_for_nothing_that_it_lacks(guarded: Guarded) -> None:
     shown = {
         "overview": "The cluster works", f"events?event={revision}": "It caused no other event.",
         "groups?group=billing": "dead letters", "jobs?queue=mail": "cluster job list mail",
-        "handlers": "No handler yet", "keys?key=app/name": "Its past", "audit": "token.create",
+        "handlers": "No handlers yet", "keys?key=app/name": "History", "audit": "token.create",
     }  # fmt: skip
     dashboard.go("overview", "Sign in")
     for role in ("reader", "developer", "admin"):
@@ -99,7 +99,7 @@ def test_a_revoked_token_leads_back_to_the_form(guarded: Guarded) -> None:
     page.wait_for("live")
     page.press("Publish …")
     guarded.api("DELETE", "/tokens/short")
-    page.wait_for("Your token has ended, or somebody revoked it.")
+    page.wait_for("Your token has expired or was revoked.")
     assert page.evaluate("document.querySelector('dialog[open]')") is None
     dashboard.sign_in(guarded.boss)
     page.wait_for("live")

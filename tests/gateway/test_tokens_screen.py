@@ -11,17 +11,17 @@ from tests.gateway.dashboard import Dashboard, Guarded
 def test_the_page_goes_on_with_the_first_token(dashboard: Dashboard) -> None:
     """From then on nobody is let in without one, and the secret is shown all the same."""
     page = dashboard.page
-    dashboard.go("tokens", "No token yet")
+    dashboard.go("tokens", "No tokens yet")
     page.press("New token …")
     page.fill("Name", "me")
-    page.press("Make it")
-    page.wait_for("nobody can show it again")
+    page.press("Create")
+    page.wait_for("It cannot be shown again")
     assert dashboard.api("GET", "/whoami").status == 401
     page.wait_for("token:me")
     secret = page.evaluate("document.querySelector('dialog .secret code').textContent")
     told = dashboard.api("GET", "/whoami", Authorization=f"Bearer {secret}").json
     assert told == {"principal": "token:me", "grants": ["admin"]}
-    page.press("I have it")
+    page.press("I have saved it")
     assert page.refusals == []
 
 
@@ -35,17 +35,17 @@ def test_tokens_are_made_changed_and_revoked(guarded: Guarded) -> None:
     page.fill("Name", "shop")
     page.fill("Grants", "keys.read:app")
     page.tick("reader")
-    page.wait_for("It may do this: keys.read:app.")
+    page.wait_for("Permissions: keys.read:app.")
     page.wait_for("end it with a /")
     page.fill("Grants", "keys.read:app/\ntopics.publish:shop.>")
     page.wait_for(
         "cluster token create shop --grant keys.read:app/ --grant 'topics.publish:shop.>'"
     )
     assert page.unnamed() == []
-    page.press("Make it")
-    page.wait_for("nobody can show it again")
+    page.press("Create")
+    page.wait_for("It cannot be shown again")
     secret = page.evaluate("document.querySelector('dialog .secret code').textContent")
-    page.press("I have it")
+    page.press("I have saved it")
     page.wait("!document.querySelector('dialog')")
     assert secret not in page.evaluate("document.body.innerHTML")
     api = dashboard.api
@@ -61,11 +61,11 @@ def test_tokens_are_made_changed_and_revoked(guarded: Guarded) -> None:
     page.wait_for("shop is changed.")
     assert guarded.api("GET", "/tokens/shop")["roles"] == ["developer"]
     page.press("Rotate …")
-    page.fill("The old secret is good for", "0s")
+    page.fill("Keep the old secret valid for", "0s")
     page.press("Rotate")
-    page.wait_for("nobody can show it again")
+    page.wait_for("It cannot be shown again")
     newer = page.evaluate("document.querySelector('dialog .secret code').textContent")
-    page.press("I have it")
+    page.press("I have saved it")
     assert api("GET", "/whoami", Authorization=f"Bearer {secret}").status == 401
     assert api("GET", "/whoami", Authorization=f"Bearer {newer}").status == 200
     page.press("Revoke …")
@@ -92,7 +92,7 @@ def test_a_role_is_defined_and_removed(guarded: Guarded) -> None:
     page.wait_for("The role support is defined.")
     guarded.token("ann", roles=["support"])
     page.press("support")
-    page.wait_for("given to")
+    page.wait_for("assigned to")
     page.wait_for("ann")
     page.press("Remove …")
     page.press("Remove")
@@ -119,13 +119,13 @@ def test_the_audit_says_who_did_what(guarded: Guarded) -> None:
     page.wait_for("token.revoke few")
     rows = "[...document.querySelectorAll('tbody tr')].map((row) => row.cells[1].textContent)"
     assert page.evaluate(rows)[:2] == ["token:boss", "token:few"]
-    page.fill("Who", "few")
+    page.fill("Actor", "few")
     page.press("Filter")
     page.wait(f"{rows}.join() === 'token:few'")
-    page.fill("Who", "")
-    page.fill("What", "role.")
+    page.fill("Actor", "")
+    page.fill("Action", "role.")
     page.press("Filter")
-    page.wait_for("Nothing that fits.")
+    page.wait_for("No matching entries.")
     guarded.api("PUT", "/roles/support", {"grants": ["observe"]})
     page.wait_for("role.set support")
     assert page.unnamed() == []

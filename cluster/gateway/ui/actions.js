@@ -3,7 +3,7 @@
 
 import { h, render } from "./dom.js";
 import { notice } from "./notices.js";
-import { commandLine, copyable } from "./parts.js";
+import { commandLine, copyable } from "./components.js";
 
 const PAUSE_MS = 300;
 
@@ -67,7 +67,7 @@ export function act({ title, label, about, danger, fields = [], preview, command
       about && h("div", { class: "breaks" }, about),
       fields.map((field) => input(field, values, changed)),
       preview &&
-        h("p", { role: "status", class: "breaks" }, state.preview ?? "Looking what that means …"),
+        h("p", { role: "status", class: "breaks" }, state.preview ?? "Loading preview …"),
       command && commandLine(command(values)),
       state.problem && h("p", { class: "problem", role: "alert" }, words(state.problem)),
       h(
@@ -109,14 +109,14 @@ function shownOnce({ title, about, secret }, close) {
     h(
       "div",
       { class: "row end" },
-      h("button", { type: "button", class: "main", onclick: close }, "I have it"),
+      h("button", { type: "button", class: "main", onclick: close }, "I have saved it"),
     ),
   );
 }
 
 function words(problem) {
   return problem.isUnknown
-    ? `${problem.message} It may have happened all the same: look before you try again.`
+    ? `${problem.message} It may have happened anyway. Check before you retry.`
     : problem.message;
 }
 

@@ -64,9 +64,9 @@ export async function ask(method, where, { query, body, more, signal } = {}) {
     });
   } catch (error) {
     if (signal?.aborted) throw error;
-    say("the gateway does not answer");
+    say("the gateway is not responding");
     const outcome = method === "GET" ? "did not happen" : "unknown";
-    throw new Problem(0, { detail: "The gateway does not answer.", outcome });
+    throw new Problem(0, { detail: "The gateway is not responding.", outcome });
   }
   const answer = await response.json().catch(() => ({}));
   if (response.status < 500) say(null);

@@ -1,7 +1,7 @@
 // What handlers did with events: attempts, and where an event is.
 
 import { h } from "./dom.js";
-import { state, table } from "./parts.js";
+import { state, table } from "./components.js";
 import { duration, moment, number, short } from "./text.js";
 
 const TONES = {
@@ -31,7 +31,7 @@ export function attemptTable(attempts) {
       ["took", (each) => duration(each.duration_ms), "tight wide spare"],
       ["node", (each) => each.node, "tight wide"],
       [
-        "said",
+        "error",
         (each) => h("span", { title: each.error ?? each.output }, short(each.error ?? each.output)),
         "line",
       ],
@@ -58,7 +58,7 @@ export function whereabouts(rows) {
           ),
         "breaks",
       ],
-      ["event is", (row) => state(row.stage, TONES[row.stage] ?? ""), "tight"],
+      ["event state", (row) => state(row.stage, TONES[row.stage] ?? ""), "tight"],
       ["because", (row) => row.because ?? "", "breaks"],
     ],
     rows,

@@ -3,11 +3,11 @@
 import { connection, get, say } from "./api.js";
 import { h, render } from "./dom.js";
 import { notice } from "./notices.js";
-import { lacking, state } from "./parts.js";
-import { askForToken } from "./signing.js";
+import { lacking, state } from "./components.js";
+import { askForToken } from "./sign_in.js";
 import { keep, token } from "./token.js";
 import { View } from "./view.js";
-import * as who from "./who.js";
+import * as who from "./identity.js";
 import { audit } from "./screens/audit.js";
 import { events } from "./screens/events.js";
 import { groups } from "./screens/groups.js";
@@ -52,7 +52,7 @@ function drawHeader() {
     status && h("span", { class: "cluster" }, status.cluster_name),
     h("span", { class: "room" }),
     lost
-      ? h("span", { class: "pill bad", title: lost }, "connecting again …")
+      ? h("span", { class: "pill bad", title: lost }, "reconnecting …")
       : status &&
           h(
             "span",
@@ -109,7 +109,7 @@ async function signOut(why) {
 }
 
 /** Show what whoever is here may see. */
-async function enter(why = "This cluster wants to know who you are.") {
+async function enter(why = "This cluster requires a token.") {
   Object.assign(frame, { why, isKnown: false });
   await who.learn().catch(() => {}); // what is wrong is said by the frame, or by the screen
   if (frame.isOut) return;
@@ -126,7 +126,7 @@ function leave() {
 
 function refused() {
   if (frame.isOut) return;
-  const why = token() ? "Your token has ended, or somebody revoked it." : frame.why;
+  const why = token() ? "Your token has expired or was revoked." : frame.why;
   keep("");
   who.forget();
   leave();
@@ -145,7 +145,7 @@ function refused() {
 /** What somebody has who may not see a screen. */
 function held() {
   return [
-    h("h2", {}, "What it has"),
+    h("h2", {}, "Sections"),
     h(
       "ul",
       { class: "findings" },
@@ -181,9 +181,9 @@ function open() {
 
 function tellOfLeader(before, leader) {
   if (leader === before) return;
-  if (leader) notice(`${leader} leads now.`);
+  if (leader) notice(`${leader} is now the leader.`);
   else
-    notice("No node leads. Nothing can be written until a majority of the nodes is there.", "bad");
+    notice("There is no leader. Writes fail until a majority of the nodes is available.", "bad");
 }
 
 async function watch() {
@@ -205,12 +205,12 @@ async function watch() {
 connection.addEventListener("refused", refused);
 connection.addEventListener("lost", (event) => {
   frame.lost = event.detail;
-  notice(`Connection lost: ${event.detail}. Trying again.`, "bad");
+  notice(`Connection lost: ${event.detail}. Reconnecting.`, "bad");
   drawHeader();
 });
 connection.addEventListener("back", (event) => {
   frame.lost = null;
-  notice(`Connected again after ${Math.max(1, Math.round(event.detail / 1000))} s.`, "good");
+  notice(`Reconnected after ${Math.max(1, Math.round(event.detail / 1000))} s.`, "good");
   drawHeader();
 });
 addEventListener("hashchange", open);

@@ -19,7 +19,7 @@ export async function past(now, newest, signal) {
   );
 }
 
-/** Events a second in each step: [ms, rate]. `seen` are [ms, revision], the oldest first. */
+/** Events per second in each step: [ms, rate]. `seen` are [ms, revision], the oldest first. */
 export function rates(seen, now) {
   const found = [];
   for (let end = now - SPAN_MS + STEP_MS; end <= now; end += STEP_MS) {

@@ -3,7 +3,7 @@
 import { act } from "./actions.js";
 import { ask, get, path } from "./api.js";
 import { h } from "./dom.js";
-import { state } from "./parts.js";
+import { state } from "./components.js";
 import { command, count, moment, number } from "./text.js";
 
 const COUNTED = 1_000; // events that a preview counts
@@ -18,7 +18,7 @@ export function replayList(replays, groups, changed) {
 function one(replay, changed) {
   const { id, from_revision: from, to_revision: to, next_revision: next } = replay;
   const isRunning = replay.state === "running";
-  const said = `${number(from)} to ${number(to)}: ${count(replay.emitted, "event")} handed out`;
+  const said = `${number(from)} to ${number(to)}: ${count(replay.emitted, "event")} replayed`;
   return h(
     "div",
     { key: `replay ${id}`, class: "letters" },
@@ -49,12 +49,12 @@ export function replay({ name, groups, pattern, words }, changed) {
     title: `Replay events to ${name}`,
     label: "Replay",
     danger: true,
-    about: `It gets them again, marked as replayed, beside what is new. It stays where it is. What it does with them happens again, too.`,
+    about: `It receives the events again, marked as replayed, along with new ones. Its position does not change. Side effects are repeated.`,
     fields: [
-      { name: "from", label: "From revision", value: "", hint: "Empty: from the oldest event on." },
-      { name: "to", label: "To revision", value: "", hint: "Empty: up to the newest." },
-      { name: "key", label: "Only of this key", hint: "May be empty." },
-      { name: "rate", label: "Events a second at most", value: "100", hint: "Empty: no limit." },
+      { name: "from", label: "From revision", value: "", hint: "Default: the oldest event." },
+      { name: "to", label: "To revision", value: "", hint: "Default: the newest event." },
+      { name: "key", label: "Only this key", hint: "Optional." },
+      { name: "rate", label: "Maximum events per second", value: "100", hint: "Default: no limit." },
     ],
     preview: (values) => ahead(pattern, values),
     command: ({ from, to, key, rate }) =>
@@ -72,7 +72,7 @@ export function replay({ name, groups, pattern, words }, changed) {
         });
       }
       changed();
-      return `${name} gets them again.`;
+      return `${name} will receive the events again.`;
     },
   });
 }
@@ -87,14 +87,14 @@ async function ahead(pattern, values) {
     to_revision: to,
     limit: COUNTED,
   });
-  if (!events.length) return "No event there is for it.";
-  return `${cursor ? "More than " : ""}${count(events.length, "event")} of ${pattern}, the first of ${moment(events[0].time_ms)}.`;
+  if (!events.length) return "No event in this range matches.";
+  return `${cursor ? "More than " : ""}${count(events.length, "event")} of ${pattern}, starting at ${moment(events[0].time_ms)}.`;
 }
 
 function numbers({ from, to, key, rate }) {
   const [first, last, most] = [from, to, rate].map((text) => {
     if (text && !/^[1-9]\d*$/.test(text))
-      throw new Error(`A number from 1 is needed, not ${text}.`);
+      throw new Error(`Expected a positive integer, got ${text}.`);
     return text ? Number(text) : undefined;
   });
   return { from: first ?? 1, to: last, key: key || undefined, rate: most };
@@ -105,12 +105,12 @@ function cancel(id, changed) {
     title: `Cancel replay ${id}`,
     label: "Cancel the replay",
     danger: true,
-    about: "What was handed out stays so.",
+    about: "Events that were already replayed stay delivered.",
     command: () => command("event", "replay-cancel", id),
     run: async () => {
       const { changed: wasRunning } = await ask("DELETE", path`/replays/${id}`);
       changed();
-      return wasRunning ? `Replay ${id} is cancelled.` : "It had ended before.";
+      return wasRunning ? `Replay ${id} is cancelled.` : "It had already finished.";
     },
   });
 }

@@ -3,8 +3,8 @@
 import { act } from "./actions.js";
 import { ask, path } from "./api.js";
 import { h } from "./dom.js";
-import { granted, grantField, lines } from "./granting.js";
-import { commandLine, detailHead, facts, table } from "./parts.js";
+import { granted, grantField, lines } from "./grants.js";
+import { commandLine, detailHead, facts, table } from "./components.js";
 import { command, count, short } from "./text.js";
 
 /** All of them, those of every cluster first. */
@@ -12,8 +12,8 @@ export function roleList(view, roles, chosen) {
   return table(
     [
       ["role", (each) => each.name, "breaks"],
-      ["may", (each) => short(each.grants.join(", "), 60), "breaks"],
-      ["", (each) => (each.built_in ? "in every cluster" : ""), "tight quiet wide spare"],
+      ["permissions", (each) => short(each.grants.join(", "), 60), "breaks"],
+      ["", (each) => (each.built_in ? "built in" : ""), "tight quiet wide spare"],
     ],
     roles,
     {
@@ -34,8 +34,8 @@ export function roleDetail(view, role, { tokens, roles }, changed) {
     { class: "card detail", key: `role ${name}`, "aria-label": `Role ${name}` },
     detailHead(name, view.link({ role: null })),
     facts([
-      ["given to", holders.join(", ") || "nobody"],
-      ["made", role.built_in && "with the cluster: nobody can change it"],
+      ["assigned to", holders.join(", ") || "nobody"],
+      ["made", role.built_in && "built in and read-only"],
     ]),
     granted(grants),
     !role.built_in &&
@@ -55,8 +55,8 @@ export function setRole(roles, changed, role, holders = []) {
     title: role ? `Change the role ${role.name}` : "Define a role",
     label: role ? "Change" : "Define",
     about: role
-      ? `It counts at once for whoever has it: ${count(holders.length, "token")}${holders.length ? ` (${short(holders.join(", "), 80)})` : ""}.`
-      : "Give it to tokens afterwards.",
+      ? `The change applies immediately to all holders: ${count(holders.length, "token")}${holders.length ? ` (${short(holders.join(", "), 80)})` : ""}.`
+      : "You can assign it to tokens afterwards.",
     fields: [
       ...(role ? [] : [{ name: "name", label: "Name" }]),
       grantField(role?.grants.join("\n") ?? ""),
@@ -71,7 +71,7 @@ export function setRole(roles, changed, role, holders = []) {
     run: async (values) => {
       const name = role?.name ?? values.name;
       if (!role && roles.some((each) => each.name === name))
-        throw new Error(`There is a role ${name} already.`);
+        throw new Error(`The role ${name} already exists.`);
       await ask("PUT", path`/roles/${name}`, { body: { grants: lines(values.grants) } });
       changed();
       return `The role ${name} is ${role ? "changed" : "defined"}.`;
@@ -84,7 +84,7 @@ function remove(view, name, changed) {
     title: `Remove the role ${name}`,
     label: "Remove",
     danger: true,
-    about: "Refused as long as somebody has it.",
+    about: "A role cannot be removed while it is assigned.",
     command: () => command("role", "remove", name),
     run: async () => {
       await ask("DELETE", path`/roles/${name}`);

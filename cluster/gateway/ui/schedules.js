@@ -3,15 +3,15 @@
 import { act } from "./actions.js";
 import { ask, get, path } from "./api.js";
 import { h } from "./dom.js";
-import { commandLine, detailHead, empty, facts, failed, state, table } from "./parts.js";
-import { pauseButton } from "./pausing.js";
+import { commandLine, detailHead, empty, facts, failed, state, table } from "./components.js";
+import { pauseButton } from "./pause_button.js";
 import { ago, command, duration, moment, number } from "./text.js";
 
 /** The schedules, the next to fire first. */
 export function scheduleList(view, schedules, chosen) {
   if (!schedules.length) {
     return empty(
-      "No schedule yet. One publishes, writes or submits a job at a time.",
+      "No schedules yet. A schedule publishes an event, writes a key or submits a job at set times.",
       commandLine(command("schedule", "add", "nightly", "0 3 * * *", "--publish", "backup.due")),
     );
   }
@@ -68,8 +68,8 @@ export function scheduleDetail(view, { schedule, next, problem }, changed) {
           name,
           where: path`/schedules/${name}`,
           isPaused: schedule.is_paused,
-          stops: "Nothing happens at its times until it is resumed.",
-          goesOn: "It goes on with its next time from now.",
+          stops: "The schedule does not fire until it is resumed.",
+          goesOn: "The schedule continues at its next time.",
         },
         changed,
       ),
@@ -79,8 +79,8 @@ export function scheduleDetail(view, { schedule, next, problem }, changed) {
       "h3",
       {},
       schedule.is_paused
-        ? "Its next times in your time zone, were it not paused"
-        : "Its next times in your time zone",
+        ? "Next times in your time zone, if resumed"
+        : "Next times in your time zone",
     ),
     next &&
       h(
@@ -114,7 +114,7 @@ function run(name, changed) {
   act({
     title: `Run ${name} now`,
     label: "Run",
-    about: "It does once what it does at its time. Its next time stays as it is.",
+    about: "The schedule runs once now. Its next time does not change.",
     command: () => command("schedule", "run", name),
     run: async () => {
       await ask("POST", path`/schedules/${name}/run`);

@@ -33,7 +33,7 @@ export function lifetime(text) {
   if (!text) return undefined;
   if (text === "never") return 0;
   if (!/^(\d+(\.\d+)?(ms|s|m|h|d))+$/.test(text))
-    throw new Error(`A time like 12h or 90d is needed, not ${text}.`);
+    throw new Error(`Expected a duration such as 12h or 90d, got ${text}.`);
   return [...text.matchAll(/([\d.]+)(ms|s|m|h|d)/g)].reduce(
     (total, [, value, unit]) => total + Math.round(Number(value) * LENGTHS[unit]),
     0,

@@ -1,4 +1,4 @@
-// What caused what: the events of a trace as a tree.
+// Trace: the events of a trace as a tree.
 
 import { h } from "./dom.js";
 import { number, short } from "./text.js";

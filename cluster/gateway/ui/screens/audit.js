@@ -3,7 +3,7 @@
 import { get } from "../api.js";
 import { h } from "../dom.js";
 import { follow } from "../live.js";
-import { commandLine, empty, failed, state, table } from "../parts.js";
+import { commandLine, empty, failed, state, table } from "../components.js";
 import { command, count, moment, short } from "../text.js";
 
 const KINDS_SHOWN = [
@@ -81,12 +81,12 @@ export function audit(view) {
       filter(view),
       now.problem && failed(now.problem),
       now.rows === null
-        ? !now.problem && h("p", { class: "quiet" }, "Looking …")
+        ? !now.problem && h("p", { class: "quiet" }, "Loading …")
         : h(
             "section",
             { class: "card" },
             list(now.rows),
-            now.cursor && h("button", { onclick: older }, "Look further back"),
+            now.cursor && h("button", { onclick: older }, "Load older entries"),
             commandLine(command("event", "query", "--pattern", patternOf(view.parameters))),
           ),
     );
@@ -153,15 +153,15 @@ function filter(view) {
     "form",
     { class: "row", role: "search", onsubmit: go },
     choice("kind", "Kind", KINDS_SHOWN),
-    field("who", "Who", "who"),
-    field("what", "What", "what, like token.revoke"),
-    choice("since", "Since when", SINCE),
+    field("who", "Actor", "who"),
+    field("what", "Action", "action, such as token.revoke"),
+    choice("since", "Time range", SINCE),
     h("button", {}, "Filter"),
   );
 }
 
 function list(rows) {
-  if (!rows.length) return empty("Nothing that fits. What somebody changes appears here.");
+  if (!rows.length) return empty("No matching entries. Administrative changes appear here.");
   return table(
     [
       [
@@ -169,23 +169,23 @@ function list(rows) {
         (event) => h("a", { href: `#/events?event=${event.revision}` }, moment(event.time_ms)),
         "tight",
       ],
-      ["who", (event) => short(who(event), 80), "breaks roomy"],
+      ["actor", (event) => short(who(event), 80), "breaks roomy"],
       ["what", (event) => [KINDS[event.topic]?.mark, short(what(event), 200)], "breaks"],
       ["node", (event) => event.data.node ?? "", "tight quiet wide"],
     ],
     rows,
-    { key: (event) => event.revision, label: "What was done, the newest first" },
+    { key: (event) => event.revision, label: "Audit log, newest first" },
   );
 }
 
 const KINDS = {
   "hooks.audit.changed": {
-    who: ({ actor }) => actor ?? "nobody known",
+    who: ({ actor }) => actor ?? "unknown",
     what: ({ data }) => `${data.request} ${data.name ?? ""}`,
   },
   "hooks.audit.refused": {
     mark: [state("refused", "bad"), " "],
-    who: ({ data }) => data.principal ?? (data.grant ? "several" : "somebody unknown"),
+    who: ({ data }) => data.principal ?? (data.grant ? "several" : "unauthenticated caller"),
     what: ({ data }) =>
       `${count(data.requests, "request")}: ${data.grant ? `lacks ${data.grant}` : "no valid token"}`,
   },

@@ -5,10 +5,10 @@ import { Problem, ask, get, path, permitted } from "../api.js";
 import { whereabouts } from "../attempts.js";
 import { h } from "../dom.js";
 import { follow } from "../live.js";
-import { commandLine, detailHead, empty, facts, failed, state, table } from "../parts.js";
+import { commandLine, detailHead, empty, facts, failed, state, table } from "../components.js";
 import { command, count, moment, number, pretty, short } from "../text.js";
 import { tree } from "../trace.js";
-import { readsLog, scopes } from "../who.js";
+import { readsLog, scopes } from "../identity.js";
 
 const PAGE = 100;
 const AGAIN_MS = 2_000;
@@ -17,7 +17,7 @@ const MOST = 300; // rows; what is older is in the log
 const OFTEN = [
   ["All", ">"],
   ["Keys", "hooks.kv.*"],
-  ["Handlers that failed", "hooks.hook.failed"],
+  ["Handler failures", "hooks.hook.failed"],
 ];
 
 export function events(view) {
@@ -139,7 +139,7 @@ export function events(view) {
           "button",
           { onclick: pause },
           now.isPaused
-            ? `Go on${now.waiting.length ? ` (${now.waiting.length} new)` : ""}`
+            ? `Resume${now.waiting.length ? ` (${now.waiting.length} new)` : ""}`
             : "Pause",
         ),
         h("button", { onclick: publish }, "Publish …"),
@@ -186,7 +186,7 @@ function filter(view, now) {
     "form",
     { class: "row", onsubmit: go, role: "search" },
     h("input", {
-      "aria-label": "Pattern of topics",
+      "aria-label": "Topic pattern",
       class: "mono",
       placeholder: "orders.>",
       value: now.typed ?? now.pattern ?? "",
@@ -208,7 +208,7 @@ function filter(view, now) {
 }
 
 function list(view, now) {
-  if (!now.rows.length) return empty("No event yet that matches. New ones appear here.");
+  if (!now.rows.length) return empty("No matching events yet. New events appear here.");
   return table(
     [
       ["revision", (event) => number(event.revision), "number tight"],
@@ -221,7 +221,7 @@ function list(view, now) {
     {
       key: (event) => event.revision,
       chosen: now.detail?.revision,
-      label: "Events, the newest first",
+      label: "Events, newest first",
       cache: now.cache,
       opens: (event) => view.link({ event: event.revision }),
     },
@@ -286,18 +286,18 @@ function detail(view, { revision, event, trace, handlers, problem }) {
         data.payload === undefined ? JSON.stringify(data, null, 2) : pretty(data.payload),
       ),
     event && commandLine(command("event", "get", revision)),
-    handlers && h("h3", {}, got.length ? "Its handlers" : "No handler gets it."),
+    handlers && h("h3", {}, got.length ? "Handlers" : "No handler matches this event."),
     got.length > 0 && whereabouts(got),
     others.length > 0 &&
       h(
         "details",
         {},
-        h("summary", {}, `Why ${count(others.length, "handler")} did not get it`),
+        h("summary", {}, `Why ${count(others.length, "handler")} did not match`),
         whereabouts(others),
       ),
     handlers?.handlers.length > 0 && commandLine(command("hook", "explain", revision)),
     trace &&
-      h("h3", {}, trace.events.length > 1 ? "What caused what" : "It caused no other event."),
+      h("h3", {}, trace.events.length > 1 ? "Trace" : "It caused no other event."),
     trace?.events.length > 1 &&
       tree(trace.events, revision, (each) => view.link({ event: each.revision })),
     trace?.events.length > 1 &&
@@ -310,8 +310,8 @@ function publish() {
     title: "Publish an event",
     label: "Publish",
     fields: [
-      { name: "topic", label: "Topic", hint: "Words with dots between them, like orders.created" },
-      { name: "key", label: "Key", hint: "Events of one key are handled in order. May be empty." },
+      { name: "topic", label: "Topic", hint: "Segments separated by dots, such as orders.created" },
+      { name: "key", label: "Key", hint: "Events of one key are handled in order. Optional." },
       { name: "payload", label: "Payload", kind: "area", value: "{}" },
     ],
     command: ({ topic, key, payload }) =>

@@ -3,8 +3,8 @@
 import { act } from "../actions.js";
 import { Problem, all, ask, get, path, permitted } from "../api.js";
 import { h } from "../dom.js";
-import { byError, discard, letterGroup, redrive } from "../letters.js";
-import { pauseButton } from "../pausing.js";
+import { byError, discard, letterGroup, redrive } from "../dead_letters.js";
+import { pauseButton } from "../pause_button.js";
 import {
   attempts,
   commandLine,
@@ -15,10 +15,10 @@ import {
   lacking,
   state,
   table,
-} from "../parts.js";
+} from "../components.js";
 import { replay, replayList } from "../replays.js";
 import { command, count, moment, number, pretty } from "../text.js";
-import { may, rowsOf } from "../who.js";
+import { may, rowsOf } from "../identity.js";
 
 const GRANTED = { action: "groups.read", needs: "observe", one: (name) => path`/groups/${name}` };
 const HANDLERS = "hook."; // so begin the groups of handlers
@@ -54,7 +54,7 @@ export function groups(view) {
       ),
       now.groups === null && now.problem && failed(now.problem),
       now.groups === null
-        ? !now.problem && h("p", { class: "quiet" }, "Looking …")
+        ? !now.problem && h("p", { class: "quiet" }, "Loading …")
         : h(
             "div",
             { class: `split ${group ? "open" : ""}` },
@@ -80,7 +80,7 @@ export function groups(view) {
 function list(view, found, chosen) {
   if (!found.length) {
     return empty(
-      "No group yet. A group shares the events of a pattern among its members; each handler has one, too.",
+      "No groups yet. A consumer group distributes the events of a pattern among its members. Each handler also has one.",
       commandLine(command("group", "create", "billing", "orders.>")),
     );
   }
@@ -94,7 +94,7 @@ function list(view, found, chosen) {
         "tight",
       ],
       ["members", (group) => number(group.members.length), "number wide spare"],
-      ["behind", (group) => number(group.lag), "number"],
+      ["lag", (group) => number(group.lag), "number"],
       [
         "dead letters",
         (group) => (group.dead_held ? state(number(group.dead_held), "bad") : "0"),
@@ -129,9 +129,9 @@ function detail(view, group, now, changed, edited) {
             ["pattern", h("code", {}, group.pattern)],
             ["mode", group.mode],
             ["members", number(group.members.length)],
-            ["behind", count(group.lag, "event")],
+            ["lag", count(group.lag, "event")],
             ["completed", number(group.completed)],
-            ["in hand", group.competing && number(group.competing.in_flight)],
+            ["in flight", group.competing && number(group.competing.in_flight)],
           ]),
           h(
             "div",
@@ -142,12 +142,12 @@ function detail(view, group, now, changed, edited) {
                 name,
                 where: path`/groups/${name}`,
                 isPaused: group.paused,
-                stops: "Nothing is handed out until it is resumed. Its events wait in the log.",
-                goesOn: "Its members get events again.",
+                stops: "No events are delivered until the group is resumed. They wait in the log.",
+                goesOn: "Its members receive events again.",
               },
               changed,
             ),
-            h("button", { onclick: () => seek(group, changed) }, "Go to another place …"),
+            h("button", { onclick: () => seek(group, changed) }, "Seek …"),
             h(
               "button",
               { onclick: () => replay({ name, groups: [name], pattern, words }, changed) },
@@ -204,14 +204,14 @@ function letterDetail(view, group, letter, edited) {
       ["died", moment(letter.wall_ms)],
       ["edited", letter.edited && "yes"],
     ]),
-    h("p", { class: "problem" }, letter.error || "no error was given"),
+    h("p", { class: "problem" }, letter.error || "no error message"),
     event
       ? h(
           "pre",
           { tabindex: 0 },
           payload === undefined ? JSON.stringify(event.data, null, 2) : pretty(payload),
         )
-      : h("p", { class: "quiet" }, "Retention took its event: it can only be discarded."),
+      : h("p", { class: "quiet" }, "Retention has removed its event, so it can only be discarded."),
     attempts(letter.failures),
     h(
       "div",
@@ -232,7 +232,7 @@ function letterDetail(view, group, letter, edited) {
       ),
     ),
     commandLine(command("dlq", "show", group, revision)),
-    h("a", { href: `#/events?event=${letter.original_revision}` }, "What caused what"),
+    h("a", { href: `#/events?event=${letter.original_revision}` }, "Trace"),
   ];
 }
 
@@ -240,7 +240,7 @@ function edit(group, { revision, event }, edited) {
   act({
     title: `Edit dead letter ${revision}`,
     label: "Save",
-    about: `${group} gets this payload when the letter is redriven. The log stays as it is.`,
+    about: `${group} gets this payload when the dead letter is redriven. The log does not change.`,
     fields: [{ name: "payload", label: "Payload", kind: "area", value: event.data.payload }],
     command: ({ payload }) => command("dlq", "edit", group, revision, payload),
     run: async ({ payload }) => {
@@ -249,28 +249,28 @@ function edit(group, { revision, event }, edited) {
         body: { payload, content_type, headers },
       });
       edited(await get(path`/groups/${group}/letters/${revision}`));
-      return "Edited. Redrive the letter to have it handled.";
+      return "Saved. Redrive the dead letter to deliver it.";
     },
   });
 }
 
 /** What a group would get from a place of the log on. */
 async function ahead(pattern, start) {
-  if (start === "latest") return "Only what comes from now on would be handed out.";
+  if (start === "latest") return "Only new events would be delivered.";
   const query = { pattern, from_revision: start === "earliest" ? undefined : start, limit: AHEAD };
   const { events, cursor } = await get("/events/search", query);
-  if (!events.length) return "No event from there on is for this group.";
-  return `${cursor ? "More than " : ""}${count(events.length, "event")} would be handed out, the first of ${moment(events[0].time_ms)}.`;
+  if (!events.length) return "No event from that position on matches this group.";
+  return `${cursor ? "More than " : ""}${count(events.length, "event")} would be delivered, starting at ${moment(events[0].time_ms)}.`;
 }
 
 function seek({ name, lag, pattern }, changed) {
   act({
-    title: `Let ${name} go to another place of the log`,
-    label: "Go there",
+    title: `Move ${name} to another position in the log`,
+    label: "Seek",
     danger: true,
-    about: `It is ${count(lag, "event")} behind. Events after the new place are handed out, also those that were handled before; those before it are not.`,
+    about: `It is ${count(lag, "event")} behind. All events after the new position are delivered, including those already handled. Earlier events are skipped.`,
     fields: [
-      { name: "start", label: "Place", value: "latest", hint: "latest, earliest, or a revision" },
+      { name: "start", label: "Position", value: "latest", hint: "latest, earliest, or a revision" },
     ],
     preview: ({ start }) => ahead(pattern, start),
     command: ({ start }) => command("group", "seek", name, start),
@@ -279,7 +279,7 @@ function seek({ name, lag, pattern }, changed) {
         body: { start: /^\d+$/.test(start) ? Number(start) : start },
       });
       changed();
-      return `${name} goes on after revision ${number(answer.floor)}.`;
+      return `${name} continues after revision ${number(answer.floor)}.`;
     },
   });
 }

@@ -4,7 +4,7 @@ import { act } from "../actions.js";
 import { Problem, ask, get, path, permitted } from "../api.js";
 import { attemptTable } from "../attempts.js";
 import { h } from "../dom.js";
-import { commandLine, detailHead, empty, facts, failed, state, table } from "../parts.js";
+import { commandLine, detailHead, empty, facts, failed, state, table } from "../components.js";
 import { replay, replayList } from "../replays.js";
 import { command, count, number } from "../text.js";
 
@@ -38,7 +38,7 @@ export function handlers(view) {
       ),
       now.problem && failed(now.problem),
       now.handlers === null
-        ? !now.problem && h("p", { class: "quiet" }, "Looking …")
+        ? !now.problem && h("p", { class: "quiet" }, "Loading …")
         : h(
             "div",
             { class: `split ${handler ? "open" : ""}` },
@@ -60,7 +60,7 @@ export function handlers(view) {
 function list(view, found, chosen) {
   if (!found.length) {
     return empty(
-      "No handler yet. One is a function or a command that runs for each event that matches.",
+      "No handlers yet. A handler is a function or a command that runs for each matching event.",
       commandLine(command("dev", "--hooks", "hooks.toml")),
     );
   }
@@ -69,7 +69,7 @@ function list(view, found, chosen) {
       ["handler", (each) => each.handler, "breaks"],
       ["pattern", (each) => each.pattern, "mono breaks wide spare"],
       ["state", (each) => state(each.problem ? "problem" : each.state), "tight"],
-      ["behind", (each) => number(each.lag), "number"],
+      ["lag", (each) => number(each.lag), "number"],
       ["done", (each) => number(each.completed), "number wide"],
       [
         "dead letters",
@@ -104,7 +104,7 @@ function detail(view, handler, { history, groups, replays }, changed) {
       ["condition", handler.filter && h("code", {}, handler.filter)],
       ["type", handler.type],
       ["nodes", handler.node_names.join(", ")],
-      ["behind", count(handler.lag, handler.queue ? "job" : "event")],
+      ["lag", count(handler.lag, handler.queue ? "job" : "event")],
       [handler.queue ? `done in ${handler.queue}` : "done", number(handler.completed)],
       [
         "dead letters",
@@ -128,7 +128,7 @@ function detail(view, handler, { history, groups, replays }, changed) {
         ),
     ),
     replayList(replays, groups, changed),
-    h("h3", {}, "Last attempts"),
+    h("h3", {}, "Recent attempts"),
     attemptsOf(history),
     commandLine(command("hook", "info", name)),
     commandLine(command("hook", "history", name)),
@@ -136,18 +136,18 @@ function detail(view, handler, { history, groups, replays }, changed) {
 }
 
 function attemptsOf(history) {
-  if (history === null) return h("p", { class: "quiet" }, "Asking the nodes …");
+  if (history === null) return h("p", { class: "quiet" }, "Querying the nodes …");
   if (history instanceof Problem) return failed(history);
   const silent = history.nodes_asked - history.nodes_answered;
   return [
     history.attempts.length
       ? attemptTable(history.attempts)
-      : h("p", { class: "quiet" }, "No node remembers one; a restart forgets them."),
+      : h("p", { class: "quiet" }, "No recent attempts. Nodes keep them only until they restart."),
     silent > 0 &&
       h(
         "p",
         { class: "quiet" },
-        `${silent} of ${history.nodes_asked} nodes did not answer: their attempts are missing.`,
+        `${silent} of ${history.nodes_asked} nodes did not respond, so their attempts are missing.`,
       ),
   ];
 }
@@ -156,7 +156,7 @@ function enable(name, changed) {
   act({
     title: `Enable ${name}`,
     label: "Enable",
-    about: "It goes on where it stands, on every node.",
+    about: "The handler continues from its current position on every node.",
     command: () => command("hook", "enable", name),
     run: async () => {
       await ask("POST", path`/handlers/${name}/enable`);
@@ -172,12 +172,12 @@ function disable(name, changed) {
     label: "Disable",
     danger: true,
     about:
-      "Nothing more of it is started on any node. Its events wait in the log until it is enabled.",
+      "No node starts new attempts of this handler. Its events wait in the log until it is enabled.",
     fields: [
       {
         name: "reason",
         label: "Reason",
-        hint: "It is shown wherever the handler is. May be empty.",
+        hint: "The reason is shown with the handler. Optional.",
       },
     ],
     command: ({ reason }) =>

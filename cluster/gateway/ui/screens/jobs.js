@@ -13,11 +13,11 @@ import {
   lacking,
   state,
   table,
-} from "../parts.js";
-import { pauseButton } from "../pausing.js";
+} from "../components.js";
+import { pauseButton } from "../pause_button.js";
 import { lookAtSchedule, scheduleDetail, scheduleList } from "../schedules.js";
 import { ago, command, count, duration, moment, number, pretty, short } from "../text.js";
-import { may, rowsOf } from "../who.js";
+import { may, rowsOf } from "../identity.js";
 
 const QUEUES = { action: "jobs.read", needs: "observe", one: (name) => path`/queues/${name}` };
 const SEES_QUEUES = ["observe", "jobs.read"];
@@ -61,7 +61,7 @@ export function jobs(view) {
       ),
       now.problem && failed(now.problem),
       now.queues === null
-        ? !now.problem && h("p", { class: "quiet" }, "Looking …")
+        ? !now.problem && h("p", { class: "quiet" }, "Loading …")
         : h(
             "div",
             { class: `split ${isOpen ? "open" : ""}` },
@@ -107,7 +107,7 @@ export function jobs(view) {
 function queueList(view, queues, chosen) {
   if (!queues.length) {
     return empty(
-      "No queue yet. The first job makes one.",
+      "No queues yet. Submitting a job creates its queue.",
       commandLine(command("job", "submit", "mail", "send", "{}")),
     );
   }
@@ -163,8 +163,8 @@ function queueDetail(view, { queue, paused, dead }, found, changed) {
           name: queue,
           where: path`/groups/${`job.${queue}`}`,
           isPaused: paused,
-          stops: "No job is handed out until it is resumed. What runs goes on.",
-          goesOn: "Workers get jobs again.",
+          stops: "No jobs start until the queue is resumed. Running jobs continue.",
+          goesOn: "Workers receive jobs again.",
         },
         changed,
       ),
@@ -221,7 +221,7 @@ function jobDetail(view, job, changed) {
       "div",
       { class: "row" },
       state(job.state),
-      job.is_cancelling && state("is asked to stop", "warning"),
+      job.is_cancelling && state("is being cancelled", "warning"),
       job.progress !== null && h("span", { class: "quiet" }, `${job.progress} %`),
     ),
     job.progress !== null &&
@@ -248,14 +248,14 @@ function jobDetail(view, job, changed) {
           job.state === "dead" ? "Retry …" : "Start now …",
         ),
       !isOver &&
-        h("button", { class: "danger", onclick: () => cancel(job, changed) }, "Cancel it …"),
+        h("button", { class: "danger", onclick: () => cancel(job, changed) }, "Cancel job …"),
     ),
     part("Payload", job.payload_encoding === "utf-8" ? pretty(job.payload) : job.payload),
     job.result !== null && part("Result", pretty(job.result)),
     job.log && part(isOver ? "Log of the last attempt" : "Log", job.log),
     attempts(job.failures),
     commandLine(command("job", "show", queue, id)),
-    h("a", { href: `#/events?event=${id}` }, "What caused what"),
+    h("a", { href: `#/events?event=${id}` }, "Trace"),
   );
 }
 
@@ -265,9 +265,9 @@ function part(title, text) {
 
 function retry(queue, ids, which, changed) {
   act({
-    title: `Let ${count(ids.length, "job")} start now`,
+    title: `Start ${count(ids.length, "job")} now`,
     label: "Start now",
-    about: "Dead jobs begin anew with all of their attempts, others start before their time.",
+    about: "Dead jobs restart with a full set of attempts. Scheduled jobs start early.",
     command: () => command("job", "retry", queue, ...which),
     run: async () => {
       let done = 0;
@@ -305,15 +305,15 @@ function cancel({ queue, id, name, state: now }, changed) {
     label: "Cancel the job",
     danger: true,
     about: WAITING.includes(now)
-      ? "It never starts."
-      : "Its worker is asked to stop. After the grace time nobody listens to it any more.",
+      ? "The job will not start."
+      : "Its worker is asked to stop. After the grace period its result is ignored.",
     command: () => command("job", "cancel", queue, id),
     run: async () => {
       const { cancelled } = await ask("POST", path`/queues/${queue}/cancel`, {
         body: { ids: [id] },
       });
       changed();
-      return cancelled ? `${name} ${id} is cancelled.` : "It had ended before.";
+      return cancelled ? `${name} ${id} is cancelled.` : "It had already finished.";
     },
   });
 }
@@ -324,9 +324,9 @@ function submit(queue, changed) {
     label: "Submit",
     fields: [
       { name: "queue", label: "Queue", value: queue ?? "" },
-      { name: "name", label: "Name", hint: "What is to be done, like send" },
+      { name: "name", label: "Name", hint: "The job name, such as send" },
       { name: "payload", label: "Payload", kind: "area", value: "{}" },
-      { name: "delay", label: "Not before", hint: "A time from now, like 10m. May be empty." },
+      { name: "delay", label: "Not before", hint: "A delay, such as 10m. Optional." },
     ],
     command: ({ queue: to, name, payload, delay }) =>
       command(

@@ -5,9 +5,9 @@ import { ask, get } from "../api.js";
 import { formOf, shown } from "../bytes.js";
 import { h } from "../dom.js";
 import { level } from "../folders.js";
-import { commandLine, detailHead, empty, facts, failed, table } from "../parts.js";
+import { commandLine, detailHead, empty, facts, failed, table } from "../components.js";
 import { ago, command, moment, number, short } from "../text.js";
-import { scopes } from "../who.js";
+import { scopes } from "../identity.js";
 
 const EVERY_MS = 4_000;
 const PAST = 50; // earlier writes that are shown
@@ -56,7 +56,7 @@ export function keys(view) {
       search(view, now, prefix),
       now.problem && failed(now.problem),
       now.rows === null
-        ? !now.problem && h("p", { class: "quiet" }, "Looking …")
+        ? !now.problem && h("p", { class: "quiet" }, "Loading …")
         : h(
             "div",
             { class: `split ${now.entry ? "open" : ""}` },
@@ -98,7 +98,7 @@ function search(view, now, prefix) {
     "form",
     { class: "row", role: "search", onsubmit: go },
     h("input", {
-      "aria-label": "Beginning of the keys",
+      "aria-label": "Key prefix",
       class: "mono",
       placeholder: "config/",
       value: now.typed ?? prefix,
@@ -131,7 +131,7 @@ function crumbs(view, prefix) {
 function list(view, rows, prefix, chosen) {
   if (!rows.length)
     return empty(
-      prefix ? `No key begins with ${prefix}` : "No key yet.",
+      prefix ? `No keys start with ${prefix}` : "No keys yet.",
       commandLine(command("kv", "put", "greeting", "hello")),
     );
   return table(
@@ -201,7 +201,7 @@ function detail(view, entry, past, changed) {
         ]
       : h("p", { class: "quiet" }, "This key does not exist now."),
     commandLine(command("kv", "get", key)),
-    h("h3", {}, "Its past, as the log has it"),
+    h("h3", {}, "History from the event log"),
     past.length
       ? table(
           [
@@ -228,15 +228,15 @@ function detail(view, entry, past, changed) {
                         changed,
                       ),
                   },
-                  "Use again …",
+                  "Restore …",
                 ),
               "tight",
             ],
           ],
           past,
-          { key: (event) => event.revision, label: `Past of ${key}` },
+          { key: (event) => event.revision, label: `History of ${key}` },
         )
-      : h("p", { class: "quiet" }, "Retention took it."),
+      : h("p", { class: "quiet" }, "Removed by retention."),
   );
 }
 
@@ -263,16 +263,16 @@ function write({ key, value, revision, expires_ms: expires, from }, view, change
   const isNew = revision === undefined;
   act({
     title: from
-      ? `Write what ${key} was at revision ${from}`
+      ? `Restore ${key} to its value at revision ${from}`
       : isNew
         ? "Write a new key"
         : `Edit ${key}`,
     label: "Write",
     about: [
       isNew
-        ? "Refused if the key exists by then."
-        : `Refused if somebody changes it meanwhile: it is at revision ${number(revision)}.`,
-      expires && " It will not expire any more.",
+        ? "The write fails if the key already exists."
+        : `This fails if the key has changed since revision ${number(revision)}.`,
+      expires && " It will no longer expire.",
     ],
     fields: [
       ...(isNew ? [{ name: "key", label: "Key", value: key }] : []),
@@ -295,7 +295,7 @@ function remove({ key, revision }, changed) {
     title: `Delete ${key}`,
     label: "Delete",
     danger: true,
-    about: `Refused if somebody changes it meanwhile: it is at revision ${number(revision)}. Its past stays in the log.`,
+    about: `This fails if the key has changed since revision ${number(revision)}. Its history stays in the log.`,
     command: () => command("kv", "delete", key),
     run: async () => {
       await ask("DELETE", "/kv", { query: { key }, more: { "If-Match": `"${revision}"` } });

@@ -3,10 +3,10 @@
 import { all, get } from "../api.js";
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
-import { commandLine, state, table } from "../parts.js";
+import { commandLine, state, table } from "../components.js";
 import { SPAN_MS, past, rates } from "../rates.js";
 import { command, count, number } from "../text.js";
-import { readsLog } from "../who.js";
+import { readsLog } from "../identity.js";
 
 const EVERY_MS = 3_000;
 const SHOWN = 5; // findings before one has to ask for more
@@ -49,8 +49,8 @@ export function overview(view) {
       h(
         "div",
         { class: "tiles" },
-        tile("Events a second", round(rate.at(-1)?.[1] ?? 0), rate, now, "#/events"),
-        tile("Events not yet taken", sum(groups, "lag"), seen.lag, now, "#/groups"),
+        tile("Events per second", round(rate.at(-1)?.[1] ?? 0), rate, now, "#/events"),
+        tile("Consumer lag", sum(groups, "lag"), seen.lag, now, "#/groups"),
         tile("Jobs waiting", sum(queues, "waiting"), seen.jobs, now, "#/jobs"),
         tile("Dead letters", sum(groups, "dead_held"), null, now, "#/groups"),
       ),
@@ -59,7 +59,7 @@ export function overview(view) {
     );
   };
 
-  view.show(h("p", { class: "quiet" }, "Asking the nodes …"));
+  view.show(h("p", { class: "quiet" }, "Querying the nodes …"));
   view.every(EVERY_MS, look);
 }
 
@@ -87,16 +87,16 @@ function sentence({ nodes, findings }) {
 function headline(nodes, wrong, problems) {
   const leader = nodes.find((node) => node.leader)?.leader;
   const silent = nodes.filter((node) => node.unreachable).length;
-  const missing = `${silent} of ${count(nodes.length, "node")} ${silent === 1 ? "does" : "do"} not answer`;
+  const missing = `${silent} of ${count(nodes.length, "node")} ${silent === 1 ? "does" : "do"} not respond`;
   if (!leader)
     return silent
-      ? `Nothing can be written: ${missing}.`
-      : "Nothing can be written: the nodes elect a leader.";
-  if (silent) return `${leader} leads and the cluster works, but ${missing}.`;
+      ? `Writes are unavailable: ${missing}.`
+      : "Writes are unavailable: the nodes are electing a leader.";
+  if (silent) return `${leader} is the leader and the cluster works, but ${missing}.`;
   if (problems.length) return `${count(problems.length, "problem")}: ${problems[0].detail}`;
   if (wrong.length)
-    return `The cluster works, and ${wrong.length === 1 ? "one thing wants" : `${wrong.length} things want`} a look.`;
-  return `All is well: ${count(nodes.length, "node")}, ${leader} leads.`;
+    return `The cluster works, and ${wrong.length === 1 ? "one finding needs" : `${wrong.length} findings need`} attention.`;
+  return `Healthy: ${count(nodes.length, "node")}, leader ${leader}.`;
 }
 
 function finding({ check, level, detail, remedy }) {
@@ -191,7 +191,7 @@ function checks({ findings }) {
   return h(
     "details",
     { class: "card" },
-    h("summary", {}, `${count(fine.length, "check")} without a finding`),
+    h("summary", {}, `${count(fine.length, "check")} passed`),
     h("ul", { class: "findings" }, fine.map(finding)),
     commandLine(command("doctor")),
   );

@@ -3,11 +3,11 @@
 import { act } from "../actions.js";
 import { all, ask, get, path } from "../api.js";
 import { h } from "../dom.js";
-import { commandLine, detailHead, empty, facts, failed, state, table } from "../parts.js";
+import { commandLine, detailHead, empty, facts, failed, state, table } from "../components.js";
 import { roleDetail, roleList, setRole } from "../roles.js";
 import { ago, command, lifetime, moment, short } from "../text.js";
 import { keep } from "../token.js";
-import { granted, grantField, lines, withGrants } from "../granting.js";
+import { granted, grantField, lines, withGrants } from "../grants.js";
 
 const EVERY_MS = 4_000;
 const NEVER = "never";
@@ -39,7 +39,7 @@ export function tokens(view) {
       ),
       now.problem && failed(now.problem),
       now.tokens === null
-        ? !now.problem && h("p", { class: "quiet" }, "Looking …")
+        ? !now.problem && h("p", { class: "quiet" }, "Loading …")
         : h(
             "div",
             { class: `split ${token || role ? "open" : ""}` },
@@ -82,7 +82,7 @@ export function tokens(view) {
 function list(view, found, chosen) {
   if (!found.length) {
     return empty(
-      "No token yet: whoever reaches a node may do everything. The first one changes that.",
+      "No tokens yet, so anyone who can reach a node has full access. Creating the first token turns on access control.",
       commandLine(command("token", "create", "me", "--role", "admin")),
     );
   }
@@ -90,9 +90,9 @@ function list(view, found, chosen) {
     [
       ["name", (each) => each.name, "breaks"],
       ["state", (each) => state(each.state), "tight"],
-      ["may", (each) => short([...each.roles, ...each.grants].join(", "), 60), "breaks wide spare"],
+      ["permissions", (each) => short([...each.roles, ...each.grants].join(", "), 60), "breaks wide spare"],
       ["kind", (each) => each.kind, "tight wide spare"],
-      ["ends", ends, "tight"],
+      ["expires", ends, "tight"],
     ],
     found,
     {
@@ -118,15 +118,15 @@ function detail(view, token, roles, changed) {
     detailHead(name, view.link({ token: null })),
     facts([
       ["state", state(token.state)],
-      ["kind", isToken ? "token" : "certificate: it has these rights, and no secret here"],
+      ["kind", isToken ? "token" : "certificate: has these permissions, but no secret"],
       ["roles", token.roles.join(", ")],
       ["made", moment(token.created_ms)],
-      ["by", token.creator ?? "nobody known"],
-      ["ends", token.expires_ms ? `${moment(token.expires_ms)}, ${ago(token.expires_ms)}` : NEVER],
+      ["by", token.creator ?? "unknown"],
+      ["expires", token.expires_ms ? `${moment(token.expires_ms)}, ${ago(token.expires_ms)}` : NEVER],
       ["ended", token.ended_ms && moment(token.ended_ms)],
       ["old secret until", token.old_secret_until_ms && moment(token.old_secret_until_ms)],
     ]),
-    h("h3", {}, "What it may do, its roles taken apart"),
+    h("h3", {}, "Effective grants, including those of its roles"),
     granted(withGrants(token, roles)),
     token.state !== "revoked" &&
       h(
@@ -158,35 +158,35 @@ const options = ({ roles, grants, expires }) => [
 /** What somebody gets who is given this, in words. */
 async function gets(values, roles) {
   const all = withGrants({ roles: values.roles, grants: lines(values.grants) }, roles);
-  if (!all.length) return "It could do nothing yet: choose a role, or name a grant.";
+  if (!all.length) return "It has no permissions yet. Choose a role or enter a grant.";
   const wide = all.find((grant) => /^keys\.\w+:.*\w$/.test(grant));
   const warning = wide
-    ? ` ${wide} is for every key that begins so, not only for those below it: for them end it with a /.`
+    ? ` ${wide} covers every key that starts with this text. To cover only the keys below it, end it with a /.`
     : "";
-  return `It may do this: ${all.join(", ")}.${warning}`;
+  return `Permissions: ${all.join(", ")}.${warning}`;
 }
 
 function create({ tokens: known, roles }, changed) {
   const isFirst = !known?.length;
   act({
-    title: "Make a token",
-    label: "Make it",
+    title: "Create a token",
+    label: "Create",
     about: isFirst
-      ? "It is the first one: from then on the cluster refuses whoever shows neither a token nor a certificate. This page goes on with it, so give it the role admin."
-      : "You see its secret once, here. The cluster keeps a hash of it.",
+      ? "This is the first token. Once it exists, the cluster refuses clients without a token or a certificate. This page will use it, so give it the role admin."
+      : "The secret is shown only once. The cluster stores only its hash.",
     fields: [
-      { name: "name", label: "Name", hint: "Who or what it is for" },
+      { name: "name", label: "Name", hint: "The user or service that will use it" },
       rolesField(roles, isFirst ? ["admin"] : ["reader"]),
       grantField(""),
       {
         name: "expires",
-        label: "Ends after",
+        label: "Expires after",
         value: "90d",
-        hint: "A time like 12h or 90d, or never",
+        hint: "A duration such as 12h or 90d, or never",
       },
       {
         name: "isCertificate",
-        label: "No secret: these are the rights of the certificate of that name",
+        label: "No secret: grant these permissions to the certificate with this name",
         kind: "check",
         value: false,
       },
@@ -214,7 +214,7 @@ function create({ tokens: known, roles }, changed) {
       changed();
       return made.token
         ? secret(name, made.token)
-        : `The certificate ${name} may do this from now on.`;
+        : `The certificate ${name} now has these permissions.`;
     },
   });
 }
@@ -223,14 +223,14 @@ function change({ name, roles: held, grants }, roles, changed) {
   act({
     title: `Change ${name}`,
     label: "Change",
-    about: "It counts at once, on every node. What it does just now and may not do then ends.",
+    about: "The change applies immediately on every node. Running operations that are no longer permitted end.",
     fields: [
       rolesField(roles, held),
       grantField(grants.join("\n")),
       {
         name: "expires",
-        label: "Ends after",
-        hint: "A time from now like 90d, or never. Empty: as before.",
+        label: "Expires after",
+        hint: "A duration from now such as 90d, or never. Default: unchanged.",
       },
     ],
     preview: (values) => gets(values, roles),
@@ -250,13 +250,13 @@ function rotate({ name }, changed) {
   act({
     title: `Give ${name} a new secret`,
     label: "Rotate",
-    about: "What it may do stays. You see the new secret once, here.",
+    about: "Its permissions do not change. The new secret is shown only once.",
     fields: [
       {
         name: "overlap",
-        label: "The old secret is good for",
+        label: "Keep the old secret valid for",
         value: "1d",
-        hint: "Time to change it everywhere. 0s: it ends at once.",
+        hint: "Time to update all clients. With 0s it expires immediately.",
       },
     ],
     command: ({ overlap }) => command("token", "rotate", name, "--overlap", overlap || "1d"),
@@ -274,12 +274,12 @@ function revoke({ name, kind }, changed) {
     title: `Revoke ${name}`,
     label: "Revoke",
     danger: true,
-    about: `Whoever shows this ${kind} may do nothing from now on, and what it is connected to ends. This cannot be undone.`,
+    about: `This ${kind} loses all permissions, and its connections are closed. This cannot be undone.`,
     command: () => command("token", "revoke", name),
     run: async () => {
       const { revoked } = await ask("DELETE", path`/tokens/${name}`);
       changed();
-      return revoked ? `${name} is revoked.` : `${name} was revoked already.`;
+      return revoked ? `${name} is revoked.` : `${name} was already revoked.`;
     },
   });
 }
@@ -287,6 +287,6 @@ function revoke({ name, kind }, changed) {
 /** What a dialog shows in its end, and nobody can show again. */
 const secret = (name, text) => ({
   title: `The token ${name}`,
-  about: "Keep it now: nobody can show it again.",
+  about: "Save it now. It cannot be shown again.",
   secret: text,
 });

@@ -20,7 +20,7 @@ export function pauseButton({ kind, name, where, isPaused, stops, goesOn }, chan
       run: async () => {
         await ask("POST", `${where}/${verb}`);
         changed();
-        return isPaused ? `${name} goes on.` : `${name} is paused.`;
+        return isPaused ? `${name} is resumed.` : `${name} is paused.`;
       },
     });
   return h("button", { onclick: open }, `${label} …`);

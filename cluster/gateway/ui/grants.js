@@ -24,7 +24,7 @@ export const grantField = (value) => ({
   label: "Grants",
   kind: "area",
   value,
-  hint: "One on each line, like keys.read:app/ or topics.publish:orders.>",
+  hint: "One per line, such as keys.read:app/ or topics.publish:orders.>",
 });
 
 /** What such a field says. */

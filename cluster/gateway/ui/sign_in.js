@@ -3,7 +3,7 @@
 
 import { Problem, ask } from "./api.js";
 import { h, render } from "./dom.js";
-import { commandLine, failed } from "./parts.js";
+import { commandLine, failed } from "./components.js";
 import { command } from "./text.js";
 import { keep } from "./token.js";
 
@@ -21,7 +21,7 @@ export function askForToken(place, why, done) {
     draw();
     try {
       if (!FORM.test(text))
-        throw new Problem(400, { detail: "This is no token: it has other characters." });
+        throw new Problem(400, { detail: "This is not a token: it contains invalid characters." });
       await ask("GET", "/whoami", { more: { Authorization: `Bearer ${text}` } });
       keep(text);
       done();
@@ -64,11 +64,11 @@ export function askForToken(place, why, done) {
           h(
             "button",
             { class: "main", disabled: state.isBusy },
-            state.isBusy ? "Asking …" : "Sign in",
+            state.isBusy ? "Signing in …" : "Sign in",
           ),
-          h("span", { id: "forgotten", class: "quiet" }, "This tab forgets it when it is closed."),
+          h("span", { id: "forgotten", class: "quiet" }, "The token is kept until you close this tab."),
         ),
-        h("p", { class: "quiet" }, "Whoever may do everything makes one:"),
+        h("p", { class: "quiet" }, "An administrator can create one:"),
         commandLine(command("token", "create", "me", "--role", "reader")),
       ),
     );

@@ -3,7 +3,7 @@
 import { act } from "./actions.js";
 import { ask, path } from "./api.js";
 import { h } from "./dom.js";
-import { table } from "./parts.js";
+import { table } from "./components.js";
 import { command, count, moment, number, short } from "./text.js";
 
 const PER_REQUEST = 100;
@@ -31,7 +31,7 @@ export function letterGroup(group, { error, letters }, { link, changed, isOnly }
       { class: "breaks" },
       h("strong", {}, number(letters.length)),
       " × ",
-      error || "no error was given",
+      error || "no error message",
     ),
     h(
       "div",
@@ -55,7 +55,7 @@ export function letterGroup(group, { error, letters }, { link, changed, isOnly }
         ["died", (letter) => moment(letter.wall_ms), "tight wide"],
       ],
       letters.slice(0, SHOWN),
-      { key: (letter) => letter.revision, opens: link, label: `Letters: ${error}` },
+      { key: (letter) => letter.revision, opens: link, label: `Dead letters: ${error}` },
     ),
     letters.length > SHOWN &&
       h("p", { class: "quiet" }, `and ${number(letters.length - SHOWN)} more`),
@@ -67,7 +67,7 @@ export function redrive(group, revisions, which, changed) {
   act({
     title: `Redrive ${count(revisions.length, "dead letter")}`,
     label: "Redrive",
-    about: `${group} gets ${revisions.length === 1 ? "this event" : "these events"} again. What fails again comes back here.`,
+    about: `${group} gets ${revisions.length === 1 ? "this event" : "these events"} again. Events that fail again return to this list.`,
     command: () => command("dlq", "redrive", group, ...which),
     run: async () => {
       let done = 0;
@@ -91,7 +91,7 @@ export function discard(group, revisions, which, changed) {
     title: `Discard ${count(revisions.length, "dead letter")}`,
     label: "Discard",
     danger: true,
-    about: `Nobody will handle ${revisions.length === 1 ? "this event" : "these events"} for ${group}. This cannot be undone; the log keeps the events themselves.`,
+    about: `No consumer will handle ${revisions.length === 1 ? "this event" : "these events"} for ${group}. This cannot be undone; the log keeps the events themselves.`,
     command: () => command("dlq", "purge", group, ...which),
     run: async () => {
       let done = 0;

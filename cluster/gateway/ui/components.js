@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { notice } from "./notices.js";
-import { principal } from "./who.js";
+import { principal } from "./identity.js";
 import { moment } from "./text.js";
 
 const TONES = {
@@ -75,7 +75,7 @@ async function copy(text) {
     await navigator.clipboard.writeText(text);
     notice("Copied.");
   } catch {
-    notice("This browser does not let the page copy: select the text.", "bad");
+    notice("The browser blocked copying. Select the text and copy it manually.", "bad");
   }
 }
 
