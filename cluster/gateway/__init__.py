@@ -1,1 +1,1 @@
-"""The HTTP API: a process of its own beside the nodes, with the Python client behind it."""
+"""The HTTP API. It runs in its own process and reaches the nodes through the Python client."""

@@ -1,11 +1,12 @@
-"""The gateway beside a node, which starts it and watches it.
+"""The gateway process that a node starts and supervises.
 
-    standard input     what it is to do, as one line of JSON; then lines with the other nodes, which
-                       it asks where its own does not answer. It stops when there is nothing more
-    standard output    a line once it serves, or why it cannot; then a dot as long as it works, and
-                       an exclamation mark for each request that failed because of a bug
+Standard input has the settings as one line of JSON, then lines with the other nodes, to which the
+gateway fails over. It stops at the end of the input.
 
-May not: cost the node anything. It gives way to it where processors or memory are scarce.
+Standard output gets one line when the gateway serves or fails to start, then a dot as a heartbeat,
+and an exclamation mark for each request that failed because of a bug.
+
+The gateway yields to the node when CPU or memory is scarce.
 """
 
 from __future__ import annotations
@@ -29,36 +30,40 @@ from cluster.security.identity import CertificateError
 from cluster.security.tls import client_context
 
 NICENESS: Final = 5
-DISPENSABLE: Final = "500"
-"""Where memory is short, Linux ends this process before the node: a half is added to its size."""
+OOM_SCORE_ADJUSTMENT: Final = "500"
+"""The OOM score adjustment: when memory is short, Linux kills this process before the node."""
 _INPUT, _OUTPUT = 0, 1
 
 
-async def _run(told: dict[str, Any]) -> None:
-    settings = _settings(told["settings"])
-    tls = client_context(*map(Path, told["tls"])) if told["tls"] else None
-    own: Names = {Address(*told["node_address"]): told["node"]}
+async def _run(config: dict[str, Any]) -> None:
+    settings = _settings(config["settings"])
+    tls = client_context(*map(Path, config["tls"])) if config["tls"] else None
+    own: Names = {Address(*config["node_address"]): config["node"]}
     nodes = Nodes(own, tls)
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_follow_input, nodes, own, stop)
         started = f"{json.dumps({'problem': None})}\n"
-        await gateway_server.serve(settings, nodes, lambda: _tell(started), stop, _report_alive)
+        await gateway_server.serve(
+            settings, nodes, lambda: _write_output(started), stop, _report_alive
+        )
         nursery.cancel_scope.cancel()
 
 
-def _settings(told: dict[str, Any]) -> Settings:
-    paths = {name: Path(told[name]) for name in ("certificate", "key") if told[name] is not None}
-    limits, listen = GatewayLimits(**told["limits"]), Address(*told["listen"])
-    lists = {name: tuple(value) for name, value in told.items() if isinstance(value, list)}
-    lists["incoming"] = tuple(map(_incoming, told["incoming"]))
-    return Settings(**{**told, **lists, **paths, "limits": limits, "listen": listen})
+def _settings(config: dict[str, Any]) -> Settings:
+    paths = {
+        name: Path(config[name]) for name in ("certificate", "key") if config[name] is not None
+    }
+    limits, listen = GatewayLimits(**config["limits"]), Address(*config["listen"])
+    lists = {name: tuple(value) for name, value in config.items() if isinstance(value, list)}
+    lists["incoming"] = tuple(map(_incoming, config["incoming"]))
+    return Settings(**{**config, **lists, **paths, "limits": limits, "listen": listen})
 
 
-def _incoming(told: dict[str, Any]) -> Incoming:
+def _incoming(config: dict[str, Any]) -> Incoming:
     files = ("secret_file", "token_file")
-    paths = {name: Path(told[name]) for name in files if told[name] is not None}
-    return Incoming(**{**told, **paths})
+    paths = {name: Path(config[name]) for name in files if config[name] is not None}
+    return Incoming(**{**config, **paths})
 
 
 async def _follow_input(nodes: Nodes, own: Names, stop: trio.Event) -> None:
@@ -69,11 +74,11 @@ async def _follow_input(nodes: Nodes, own: Names, stop: trio.Event) -> None:
 
 
 def _report_alive(faults: int) -> None:
-    _tell("." + "!" * faults)
+    _write_output("." + "!" * faults)
 
 
-def _tell(text: str) -> None:
-    with suppress(OSError):  # a node that is stopped does not read, and one that is gone never will
+def _write_output(text: str) -> None:
+    with suppress(OSError):  # a stopped node does not read, and a dead one never will
         os.write(_OUTPUT, text.encode())
 
 
@@ -82,18 +87,18 @@ def main() -> None:
     os.set_blocking(_OUTPUT, False)
     os.nice(NICENESS)
     with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(DISPENSABLE)
-    told = json.loads(sys.stdin.readline())
-    level = logging.INFO if told["settings"]["log_requests"] else logging.WARNING
+        Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_ADJUSTMENT)
+    config = json.loads(sys.stdin.readline())
+    level = logging.INFO if config["settings"]["log_requests"] else logging.WARNING
     logging.basicConfig(level=level, format="%(message)s")
     try:
-        trio.run(_run, told)
+        trio.run(_run, config)
     except* (OSError, CertificateError) as group:
         error: BaseException = group
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         reason = error.strerror if isinstance(error, OSError) else None
-        _tell(f"{json.dumps({'problem': reason or str(error)})}\n")
+        _write_output(f"{json.dumps({'problem': reason or str(error)})}\n")
         sys.exit(1)
 
 

@@ -1,4 +1,4 @@
-"""The ASGI application: from a request to its route, and from any error to a response."""
+"""The ASGI application: route each request, and turn each error into a response."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
-from starlette.routing import Route as Place
+from starlette.routing import Route as PathRoute
 from starlette.routing import WebSocketRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
@@ -19,11 +19,11 @@ from starlette.websockets import WebSocket
 from cluster.errors import TremulaError
 from cluster.gateway import openapi, pages, problems, reference
 from cluster.gateway.arguments import arguments_of
-from cluster.gateway.call import PREFIX, STREAM_PATH, Call, answer
+from cluster.gateway.call import PREFIX, STREAM_PATH, Call, json_response
 from cluster.gateway.checking import RouteValidator
 from cluster.gateway.headers import header
 from cluster.gateway.incoming_webhooks import Receiver
-from cluster.gateway.middleware import Door
+from cluster.gateway.middleware import Middleware
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.routes import ROUTES, Route
 from cluster.gateway.service import Service
@@ -32,8 +32,8 @@ from cluster.gateway.trio_guest import guest
 from pubsub.topics import did_you_mean
 
 
-def make_app(service: Service, nodes: Nodes) -> Door:
-    """The API before a cluster."""
+def make_app(service: Service, nodes: Nodes) -> Middleware:
+    """Build the application with its middleware."""
 
     @asynccontextmanager
     async def lifespan(_: Starlette) -> AsyncIterator[None]:
@@ -48,70 +48,70 @@ def make_app(service: Service, nodes: Nodes) -> Door:
                 tidying.cancel()
                 await service.callers.aclose()
 
-    def place(route: Route) -> Place:
-        return Place(PREFIX + route.path, _Endpoint(route, service), methods=[route.method])
+    def bind(route: Route) -> PathRoute:
+        return PathRoute(PREFIX + route.path, _Endpoint(route, service), methods=[route.method])
 
     async def connect(websocket: WebSocket) -> None:
         try:
             async with service.caller(websocket) as caller:
                 await caller.check("ping")
                 await Socket(websocket, service, caller).serve()
-        except TremulaError as error:  # before it was accepted: later ones are told on it
+        except TremulaError as error:  # before the handshake; later errors are sent as messages
             await websocket.send_denial_response(problems.of_error(error))
 
     async def describe(_: Request) -> Response:
-        return answer(await asyncio.to_thread(openapi.document))
+        return json_response(await asyncio.to_thread(openapi.document))
 
     app = _Application(
         routes=[
             WebSocketRoute(STREAM_PATH, connect),
-            *map(place, ROUTES),
-            Place(f"{PREFIX}/openapi.json", describe),
-            Place(reference.PLACE, reference.serve),
+            *map(bind, ROUTES),
+            PathRoute(f"{PREFIX}/openapi.json", describe),
+            PathRoute(reference.REFERENCE_PATH, reference.serve),
             *(
-                Place(each.path, Receiver(each, service).receive, methods=["POST"])
+                PathRoute(each.path, Receiver(each, service).receive, methods=["POST"])
                 for each in service.settings.incoming
             ),
-            Place("/", pages.lead_there),
-            Place(pages.PLACE.rstrip("/"), pages.lead_there),
-            Place(f"{pages.PLACE}{{name:path}}", pages.serve),
+            PathRoute("/", pages.redirect_to_dashboard),
+            PathRoute(pages.DASHBOARD_PATH.rstrip("/"), pages.redirect_to_dashboard),
+            PathRoute(f"{pages.DASHBOARD_PATH}{{name:path}}", pages.serve),
         ],
         lifespan=lifespan,
     )
     app.router.redirect_slashes = False
     app.state.nodes = nodes
     app.state.service = service
-    return Door(app, service)
+    return Middleware(app, service)
 
 
 class _Application(Starlette):
-    """With one layer around its routes: the two of Starlette cost a tenth of a request's time."""
+    """Starlette with one error layer instead of two, which cost a tenth of a request's time."""
 
     def build_middleware_stack(self) -> ASGIApp:
-        """What is asked for every request."""
+        """Return the function that handles every request."""
 
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
             is_started = False
 
-            async def tell(message: Message) -> None:
+            async def send_and_note(message: Message) -> None:
                 nonlocal is_started
                 is_started = True
                 await send(message)
 
             try:
-                await self.router(scope, receive, tell)
+                await self.router(scope, receive, send_and_note)
             except HTTPException as error:
-                await _not_served(scope, error)(scope, receive, send)
+                await _routing_error(scope, error)(scope, receive, send)
             except Exception as error:
                 self.state.service.report_fault(scope, error)
                 if not is_started:  # otherwise the server closes the connection
-                    await _failed()(scope, receive, send)
+                    await _internal_error()(scope, receive, send)
 
         return serve
 
 
 class _Endpoint:
-    """One route. Whoever asks keeps his client until all was sent, also of a stream."""
+    """One route. A request keeps its client until the whole response or stream is sent."""
 
     def __init__(self, route: Route, service: Service) -> None:
         self._route = route
@@ -124,21 +124,21 @@ class _Endpoint:
             async with self._service.caller(request) as caller:
                 call = Call(request, self._service, caller)
                 try:
-                    response = await _answer(self._route, self._validator, call)
+                    response = await _respond(self._route, self._validator, call)
                 finally:
-                    call.over()
+                    call.release()
                 await response(scope, receive, send)
-        except TremulaError as error:  # before anything was sent: a stream tells its own
+        except TremulaError as error:  # nothing was sent yet: a stream reports its own errors
             await problems.of_error(error)(scope, receive, send)
         except ClientDisconnect:
-            pass  # in the midst of its body
+            pass  # the client disconnected while sending its body
 
 
-async def _answer(route: Route, validator: RouteValidator, call: Call) -> Response:
+async def _respond(route: Route, validator: RouteValidator, call: Call) -> Response:
     if call.query or validator.required_query:
         validator.check_query(call.query)
     validator.check_head(call.request.scope)
-    call.body = await call.read_body()  # on every route: nothing is done for half a request
+    call.body = await call.read_body()  # on every route: an incomplete request must do nothing
     if route.body is not bytes and (call.body or validator.required_fields):
         content_type = header(call.request, b"content-type") or ""
         call.fields = await call.decode(validator.decode_fields, call.body, content_type)
@@ -149,22 +149,22 @@ async def _answer(route: Route, validator: RouteValidator, call: Call) -> Respon
     result = await call.ask(route.serves, *arguments)
     if route.row_type is not None:
         result = [dict(zip(route.row_type._fields, row, strict=False)) for row in result]
-    return answer({route.result: result} if route.result else result)
+    return json_response({route.result: result} if route.result else result)
 
 
-def _not_served(scope: Scope, error: HTTPException) -> Response:
+def _routing_error(scope: Scope, error: HTTPException) -> Response:
     status = HTTPStatus(error.status_code)
     if status != HTTPStatus.NOT_FOUND:
         is_method = status == HTTPStatus.METHOD_NOT_ALLOWED
-        detail = f"not for {scope['method']}" if is_method else error.detail
+        detail = f"this path does not support {scope['method']}" if is_method else error.detail
         return problems.problem(status, detail, dict(error.headers or {}))
     path = scope["path"].removeprefix(PREFIX)
     hint = did_you_mean(path, [route.path for route in ROUTES]) or f"; see {PREFIX}/openapi.json"
-    return problems.problem(HTTPStatus.NOT_FOUND, f"there is nothing at {scope['path']}{hint}")
+    return problems.problem(HTTPStatus.NOT_FOUND, f"no route matches {scope['path']}{hint}")
 
 
-def _failed() -> Response:
+def _internal_error() -> Response:
     return problems.problem(
-        HTTPStatus.INTERNAL_SERVER_ERROR, "a mistake of this program; its log has more",
+        HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the gateway's log",
         outcome="unknown",
     )  # fmt: skip

@@ -1,7 +1,7 @@
-"""What the cluster answers, as JSON that any language reads.
+"""Encode and decode the JSON of the HTTP API.
 
-Bytes stand as text where they are UTF-8, else in Base64; `NAME_encoding` beside them says which. An
-event has the fields that docs/reference/events.md gives its topic.
+Bytes are a string if they are valid UTF-8, and Base64 otherwise; the field `NAME_encoding` says
+which. An event has the fields that docs/reference/events.md lists for its topic.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def loads(text: str) -> Any:
     except RecursionError:
         is_too_deep = True
     except ValueError as error:
-        raise Malformed(f"the body is no JSON: {error}") from None
+        raise Malformed(f"the body is not valid JSON: {error}") from None
     if is_too_deep:
         raise Malformed(f"JSON may be nested at most {JSON_DEPTH_MAX} levels deep")
     return value
@@ -55,7 +55,7 @@ def _count_values(text: str) -> int:
 
 
 def plain(value: object) -> Any:
-    """What a request was answered with, without bytes and tuples."""
+    """Convert a result to JSON values, replacing bytes, tuples and events."""
     if isinstance(value, Event):
         return event_of(value)
     if isinstance(value, dict):
@@ -74,7 +74,7 @@ def plain(value: object) -> Any:
 
 
 def event_of(event: Event) -> dict[str, Any]:
-    """An event with all that surrounds it."""
+    """Return an event as JSON, with its metadata."""
     return {
         "revision": event.revision,
         "topic": event.topic,
@@ -89,7 +89,7 @@ def event_of(event: Event) -> dict[str, Any]:
 
 
 def text_of(name: str, value: bytes) -> dict[str, str]:
-    """Two fields for some bytes."""
+    """Return the fields `NAME` and `NAME_encoding` for bytes."""
     text, encoding = as_text(value)
     return {name: text, f"{name}_encoding": encoding}
 

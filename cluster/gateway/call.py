@@ -1,4 +1,4 @@
-"""One HTTP request in the hands of its route."""
+"""An HTTP request as a route's function sees it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cluster.gateway.arguments import parse_text
 from cluster.gateway.bodies import JSON, dumps, plain
 from cluster.gateway.callers import Caller
 from cluster.gateway.headers import headers_of, parse_query
-from cluster.gateway.request import Received
+from cluster.gateway.request import IncomingRequest
 from cluster.gateway.service import Service
 from cluster.protocol import LINEARIZABLE
 
@@ -24,13 +24,13 @@ T = TypeVar("T")
 PREFIX: Final = "/api/v1"
 STREAM_PATH: Final = f"{PREFIX}/events/stream"
 BREAK_GLASS: Final = b"tremula-break-glass"
-"""With a reason: no veto rule is asked (docs/guides/veto.md)."""
+"""The header that bypasses veto rules. Its value is the reason (docs/guides/veto.md)."""
 INLINE_BODY_BYTES_MAX: Final = 32 * 1024
 """A JSON body up to this size is decoded on the event loop, in at most some 20 ms."""
 
 
-class Call(Received):
-    """What was asked, and the client to ask the cluster with."""
+class Call(IncomingRequest):
+    """The parsed request, and the caller's client of the cluster."""
 
     def __init__(self, request: Request, service: Service, caller: Caller) -> None:
         super().__init__(request, service)
@@ -48,26 +48,26 @@ class Call(Received):
         self.fields: dict[str, Any] = {}
 
     def count(self, name: str, default: int | None = None) -> int | None:
-        """A number of the query."""
+        """Return an integer parameter of the query."""
         text = self.query.get(name)
         return default if text is None else parse_text(name, int, text)
 
     def revision(self) -> int:
-        """That of the path."""
+        """Return the revision in the path."""
         return self.number("revision")
 
     def number(self, name: str) -> int:
-        """A number of the path."""
+        """Return an integer parameter of the path."""
         value: int = parse_text(name, int, self.path[name])
         return value
 
     def flag(self, name: str) -> bool:
-        """Whether the query says `name`, `name=true` or `name=1`."""
+        """Return whether the query has `name`, `name=true` or `name=1`."""
         return bool(parse_text(name, bool, self.query.get(name, "false")))
 
     @property
     def level(self) -> str:
-        """How fresh a read must be."""
+        """The consistency level for reads."""
         return self.query.get("level", LINEARIZABLE)
 
     async def decode(self, function: Callable[..., T], *arguments: Any) -> T:
@@ -78,12 +78,14 @@ class Call(Received):
         return await loop.run_in_executor(self.service.decoder, _without_gc, function, *arguments)
 
     async def ask(self, name: str, *arguments: Any) -> Any:
-        """Any request of the cluster."""
+        """Send a request to the cluster as the caller."""
         return await self.client.request(name, list(arguments))
 
 
-def answer(value: object, headers: dict[str, str] | None = None, status: int = 200) -> Response:
-    """A value as JSON."""
+def json_response(
+    value: object, headers: dict[str, str] | None = None, status: int = 200
+) -> Response:
+    """Return a JSON response."""
     return Response(dumps(plain(value)), status, headers, JSON)
 
 

@@ -1,10 +1,8 @@
-"""Who asks: a client of the cluster for each token.
+"""Keep one client of the cluster for each token.
 
-The gateway has no rights of its own. Each request reaches the nodes on a connection that was opened
-with the token of whoever sent it, and the nodes decide. A token is tried before it gets a client to
-keep, so one that is wrong is answered soon and takes nobody's place.
-
-May not: tell a token to anybody but the nodes.
+The gateway has no permissions of its own. Each request reaches the nodes on a connection that was
+opened with the caller's token, and the nodes authorize it. A token is verified before its client is
+cached, so an invalid one fails fast and evicts no other client. Tokens are sent only to the nodes.
 """
 
 from __future__ import annotations
@@ -27,35 +25,36 @@ from cluster.errors import (
     TremulaError,
     Unauthorized,
 )
-from cluster.gateway.fetching import Fetching
+from cluster.gateway.fetching import FetchSessions
 from cluster.gateway.headers import header
 
-NOBODY: Final = ""
-"""The token of whoever sent none."""
+ANONYMOUS: Final = ""
+"""The token of a request that has none."""
 TOKEN_CHARACTERS_MAX: Final = 8 * 1024
-"""Proxies pass no longer headers on."""
+"""Proxies do not forward longer headers."""
 SUBPROTOCOL: Final = "tremula"
 _BEARER: Final = "bearer."
-"""A page cannot give a WebSocket headers, but subprotocols: `["tremula", "bearer.TOKEN"]`."""
-TRIAL_MS: Final = 5_000
-TRIALS_MAX: Final = 32
-"""Tokens that are tried at a time."""
-TIDY_S: Final = 30.0
+"""Browsers cannot set WebSocket headers, so they send the subprotocols `["tremula",
+"bearer.TOKEN"]`."""
+VERIFY_TIMEOUT_MS: Final = 5_000
+VERIFICATIONS_MAX: Final = 32
+"""Tokens that are being verified at one time."""
+CLEANUP_INTERVAL_S: Final = 30.0
 REFUSED_S: Final = 1.0
-"""So long is remembered who was refused: pages ask many things at a time."""
+"""How long a refusal is cached, because a page sends many requests at once."""
 _UNKNOWN: Final = "the token is wrong, has expired or was revoked"
 
 
 class Caller:
-    """The client of whoever has one token."""
+    """The client for one token."""
 
     def __init__(self, token: str, client: AsyncioClient) -> None:
         self.token = token
         self.client = client
-        self.fetching = Fetching(client)
-        self.users = 0  # requests and streams under way
-        self.is_over = False  # nobody else gets it
-        self.was_used = True  # since somebody looked
+        self.fetching = FetchSessions(client)
+        self.users = 0  # running requests and streams
+        self.is_over = False  # evicted: it is closed when its last user is done
+        self.was_used = True  # since the last `close_unused`
 
     async def check(self, name: str, *arguments: Any) -> Any:
         """Make a request before a stream starts, and raise a refusal of the caller or the request.
@@ -63,16 +62,18 @@ class Caller:
         Return None if no node can respond now, because a stream waits for one.
         """
         try:
-            return await self.client.request(name, arguments, timeout_ms=TRIAL_MS)
+            return await self.client.request(name, arguments, timeout_ms=VERIFY_TIMEOUT_MS)
         except (Unauthorized, Forbidden, Malformed, LimitExceeded):
             raise
         except TremulaError:
             return None
 
 
-class Visit:
-    """One request or stream of a caller, as an `async with`; raises Unauthorized if the nodes do
-    not know the token."""
+class CallerLease:
+    """Holds a caller's client for one request or stream.
+
+    Entering raises Unauthorized if the nodes refuse the token.
+    """
 
     __slots__ = ("_caller", "_callers", "_key", "_refused", "_token")
 
@@ -88,7 +89,7 @@ class Visit:
                 self._key, self._token
             )
         except Unauthorized:
-            self._tell()
+            self._report_refusal()
             raise
         caller.users += 1
         caller.was_used = True
@@ -98,36 +99,35 @@ class Visit:
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
         is_refused = isinstance(error, Unauthorized)
         if is_refused:
-            self._tell()
+            self._report_refusal()
         self._callers.left(self._key, self._caller, is_refused=is_refused)
 
-    def _tell(self) -> None:
+    def _report_refusal(self) -> None:
         if self._refused is not None:
             self._refused()
 
 
 class Callers:
-    """Clients by token; those that were not used for longest give way to others."""
+    """The clients by token. The least recently used are evicted first."""
 
     def __init__(self, open_client: Callable[[str], AsyncioClient], callers_max: int) -> None:
         self._open = open_client
         self._callers_max = callers_max
         self._callers: OrderedDict[bytes, Caller] = OrderedDict()  # by the hash of the token
-        self._trials: dict[bytes, asyncio.Task[None]] = {}
-        self._refusals: dict[bytes, Unauthorized] = {}  # of a moment ago
+        self._verifications: dict[bytes, asyncio.Task[None]] = {}
+        self._refusals: dict[bytes, Unauthorized] = {}  # recent ones
         self._closing: set[asyncio.Task[None]] = set()
 
     def knows(self, token: str) -> bool:
-        """Whether the nodes took this token before."""
+        """Return whether the nodes have accepted this token before."""
         return _key(token) in self._callers
 
-    def caller(self, token: str, refused: Callable[[], None] | None = None) -> Visit:
-        """The client for one request or stream; `refused` is called if the nodes refuse the
-        token."""
-        return Visit(self, token, refused)
+    def caller(self, token: str, refused: Callable[[], None] | None = None) -> CallerLease:
+        """Lease the client for a token. `refused` is called if the nodes refuse the token."""
+        return CallerLease(self, token, refused)
 
     def find(self, key: bytes) -> Caller | None:
-        """A caller who is known; raises Unauthorized for who was refused a moment ago."""
+        """Return a cached caller, or raise Unauthorized if its token was just refused."""
         if (refusal := self._refusals.get(key)) is not None:
             raise Unauthorized(refusal.detail)
         caller = self._callers.get(key)
@@ -136,66 +136,67 @@ class Callers:
         return caller
 
     async def admit(self, key: bytes, token: str) -> Caller:
-        """Whoever is not known, once the nodes took his token."""
+        """Verify a new token with the nodes, and return its caller."""
         while (caller := self.find(key)) is None:
-            await self._try_once(key, token)
+            await self._verify_once(key, token)
         return caller
 
     def left(self, key: bytes, caller: Caller, *, is_refused: bool) -> None:
-        """A visit is over. Who is refused now was let in once: the next with this token is tried
-        again."""
+        """End a lease. After a refusal, evict the caller so that its token is verified again."""
         if is_refused:
-            self._dismiss(key, caller)
+            self._evict(key, caller)
         caller.users -= 1
         if caller.is_over and not caller.users:
             self._close(caller.client)
 
     async def tidy(self) -> None:
-        """Close what nobody uses, until cancelled: the client of a token that was revoked would
-        knock at the nodes for ever."""
+        """Close unused clients until cancelled.
+
+        Otherwise the client of a revoked token would reconnect forever.
+        """
         while True:
-            await asyncio.sleep(TIDY_S)
+            await asyncio.sleep(CLEANUP_INTERVAL_S)
             self.close_unused()
 
     def close_unused(self) -> None:
-        """Close the clients that were not used since the last look."""
+        """Close the clients that were not used since the last call."""
         for key, caller in list(self._callers.items()):
             if not (caller.was_used or caller.users):
-                self._dismiss(key, caller)
+                self._evict(key, caller)
             caller.was_used = False
 
     def renew(self) -> None:
-        """Open new clients for whoever comes from now on; who is there keeps his to the end."""
+        """Use new clients for future requests. Running requests keep their current client."""
         for key, caller in list(self._callers.items()):
-            self._dismiss(key, caller)
+            self._evict(key, caller)
 
     async def aclose(self) -> None:
         """Close all clients."""
         for key, caller in list(self._callers.items()):
-            self._dismiss(key, caller)
+            self._evict(key, caller)
             if caller.users:
                 self._close(caller.client)
-        await asyncio.gather(*self._trials.values(), *self._closing, return_exceptions=True)
+        await asyncio.gather(*self._verifications.values(), *self._closing, return_exceptions=True)
 
-    async def _try_once(self, key: bytes, token: str) -> None:
-        """Try a token; those who come with the same one meanwhile share the trial."""
-        trial = self._trials.get(key)
+    async def _verify_once(self, key: bytes, token: str) -> None:
+        """Verify a token. Concurrent requests with the same token share one attempt."""
+        trial = self._verifications.get(key)
         if trial is None:
-            if len(self._trials) >= TRIALS_MAX:
-                raise Overloaded("the gateway's list of tokens to try", TRIALS_MAX)
-            trial = self._trials[key] = asyncio.create_task(self._try(key, token))
-            trial.add_done_callback(lambda task: self._tried(key, task))
+            if len(self._verifications) >= VERIFICATIONS_MAX:
+                raise Overloaded("the gateway's list of tokens to verify", VERIFICATIONS_MAX)
+            trial = self._verifications[key] = asyncio.create_task(self._verify(key, token))
+            trial.add_done_callback(lambda task: self._verification_done(key, task))
         await asyncio.shield(trial)
 
-    def _tried(self, key: bytes, trial: asyncio.Task[None]) -> None:
-        del self._trials[key]
+    def _verification_done(self, key: bytes, trial: asyncio.Task[None]) -> None:
+        del self._verifications[key]
         if not trial.cancelled():
-            trial.exception()  # those who waited were told, if they are still there
+            trial.exception()  # mark it as retrieved: the waiting requests may be gone
 
-    async def _try(self, key: bytes, token: str) -> None:
+    async def _verify(self, key: bytes, token: str) -> None:
         client = await asyncio.to_thread(self._open, token)
         try:
-            await client.request("ping", timeout_ms=TRIAL_MS)
+            await client.request("ping", timeout_ms=VERIFY_TIMEOUT_MS)
             self._make_room()
         except Unauthorized as error:
             self._close(client)
@@ -213,11 +214,11 @@ class Callers:
             return
         for key, caller in self._callers.items():
             if not caller.users:
-                self._dismiss(key, caller)
+                self._evict(key, caller)
                 return
         raise Overloaded("the gateway's list of tokens in use", self._callers_max)
 
-    def _dismiss(self, key: bytes, caller: Caller) -> None:
+    def _evict(self, key: bytes, caller: Caller) -> None:
         if self._callers.get(key) is caller:
             del self._callers[key]
             caller.is_over = True
@@ -230,26 +231,26 @@ class Callers:
         task.add_done_callback(self._closing.discard)
 
 
-def token_of(asked: HTTPConnection) -> str:
-    """The token that a request came with, or NOBODY; raises Unauthorized for what is none."""
-    if asked.scope["type"] == "websocket":
-        offered = asked.scope.get("subprotocols") or ()
+def token_of(request: HTTPConnection) -> str:
+    """Return the token of a request, or ANONYMOUS. Raise Unauthorized if it is malformed."""
+    if request.scope["type"] == "websocket":
+        offered = request.scope.get("subprotocols") or ()
         found = [each.removeprefix(_BEARER) for each in offered if each.startswith(_BEARER)]
         if found:
             return _checked(found[0])
-    given = header(asked, b"authorization")
+    given = header(request, b"authorization")
     if given is None:
-        return NOBODY
+        return ANONYMOUS
     scheme, _, token = given.partition(" ")
     if scheme.lower() != "bearer":
-        raise Unauthorized("the header is `Authorization: Bearer TOKEN`")
+        raise Unauthorized("expected the header `Authorization: Bearer TOKEN`")
     return _checked(token.strip())
 
 
-def known_caller(asked: HTTPConnection, callers: Callers) -> bytes | None:
-    """What tells a caller from others whose token the nodes took before."""
+def known_caller(request: HTTPConnection, callers: Callers) -> bytes | None:
+    """Return the key of a caller whose token the nodes have accepted, or None."""
     try:
-        token = token_of(asked)
+        token = token_of(request)
     except Unauthorized:
         return None
     return _key(token) if token and callers.knows(token) else None

@@ -1,6 +1,6 @@
-"""The certificate that a gateway shows: that which is in its files now.
+"""Reload the gateway's TLS certificate when its files change.
 
-Authorities of the web renew theirs every few weeks, and a restart would end all streams.
+Public CAs renew certificates every few weeks, and a restart would end all streams.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from typing import Any, Final
 log: Final = logging.getLogger("tremula.http")
 
 
-class Shown:
-    """A certificate and its key; connections that are open keep the one that they were shown."""
+class ReloadingCertificate:
+    """A certificate and its key. Open connections keep the certificate that they started with."""
 
     def __init__(self, *files: Path) -> None:
         self._files = files
-        self._stamps = self._look()
+        self._stamps = self._read_stamps()
         self._make: Callable[[], ssl.SSLContext] | None = None
         self._newest: ssl.SSLContext | None = None
 
@@ -31,14 +31,17 @@ class Shown:
         return context
 
     def renew(self) -> None:
-        """Look whether the files have changed; those that cannot be used change nothing."""
-        stamps = self._look()
+        """Reload the files if they have changed.
+
+        Keep the current certificate if they are unusable.
+        """
+        stamps = self._read_stamps()
         if stamps == self._stamps or self._make is None:
             return
         self._stamps = stamps
         try:
             self._newest = self._make()
-        except OSError as error:  # perhaps one of the two is still to come
+        except OSError as error:  # perhaps only one of the two files was replaced so far
             log.error("%s cannot be used, the one before serves on: %s", self._files[0], error)
         else:
             log.info("%s was renewed", self._files[0])
@@ -47,7 +50,7 @@ class Shown:
         if self._newest is not None:
             connection.context = self._newest
 
-    def _look(self) -> list[tuple[int, int, int] | None]:
+    def _read_stamps(self) -> list[tuple[int, int, int] | None]:
         return [_stamp(file) for file in self._files]
 
 

@@ -1,4 +1,4 @@
-"""The connections of a gateway: how many there may be, in all and from one address."""
+"""Limit the gateway's connections, in total and per address."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from cluster.gateway.limits import GatewayLimits
 from cluster.net.network import HANDSHAKE_S
 
 
-class Places:
-    """How many connections there are, and each address has. Those of a proxy are many people's."""
+class ConnectionSlots:
+    """Counts connections. A trusted proxy is exempt from the limit per address."""
 
     def __init__(self, limits: GatewayLimits, proxies: Sequence[str]) -> None:
         self.limits = limits
@@ -26,7 +26,7 @@ class Places:
         self._taken: dict[str, set[asyncio.BaseTransport]] = {}
 
     def take(self, address: str, connection: asyncio.BaseTransport) -> HTTPStatus | None:
-        """A place for one more, or the status that says why there is none."""
+        """Take a slot for a connection, or return the status with which to refuse it."""
         taken = self._taken.get(address, set())
         if self._count >= self.limits.connections_max:
             return HTTPStatus.SERVICE_UNAVAILABLE
@@ -37,7 +37,7 @@ class Places:
         return None
 
     def leave(self, address: str, connection: asyncio.BaseTransport) -> None:
-        """It is closed, if it had a place."""
+        """Release the slot of a closed connection, if it has one."""
         taken = self._taken.get(address, set())
         if connection in taken:
             taken.remove(connection)
@@ -53,7 +53,7 @@ class Places:
 
 
 class Loop(uvloop.Loop):
-    """Gives strangers as long for a TLS handshake as the ports of the nodes do."""
+    """An event loop with the same TLS handshake timeout as the ports of the nodes."""
 
     async def create_server(self, *args: Any, **options: Any) -> Any:
         """See `asyncio.loop.create_server`."""
@@ -62,10 +62,11 @@ class Loop(uvloop.Loop):
         return await super().create_server(*args, **options)
 
 
-class _Joining:
-    """A transport to which a first piece waits for the second, and for nothing else that comes
-    later: the head of an answer and its body are two, and each write of a socket costs as much as
-    many lines of Python."""
+class _CoalescingTransport:
+    """A transport that joins a write with the next one in the same loop iteration.
+
+    The head and the body of a response are two writes, and each system call is expensive.
+    """
 
     def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
         self._transport = transport
@@ -103,12 +104,14 @@ class _Joining:
 
 
 class Connection(FramedProtocol):
-    """One that speaks HTTP."""
+    """An HTTP connection."""
 
-    places: Places
+    places: ConnectionSlots
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(cast("asyncio.Transport", _Joining(transport, self.loop)))
+        super().connection_made(
+            cast("asyncio.Transport", _CoalescingTransport(transport, self.loop))
+        )
         refusal = self.places.take(_address(self), self.transport)
         if refusal is not None:
             detail = "there are too many connections"
@@ -121,17 +124,17 @@ class Connection(FramedProtocol):
 
 
 class Socket(WebSocketsSansIOProtocol):
-    """One that became a WebSocket."""
+    """A connection that was upgraded to a WebSocket."""
 
-    places: Places
+    places: ConnectionSlots
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.places.leave(_address(self), self.transport)
         super().connection_lost(exc)
 
 
-def protocols(places: Places) -> tuple[type[asyncio.Protocol], type[asyncio.Protocol]]:
-    """What uvicorn makes of each connection, and of one that became a WebSocket."""
+def protocols(places: ConnectionSlots) -> tuple[type[asyncio.Protocol], type[asyncio.Protocol]]:
+    """Return uvicorn's protocol classes for HTTP and WebSocket connections."""
     shared = {"places": places, "limits": places.limits}
     return type("Http", (Connection,), shared), type("WebSocket", (Socket,), shared)
 

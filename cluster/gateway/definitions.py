@@ -1,5 +1,4 @@
-"""Jobs, queues and groups as people describe them: the options are those of the Python client, with
-durations like "10m"."""
+"""Routes that submit jobs and define queues and groups, with the options of the Python client."""
 
 from __future__ import annotations
 
@@ -9,7 +8,7 @@ from starlette.responses import Response
 
 from cluster.errors import Malformed, TremulaError
 from cluster.gateway.bodies import JSON, bytes_of
-from cluster.gateway.call import Call, answer
+from cluster.gateway.call import Call, json_response
 from cluster.gateway.schemas import JobContent
 from hooks.jobs import options as job_options
 
@@ -20,7 +19,7 @@ async def submit(call: Call) -> Response:
     """`POST /queues/QUEUE/jobs`: `{"name": "send", "payload": {...}, "delay": "10m"}`."""
     arguments = await call.decode(_job_arguments, call.fields)
     identity, is_new = await call.ask("job.submit", call.path["queue"], *arguments)
-    return answer({"id": identity, "is_new": is_new}, status=201 if is_new else 200)
+    return json_response({"id": identity, "is_new": is_new}, status=201 if is_new else 200)
 
 
 def _job_arguments(fields: dict[str, Any]) -> list[Any]:
@@ -36,20 +35,20 @@ def _job_arguments(fields: dict[str, Any]) -> list[Any]:
 
 
 async def define_queue(call: Call) -> Response:
-    """`PUT /queues/QUEUE`: `{"rate": "100/1m"}` changes that and nothing else."""
+    """`PUT /queues/QUEUE`: change only the given options, such as `{"rate": "100/1m"}`."""
     try:
         options = await call.decode(job_options.of_queue, call.fields)
     except ValueError as error:
         raise Malformed(str(error)) from None
     await call.ask("queue.define", call.path["queue"], options)
     try:
-        return answer(await call.ask("queue.show", call.path["queue"], call.level))
+        return json_response(await call.ask("queue.show", call.path["queue"], call.level))
     except TremulaError:  # the change is committed, so the response must not be a refusal
-        return answer({"queue": call.path["queue"]})
+        return json_response({"queue": call.path["queue"]})
 
 
 async def define_group(call: Call) -> Response:
     """`PUT /groups/GROUP`: `{"pattern": "orders.>", "mode": "competing"}`."""
     fields = {name: value for name, value in call.fields.items() if value is not None}
     floor = await call.client.group(call.path["group"]).create(**fields)
-    return answer({"floor": floor})
+    return json_response({"floor": floor})

@@ -1,4 +1,4 @@
-"""Events over HTTP: publishing, and pages of the log that may wait for what comes next."""
+"""Routes that publish events and read pages of the log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from starlette.responses import Response
 from cluster.client.asyncio import AsyncioSubscription
 from cluster.client.results import event_from_wire
 from cluster.gateway.arguments import number
-from cluster.gateway.call import Call, answer
+from cluster.gateway.call import Call, json_response
 from cluster.gateway.problems import problem
 from cluster.gateway.schemas import SearchFilter
 
@@ -27,13 +27,13 @@ async def publish(call: Call) -> Response:
     delay_ms = call.count("delay_ms")
     if delay_ms is not None:
         arguments = [topic, key, body, content_type, None, given or None, delay_ms]
-        return answer({"id": await call.ask("publish_later", *arguments)}, status=202)
+        return json_response({"id": await call.ask("publish_later", *arguments)}, status=202)
     revision = await call.ask("publish", topic, key, body, content_type, None, given or None)
-    return answer({"revision": revision}, status=201)
+    return json_response({"revision": revision}, status=201)
 
 
 async def page(call: Call) -> Response:
-    """`GET /events?after=R&pattern=P&wait=30`: what follows a revision, and where to go on."""
+    """`GET /events?after=R&pattern=P&wait=30`: return the next events and the next position."""
     after, pattern, limit = (
         call.count("after", 0) or 0,
         call.query.get("pattern"),
@@ -44,16 +44,20 @@ async def page(call: Call) -> Response:
     is_end = found.next_revision > found.newest_revision
     if not found.events and is_end and wait_s:
         async with call.client.subscribe(pattern or ">", found.next_revision) as events:
-            if not await _came(events, call.service.closing, wait_s):
+            if not await _wait_for_event(events, call.service.closing, wait_s):
                 position = await events.position() or found.next_revision - 1
-                return answer({"events": [], "next": position, "newest": position})
+                return json_response({"events": [], "next": position, "newest": position})
         found = await call.client.read_events(found.next_revision, pattern=pattern, limit=limit)
     following = found.next_revision - 1
-    return answer({"events": found.events, "next": following, "newest": found.newest_revision})
+    return json_response(
+        {"events": found.events, "next": following, "newest": found.newest_revision}
+    )
 
 
-async def _came(events: AsyncioSubscription, closing: asyncio.Event, wait_s: float) -> bool:
-    """Whether there is an event before the time is over, or the gateway stops."""
+async def _wait_for_event(
+    events: AsyncioSubscription, closing: asyncio.Event, wait_s: float
+) -> bool:
+    """Return whether an event arrives before the timeout and before the gateway stops."""
     following, closed = asyncio.ensure_future(anext(events)), asyncio.ensure_future(closing.wait())
     both = (following, closed)
     try:
@@ -65,7 +69,7 @@ async def _came(events: AsyncioSubscription, closing: asyncio.Event, wait_s: flo
 
 
 async def search(call: Call) -> Response:
-    """`GET /events/search`: events by what they have in common."""
+    """`GET /events/search`: search for events by their fields."""
     wanted = {
         name: call.count(name) if name.endswith(("revision", "_ms")) else call.query[name]
         for name in SearchFilter.__annotations__
@@ -78,14 +82,14 @@ async def search(call: Call) -> Response:
         "events.query", wanted, call.count("cursor"), call.count("limit"), call.flag("descending"),
         call.level,
     )  # fmt: skip
-    return answer({"events": _rows(events), "cursor": cursor, "newest": newest})
+    return json_response({"events": _rows(events), "cursor": cursor, "newest": newest})
 
 
 async def trace(call: Call) -> Response:
-    """`GET /traces/ID`: everything that belongs to an event."""
+    """`GET /traces/ID`: return the events with a correlation id."""
     identifier = _identifier(call.path["correlation_id"])
     events, more = await call.ask("events.trace", identifier, call.count("limit"), call.level)
-    return answer({"events": _rows(events), "more": more})
+    return json_response({"events": _rows(events), "more": more})
 
 
 async def one(call: Call) -> Response:
@@ -93,16 +97,17 @@ async def one(call: Call) -> Response:
     revision = call.revision()
     event = await call.client.event(revision, level=call.level)
     if event is None:
-        detail = f"event {revision} is not there, yet or any more"
+        detail = f"event {revision} does not exist yet, or retention has removed it"
         return problem(HTTPStatus.NOT_FOUND, detail, kind="unknown_event")
-    return answer(event)
+    return json_response(event)
 
 
 async def letter(call: Call) -> Response:
-    """`GET /groups/GROUP/letters/REVISION`: the letter, and its event unless retention took it."""
+    """`GET /groups/GROUP/letters/REVISION`: return a dead letter, with its event if it is
+    stored."""
     found = dict(await call.ask("dlq.show", call.path["group"], call.revision(), call.level))
     fields = found.pop("event")
-    return answer({**found, "event": None if fields is None else event_from_wire(fields)})
+    return json_response({**found, "event": None if fields is None else event_from_wire(fields)})
 
 
 async def topics(call: Call) -> Response:
@@ -110,7 +115,7 @@ async def topics(call: Call) -> Response:
     arguments = [call.query.get("after"), call.count("limit"), call.level]
     rows, more = await call.ask("topics.list", *arguments)
     found = [{"topic": name, "newest": revision} for name, revision in rows]
-    return answer({"topics": found, "more": more})
+    return json_response({"topics": found, "more": more})
 
 
 def _identifier(text: str) -> int | str:

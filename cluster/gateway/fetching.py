@@ -1,4 +1,4 @@
-"""Fetches that wait at a node, for many callers of one process."""
+"""Long-polling fetches for the callers that share a client."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from cluster.client.asyncio import AsyncioClient
 from cluster.errors import Rejected
 
 
-class Fetching:
-    """Sessions for fetches: one that waits must not hold up what others of this process ask."""
+class FetchSessions:
+    """A pool of sessions for fetches, so that a waiting fetch does not block other mutations."""
 
     def __init__(self, client: AsyncioClient) -> None:
         self._client = client
-        self._free: list[tuple[int, int]] = []  # (client_id, the last number)
+        self._free: list[tuple[int, int]] = []  # (client_id, last sequence number)
 
     async def fetch(self, arguments: list[Any], timeout_ms: int) -> Any:
-        """The answer to a `group.fetch`."""
+        """Send `group.fetch` in a free session, and return its result."""
         if self._free:
             client_id, seq = self._free.pop()
         else:

@@ -93,7 +93,10 @@ class FramedProtocol(HttpToolsProtocol):
         return True
 
     def data_received(self, data: bytes) -> None:
-        """Parse requests until the data ends or a request has to wait for an earlier one. HOT."""
+        """Parse requests until the data ends or a request has to wait for an earlier one.
+
+        Hot path.
+        """
         if self._final_response is not None or self.transport.is_closing():
             return
         self._unset_keepalive_if_required()

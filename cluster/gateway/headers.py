@@ -11,9 +11,9 @@ from starlette.types import Scope
 from cluster.errors import Malformed
 
 COMPLETE: Final = "tremula.complete"
-"""In the scope of a request whose body is here: nobody needs to wait for it."""
+"""The scope key that marks a request whose body has arrived completely."""
 TRAILERS: Final = "tremula.trailers"
-"""In the scope: the fields that followed a chunked body."""
+"""The scope key for the trailers of a chunked body."""
 BODY_HEADERS: Final = frozenset((b"content-length", b"transfer-encoding"))
 _INDEX: Final = "tremula.headers"
 _SINGLE_VALUED: Final = frozenset((
@@ -24,7 +24,7 @@ _ESCAPES: Final = str.maketrans({"%": "%25", "/": "%2F", "\n": "%0A"})
 
 
 def headers_of(scope: Scope) -> dict[bytes, bytes]:
-    """Return the headers by lower-case name, with repeated ones joined (RFC 9110, 5.3). HOT.
+    """Return the headers by lower-case name, with repeated ones joined (RFC 9110, 5.3). Hot path.
 
     Raise Malformed if a header that has one value is repeated with another.
     """
@@ -37,9 +37,9 @@ def headers_of(scope: Scope) -> dict[bytes, bytes]:
     return index
 
 
-def header(asked: HTTPConnection, name: bytes) -> str | None:
-    """Return the value of the header with this lower-case name. HOT."""
-    value = (asked.scope.get(_INDEX) or headers_of(asked.scope)).get(name)
+def header(request: HTTPConnection, name: bytes) -> str | None:
+    """Return the value of the header with this lower-case name. Hot path."""
+    value = (request.scope.get(_INDEX) or headers_of(request.scope)).get(name)
     return None if value is None else value.decode("latin-1")
 
 

@@ -1,9 +1,8 @@
-"""What senders of webhooks delivered: one event each, however often a delivery is repeated.
+"""Publish each incoming webhook delivery as one event, however often the sender retries.
 
-The event is published in one transaction with a key that remembers the delivery. So repetitions
-that arrive at two nodes at the same moment publish one event, and a gateway can die at any time.
-
-May not: know HTTP.
+The event is published in one transaction with a key that records the delivery. So retries that
+reach two nodes at once publish one event, and a gateway may crash at any time. This module does not
+depend on HTTP.
 """
 
 from __future__ import annotations
@@ -19,19 +18,19 @@ if TYPE_CHECKING:
     from cluster.client.asyncio import AsyncioClient
 
 RECEIVED: Final = f"{OWN_KEYS}received/"
-"""Below it stands what was published."""
+"""The prefix of the keys that record deliveries."""
 REMEMBERED_MS: Final = 4 * 86_400_000
-"""Standard Webhooks are repeated for 76 hours, GitHub's on demand for three days."""
+"""Standard Webhooks are retried for 76 hours, and GitHub's on demand for three days."""
 _REPLIED: Final = b"="
-"""Before a reply that is remembered."""
+"""The prefix of a stored reply."""
 
 
 class Published(NamedTuple):
     """The event of a delivery."""
 
     revision: int
-    place: str  # the key that remembers the delivery
-    reply: bytes | None  # that an earlier repetition was given
+    place: str  # the key that records the delivery
+    reply: bytes | None  # the reply to an earlier attempt
 
 
 async def publish_once(
@@ -42,9 +41,9 @@ async def publish_once(
     *,
     timeout_ms: int | None = None,
 ) -> Published:
-    """Publish the event, unless an earlier repetition was published; then that one is meant.
+    """Publish the event, or return the one that an earlier attempt of the delivery published.
 
-    `path` is where it was delivered, and `known_by` what tells it from the others there.
+    `known_by` identifies the delivery among those to the same `path`.
     """
     place = f"{RECEIVED}{sha256(f'{path} {known_by}'.encode()).hexdigest()}"
     is_new = [compare(place, "exists", "=", False)]
@@ -54,12 +53,12 @@ async def publish_once(
         return Published(int(found.results[1]), place, None)
     known = found.results[0]
     reply = known.value[len(_REPLIED) :] if known.value.startswith(_REPLIED) else None
-    return Published(known.create_revision + 1, place, reply)  # made with it
+    return Published(known.create_revision + 1, place, reply)  # the event follows the key
 
 
 async def remember_reply(
     client: Client | AsyncioClient, published: Published, reply: bytes, *, timeout_ms: int
 ) -> None:
-    """Have repetitions hear it too: the cluster gives a reply once."""
+    """Store a reply for later retries, because the cluster returns a reply only once."""
     value = _REPLIED + reply
     await client.put(published.place, value, ttl_ms=REMEMBERED_MS, timeout_ms=timeout_ms)

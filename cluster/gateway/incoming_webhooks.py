@@ -1,8 +1,7 @@
-"""Webhooks of others: verified, published as events, and only then answered.
+"""Receive webhooks: verify the signature, publish an event, and only then respond.
 
-A repetition is answered like the first, and is no new event: `cluster/gateway/incoming_events.py`.
-
-May not: tell a sender why it was refused, or let a credential into an event.
+A retry gets the same response and publishes nothing (`incoming_events.py`). A sender never learns
+why it was refused, and credentials never enter an event.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from cluster.client.asyncio import AsyncioClient
 from cluster.config.gateway import Incoming
 from cluster.errors import LimitExceeded, OutcomeUnknown, TremulaError, Unauthorized
 from cluster.gateway import problems
-from cluster.gateway.call import answer
-from cluster.gateway.callers import NOBODY
+from cluster.gateway.call import json_response
+from cluster.gateway.callers import ANONYMOUS
 from cluster.gateway.incoming_events import Published, publish_once, remember_reply
-from cluster.gateway.request import Received
+from cluster.gateway.request import IncomingRequest
 from cluster.gateway.service import Service
 from cluster.limits import CONTENT_TYPE_BYTES_MAX
 from hooks.effects import Effect, emit, publish
@@ -36,12 +35,12 @@ from pubsub.encoding import NotText, decode_secret
 
 log: Final = logging.getLogger("tremula.http")
 LATE_MS: Final = 300
-"""So much longer than its time a request is waited for: then it is certain how it ended."""
+"""How long to wait beyond a request's timeout, so that its outcome is certain."""
 HEADERS: Final = {"X-Content-Type-Options": "nosniff", "Cache-Control": "no-store"}
 
 
 class Receiver:
-    """Takes the webhooks of one path."""
+    """Receives the webhooks of one path."""
 
     def __init__(
         self,
@@ -55,22 +54,23 @@ class Receiver:
         self._incoming = incoming
         self._sender = SENDERS[incoming.sender]
         self._service = service
-        self._told: dict[Path, str] = {}  # what is wrong with a file, which is said once
+        self._logged: dict[Path, str] = {}  # the problem of each file, which is logged once
 
     async def receive(self, request: Request) -> Response:
-        """The answer to a request."""
-        received = Received(request, self._service)
+        """Handle one delivery."""
+        received = IncomingRequest(request, self._service)
         try:
             return await self._take(request.headers, await received.read_body())
         except ClientDisconnect:
-            return Response(status_code=HTTPStatus.BAD_REQUEST)  # which nobody reads
+            # the client is gone and will not read it
+            return Response(status_code=HTTPStatus.BAD_REQUEST)
         except TremulaError as error:
             if problems.status_of(error) == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
                 return problems.of_error(error)
-            log.error("%s: a webhook was not taken: %s", self._incoming.path, error)
+            log.error("%s: could not accept a webhook: %s", self._incoming.path, error)
             return _postponed(error)
         finally:
-            received.over()
+            received.release()
 
     async def _take(self, headers: Headers, body: bytes) -> Response:
         secrets = self._lines(self._incoming.secret_file, self._sender.problem)
@@ -82,21 +82,23 @@ class Receiver:
             return Response(status_code=HTTPStatus.NO_CONTENT, headers=shown)
         greeting = self._sender.greeting(body)
         if greeting is not None:
-            return answer(greeting) if greeting else Response(status_code=HTTPStatus.NO_CONTENT)
+            return (
+                json_response(greeting) if greeting else Response(status_code=HTTPStatus.NO_CONTENT)
+            )
         async with self._service.callers.caller(self._token()) as caller:
-            patience_ms = self._incoming.reply_within
-            if patience_ms is None or not self._sender.wants_reply(body):
+            reply_timeout_ms = self._incoming.reply_within
+            if reply_timeout_ms is None or not self._sender.wants_reply(body):
                 await self._publish(caller.client, headers, body, publish)
                 return Response(status_code=HTTPStatus.NO_CONTENT)
-            return await self._ask(caller.client, headers, body, patience_ms)
+            return await self._ask(caller.client, headers, body, reply_timeout_ms)
 
     async def _ask(
-        self, client: AsyncioClient, headers: Headers, body: bytes, patience_ms: int
+        self, client: AsyncioClient, headers: Headers, body: bytes, reply_timeout_ms: int
     ) -> Response:
-        """Publish it as a request, and tell the sender the reply."""
-        until = self._monotonic_s() + (patience_ms + LATE_MS) / 1000
-        make = partial(emit, reply_within_ms=patience_ms)
-        published = await self._publish(client, headers, body, make, timeout_ms=patience_ms)
+        """Publish the delivery as a request, and return the reply to the sender."""
+        until = self._monotonic_s() + (reply_timeout_ms + LATE_MS) / 1000
+        make = partial(emit, reply_within_ms=reply_timeout_ms)
+        published = await self._publish(client, headers, body, make, timeout_ms=reply_timeout_ms)
         payload = published.reply
         if payload is None:
             left_ms = max(1, int((until - self._monotonic_s()) * 1000))
@@ -107,9 +109,11 @@ class Receiver:
             if reply is not None:
                 payload = reply.payload
                 await self._remember(client, published, payload)
-        told = answer_of(self._incoming.sender, payload)
-        status = HTTPStatus.OK if told.body else HTTPStatus.NO_CONTENT
-        return Response(told.body, status, HEADERS, told.content_type if told.body else None)
+        response = answer_of(self._incoming.sender, payload)
+        status = HTTPStatus.OK if response.body else HTTPStatus.NO_CONTENT
+        return Response(
+            response.body, status, HEADERS, response.content_type if response.body else None
+        )
 
     async def _publish(
         self,
@@ -119,7 +123,7 @@ class Receiver:
         make: Callable[..., Effect],
         timeout_ms: int | None = None,
     ) -> Published:
-        """The event that `make` makes, or that was made of an earlier delivery."""
+        """Publish the event that `make` builds, unless an earlier attempt has published it."""
         topic, event = self._incoming.topic, self._sender.event(headers, body)
         if topic.endswith(".>"):
             topic = f"{topic[:-1]}{segment(event)}"
@@ -138,17 +142,17 @@ class Receiver:
         )
 
     async def _remember(self, client: AsyncioClient, published: Published, reply: bytes) -> None:
-        """For a repetition. Without that this sender is answered too."""
+        """Store the reply for retries. The sender gets its response even if this fails."""
         try:
             await remember_reply(client, published, reply, timeout_ms=LATE_MS)
         except TremulaError as error:
-            log.warning("%s: a repetition will hear no reply: %s", self._incoming.path, error)
+            log.warning("%s: could not store the reply for retries: %s", self._incoming.path, error)
 
     def _token(self) -> str:
-        """As whom it is published. Without its token nobody is somebody else."""
+        """Return the token to publish with. An empty token file must not mean anonymous access."""
         file = self._incoming.token_file
         if file is None:
-            return NOBODY
+            return ANONYMOUS
         found = self._lines(file)
         if not found:
             raise Unauthorized(f"{file} has no token")
@@ -157,7 +161,10 @@ class Receiver:
     def _lines(
         self, file: Path, problem: Callable[[str], str | None] = lambda line: None
     ) -> list[str]:
-        """Read each time, since secrets change. Without the file nobody is let in."""
+        """Read a file of secrets, each time because they rotate.
+
+        Without it, every sender is refused.
+        """
         found: list[str] = []
         try:
             text = decode_secret(file.read_bytes())
@@ -165,18 +172,18 @@ class Receiver:
             wrong = next(filter(None, map(problem, found)), "") if found else "it is empty"
         except (OSError, NotText) as error:
             wrong = f"it cannot be read: {getattr(error, 'strerror', error)}"
-        if wrong and wrong != self._told.get(file):
+        if wrong and wrong != self._logged.get(file):
             log.error("%s: %s: %s", self._incoming.path, file, wrong)
-        self._told[file] = wrong
+        self._logged[file] = wrong
         return found
 
 
 def _postponed(error: TremulaError) -> Response:
-    """The sender did all right, and should come again. What is wrong inside is not for him."""
+    """Ask the sender to retry, without revealing the internal error."""
     is_unknown = isinstance(error, OutcomeUnknown)
     return problems.problem(
         HTTPStatus.SERVICE_UNAVAILABLE,
-        "not taken now",
+        "temporarily unavailable; retry later",
         problems.RETRY_AFTER,
         outcome="unknown" if is_unknown else "did not happen",
     )

@@ -1,4 +1,4 @@
-"""Keys over HTTP: bytes in, bytes out, and the revision as ETag."""
+"""Routes for keys. Values are raw bytes, and the ETag is the revision."""
 
 from __future__ import annotations
 
@@ -11,23 +11,24 @@ from starlette.responses import Response
 from cluster.errors import Malformed, Rejected, TremulaError
 from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import JSON, bytes_of, text_of
-from cluster.gateway.call import Call, answer
+from cluster.gateway.call import Call, json_response
 from cluster.gateway.headers import header
 from cluster.gateway.problems import problem
 from cluster.protocol import prefix_range
 
 BYTES: Final = "application/octet-stream"
-LOCATED: Final = "key"
+KEY_PARAMETER: Final = "key"
 
 
 def key_of(call: Call) -> str:
-    """The key in the path, or `?key=` for what stands behind a proxy that tidies paths up."""
-    return call.query[LOCATED] if LOCATED in call.query else call.path[LOCATED]
+    """Return the key from the path, or from `?key=`, which survives proxies that normalize
+    paths."""
+    return call.query[KEY_PARAMETER] if KEY_PARAMETER in call.query else call.path[KEY_PARAMETER]
 
 
 async def read(call: Call) -> Response:
-    """`GET /kv/KEY`, and without a key a page of them."""
-    if not call.path.get(LOCATED) and LOCATED not in call.query:
+    """`GET /kv/KEY`: return a value, or without a key a page of keys."""
+    if not call.path.get(KEY_PARAMETER) and KEY_PARAMETER not in call.query:
         if header(call.request, b"if-match") is not None:
             raise Malformed("a page of keys has no ETag; remove If-Match")
         return await _page(call)
@@ -44,8 +45,8 @@ async def read(call: Call) -> Response:
     if cached is not None and _lists(cached.replace("W/", ""), etag):
         return Response(status_code=304, headers={"ETag": etag})
     if JSON in (header(call.request, b"accept") or ""):
-        facts = _facts(key, value, created, revision, version, expires_ms)
-        return answer(facts, {"ETag": etag})
+        facts = _key_fields(key, value, created, revision, version, expires_ms)
+        return json_response(facts, {"ETag": etag})
     return Response(value, headers={"ETag": etag}, media_type=BYTES)
 
 
@@ -57,7 +58,7 @@ async def write(call: Call) -> Response:
         revision = await call.ask("put", key, value, call.count("ttl_ms"), expected)
     except Rejected as error:
         return await _mismatch(call, key, error)
-    return answer({"revision": revision}, {"ETag": f'"{revision}"'})
+    return json_response({"revision": revision}, {"ETag": f'"{revision}"'})
 
 
 async def delete(call: Call) -> Response:
@@ -67,13 +68,13 @@ async def delete(call: Call) -> Response:
         revision = await call.ask("delete", key, _expected(call))
     except Rejected as error:
         return await _mismatch(call, key, error)
-    return answer({"revision": revision or None, "existed": bool(revision)})
+    return json_response({"revision": revision or None, "existed": bool(revision)})
 
 
 async def transact(call: Call) -> Response:
     """`POST /txn`: `{"if": [{"key": "a", "revision": 7}], "then": [effect], "else": []}`."""
     succeeded, results = await call.ask("txn", *await call.decode(_txn_arguments, call.fields))
-    return answer({"succeeded": succeeded, "results": results})
+    return json_response({"succeeded": succeeded, "results": results})
 
 
 def _txn_arguments(fields: dict[str, Any]) -> list[Any]:
@@ -98,10 +99,12 @@ async def _page(call: Call) -> Response:
         "range", start, end, call.count("limit"), call.query.get("after"), call.flag("keys_only"),
         call.level,
     )  # fmt: skip
-    return answer({"keys": [_facts(*row) for row in rows], "more": more, "revision": revision})
+    return json_response(
+        {"keys": [_key_fields(*row) for row in rows], "more": more, "revision": revision}
+    )
 
 
-def _facts(
+def _key_fields(
     key: str, value: bytes | None, created: int, revision: int, version: int, expires: int | None
 ) -> dict[str, Any]:
     return {
@@ -111,7 +114,7 @@ def _facts(
 
 
 def _expected(call: Call) -> int | None:
-    """The revision that the key must be at: `If-Match`, and 0 for `If-None-Match: *`."""
+    """Return the expected revision: that of `If-Match`, or 0 for `If-None-Match: *`."""
     etag, absent = header(call.request, b"if-match"), header(call.request, b"if-none-match")
     if absent is not None:
         if absent != "*" or etag is not None:
@@ -129,7 +132,7 @@ def _lists(condition: str, etag: str) -> bool:
 
 
 async def _mismatch(call: Call, key: str, error: Rejected) -> Response:
-    """The refusal of a conditional write says where the key is now."""
+    """Respond to a failed conditional write with the key's current revision."""
     if error.code != "revision_mismatch":
         raise error
     try:

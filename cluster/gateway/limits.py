@@ -1,7 +1,7 @@
-"""The bounds of a gateway: unit, reason, precedent. All can be configured.
+"""The limits of a gateway, each with its unit and reason. All are configurable.
 
-They keep one caller from taking what belongs to all: whoever hits one is told to come again. A
-caller is a token that the nodes know; whoever has none is known by his address.
+They keep one caller from using up shared resources; a caller that hits one is asked to retry. A
+caller is a token that the nodes have accepted, or otherwise an IP address.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class GatewayLimits:
     idle_ms_max: int = limit(60_000, "Time that an idle connection stays open.")
 
     def __post_init__(self) -> None:
-        """The relations without which a gateway could not work."""
+        """Check the relations between the limits."""
         assert 0 < self.address_connections_max <= self.connections_max
         assert min(self.caller_requests_max, self.caller_streams_max, self.callers_max) > 0
         assert self.refusals_per_s_max > 0

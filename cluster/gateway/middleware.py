@@ -1,8 +1,8 @@
-"""What every request passes before its route, WebSockets too.
+"""The checks that every request and WebSocket passes before routing.
 
-A page of another site may make a browser send requests to this machine. So what changes something
-must come from a page of this API, from one that was named, or from no page, and the `Host` must be
-one that is served. Webhooks of others prove themselves, and arrive by whatever name leads here.
+Another site can make a browser send requests to this machine. So a request that changes something
+must come from this origin, from a configured origin, or not from a browser, and its `Host` must be
+one that is served. Incoming webhooks are exempt: they are signed, and may use any host name.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _STARTS: Final = ("http.response.start", "websocket.http.response.start", "webso
 _PROBES: Final = ("/livez", "/readyz")
 
 
-class Door:
-    """The application as the server calls it."""
+class Middleware:
+    """Wraps the application with probes, origin checks, CORS, rate limits and request ids."""
 
     def __init__(self, app: Starlette, service: Service) -> None:
         self.service = service
@@ -53,40 +53,41 @@ class Door:
         self._signed = {each.path for each in service.settings.incoming}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Let a request in, or say why not."""
+        """Pass a request to the application, or refuse it."""
         if scope["type"] == "lifespan":
             return await self._app(scope, receive, send)
-        asked, began = HTTPConnection(scope), monotonic()
-        if scope["type"] == "http" and scope["path"] in _PROBES:  # by any name, and from anybody
+        request, began = HTTPConnection(scope), monotonic()
+        # for any host name, and without a token
+        if scope["type"] == "http" and scope["path"] in _PROBES:
             return await (await self._probe(scope["path"]))(scope, receive, send)
         refusal = self._read_head(scope)
-        name = (header(asked, b"x-request-id") or f"{getrandbits(48):012x}")[:64]
+        name = (header(request, b"x-request-id") or f"{getrandbits(48):012x}")[:64]
 
-        async def tell(message: Message) -> None:
+        async def send_with_headers(message: Message) -> None:
             if message["type"] in _STARTS:
                 request_id = b"x-request-id", name.encode("latin-1")
                 message["headers"] = [*message.get("headers", ()), request_id]
                 if self._settings.cors_origins:
-                    self._share(asked, MutableHeaders(scope=message))
+                    self._add_cors_headers(request, MutableHeaders(scope=message))
                 verb, status = scope.get("method", "WebSocket"), message.get("status", 101)
                 took_ms = (monotonic() - began) * 1000
                 log.info("%s %r %d %.1f ms %s", verb, scope["path"], status, took_ms, name)
             await send(message)
 
-        response = refusal or self._refusal(asked) or self._options(scope)
+        response = refusal or self._refusal(request) or self._options(scope)
         if response is None:
             try:
-                with self._place(asked, began):
-                    return await self._app(scope, receive, tell)
+                with self._take_slot(request, began):
+                    return await self._app(scope, receive, send_with_headers)
             except Overloaded as error:
                 response = problems.of_error(error)
-        return await response(scope, receive, tell)
+        return await response(scope, receive, send_with_headers)
 
-    def _place(self, asked: HTTPConnection, now: float) -> AbstractContextManager[None]:
-        """A caller is whose token is known; all others of an address share its place."""
-        who = known_caller(asked, self.service.callers) or address_of(asked)
-        is_stream = asked.scope["path"] == STREAM_PATH
-        return self.service.crowd.place(who, now, is_stream=is_stream)
+    def _take_slot(self, request: HTTPConnection, now: float) -> AbstractContextManager[None]:
+        """Take a slot of the caller: its token if that is known, and otherwise its address."""
+        caller = known_caller(request, self.service.callers) or address_of(request)
+        is_stream = request.scope["path"] == STREAM_PATH
+        return self.service.rate_limiter.place(caller, now, is_stream=is_stream)
 
     def _read_head(self, scope: Scope) -> Response | None:
         """Prepare the headers and the path for routing; return a refusal if they are invalid."""
@@ -102,30 +103,34 @@ class Door:
             return problems.problem(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, detail)
         return None
 
-    def _refusal(self, asked: HTTPConnection) -> Response | None:
-        """Why a request is not even looked at. A WebSocket is never safe: a browser lets any page
-        open one, and read what it says."""
-        if asked.scope["path"] in self._signed:
+    def _refusal(self, request: HTTPConnection) -> Response | None:
+        """Check the host and the origin.
+
+        A WebSocket never counts as a safe method: browsers let any page open one and read from it.
+        """
+        if request.scope["path"] in self._signed:
             return None
-        host = (header(asked, b"host") or "").rpartition(":")
+        host = (header(request, b"host") or "").rpartition(":")
         name = (host[0] if host[1] and host[2].isdigit() else "".join(host)).strip("[]").lower()
         if not self._settings.is_host(name):
             detail = f'this API is not served under the name "{name}"'
             return problems.problem(HTTPStatus.MISDIRECTED_REQUEST, detail)
-        if asked.scope.get("method") in SAFE:
+        if request.scope.get("method") in SAFE:
             return None
-        site, origin = header(asked, b"sec-fetch-site"), header(asked, b"origin")
+        site, origin = header(request, b"sec-fetch-site"), header(request, b"origin")
         is_own = (
             site in OWN_PAGES
             if site
-            else (origin is None or origin.partition("://")[2] == header(asked, b"host"))
+            else (origin is None or origin.partition("://")[2] == header(request, b"host"))
         )
         if is_own or origin in self._settings.cors_origins:
             return None
-        return problems.problem(HTTPStatus.FORBIDDEN, "a page of another site asked for this")
+        return problems.problem(
+            HTTPStatus.FORBIDDEN, "cross-origin request refused; see cors_origins"
+        )
 
     def _options(self, scope: Scope) -> Response | None:
-        """The answer to OPTIONS, which browsers send before what a page of another site asks."""
+        """Respond to OPTIONS, which browsers send before a cross-origin request."""
         if scope.get("method") != "OPTIONS":
             return None
         found: set[str] = set()
@@ -136,15 +141,15 @@ class Door:
             return None
         return Response(None, 204, {"Allow": ", ".join(sorted({*found, "OPTIONS"})), **PREFLIGHT})
 
-    def _share(self, asked: HTTPConnection, headers: MutableHeaders) -> None:
-        """Let a page of another site read the answer, if it was named."""
+    def _add_cors_headers(self, request: HTTPConnection, headers: MutableHeaders) -> None:
+        """Add the CORS headers for a configured origin."""
         headers.add_vary_header("Origin")
-        if (origin := header(asked, b"origin")) in self._settings.cors_origins:
+        if (origin := header(request, b"origin")) in self._settings.cors_origins:
             headers["Access-Control-Allow-Origin"] = str(origin)
             headers["Access-Control-Expose-Headers"] = EXPOSED
 
     async def _probe(self, path: str) -> Response:
-        """For Kubernetes and its like: whether the process works, and whether a node answers it."""
+        """Respond to a liveness or readiness probe. The gateway is ready if a node responds."""
         problem = None
         if path == "/readyz":
             problem = "stopping" if self.service.closing.is_set() else await self.service.problem()

@@ -1,8 +1,7 @@
-"""The nodes behind a gateway, and what only they themselves know: how each is, and what it has in
-hand.
+"""The nodes behind a gateway, and the routes that need each node's local state.
 
-For that all are asked, each on a connection of its own. One that does not answer in time is left
-out, or named.
+These routes query every node on its own connection. A node that does not respond in time is omitted
+or reported as unreachable.
 """
 
 from __future__ import annotations
@@ -24,27 +23,27 @@ from cluster.config.address import Address, parse_address
 from cluster.diagnosis import agreement, handlers, own_findings
 from cluster.errors import Rejected, TremulaError
 from cluster.findings import Finding
-from cluster.gateway.call import Call, answer
-from cluster.gateway.trio_guest import NearClient
+from cluster.gateway.call import Call, json_response
+from cluster.gateway.trio_guest import SameThreadClient
 from cluster.net.network import Dialer, Session, TcpNetwork
 from hooks.control.stage import merge
 
-PATIENCE_MS: Final = 2_000
+NODE_TIMEOUT_MS: Final = 2_000
 ATTEMPTS_MAX: Final = 100
 REFUSALS: Final = ("unauthorized", "forbidden")
-"""All nodes would say the same."""
+"""Errors that every node would return."""
 
-Question = tuple[str, Sequence[Any]]
-Answers = dict[str, Any]
-"""What a node said, by the name of the question. The last may be the TremulaError that came."""
+NodeRequest = tuple[str, Sequence[Any]]
+NodeResults = dict[str, Any]
+"""A node's results by request name. The last may be a TremulaError."""
 
 
 Names = Mapping[Endpoint, str | None]
-"""Where nodes are, and what the certificate of each says, if not the host that is dialled."""
+"""The address of each node, and the name in its certificate if that differs from the host."""
 
 
-class _Named:
-    """Dials, and expects the certificate of the node that should be there."""
+class _NamedDialer:
+    """A dialer that expects the certificate of the node at each address."""
 
     def __init__(self, network: Dialer, names: Names) -> None:
         self._network = network
@@ -66,36 +65,36 @@ class Nodes:
     """The nodes of the cluster."""
 
     def __init__(self, names: Names, tls: ssl.SSLContext | None) -> None:
-        """Clients ask the first that answers."""
+        """Clients use the first node that responds."""
         self.names = names
-        self.learned: Callable[[], object] = lambda: None  # called once there are other ones
+        self.learned: Callable[[], object] = lambda: None  # called when the list of nodes changes
         self._tls = tls
-        self.host: Host = own_thread  # until the loop runs, whose guests the clients are
+        self.host: Host = own_thread  # until the event loop runs and can host the clients
 
     def learn(self, names: Names) -> None:
-        """Let clients ask these from now on."""
+        """Replace the list of nodes for new clients."""
         if names != self.names:
             self.names = names
             self.learned()
 
     def client(self, token: str) -> AsyncioClient:
-        """A client for whoever has this token."""
+        """Open a client that uses a caller's token."""
         options = ClientOptions(token=token or None, for_others=True)
 
         def portal() -> Portal:
             names = self.names
 
             def network(nursery: trio.Nursery) -> Dialer:
-                return _Named(TcpNetwork(nursery), names)
+                return _NamedDialer(TcpNetwork(nursery), names)
 
             return Portal([*names], tls=self._tls, options=options, network=network, host=self.host)
 
         lifetime = Lifetime(portal)
-        _ = lifetime.portal  # it is started
-        return NearClient(lifetime, lambda client: client)
+        _ = lifetime.portal  # start it now
+        return SameThreadClient(lifetime, lambda client: client)
 
-    async def ask(self, call: Call, *questions: Question) -> dict[Endpoint, Answers]:
-        """What the members answer; without a cluster that knows them, the nodes that were named."""
+    async def ask(self, call: Call, *requests: NodeRequest) -> dict[Endpoint, NodeResults]:
+        """Send requests to all members, or to the configured nodes if the members are unknown."""
         asked: dict[Endpoint, str | None] = {}
         try:
             addresses = (await call.ask("status"))["client_addresses"].items()
@@ -104,27 +103,25 @@ class Nodes:
             if error.kind in REFUSALS:
                 raise
         token = call.caller.token or None
-        options = ClientOptions(timeout_ms=PATIENCE_MS, token=token, for_others=True)
+        options = ClientOptions(timeout_ms=NODE_TIMEOUT_MS, token=token, for_others=True)
         has_names = any(self.names.values())
         asked = {each: name if has_names else None for each, name in asked.items()} or {
             **self.names
         }
-        return await asyncio.to_thread(trio.run, self._ask_all, asked, options, questions)
+        return await asyncio.to_thread(trio.run, self._ask_all, asked, options, requests)
 
     async def _ask_all(
         self,
         asked: Names,
         options: ClientOptions,
-        questions: Sequence[Question],
-    ) -> dict[Endpoint, Answers]:
-        found: dict[Endpoint, Answers] = {endpoint: {} for endpoint in asked}
+        requests: Sequence[NodeRequest],
+    ) -> dict[Endpoint, NodeResults]:
+        found: dict[Endpoint, NodeResults] = {endpoint: {} for endpoint in asked}
         async with trio.open_nursery() as outer:
-            network = _Named(TcpNetwork(outer), asked)
+            network = _NamedDialer(TcpNetwork(outer), asked)
             async with trio.open_nursery() as nursery:
-                for endpoint, answers in found.items():
-                    nursery.start_soon(
-                        self._ask_one, endpoint, network, options, questions, answers
-                    )
+                for endpoint, results in found.items():
+                    nursery.start_soon(self._ask_one, endpoint, network, options, requests, results)
             outer.cancel_scope.cancel()
         return found
 
@@ -133,58 +130,65 @@ class Nodes:
         endpoint: Endpoint,
         network: Dialer,
         options: ClientOptions,
-        questions: Sequence[Question],
-        answers: Answers,
+        requests: Sequence[NodeRequest],
+        results: NodeResults,
     ) -> None:
-        name = questions[0][0]
+        name = requests[0][0]
         try:
             async with open_client(
                 [endpoint], tls=self._tls, options=options, network=network
             ) as client:
-                for name, arguments in questions:
-                    answers[name] = await client.request(name, arguments)
+                for name, arguments in requests:
+                    results[name] = await client.request(name, arguments)
         except TremulaError as error:
-            answers[name] = error
+            results[name] = error
 
 
 async def health(call: Call) -> Response:
     """`GET /health`."""
-    answers = await _nodes(call).ask(call, ("status", ()), ("doctor.node", ()))
-    rows = [_row(endpoint, each["status"]) for endpoint, each in answers.items()]
+    results = await _nodes(call).ask(call, ("status", ()), ("doctor.node", ()))
+    rows = [_row(endpoint, each["status"]) for endpoint, each in results.items()]
     findings = [*agreement(rows)]
-    for row, each in zip(rows, answers.values(), strict=True):
+    for row, each in zip(rows, results.values(), strict=True):
         findings += own_findings(row, each.get("doctor.node", []))
     findings += await _handlers(call)
     gateway = {"faults": call.service.faults}
-    return answer({"nodes": rows, "findings": list(map(asdict, findings)), "gateway": gateway})
+    return json_response(
+        {"nodes": rows, "findings": list(map(asdict, findings)), "gateway": gateway}
+    )
 
 
 async def history(call: Call) -> Response:
-    """`GET /handlers/HANDLER/history`: the newest attempts first."""
+    """`GET /handlers/HANDLER/history`: return the attempts of all nodes, newest first."""
     limit = min(call.count("limit") or ATTEMPTS_MAX, ATTEMPTS_MAX)
     name = call.path["handler"]
-    reached, asked = await _reached(call, "hooks.history", name, limit)
-    attempts = [{**each, "node": told["node"]} for told in reached for each in told["attempts"]]
+    reached, asked = await _query_all(call, "hooks.history", name, limit)
+    attempts = [
+        {**each, "node": result["node"]} for result in reached for each in result["attempts"]
+    ]
     attempts.sort(key=lambda attempt: -int(attempt.get("started_ms") or 0))
-    facts = {"nodes_asked": asked, "nodes_answered": len(reached)}
-    return answer({"handler": name, "attempts": attempts[:limit], **facts})
+    fields = {"nodes_asked": asked, "nodes_answered": len(reached)}
+    return json_response({"handler": name, "attempts": attempts[:limit], **fields})
 
 
 async def explain(call: Call) -> Response:
-    """`GET /events/REVISION/handlers`: as `cluster hook explain` says it."""
+    """`GET /events/REVISION/handlers`: return what `cluster hook explain` shows."""
     question = {"revision": call.revision()}
-    reached, asked = await _reached(call, "hooks.explain", question)
-    rows = merge(told["handlers"] for told in reached)
-    return answer({"handlers": rows, "nodes_asked": asked, "nodes_answered": len(reached)})
+    reached, asked = await _query_all(call, "hooks.explain", question)
+    rows = merge(result["handlers"] for result in reached)
+    return json_response({"handlers": rows, "nodes_asked": asked, "nodes_answered": len(reached)})
 
 
-async def _reached(call: Call, name: str, *arguments: Any) -> tuple[list[dict[str, Any]], int]:
-    """What those nodes say that answer, and how many were asked. Where none does, its error."""
-    told = [each[name] for each in (await _nodes(call).ask(call, (name, arguments))).values()]
-    reached = [each for each in told if not isinstance(each, TremulaError)]
+async def _query_all(call: Call, name: str, *arguments: Any) -> tuple[list[dict[str, Any]], int]:
+    """Return the results of the nodes that respond, and the number of nodes queried.
+
+    Raise an error of a node if none responds.
+    """
+    results = [each[name] for each in (await _nodes(call).ask(call, (name, arguments))).values()]
+    reached = [each for each in results if not isinstance(each, TremulaError)]
     if not reached:
-        raise next((each for each in told if isinstance(each, Rejected)), told[0])
-    return reached, len(told)
+        raise next((each for each in results if isinstance(each, Rejected)), results[0])
+    return reached, len(results)
 
 
 def _nodes(call: Call) -> Nodes:
@@ -193,8 +197,8 @@ def _nodes(call: Call) -> Nodes:
 
 
 def _row(endpoint: Endpoint, status: Any) -> dict[str, Any]:
-    facts = {"unreachable": status.message()} if isinstance(status, TremulaError) else status
-    return {"endpoint": str(Address(*endpoint)), **facts}
+    fields = {"unreachable": status.message()} if isinstance(status, TremulaError) else status
+    return {"endpoint": str(Address(*endpoint)), **fields}
 
 
 async def _handlers(call: Call) -> list[Finding]:

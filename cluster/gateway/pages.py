@@ -1,7 +1,7 @@
-"""The files of the dashboard, as they lie in the package: no build, nothing from outside.
+"""Serve the dashboard's files from the package, without a build step or external resources.
 
-The policy lets a page run these scripts and ask this server, and nothing else. It also forbids to
-make nodes of text, so what users wrote stays text even where a screen has a mistake.
+The content security policy allows only these scripts and this server. It also forbids parsing
+strings as HTML, so user data stays text even if a screen has a bug.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-PLACE: Final = "/ui/"
+DASHBOARD_PATH: Final = "/ui/"
 POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
@@ -25,7 +25,7 @@ HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
-    "Cache-Control": "no-cache",  # asked for again each time, and 304 as long as it is the same
+    "Cache-Control": "no-cache",  # revalidated each time, with 304 while it is unchanged
 }
 TYPES: Final = {
     ".html": "text/html; charset=utf-8",
@@ -54,14 +54,14 @@ async def serve(request: Request) -> Response:
     return Response(page.content, headers=headers, media_type=page.type)
 
 
-async def lead_there(_: Request) -> Response:
-    """Whoever types the address without a path means the dashboard."""
-    return RedirectResponse(PLACE)
+async def redirect_to_dashboard(_: Request) -> Response:
+    """Redirect to the dashboard."""
+    return RedirectResponse(DASHBOARD_PATH)
 
 
 @cache
 def pages() -> dict[str, Page]:
-    """All files, by their path below /ui/."""
+    """Return all files by their path below /ui/."""
     found: dict[str, Page] = {}
     folders = [("", files("cluster.gateway") / "ui")]
     while folders:

@@ -1,7 +1,7 @@
-"""Errors as HTTP tells them: a status that is true, and problem+json with what may be concluded.
+"""Convert errors to HTTP statuses and problem+json bodies.
 
-`outcome` says whether the request happened: "did not happen", or "unknown". 503 and 429 are said
-only where it did not.
+`outcome` says whether the request took effect: "did not happen" or "unknown". 503 and 429 are used
+only if it did not.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _BY_REASON: Final = {
 
 
 def status_of(error: TremulaError) -> HTTPStatus:
-    """The status that says what an error means."""
+    """Return the HTTP status of an error."""
     if isinstance(error, OutcomeUnknown):
         return _BY_KIND.get(error.kind, HTTPStatus.GATEWAY_TIMEOUT)
     if error.kind == "rejected":
@@ -58,24 +58,24 @@ def status_of(error: TremulaError) -> HTTPStatus:
 
 
 def of_error(error: TremulaError, **more: object) -> Response:
-    """What a request is answered with that ended in an error."""
+    """Return the response for an error."""
     status = status_of(error)
     names = [name for name in field_names(type(error)) if name != "detail"]  # in the message
     values = {name: getattr(error, name) for name in names}
     is_unknown = isinstance(error, OutcomeUnknown)
-    facts = {
+    fields = {
         **values, **more, "kind": error.kind, "code": error.code,
         "outcome": "unknown" if is_unknown else "did not happen",
     }  # fmt: skip
-    return problem(status, error.message(), _HEADERS.get(status), **facts)
+    return problem(status, error.message(), _HEADERS.get(status), **fields)
 
 
 def problem(
-    status: HTTPStatus, detail: str, headers: dict[str, str] | None = None, **facts: Any
+    status: HTTPStatus, detail: str, headers: dict[str, str] | None = None, **fields: Any
 ) -> Response:
-    """A response of RFC 9457."""
+    """Return an RFC 9457 response."""
     body = {
         "title": status.phrase, "status": int(status), "detail": detail,
-        "outcome": "did not happen", **plain(facts),
+        "outcome": "did not happen", **plain(fields),
     }  # fmt: skip
     return Response(dumps(body), int(status), headers, PROBLEM)

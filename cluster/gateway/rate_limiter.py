@@ -1,7 +1,4 @@
-"""How much each caller has under way, and how often he comes.
-
-Decides only: the time is an argument.
-"""
+"""Concurrency and rate limits for each caller. Pure code: the time is an argument."""
 
 from __future__ import annotations
 
@@ -14,71 +11,71 @@ from cluster.errors import Overloaded
 from cluster.gateway.limits import GatewayLimits
 
 REMEMBERED_MAX: Final = 10_000
-"""Callers whose pace is known; the others begin anew."""
+"""Callers whose rate is tracked. The others start with a full bucket."""
 
 
-class Pace:
-    """So many in a second, and as many at once after a quiet second."""
+class TokenBuckets:
+    """A token bucket for each caller, which holds one second's worth of requests."""
 
     def __init__(self, per_s_max: int) -> None:
         self._per_s_max = per_s_max
-        self._left: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()  # (how many, when)
+        self._left: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()  # (tokens, time)
 
-    def has_room(self, who: Hashable, now: float) -> bool:
-        """Whether one more may come."""
-        return self._per_s_max == 0 or self._of(who, now) >= 1
+    def has_room(self, caller: Hashable, now: float) -> bool:
+        """Return whether one more request is allowed."""
+        return self._per_s_max == 0 or self._of(caller, now) >= 1
 
-    def count(self, who: Hashable, now: float) -> None:
-        """One came."""
+    def count(self, caller: Hashable, now: float) -> None:
+        """Count one request."""
         if self._per_s_max:
-            self._left[who] = (self._of(who, now) - 1, now)
-            self._left.move_to_end(who)
+            self._left[caller] = (self._of(caller, now) - 1, now)
+            self._left.move_to_end(caller)
             if len(self._left) > REMEMBERED_MAX:
                 self._left.popitem(last=False)
 
-    def _of(self, who: Hashable, now: float) -> float:
-        left, at = self._left.get(who, (self._per_s_max, now))
+    def _of(self, caller: Hashable, now: float) -> float:
+        left, at = self._left.get(caller, (self._per_s_max, now))
         return min(self._per_s_max, left + (now - at) * self._per_s_max)
 
 
-class Crowd:
-    """All who ask."""
+class RateLimiter:
+    """The limits of all callers."""
 
     def __init__(self, limits: GatewayLimits) -> None:
         self._limits = limits
         self._requests: Counter[Hashable] = Counter()
         self._streams: Counter[Hashable] = Counter()
-        self._pace = Pace(limits.requests_per_s_max)
-        self._refusals = Pace(limits.refusals_per_s_max)
+        self._pace = TokenBuckets(limits.requests_per_s_max)
+        self._refusals = TokenBuckets(limits.refusals_per_s_max)
 
     @contextmanager
-    def place(self, who: Hashable, now: float, *, is_stream: bool) -> Iterator[None]:
-        """Room for one request or stream, as long as it lasts; raises Overloaded."""
+    def place(self, caller: Hashable, now: float, *, is_stream: bool) -> Iterator[None]:
+        """Hold a slot for one request or stream, or raise Overloaded."""
         limits = self._limits
-        if not self._pace.has_room(who, now):
-            raise Overloaded("your share of requests in a second", limits.requests_per_s_max)
-        count, most, what = (
+        if not self._pace.has_room(caller, now):
+            raise Overloaded("your quota of requests per second", limits.requests_per_s_max)
+        count, limit, what = (
             (self._streams, limits.caller_streams_max, "streams")
             if is_stream
-            else (self._requests, limits.caller_requests_max, "requests under way")
+            else (self._requests, limits.caller_requests_max, "concurrent requests")
         )
-        if count[who] >= most:
-            raise Overloaded(f"your share of {what}", most)
-        self._pace.count(who, now)
-        count[who] += 1
+        if count[caller] >= limit:
+            raise Overloaded(f"your quota of {what}", limit)
+        self._pace.count(caller, now)
+        count[caller] += 1
         try:
             yield
         finally:
-            count[who] -= 1
-            if not count[who]:
-                del count[who]
+            count[caller] -= 1
+            if not count[caller]:
+                del count[caller]
 
     def check_guessing(self, address: str, now: float) -> None:
-        """Raise Overloaded for an address that was refused too often a moment ago."""
+        """Raise Overloaded for an address that has recently sent too many invalid tokens."""
         if not self._refusals.has_room(address, now):
-            most = self._limits.refusals_per_s_max
-            raise Overloaded("your share of requests that nobody lets in", most)
+            limit = self._limits.refusals_per_s_max
+            raise Overloaded("your quota of unauthorized requests", limit)
 
     def refused(self, address: str, now: float) -> None:
-        """A token of this address was wrong, or missing."""
+        """Count an invalid or missing token of an address."""
         self._refusals.count(address, now)

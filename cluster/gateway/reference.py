@@ -26,7 +26,7 @@ from cluster.gateway.routes import ROUTES, STREAM, Route
 from cluster.requests import reference
 from cluster.requests.schema import REFERENCE, Schema, description_of, type_name
 
-PLACE: Final = f"{PREFIX}/docs"
+REFERENCE_PATH: Final = f"{PREFIX}/docs"
 TITLES: Final = {
     "kv": "Keys", "txn": "Transactions", "topics": "Topics", "events": "Events",
     "traces": "Traces", "requests": "Request and reply", "replays": "Replays",
@@ -51,11 +51,11 @@ async def serve(request: Request) -> Response:
 
 @cache
 def page() -> bytes:
-    """The whole page."""
+    """Render the whole page."""
     parts = [(name, list(rows)) for name, rows in groupby(ROUTES, _part)]
     links = "".join(f'<a href="#{name}">{TITLES[name]}</a>' for name, _ in parts)
     chapters = "".join(_chapter(name, rows) for name, rows in parts)
-    at = f"../..{pages.PLACE}"  # below any path that a proxy puts before it
+    at = f"../..{pages.DASHBOARD_PATH}"  # relative, because a proxy may add a path prefix
     return f"""<!doctype html>
 <html lang="en">
 <head>
@@ -116,11 +116,11 @@ def _route(route: Route) -> str:
     needs = f"<code>{escape(grant_of(route))}</code>"
     if route.request.also:
         needs += ", and grants for the state it refers to"
-    facts = [("response", _result(route)), ("permission", needs)]
+    details = [("response", _result(route)), ("permission", needs)]
     if own:
-        facts.append(("errors", "; ".join(f"{status}: {_meaning(status)}" for status in own)))
+        details.append(("errors", "; ".join(f"{status}: {_meaning(status)}" for status in own)))
     shown = "".join(
-        f"<dt>{fact}</dt><dd>{text}</dd>" for fact, text in facts if text != "<code></code>"
+        f"<dt>{fact}</dt><dd>{text}</dd>" for fact, text in details if text != "<code></code>"
     )
     return f"""<section class="card" aria-labelledby="{identity}">
 <h3 id="{identity}"><a href="#{identity}"><span class="pill">{route.method}</span>
@@ -170,11 +170,11 @@ def _result(route: Route) -> str:
 
 def _errors() -> str:
     rows = [(str(status), _meaning(status)) for status in openapi.MEANINGS if status >= 400]
-    told = (
+    introduction = (
         "An error is <code>application/problem+json</code>. Its <code>outcome</code> says whether "
         "the request took effect; <code>kind</code> and <code>code</code> identify the error."
     )
-    return f"<p>{told}</p>{_table('Statuses', ('status', 'meaning'), rows)}"
+    return f"<p>{introduction}</p>{_table('Statuses', ('status', 'meaning'), rows)}"
 
 
 def _meaning(status: int) -> str:
@@ -182,7 +182,7 @@ def _meaning(status: int) -> str:
 
 
 def _table(name: str, titles: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
-    """Its name is for who does not see it; cells are HTML already."""
+    """Render a table. `name` is for screen readers, and the cells are already HTML."""
     head = "".join(f'<th scope="col">{title}</th>' for title in titles)
     body = "".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
     content = f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody>"
@@ -190,5 +190,5 @@ def _table(name: str, titles: tuple[str, ...], rows: Iterable[tuple[str, ...]]) 
 
 
 def _prose(text: str) -> str:
-    """A sentence with its `names` as code."""
+    """Escape a sentence, and mark its `names` as code."""
     return _CODE.sub(r"<code>\1</code>", escape(text, quote=False))

@@ -13,10 +13,10 @@ from starlette.responses import Response
 
 from cluster.client.request_reply import LATE_MS
 from cluster.errors import Malformed, Timeout, TremulaError
-from cluster.gateway.call import Call, answer
+from cluster.gateway.call import Call, json_response
 from hooks.effects import REPLY_MS
 
-LOOK_MS: Final = 250  # of who does not want to wait
+WAIT_MS_MIN: Final = 250  # the wait of a request without `wait`
 
 
 async def ask(call: Call) -> Response:
@@ -25,7 +25,7 @@ async def ask(call: Call) -> Response:
     wait_ms = (call.count("wait", 0) or 0) * 1_000
     timeout_ms = call.count("timeout_ms", wait_ms or REPLY_MS)
     if not timeout_ms:
-        raise Malformed("timeout_ms: an integer from 1 is needed, not 0")
+        raise Malformed("timeout_ms must be at least 1")
     identity = await call.client.emit(
         call.path["topic"],
         body,
@@ -39,26 +39,26 @@ async def ask(call: Call) -> Response:
         with suppress(TremulaError):
             wait_ms = wait_ms if wait_ms < timeout_ms else timeout_ms + LATE_MS
             return await _reply(call, identity, wait_ms)
-    return answer({"id": identity, "reply": None}, status=202)
+    return json_response({"id": identity, "reply": None}, status=202)
 
 
 async def fetch(call: Call) -> Response:
-    """`GET /requests/ID`: the reply, which is there once."""
+    """`GET /requests/ID`: wait for the reply."""
     wait_ms = (call.count("wait", 0) or 0) * 1_000
-    return await _reply(call, call.number("id"), max(wait_ms, LOOK_MS))
+    return await _reply(call, call.number("id"), max(wait_ms, WAIT_MS_MIN))
 
 
 async def respond(call: Call) -> Response:
     """`POST /requests/ID/reply`: the body is the reply."""
     body, content_type = call.body, call.request.headers.get("content-type")
     accepted = await call.client.respond(call.number("id"), body, content_type=content_type)
-    return answer({"accepted": accepted})
+    return json_response({"accepted": accepted})
 
 
 async def _reply(call: Call, identity: int, timeout_ms: int) -> Response:
-    """The response may get lost on its way, so the reply stays for whoever asks again."""
+    """Wait for a reply. It is kept for a retry, because the response may get lost."""
     try:
         reply = await call.client.reply(identity, keep=True, timeout_ms=timeout_ms)
     except Timeout:
-        return answer({"id": identity, "reply": None}, status=202)
-    return answer({"id": identity, "reply": None if reply is None else reply.fields()})
+        return json_response({"id": identity, "reply": None}, status=202)
+    return json_response({"id": identity, "reply": None if reply is None else reply.fields()})

@@ -1,4 +1,4 @@
-"""What reached the gateway: a request, and its body within the bounds that all share."""
+"""Receive the body of a request within the gateway's limits."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from cluster.gateway.headers import BODY_HEADERS, COMPLETE, TRAILERS, headers_of
 from cluster.gateway.service import Service
 
 
-class Received:
-    """A request that is being answered; `over` says that it was."""
+class IncomingRequest:
+    """A request whose body counts against the shared memory limit until `release`."""
 
     def __init__(self, request: Request, service: Service) -> None:
         self.request = request
@@ -23,7 +23,7 @@ class Received:
         self._held = 0  # bytes of the body
 
     async def read_body(self) -> bytes:
-        """Wait for the complete body, and check it against its headers and the limits. HOT."""
+        """Wait for the complete body, and check it against its headers and the limits. Hot path."""
         scope = self.request.scope
         headers = headers_of(scope)
         is_plain = content.CONTENT_HEADERS.isdisjoint(headers)
@@ -50,7 +50,7 @@ class Received:
             async with asyncio.timeout(body_ms_max / 1000):
                 return await self._receive()
         except TimeoutError:
-            detail = f"the body was not there after {body_ms_max} ms"
+            detail = f"the body did not arrive within {body_ms_max} ms"
             raise HTTPException(HTTPStatus.REQUEST_TIMEOUT, detail) from None
 
     async def _receive(self) -> bytes:
@@ -67,6 +67,6 @@ class Received:
             parts.append(part)
         return b"".join(parts)
 
-    def over(self) -> None:
-        """The request was answered: its body is not needed any more."""
+    def release(self) -> None:
+        """Stop counting the body, after the request was handled."""
         self.service.hold(-self._held)

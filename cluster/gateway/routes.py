@@ -221,7 +221,7 @@ ROUTES: Final = (
     Route("PUT", "/queues/{queue}", definitions.define_queue,
           '-X PUT -d \'{"rate": "100/1m"}\' $api/queues/mail',
           about="Create a queue, or change the given options.", asks="queue.define",
-          body=t.QueueDefinition, gives=Queue),
+          body=t.QueueDefinition, gives=Queue | t.QueueName),
     Route("DELETE", "/queues/{queue}", "queue.remove", "-X DELETE $api/queues/mail", result="left",
           errors="404 409"),
     Route("GET", "/queues/{queue}/jobs", jobs.page, '"$api/queues/mail/jobs?state=dead"',

@@ -345,6 +345,12 @@ class Settled(TypedDict):
     refused: list[Refused]
 
 
+class QueueName(TypedDict):
+    """Returned instead of a queue that was changed but could not be read."""
+
+    queue: str
+
+
 class Submitted(TypedDict):
     id: int
     is_new: bool

@@ -1,4 +1,4 @@
-"""Serving the API with uvicorn, which runs under asyncio and in a thread of its own."""
+"""Serve the API with uvicorn, which runs under asyncio in its own thread."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ import uvicorn
 from cluster.config.gateway import Settings
 from cluster.gateway.app import make_app
 from cluster.gateway.callers import Callers
-from cluster.gateway.certificate import Shown
-from cluster.gateway.connections import Loop, Places, protocols
+from cluster.gateway.certificate import ReloadingCertificate
+from cluster.gateway.connections import ConnectionSlots, Loop, protocols
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.net import descriptors
@@ -25,10 +25,13 @@ from cluster.net.network import listen
 
 ALIVE_S: Final = 2
 STOP_S: Final = 3
-"""So long may requests take to end once the gateway is told to stop; streams end at once."""
+"""How long requests may take to finish at shutdown. Streams end at once."""
 COLLECTOR_THRESHOLDS: Final = (10_000, 10, 10)
-"""A request leaves hardly a cycle behind. At the interpreter's own pace the search for them takes a
-tenth of its time, and more while many are under way."""
+"""Requests create few reference cycles.
+
+With the default thresholds, garbage collection takes a tenth of a request's time, and more under
+load.
+"""
 MESSAGE_BYTES_MAX: Final = 64 * 1024
 
 
@@ -39,44 +42,48 @@ async def serve(
     stop: trio.Event,
     alive: Callable[[int], None] | None = None,
 ) -> None:
-    """Serve until `stop` is set; raises OSError if the address cannot be had. `alive` is called
-    every `ALIVE_S` as long as requests are served, with the number of new faults."""
+    """Serve until `stop` is set. Raise OSError if the address cannot be bound.
+
+    While the server runs, `alive` is called every `ALIVE_S` with the number of new faults.
+    """
     reported = 0
 
     async def notify() -> None:
         nonlocal reported
-        if shown is not None:
-            shown.renew()
+        if certificate is not None:
+            certificate.renew()
         if alive is not None:
             alive(service.faults - reported)
             reported = service.faults
 
     limits = settings.limits
-    shown = (
-        Shown(settings.certificate, settings.key) if settings.certificate and settings.key else None
+    certificate = (
+        ReloadingCertificate(settings.certificate, settings.key)
+        if settings.certificate and settings.key
+        else None
     )
-    with suppress(OSError, ValueError):  # a file for each connection; as many as there may be
+    with suppress(OSError, ValueError):  # each connection needs a file descriptor
         descriptors.raise_limit()
     service = Service(settings, Callers(nodes.client, limits.callers_max))
-    http, websocket = protocols(Places(limits, settings.trusted_proxies))
-    logging.getLogger("uvicorn.error").setLevel(logging.WARNING)  # it has whole addresses in it
+    http, websocket = protocols(ConnectionSlots(limits, settings.trusted_proxies))
+    logging.getLogger("uvicorn.error").setLevel(logging.WARNING)  # its info lines contain full URLs
     config = uvicorn.Config(
         make_app(service, nodes), http=http, ws=websocket, lifespan="on", log_config=None,
         access_log=False, server_header=False,
         timeout_keep_alive=limits.idle_ms_max // 1000, timeout_graceful_shutdown=STOP_S,
         ws_max_size=MESSAGE_BYTES_MAX,
-        ws_per_message_deflate=False,  # what is small on the wire may be large here
+        ws_per_message_deflate=False,  # a small message could inflate to a large one
         proxy_headers=bool(settings.trusted_proxies),
         forwarded_allow_ips=list(settings.trusted_proxies),
         callback_notify=notify, timeout_notify=ALIVE_S,
         ssl_certfile=settings.certificate, ssl_keyfile=settings.key,
         ssl_keyfile_password="none",  # else OpenSSL would ask for one on the terminal
-        ssl_context_factory=shown.context if shown else None,
+        ssl_context_factory=certificate.context if certificate else None,
     )  # fmt: skip
     server = uvicorn.Server(config)
     listener = await listen(*settings.listen)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_tell_started, server, started)
+        nursery.start_soon(_report_started, server, started)
         nursery.start_soon(_end, stop, server, service)
         await trio.to_thread.run_sync(_run, server, listener)
         nursery.cancel_scope.cancel()
@@ -95,7 +102,7 @@ async def _end(stop: trio.Event, server: uvicorn.Server, service: Service) -> No
     server.should_exit = True
 
 
-async def _tell_started(server: uvicorn.Server, started: Callable[[], None]) -> None:
+async def _report_started(server: uvicorn.Server, started: Callable[[], None]) -> None:
     while not server.started:  # noqa: ASYNC110 - it has no event for it
         await trio.sleep(0.05)
     started()

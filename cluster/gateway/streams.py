@@ -1,9 +1,8 @@
-"""Events as they happen: server-sent events, or one JSON object a line.
+"""Stream events as server-sent events or as JSON lines.
 
-A reader that comes back says how far it was, by `Last-Event-ID` or `?after=`, and misses nothing. A
-quiet stream tells every 15 s up to where the log was looked through, so that a reader of rare
-events stays ahead of retention. A slow reader lags: nothing is read for it that its socket does not
-take.
+A reader resumes with `Last-Event-ID` or `?after=` and misses nothing. A quiet stream sends a
+bookmark every 15 s, so that a reader of rare events stays ahead of retention. A slow reader lags:
+events are read only as fast as its socket accepts them.
 """
 
 from __future__ import annotations
@@ -29,29 +28,29 @@ HEARTBEAT_S: Final = 15.0
 SSE: Final = "text/event-stream"
 NDJSON: Final = "application/x-ndjson"
 CREDITS: Final = 64
-"""Events that a reader may keep here; each may have a megabyte."""
+"""Events that are buffered for one reader. Each may have a megabyte."""
 RETRY_MS: Final = (500, 3_000)
-"""After a stop of the gateway, which is usually a restart."""
+"""The range of the reconnect delay after a shutdown, which is usually a restart."""
 # Proxies hold streams back otherwise.
 HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 
 
 async def stream(call: Call) -> Response:
-    """`GET /events/stream`: from now on, or after a revision."""
+    """`GET /events/stream`: stream new events, or those after a revision."""
     after = call.request.headers.get("last-event-id") or call.query.get("after")
     try:
         revision = number(after) if after else None
     except ValueError:
-        raise Malformed(f'after: a revision is needed, not "{after}"') from None
+        raise Malformed(f'after must be a revision, got "{after}"') from None
     is_sse = NDJSON not in call.request.headers.get("accept", SSE)
     kind = SSE if is_sse else NDJSON
-    pattern, is_asked = call.query.get("pattern", ">"), call.flag("requests")
+    pattern, only_requests = call.query.get("pattern", ">"), call.flag("requests")
     await _check_subscription(call, pattern, revision)
     if call.request.method == "HEAD":
         return Response(None, 200, HEADERS, kind)
-    events = subscribe(call.client, pattern, revision, only_requests=is_asked)
-    told = messages(events, call.service.closing)
-    lines = _sse(told) if is_sse else _ndjson(told)
+    events = subscribe(call.client, pattern, revision, only_requests=only_requests)
+    items = messages(events, call.service.closing)
+    lines = _sse(items) if is_sse else _ndjson(items)
     return StreamingResponse(lines, 200, HEADERS, kind)
 
 
@@ -67,23 +66,23 @@ async def _check_subscription(call: Call, pattern: str, after: int | None) -> No
 def subscribe(
     client: AsyncioClient, pattern: str, after: int | None, *, only_requests: bool = False
 ) -> AsyncioSubscription:
-    """Events from now on, or those after a revision."""
+    """Subscribe to new events, or to those after a revision."""
     follow = client.requests if only_requests else client.subscribe
     return follow(pattern, "latest" if after is None else after + 1, credits=CREDITS)
 
 
-def facts_of(error: TremulaError) -> dict[str, Any]:
-    """An error in the midst of a stream."""
-    facts = {name: getattr(error, name) for name in field_names(type(error))}
-    return {**plain(facts), "kind": error.kind, "detail": error.message()}
+def error_fields(error: TremulaError) -> dict[str, Any]:
+    """Return the fields of an error that ends a stream."""
+    fields = {name: getattr(error, name) for name in field_names(type(error))}
+    return {**plain(fields), "kind": error.kind, "detail": error.message()}
 
 
 async def messages(events: AsyncioSubscription, closing: asyncio.Event) -> Messages:
-    """What is told, until `closing`: its kind, its revision and its content."""
+    """Yield the kind, revision and content of each message, until `closing` is set."""
     closed = asyncio.ensure_future(closing.wait())
     following = asyncio.ensure_future(anext(events))
     try:
-        yield "bookmark", await _place(events, following), None
+        yield "bookmark", await _bookmark(events, following), None
         while True:
             done, _ = await asyncio.wait(
                 (following, closed), timeout=HEARTBEAT_S, return_when=asyncio.FIRST_COMPLETED
@@ -92,12 +91,12 @@ async def messages(events: AsyncioSubscription, closing: asyncio.Event) -> Messa
                 yield "closing", None, None
                 return
             if not done:
-                yield "bookmark", await _place(events, following), None
+                yield "bookmark", await _bookmark(events, following), None
                 continue
             try:
                 event = following.result()
             except TremulaError as error:
-                yield "error", None, facts_of(error)
+                yield "error", None, error_fields(error)
                 return
             following = asyncio.ensure_future(anext(events))
             yield "event", event.revision, event_of(event)
@@ -107,9 +106,12 @@ async def messages(events: AsyncioSubscription, closing: asyncio.Event) -> Messa
         events.close()
 
 
-async def _place(events: AsyncioSubscription, following: asyncio.Future[Event]) -> int | None:
-    """Up to where all was told. An event that came while that was asked is not yet, though the
-    subscription has handed it out: who resumed there would miss it."""
+async def _bookmark(events: AsyncioSubscription, following: asyncio.Future[Event]) -> int | None:
+    """Return the revision up to which all events were sent.
+
+    Return None if an event arrived meanwhile: the position covers it although it is not sent yet,
+    so a reader that resumed there would miss it.
+    """
     position = await events.position()
     return None if following.done() else position
 
@@ -123,20 +125,20 @@ def _line(content: object) -> bytes:
     return line
 
 
-async def _sse(told: Messages) -> AsyncIterator[bytes]:
-    async for kind, revision, content in told:
+async def _sse(items: Messages) -> AsyncIterator[bytes]:
+    async for kind, revision, content in items:
         if kind == "event":
             yield b"id: %d\ndata: %b\n\n" % (revision or 0, _line(content))
         elif kind == "error":
             yield b"event: error\ndata: %b\n\n" % _line(content)
-        elif kind == "closing":  # not all at once
+        elif kind == "closing":  # spread the reconnects
             yield b"retry: %d\n\n" % randrange(*RETRY_MS)
-        else:  # an id alone moves the reader's place, and is no event for it
+        else:  # an id without data moves the reader's position and fires no event
             yield b": \n\n" if revision is None else b"id: %d\n\n" % revision
 
 
-async def _ndjson(told: Messages) -> AsyncIterator[bytes]:
-    async for kind, revision, content in told:
+async def _ndjson(items: Messages) -> AsyncIterator[bytes]:
+    async for kind, revision, content in items:
         if kind in ("event", "error"):
             yield _line({kind: content}) + b"\n"
         elif revision is not None:

@@ -1,5 +1,7 @@
-"""Trio as a guest of the loop that serves HTTP: the clients of the cluster live in its thread, and
-a request costs neither a task of theirs nor a change of threads.
+"""Run trio as a guest of the HTTP event loop.
+
+The clients of the cluster then live in its thread, so a request needs neither a trio task nor a
+thread switch.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from cluster.client.requesting import in_ms
 from cluster.errors import TremulaError
 
 
-class NearClient(AsyncioClient):
+class SameThreadClient(AsyncioClient):
     """A client whose portal lives in the thread of the loop that uses it."""
 
     _link: Link | None = None  # the one that was used last
@@ -36,12 +38,12 @@ class NearClient(AsyncioClient):
         trace: list[Any] | None = None,
         identity: tuple[int, int] | None = None,
     ) -> Any:
-        """See `cluster.client.Client.request`. HOT."""
+        """See `cluster.client.Client.request`. Hot path."""
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[Any] = loop.create_future()
 
         def done(result: Any) -> None:
-            if not answer.done():  # else nobody waits any more
+            if not answer.done():  # otherwise the caller was cancelled
                 answer.set_result(result)
 
         _, client = self._reach()
@@ -61,8 +63,7 @@ class NearClient(AsyncioClient):
 
 @asynccontextmanager
 async def guest() -> AsyncIterator[Host]:
-    """A place for portals in the thread of the running loop, as long as the block lasts; then what
-    is left there is cancelled."""
+    """Host portals in the thread of the running loop. At the end, cancel those that remain."""
     loop = asyncio.get_running_loop()
     nursery: asyncio.Future[trio.Nursery] = loop.create_future()
     over: asyncio.Future[None] = loop.create_future()

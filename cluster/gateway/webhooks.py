@@ -1,4 +1,4 @@
-"""What receivers of webhooks answered, over HTTP."""
+"""The route that returns the response of a webhook's receiver."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from cluster.gateway.call import Call
 
 
 async def answer(call: Call) -> Response:
-    """`GET /webhooks/WEBHOOK/deliveries/NUMBER/answer`: as it is, and never taken for a page of
-    ours."""
-    said = await call.client.webhooks.answer(call.path["webhook"], call.number("number"))
-    return Response(said, media_type="application/octet-stream")
+    """Return the stored response as raw bytes, so that a browser never renders it as our page."""
+    body = await call.client.webhooks.answer(call.path["webhook"], call.number("number"))
+    return Response(body, media_type="application/octet-stream")

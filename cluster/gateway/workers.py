@@ -1,9 +1,10 @@
-"""Taking events of a group, or jobs of a queue, over HTTP: for workers in any language.
+"""Routes that fetch and settle events of a group or jobs of a queue, for workers in any language.
 
     POST /groups/billing/fetch   {"member": "w1", "limit": 10, "wait": 30}
     POST /groups/billing/settle  {"member": "w1", "answers": [{"receipt": "7.3", "verdict": "ack"}]}
 
-A member joins with its first fetch. What it does not answer for within the lease goes to others.
+A member joins with its first fetch. Events that it does not settle within the lease are
+redelivered.
 """
 
 from __future__ import annotations
@@ -16,18 +17,18 @@ from cluster.client.results import event_from_wire
 from cluster.errors import Malformed, Rejected
 from cluster.gateway.arguments import effects_of, number
 from cluster.gateway.bodies import bytes_of, dumps, event_of
-from cluster.gateway.call import Call, answer
+from cluster.gateway.call import Call, json_response
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.topics import validate_name
 
 SESSION_MS: Final = 600_000
-"""Longer than a worker is silent; what it has ends with the leases."""
+"""Longer than a worker is silent. Its events are released earlier, when their leases expire."""
 FETCH_BYTES_MAX: Final = 1024 * 1024
-ANSWER_MS: Final = 5_000
+RESPONSE_MARGIN_MS: Final = 5_000
 
 
 async def fetch(call: Call) -> Response:
-    """Lease what is due; wait for it if there is nothing."""
+    """Lease the events that are due, waiting for some if there are none."""
     fields = call.fields
     group, member = _group(call), fields["member"]
     if problem := validate_name(member, "member"):  # before a queue is created for it
@@ -35,23 +36,27 @@ async def fetch(call: Call) -> Response:
     limit, wait_s = fields.get("limit") or 1, fields.get("wait") or 0
     arguments = [group, member, limit, FETCH_BYTES_MAX, wait_s * 1_000]
     try:
-        token, _, items, _ = await call.caller.fetching.fetch(arguments, wait_s * 1_000 + ANSWER_MS)
+        token, _, items, _ = await call.caller.fetching.fetch(
+            arguments, wait_s * 1_000 + RESPONSE_MARGIN_MS
+        )
     except Rejected as error:
         if error.code == "unknown_group" and group.startswith(QUEUE_PREFIX):
             await call.ask("queue.define", group.removeprefix(QUEUE_PREFIX))
         elif error.code != "unknown_member":
             raise
         await call.ask("group.join", group, member, SESSION_MS)
-        token, _, items, _ = await call.caller.fetching.fetch(arguments, wait_s * 1_000 + ANSWER_MS)
-    return answer({"events": [_event(token, *item) for item in items]})
+        token, _, items, _ = await call.caller.fetching.fetch(
+            arguments, wait_s * 1_000 + RESPONSE_MARGIN_MS
+        )
+    return json_response({"events": [_event(token, *item) for item in items]})
 
 
 async def settle(call: Call) -> Response:
-    """Answer for what was fetched."""
+    """Acknowledge fetched events."""
     answers, effects = await call.decode(_settlements, call.fields["answers"])
     refused = await call.ask("group.settle", _group(call), call.fields["member"], answers, effects)
     names = ("revision", "code", "detail")
-    return answer({"refused": [dict(zip(names, each, strict=True)) for each in refused]})
+    return json_response({"refused": [dict(zip(names, each, strict=True)) for each in refused]})
 
 
 def _settlements(given: list[dict[str, Any]]) -> tuple[list[Any], list[Any]]:
@@ -97,6 +102,6 @@ def _argument(given: dict[str, Any]) -> Any:
 
 
 def _result(given: dict[str, Any]) -> str | bytes:
-    """JSON is kept as text, as the Python client keeps it."""
+    """Encode a job's result. JSON is stored as a string, as the Python client does."""
     is_json = "result_encoding" not in given
     return dumps(given["result"]).decode() if is_json else bytes_of(given, "result")

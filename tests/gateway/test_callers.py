@@ -12,7 +12,7 @@ from starlette.requests import HTTPConnection
 
 from cluster.client.asyncio import AsyncioClient
 from cluster.errors import Overloaded, Unauthorized
-from cluster.gateway.callers import TRIALS_MAX, Callers, token_of
+from cluster.gateway.callers import VERIFICATIONS_MAX, Callers, token_of
 
 
 class Nodes:
@@ -99,13 +99,13 @@ def test_those_who_come_together_share_one_trial() -> None:
     async def main() -> None:
         nodes = Nodes()
         nodes.answers.clear()
-        callers = Callers(nodes.client, 2 * TRIALS_MAX)
+        callers = Callers(nodes.client, 2 * VERIFICATIONS_MAX)
 
         async def ask(token: str) -> None:
             async with callers.caller(token):
                 pass
 
-        asked = [asyncio.create_task(ask(f"good{n // 2}")) for n in range(2 * TRIALS_MAX)]
+        asked = [asyncio.create_task(ask(f"good{n // 2}")) for n in range(2 * VERIFICATIONS_MAX)]
         await asyncio.sleep(0)
         with pytest.raises(Overloaded):
             await ask("good-late")
