@@ -1,5 +1,5 @@
-// Everything that changes the cluster goes through here: it says what will happen, shows the command
-// that does the same, asks, and reports.
+// Confirmation dialogs. Every change to the cluster goes through one: it previews the change, shows
+// the equivalent command, and reports the result.
 
 import { h, render } from "./dom.js";
 import { notice } from "./notices.js";
@@ -9,17 +9,19 @@ const PAUSE_MS = 300;
 
 /**
  * Open a dialog for an action.
- *
- * title, label: what it is called, and what its button says. about: what will happen. danger: it cannot
- * be undone. fields: [{name, label, value, kind, options, hint}], kind being "text", "area", "select",
- * "check" or "several" of the options. preview(values): finds out what would become of it. command(values): its command line.
- * run(values): does it, and returns what to report; or {title, about, secret} for what is shown once.
+ * title, label: the dialog's title and the text of its button.
+ * about: what will happen. danger: it cannot be undone.
+ * fields: [{name, label, value, kind, options, hint}], where kind is "text", "area", "select",
+ * "check" or "several".
+ * preview(values): describes the effect. command(values): returns the command line.
+ * run(values): performs it, and returns a message, or {title, about, secret} for a secret that is
+ * shown once.
  */
 export function act({ title, label, about, danger, fields = [], preview, command, run }) {
   const dialog = document.createElement("dialog");
   const values = Object.fromEntries(fields.map(({ name, value }) => [name, value ?? ""]));
   const state = { isBusy: false, problem: null, preview: null, result: null };
-  let looking; // for a preview, once nobody types any more
+  let looking; // debounce of the preview
 
   const changed = () => {
     clearTimeout(looking);
@@ -48,7 +50,7 @@ export function act({ title, label, about, danger, fields = [], preview, command
         return;
       }
       state.result = told;
-      dialog.classList.add("keeps"); // also where the page has to ask for a token meanwhile
+      dialog.classList.add("keeps"); // also if the sign-in form appears meanwhile
       draw();
     } catch (problem) {
       Object.assign(state, { isBusy: false, problem });
@@ -93,7 +95,7 @@ export function act({ title, label, about, danger, fields = [], preview, command
 
   draw();
   if (preview) look();
-  dialog.oncancel = (event) => state.result && event.preventDefault(); // Escape would lose it
+  dialog.oncancel = (event) => state.result && event.preventDefault(); // Escape would lose the secret
   dialog.onclose = () => dialog.remove();
   document.body.append(dialog);
   dialog.showModal();

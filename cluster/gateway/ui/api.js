@@ -1,5 +1,4 @@
-// The one way to the cluster: its public HTTP API. What every request must carry, as the token, stands in
-// `headers`.
+// The client of the public HTTP API, which is the dashboard's only access to the cluster.
 
 import { token } from "./token.js";
 
@@ -7,17 +6,17 @@ export const BASE = "/api/v1";
 const FORBIDDEN = 403;
 const UNAUTHORIZED = 401;
 const REFUSALS_MOST = 200;
-const REFUSED_MS = 60_000; // for so long is not asked again what was refused
+const REFUSED_MS = 60_000; // how long a refusal is cached
 
 /**
- * Tells when the cluster cannot be reached, and when it can again: "lost" and "back"; and "refused" when
- * it wants a token, or another one.
+ * Emits "lost" and "back" when the connection to the cluster changes, and "refused" when a valid
+ * token is required.
  */
 export const connection = new EventTarget();
 let lost = null;
-const refusals = new Map(); // what was asked for, and with which token -> [when, Problem]
+const refusals = new Map(); // request and token -> [time, Problem]
 
-/** An answer that says no. `outcome` tells whether it may have happened all the same. */
+/** An error response. `outcome` says whether the request may have taken effect. */
 export class Problem extends Error {
   constructor(status, facts) {
     super(facts.detail || facts.title || `status ${status}`);
@@ -37,12 +36,12 @@ export function headers(more) {
   };
 }
 
-/** The path of an API call, with what a name may contain made safe. */
+/** Build the path of an API call, with names escaped. */
 export function path(strings, ...names) {
   return String.raw({ raw: strings }, ...names.map(encodeURIComponent));
 }
 
-/** One request; its JSON answer. Raises a Problem. */
+/** Send a request and return its JSON response, or throw a Problem. */
 export async function ask(method, where, { query, body, more, signal } = {}) {
   const given = Object.entries(query ?? {}).filter(
     ([, value]) => value !== undefined && value !== "",
@@ -51,7 +50,7 @@ export async function ask(method, where, { query, body, more, signal } = {}) {
   const shown = more?.Authorization ?? token();
   const question = `${shown} ${where}${text}`;
   const [when, refusal] = refusals.get(question) ?? [0];
-  // Screens ask again and again, and the log of the cluster tells of every refusal.
+  // Cache refusals: screens poll, and the cluster audits every refusal.
   if (method === "GET" && Date.now() - when < REFUSED_MS) throw refusal;
   const isJson = body !== undefined && typeof body !== "string" && !(body instanceof Uint8Array);
   let response;
@@ -80,18 +79,18 @@ export async function ask(method, where, { query, body, more, signal } = {}) {
   throw problem;
 }
 
-/** Note that the cluster does not take the token, or wants one. */
+/** Report that the cluster requires a valid token. */
 export function refuse() {
   forgetRefusals();
   connection.dispatchEvent(new Event("refused"));
 }
 
-/** Ask again for what was refused: other things may be done now. */
+/** Forget cached refusals, because the permissions may have changed. */
 export function forgetRefusals() {
   refusals.clear();
 }
 
-/** The answer, or the Problem where a grant is missing: the rest of a screen goes on. */
+/** Return the response, or the Problem if a grant is missing, so that the screen still renders. */
 export function permitted(asking) {
   return asking.catch((problem) => {
     if (problem.status !== FORBIDDEN) throw problem;
@@ -101,7 +100,7 @@ export function permitted(asking) {
 
 export const get = (where, query, options) => ask("GET", where, { query, ...options });
 
-/** All rows of a list that has pages: `next` makes the query of the page after a row. */
+/** Fetch all pages of a list. `next` builds the query for the page after a row. */
 export async function all(where, next, query = {}, { most = 5_000, signal } = {}) {
   const found = [];
   for (;;) {
@@ -115,7 +114,7 @@ export async function all(where, next, query = {}, { most = 5_000, signal } = {}
   }
 }
 
-/** Note that the cluster is out of reach, for a reason, or that it is there (null). */
+/** Report why the cluster is unreachable, or with null that it is reachable. */
 export function say(reason) {
   if (reason !== null && lost === null) {
     lost = Date.now();

@@ -1,4 +1,4 @@
-// What handlers did with events: attempts, and where an event is.
+// Tables of handler attempts, and of the processing stage of an event.
 
 import { h } from "./dom.js";
 import { state, table } from "./components.js";
@@ -17,7 +17,7 @@ const TONES = {
   unowned: "warning",
 };
 
-/** Attempts, the newest first, each with what it said. */
+/** Render attempts with their errors, newest first. */
 export function attemptTable(attempts) {
   return table(
     [
@@ -44,7 +44,7 @@ export function attemptTable(attempts) {
   );
 }
 
-/** For every handler that gets an event: where the event is. */
+/** Render the stage of an event for each matching handler. */
 export function whereabouts(rows) {
   return table(
     [

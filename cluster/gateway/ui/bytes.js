@@ -2,9 +2,9 @@
 
 import { pretty } from "./text.js";
 
-const SHOWN = 65_536; // bytes: a browser gets slow with more
+const SHOWN = 65_536; // bytes; more would slow the browser down
 
-/** The bytes that a value and its encoding stand for. */
+/** Decode a value with its encoding to bytes. */
 export function bytesOf(value, encoding) {
   return encoding === "base64"
     ? Uint8Array.from(atob(value), (character) => character.charCodeAt(0))
@@ -21,7 +21,7 @@ export function shown({ value, value_encoding: encoding }, form) {
     : whole;
 }
 
-/** The form that suits a value. */
+/** Choose the best form for a value. */
 export function formOf({ value, value_encoding: encoding }) {
   if (encoding === "base64") return "hex";
   return /^\s*[[{]/.test(value) && pretty(value) !== value ? "json" : "text";

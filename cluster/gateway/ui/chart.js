@@ -1,4 +1,5 @@
-// A small line over the last minutes. Its numbers stand beside it, so it is hidden from screen readers.
+// A sparkline of the last minutes. It is hidden from screen readers, because its numbers are shown
+// beside it.
 
 import { h } from "./dom.js";
 

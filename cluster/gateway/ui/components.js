@@ -1,4 +1,4 @@
-// What several screens show in the same way.
+// Components that several screens share.
 
 import { h } from "./dom.js";
 import { notice } from "./notices.js";
@@ -42,16 +42,16 @@ const TONES = {
   ],
 };
 
-/** A state, in words and in a colour. */
+/** A state as a coloured label. */
 export function state(word, tone) {
   const found = tone ?? Object.keys(TONES).find((each) => TONES[each].includes(word)) ?? "";
   return h("span", { class: `pill ${found}` }, String(word).replaceAll("_", " "));
 }
 
-/** The command that does the same as what stands beside it. */
+/** The command that is equivalent to the current view or action. */
 export const commandLine = (text) => copyable(text, "");
 
-/** A text with a button that copies it; `kind` is "secret" for one that is no command. */
+/** Text with a copy button. `kind` is "secret" if the text is not a command. */
 export function copyable(text, kind) {
   return h(
     "div",
@@ -80,9 +80,8 @@ async function copy(text) {
 }
 
 /**
- * A table. A column is [title, cell(row), class]; `opens(row)` is the address of a row's details, to
- * which its first cell is a link. Rows that never change are described once if there is a `cache`, a
- * WeakMap.
+ * A table. A column is [title, cell(row), class]. The first cell links to `opens(row)`. Immutable
+ * rows are rendered once if `cache`, a WeakMap, is given.
  */
 export function table(columns, rows, { key, opens, chosen, label, cache } = {}) {
   return h(
@@ -146,7 +145,7 @@ function describe(columns, row, key, where, isChosen) {
   );
 }
 
-/** Names and values below each other. Those without a value are left out. */
+/** A list of names and values. Entries without a value are omitted. */
 export function facts(pairs) {
   return h(
     "dl",
@@ -159,22 +158,22 @@ export function facts(pairs) {
   );
 }
 
-/** What stands where there is nothing yet, and how to begin. */
+/** The empty state, with a hint on how to start. */
 export function empty(text, ...more) {
   return h("div", { class: "empty" }, h("p", {}, text), more);
 }
 
-/** Why something could not be shown. */
+/** An error in place of content. */
 export function failed(problem) {
   return h("p", { class: "problem", role: "alert" }, problem.message);
 }
 
-/** What stands where somebody may not look. */
+/** The message for a missing grant. */
 export function lacking(needs) {
   return h("p", { class: "problem" }, `${principal()} lacks the grant ${needs.join(" or ")}.`);
 }
 
-/** The head of what was chosen of a list, with the way back. */
+/** The header of a detail panel, with a link that closes it. */
 export function detailHead(title, close) {
   return h(
     "div",
@@ -185,7 +184,7 @@ export function detailHead(title, close) {
   );
 }
 
-/** Attempts that failed, each with its error and what it wrote. */
+/** Failed attempts, each with its error and output. */
 export const attempts = (failures) =>
   failures.map((each) =>
     h(

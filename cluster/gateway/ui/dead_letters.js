@@ -1,4 +1,4 @@
-// Dead letters: those of one error together, and what can be done with one or all of them.
+// Dead letters grouped by error, and the actions on them.
 
 import { act } from "./actions.js";
 import { ask, path } from "./api.js";
@@ -9,7 +9,7 @@ import { command, count, moment, number, short } from "./text.js";
 const PER_REQUEST = 100;
 const SHOWN = 50;
 
-/** Letters whose errors differ in their numbers alone, the most first: [{error, letters}]. */
+/** Group letters whose errors differ only in numbers, largest first: [{error, letters}]. */
 export function byError(letters) {
   const groups = Map.groupBy(letters, (letter) =>
     letter.error.split("\n")[0].replace(/[0-9a-f]*[0-9][0-9a-f]*/g, "0"),
@@ -19,7 +19,7 @@ export function byError(letters) {
     .sort((one, other) => other.letters.length - one.letters.length);
 }
 
-/** The letters of one error, with buttons for all of them. `link(letter)` is where one is shown. */
+/** Render the letters of one error, with bulk actions. `link(letter)` is a letter's URL. */
 export function letterGroup(group, { error, letters }, { link, changed, isOnly }) {
   const revisions = letters.map((letter) => letter.revision);
   const which = isOnly ? ["--all"] : same(letters) ? ["--error", error] : revisions.slice(0, SHOWN);
@@ -62,7 +62,7 @@ export function letterGroup(group, { error, letters }, { link, changed, isOnly }
   );
 }
 
-/** Ask, then give letters back to their group. */
+/** Confirm, then redrive dead letters. */
 export function redrive(group, revisions, which, changed) {
   act({
     title: `Redrive ${count(revisions.length, "dead letter")}`,
@@ -85,7 +85,7 @@ export function redrive(group, revisions, which, changed) {
   });
 }
 
-/** Ask, then delete letters. */
+/** Confirm, then delete dead letters. */
 export function discard(group, revisions, which, changed) {
   act({
     title: `Discard ${count(revisions.length, "dead letter")}`,
@@ -106,7 +106,7 @@ export function discard(group, revisions, which, changed) {
   });
 }
 
-/** One request takes only so many letters, and may do a part of them: the rest is asked for again. */
+/** Send letters in batches. A request may process only some, so the rest are sent again. */
 async function inParts(revisions, send) {
   let left = revisions;
   while (left.length) {

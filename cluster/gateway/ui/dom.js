@@ -1,20 +1,20 @@
-// The one place that makes nodes. It knows createElement and textContent and no way to read markup,
-// so a text of users stays a text wherever it is shown.
+// The only module that creates DOM nodes. It uses createElement and textContent and never parses
+// markup, so user data always stays text.
 //
-// Screens say what should be there, `render` changes what differs. Focus, selection and what somebody
-// types survive an update that way.
+// Screens describe the content, and `render` applies the differences. This preserves focus,
+// selection and typed input.
 
 const SVG = "http://www.w3.org/2000/svg";
 const PROPERTIES = new Set(["value", "checked", "disabled", "open", "selected", "indeterminate"]);
-const rendered = new WeakMap(); // node -> what it was made from
+const rendered = new WeakMap(); // node -> its description
 
-/** Describe an element: `h("button", {onclick: save}, "Save")`. `key` tells siblings apart. */
+/** Describe an element: `h("button", {onclick: save}, "Save")`. `key` identifies siblings. */
 export function h(name, properties, ...children) {
   const { key, ...rest } = properties ?? {};
   return { name, key, properties: rest, children: flat(children) };
 }
 
-/** Make the children of `parent` what is described. */
+/** Update the children of `parent` to match a description. */
 export function render(parent, ...children) {
   reconcile(parent, flat(children), parent.namespaceURI === SVG);
 }

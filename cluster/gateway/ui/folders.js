@@ -1,5 +1,5 @@
-// Keys as a tree. The store knows no folders: a part up to the next "/" is shown as one, and what is in
-// it is jumped over, so that a million keys below it cost one request.
+// Keys as a tree. The store has no folders, so a prefix up to the next "/" is shown as one. Its
+// content is skipped, so a million keys below it cost one request.
 
 import { get } from "./api.js";
 
@@ -9,8 +9,8 @@ const OFTEN = 3; // requests
 const LAST = "\u{10ffff}"; // after every other character
 
 /**
- * What begins with a prefix: {rows: [{folder} or {key, ...}], after, isLong}. `after` is where more
- * begins; isLong: it took so many requests that it should not be read again and again.
+ * List a prefix: {rows: [{folder} or {key, ...}], after, isLong}. `after` is where the next page
+ * starts. `isLong` means that it took too many requests to be polled.
  */
 export async function level(prefix, after, options) {
   const rows = [];

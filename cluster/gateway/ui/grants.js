@@ -1,14 +1,14 @@
-// Grants, as people read and write them.
+// Display and input of grants.
 
 import { h } from "./dom.js";
 
-/** The grants of a token together with those of its roles, each once. */
+/** Return the distinct grants of a token and its roles. */
 export function withGrants({ roles, grants }, known) {
   const ofRoles = known.filter((role) => roles.includes(role.name)).flatMap((role) => role.grants);
   return [...new Set([...ofRoles, ...grants])];
 }
 
-/** A list of them. */
+/** Render a list of grants. */
 export function granted(grants) {
   if (!grants.length) return h("p", { class: "quiet" }, "Nothing.");
   return h(
@@ -18,7 +18,7 @@ export function granted(grants) {
   );
 }
 
-/** The field of a form in which they are written. */
+/** The form field for grants. */
 export const grantField = (value) => ({
   name: "grants",
   label: "Grants",
@@ -27,7 +27,7 @@ export const grantField = (value) => ({
   hint: "One per line, such as keys.read:app/ or topics.publish:orders.>",
 });
 
-/** What such a field says. */
+/** Parse the content of that field. */
 export const lines = (text) =>
   text
     .split("\n")

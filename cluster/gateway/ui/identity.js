@@ -1,12 +1,12 @@
-// Who looks at the page, and what he may do. The nodes decide that; what is known here saves asking for
-// what they would refuse.
+// The signed-in user and their grants. The nodes enforce permissions; this copy only avoids
+// requests that they would refuse.
 
 import { all, forgetRefusals, get } from "./api.js";
 
-const GONE = [403, 404]; // a grant may name what is not there
-let known = null; // {principal, grants}, once the cluster has said it
+const GONE = [403, 404]; // a grant may name something that does not exist
+let known = null; // {principal, grants}, once loaded
 
-/** Ask the cluster. Says whether something else may be done than before. */
+/** Load the identity, and return whether the grants have changed. */
 export async function learn() {
   const before = JSON.stringify(known?.grants);
   known = await get("/whoami");
@@ -15,7 +15,7 @@ export async function learn() {
   return true;
 }
 
-/** Somebody else may come now. */
+/** Forget the identity. */
 export function forget() {
   known = null;
 }
@@ -23,10 +23,10 @@ export function forget() {
 /** The name, or null. */
 export const principal = () => known?.principal ?? null;
 
-/** Everything that was granted, as texts. */
+/** All grants, as strings. */
 export const grants = () => known?.grants ?? [];
 
-/** Whether one of these may be done, at least somewhere. Before the cluster has said it, perhaps. */
+/** Whether any of these actions is granted in some scope. True until the identity is loaded. */
 export function may(...actions) {
   return (
     known === null ||
@@ -35,8 +35,8 @@ export function may(...actions) {
 }
 
 /**
- * Where something may be done, if not everywhere: prefixes, patterns or names, as granted. Null:
- * everywhere, where `all` is the scope that says so.
+ * Return the prefixes, patterns or names for which an action is granted, or null if it is granted
+ * everywhere. `all` is the scope that means everywhere.
  */
 export function scopes(action, all) {
   if (known === null || known.grants.includes("admin")) return null;
@@ -46,7 +46,7 @@ export function scopes(action, all) {
   return found.includes(all) ? null : found;
 }
 
-/** Whether all of the log may be read: what is in it tells of keys and jobs, too. */
+/** Whether the whole log may be read. It also reveals keys and jobs. */
 export const readsLog = () =>
   [
     ["topics.read", ">"],
@@ -55,8 +55,8 @@ export const readsLog = () =>
   ].every(([action, whole]) => scopes(action, whole) === null);
 
 /**
- * All rows of a list; or, for whoever may not see it, those that his grants of `action` name. `one(name)`
- * is the path of such a row.
+ * Fetch a whole list, or without that permission the rows named by the grants of `action`.
+ * `one(name)` is the path of such a row.
  */
 export async function rowsOf(list, next, { action, needs, one }, options) {
   if (may(needs) && (needs !== action || scopes(action, "*") === null)) {

@@ -1,20 +1,19 @@
-// Events as they happen. This module alone knows how they travel: one WebSocket for all of the page,
-// open as long as a screen follows something. It goes on by itself where it was. A browser sends no
-// headers of ours with it, so the token is a second subprotocol.
+// Live events. The page shares one WebSocket, which is open while a screen follows a pattern, and
+// resumes after a reconnect. Browsers cannot set its headers, so the token is a second subprotocol.
 
 import { BASE, refuse, say } from "./api.js";
 import { token } from "./token.js";
 
 const AGAIN_MS = [250, 500, 1_000, 2_000, 5_000];
-const followed = new Map(); // number -> what a screen follows, and how far it is
+const followed = new Map(); // id -> subscription and its position
 let socket = null;
 let numbers = 0;
 let failures = 0;
 
 /**
- * Follow the events of a pattern after a revision, or from now on. Returns what stops it.
- *
- * told.event(event); told.state("live" | "waiting"); told.error(problem): it has ended for good.
+ * Follow a pattern after a revision, or from now on. Return a function that unsubscribes.
+ * Calls told.event(event), told.state("live" | "waiting"), and told.error(problem) at a permanent
+ * failure.
  */
 export function follow(pattern, after, told) {
   const id = ++numbers;
@@ -69,7 +68,7 @@ function take({ id, event, bookmark, error }) {
   if (one === undefined) return;
   if (error) {
     followed.delete(id);
-    if (!followed.size) socket.close(); // whoever follows something later may have another token
+    if (!followed.size) socket.close(); // a later subscription may use another token
     if (error.kind === "unauthorized") refuse();
     else one.told.error(error);
     return;

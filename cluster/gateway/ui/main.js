@@ -1,4 +1,4 @@
-// The frame around the screens: where one is, whether the cluster answers, and who leads it.
+// The application shell: navigation, connection state and the current leader.
 
 import { connection, get, say } from "./api.js";
 import { h, render } from "./dom.js";
@@ -18,7 +18,7 @@ import { overview } from "./screens/overview.js";
 import { tokens } from "./screens/tokens.js";
 import { number } from "./text.js";
 
-// Each with the grants of which one at least is needed to see anything there.
+// Each screen requires at least one of its grants.
 const SCREENS = [
   ["overview", "Overview", overview, ["observe"]],
   ["events", "Events", events, ["topics.read"]],
@@ -96,11 +96,11 @@ function drawNavigation() {
         ),
       ),
   );
-  // Narrow windows show a part of them.
+  // Narrow windows show only some of them.
   navigation.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest" });
 }
 
-/** Forget who was here, and ask for a token if the cluster wants one. */
+/** Sign out, and show the sign-in form if the cluster requires a token. */
 async function signOut(why) {
   keep("");
   who.forget();
@@ -108,10 +108,10 @@ async function signOut(why) {
   await enter(why);
 }
 
-/** Show what whoever is here may see. */
+/** Show the screens that the user may see. */
 async function enter(why = "This cluster requires a token.") {
   Object.assign(frame, { why, isKnown: false });
-  await who.learn().catch(() => {}); // what is wrong is said by the frame, or by the screen
+  await who.learn().catch(() => {}); // the shell or the screen reports the error
   if (frame.isOut) return;
   frame.isKnown = true;
   open();
@@ -142,7 +142,7 @@ function refused() {
   });
 }
 
-/** What somebody has who may not see a screen. */
+/** The placeholder for a screen that the user may not see. */
 function held() {
   return [
     h("h2", {}, "Sections"),
@@ -155,7 +155,7 @@ function held() {
 }
 
 function open() {
-  if (frame.isOut || !frame.isKnown) return; // the address says where to go on afterwards
+  if (frame.isOut || !frame.isKnown) return; // the URL keeps the screen to return to
   const [place, query] = location.hash.replace(/^#\/?/, "").split("?");
   const found =
     SCREENS.find(([name]) => name === place) ??
@@ -165,7 +165,7 @@ function open() {
   const parameters = new URLSearchParams(query);
   if (view && frame.name === name) {
     view.move(parameters);
-    if (NARROW.matches) scrollTo(0, 0); // what was chosen is above the list there
+    if (NARROW.matches) scrollTo(0, 0); // on narrow screens the details are above the list
     return;
   }
   view?.leave();
@@ -191,13 +191,13 @@ async function watch() {
   const before = frame.status;
   try {
     if (await who.learn()) {
-      leave(); // what a screen has is of before
+      leave(); // the screen's data is stale
       open();
     }
     frame.status = who.may("observe") ? await get("/status") : null;
     if (before && frame.status) tellOfLeader(before.leader, frame.status.leader);
   } catch (problem) {
-    if (problem.status >= 500) say(problem.message); // the gateway is there, and no node behind it
+    if (problem.status >= 500) say(problem.message); // the gateway responds, but no node does
   }
   drawHeader();
 }
@@ -219,7 +219,7 @@ addEventListener("keydown", (event) => {
     document.querySelector(".detail a.button")?.click();
 });
 document.querySelector(".skip").onclick = (event) => {
-  event.preventDefault(); // the address says which screen is open
+  event.preventDefault(); // the URL selects the screen
   content.focus();
 };
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", drawHeader);
@@ -227,6 +227,6 @@ matchMedia("(prefers-color-scheme: dark)").addEventListener("change", drawHeader
 drawHeader();
 enter();
 setInterval(() => {
-  // A page that nobody looks at asks nothing; one that has lost the cluster asks more often.
+  // A hidden page does not poll. A disconnected page polls more often.
   if (!document.hidden) watch();
 }, STATUS_MS);

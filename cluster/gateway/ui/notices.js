@@ -1,4 +1,4 @@
-// Short messages in the corner. Screen readers say them; nothing important is only said here.
+// Toast messages, which screen readers announce. Nothing important is shown only here.
 
 import { h, render } from "./dom.js";
 
@@ -7,7 +7,7 @@ const MOST = 4;
 let shown = [];
 let numbers = 0;
 
-/** Say something for a while: `kind` is "good", "bad" or nothing. */
+/** Show a message for a while. `kind` is "good", "bad" or empty. */
 export function notice(text, kind = "") {
   const key = ++numbers;
   shown = [...shown, { key, text, kind }].slice(-MOST);

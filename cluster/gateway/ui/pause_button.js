@@ -1,4 +1,4 @@
-// Groups, queues and schedules can be paused, all in the same way.
+// The pause and resume button of groups, queues and schedules.
 
 import { act } from "./actions.js";
 import { ask } from "./api.js";
@@ -6,8 +6,8 @@ import { h } from "./dom.js";
 import { command } from "./text.js";
 
 /**
- * A button that pauses something, or lets it go on. `kind` is the word of its command, `where` its
- * path in the API; `stops` and `goesOn` say what becomes of it.
+ * `kind` is the noun of the command, and `where` the API path. `stops` and `goesOn` describe the
+ * effects of pausing and resuming.
  */
 export function pauseButton({ kind, name, where, isPaused, stops, goesOn }, changed) {
   const [verb, label] = isPaused ? ["resume", "Resume"] : ["pause", "Pause"];

@@ -1,12 +1,12 @@
-// How fast the log grew over the last minutes. The log itself knows it, so the chart is full as soon as
-// the page is there, whoever has watched before.
+// The event rate of the last minutes. It is read from the log, so the chart is full as soon as the
+// page loads.
 
 import { get } from "./api.js";
 
 export const SPAN_MS = 300_000;
 const STEP_MS = 15_000;
 
-/** Revisions of the log at some times of the past: [ms, revision], the oldest first. */
+/** Fetch past revisions of the log as [ms, revision], oldest first. */
 export async function past(now, newest, signal) {
   const times = [];
   for (let time = now - SPAN_MS; time < now; time += STEP_MS) times.push(time);
@@ -30,7 +30,7 @@ export function rates(seen, now) {
   return found;
 }
 
-/** The revision at a time that lies between two that were seen. */
+/** Interpolate the revision at a time between two samples. */
 function between(seen, time) {
   const next = seen.findIndex(([each]) => each >= time);
   if (next < 0) return null;

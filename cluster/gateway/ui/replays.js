@@ -1,4 +1,4 @@
-// Replays: a part of the log once more for one group or handler, which stays where it is.
+// Replays, which deliver a range of the log to a group or handler again without moving it.
 
 import { act } from "./actions.js";
 import { ask, get, path } from "./api.js";
@@ -8,7 +8,7 @@ import { command, count, moment, number } from "./text.js";
 
 const COUNTED = 1_000; // events that a preview counts
 
-/** Those of these groups, the newest first. */
+/** Render the replays of these groups, newest first. */
 export function replayList(replays, groups, changed) {
   const found = replays.filter((each) => groups.includes(each.group)).reverse();
   if (!found.length) return null;
@@ -41,8 +41,8 @@ function one(replay, changed) {
 }
 
 /**
- * Ask for a range, and hand it out again. `words(from, to)` begins the command that does the same; it is
- * for all of `groups`, which are more than one where each node has its own.
+ * Prompt for a range and replay it to all `groups`; a handler with node scope has several.
+ * `words(from, to)` starts the equivalent command.
  */
 export function replay({ name, groups, pattern, words }, changed) {
   act({
@@ -77,7 +77,7 @@ export function replay({ name, groups, pattern, words }, changed) {
   });
 }
 
-/** How many events that would be. */
+/** Count the events that would be replayed. */
 async function ahead(pattern, values) {
   const { from, to, key } = numbers(values);
   const { events, cursor } = await get("/events/search", {

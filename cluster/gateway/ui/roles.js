@@ -1,4 +1,4 @@
-// Roles: grants under one name.
+// Roles, which are named lists of grants.
 
 import { act } from "./actions.js";
 import { ask, path } from "./api.js";
@@ -7,7 +7,7 @@ import { granted, grantField, lines } from "./grants.js";
 import { commandLine, detailHead, facts, table } from "./components.js";
 import { command, count, short } from "./text.js";
 
-/** All of them, those of every cluster first. */
+/** Render all roles, built-in ones first. */
 export function roleList(view, roles, chosen) {
   return table(
     [
@@ -25,7 +25,7 @@ export function roleList(view, roles, chosen) {
   );
 }
 
-/** One, with those who have it. */
+/** Render one role with its holders. */
 export function roleDetail(view, role, { tokens, roles }, changed) {
   const { name, grants } = role;
   const holders = holdersOf(name, tokens);

@@ -1,4 +1,4 @@
-// What happens at a time: a list, and one schedule with its next times.
+// The list of schedules, and one schedule with its next times.
 
 import { act } from "./actions.js";
 import { ask, get, path } from "./api.js";
@@ -40,7 +40,7 @@ export function scheduleList(view, schedules, chosen) {
   );
 }
 
-/** What is shown of one; `found` is from `lookAtSchedule`. */
+/** Render one schedule. `found` comes from `lookAtSchedule`. */
 export function scheduleDetail(view, { schedule, next, problem }, changed) {
   const { name } = schedule;
   return h(
@@ -92,7 +92,7 @@ export function scheduleDetail(view, { schedule, next, problem }, changed) {
   );
 }
 
-/** Everything about one schedule. */
+/** Fetch the details of one schedule. */
 export async function lookAtSchedule(name, options) {
   const [schedule, next] = await Promise.all([
     get(path`/schedules/${name}`, {}, options),

@@ -1,5 +1,4 @@
-// The form that asks for a token. It is one that password managers know: a name, and a secret that is the
-// present one.
+// The sign-in form. It has a name and a current password, so password managers recognize it.
 
 import { Problem, ask } from "./api.js";
 import { h, render } from "./dom.js";
@@ -7,9 +6,9 @@ import { commandLine, failed } from "./components.js";
 import { command } from "./text.js";
 import { keep } from "./token.js";
 
-const FORM = /^[\w!#$%&'*+.^`|~-]+$/; // what fits into a header and names a subprotocol
+const FORM = /^[\w!#$%&'*+.^`|~-]+$/; // characters that are valid in a header and in a subprotocol
 
-/** Ask for a token in `place`, and say why. `done` is called once the cluster has taken one. */
+/** Show the form in `place` with a reason. `done` is called once the cluster accepts a token. */
 export function askForToken(place, why, done) {
   const state = { isBusy: false, problem: null };
 

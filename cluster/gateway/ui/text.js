@@ -1,4 +1,4 @@
-// Numbers, times and commands as people read them.
+// Formatting of numbers, times and commands.
 
 const UNITS = [
   ["d", 86_400_000],
@@ -10,7 +10,7 @@ const UNITS = [
 
 const LENGTHS = { ms: 1, s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 
-/** A number with its thousands apart. */
+/** Format a number with thousands separators. */
 export function number(value) {
   return value === null || value === undefined ? "–" : value.toLocaleString("en-US");
 }
@@ -20,7 +20,7 @@ export function count(value, noun) {
   return `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 }
 
-/** A length of time in its largest unit: `3 min`. */
+/** Format a duration in its largest unit: `3 min`. */
 export function duration(ms) {
   if (ms === null || ms === undefined) return "–";
   const [unit, size] = UNITS.find(([, each]) => Math.abs(ms) >= each) ?? UNITS.at(-1);
@@ -28,7 +28,10 @@ export function duration(ms) {
   return `${value < 10 && unit === "s" ? value.toFixed(1).replace(".0", "") : Math.round(value)} ${unit}`;
 }
 
-/** The milliseconds of a time like `90d` or `1h30m`; `never` is 0, and without a text nothing is said. */
+/**
+ * Parse a duration like `90d` or `1h30m` to milliseconds. `never` is 0, and an empty string gives
+ * no value.
+ */
 export function lifetime(text) {
   if (!text) return undefined;
   if (text === "never") return 0;
@@ -61,7 +64,7 @@ function day(date) {
   return `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())}`;
 }
 
-/** What one types into a shell for these words. */
+/** Quote words as a shell command. */
 export function command(...words) {
   return ["cluster", ...words]
     .map(String)
@@ -69,17 +72,17 @@ export function command(...words) {
     .join(" ");
 }
 
-/** A JSON text with its members on lines of their own; any other text as it is. */
+/** Pretty-print JSON, and return any other text unchanged. */
 export function pretty(text) {
   try {
-    // Numbers that a double does not hold would be changed by it: such a text stays as it is.
+    // Parsing would change numbers that do not fit a double, so keep such a text unchanged.
     return /\d{16}/.test(text) ? text : JSON.stringify(JSON.parse(text), null, 2);
   } catch {
     return text;
   }
 }
 
-/** The beginning of a text, on one line. */
+/** Shorten a text to one line. */
 export function short(text, most = 120) {
   const line = String(text ?? "").replace(/\s+/g, " ");
   return line.length > most ? `${line.slice(0, most - 1)}…` : line;

@@ -1,5 +1,5 @@
-// Light or dark, as the system prefers or as somebody chose here. Runs before anything is drawn, so
-// that a dark page does not begin with a white flash.
+// The light or dark theme, from the system or the user's choice. This runs before the first paint,
+// so that a dark page does not flash white.
 
 const THEME = "tremula.theme";
 
@@ -11,7 +11,7 @@ function applyTheme(choice) {
 try {
   applyTheme(localStorage.getItem(THEME));
 } catch {
-  // A browser that keeps nothing shows what the system prefers.
+  // Without storage, use the system's preference.
 }
 
 /** Whether the page is dark now. */
@@ -20,7 +20,7 @@ globalThis.isDark = () => {
   return choice ? choice === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
 };
 
-/** Change to the other one. It is remembered only where it differs from what the system prefers. */
+/** Switch the theme. The choice is stored only if it differs from the system's preference. */
 globalThis.switchTheme = () => {
   const next = globalThis.isDark() ? "light" : "dark";
   const preferred = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
@@ -30,6 +30,6 @@ globalThis.switchTheme = () => {
     if (choice) localStorage.setItem(THEME, choice);
     else localStorage.removeItem(THEME);
   } catch {
-    // It holds until the page is loaded again.
+    // Without storage, it lasts until the page is reloaded.
   }
 };

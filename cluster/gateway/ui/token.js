@@ -1,8 +1,8 @@
-// The token that somebody signed in with. It is in the session storage of this tab and nowhere else:
-// it ends with the tab, and no other page gets it.
+// The user's token. It is kept only in this tab's session storage, so it ends with the tab and no
+// other page can read it.
 
 const PLACE = "tremula.token";
-let held = ""; // for a browser that keeps nothing
+let held = ""; // for a browser without storage
 
 /** The token, or nothing. */
 export function token() {
@@ -13,13 +13,13 @@ export function token() {
   }
 }
 
-/** Use this one from now on; without a text none. */
+/** Set the token, or clear it if the text is empty. */
 export function keep(text) {
   held = text;
   try {
     if (text) sessionStorage.setItem(PLACE, text);
     else sessionStorage.removeItem(PLACE);
   } catch {
-    // It holds until the page is loaded again.
+    // Without storage, it lasts until the page is reloaded.
   }
 }

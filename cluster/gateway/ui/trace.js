@@ -1,9 +1,9 @@
-// Trace: the events of a trace as a tree.
+// The events of a trace as a tree.
 
 import { h } from "./dom.js";
 import { number, short } from "./text.js";
 
-/** A list of events, each below the one that caused it. `link(event)` is where one is shown. */
+/** Render each event below its cause. `link(event)` is an event's URL. */
 export function tree(events, chosen, link) {
   const known = new Set(events.map((event) => event.revision));
   const below = Map.groupBy(events, (event) =>

@@ -1,4 +1,4 @@
-// What a screen is given: a place to draw, its parameters in the address, and a life that ends.
+// The context of a screen: its container, its URL parameters and its lifetime.
 
 import { render } from "./dom.js";
 
@@ -14,22 +14,24 @@ export class View {
     this.parameters = parameters;
   }
 
-  /** Ends the requests of a screen that was left. */
+  /** Aborts the requests of a screen that was left. */
   get signal() {
     return this.#leaving.signal;
   }
 
-  /** Show this, in place of what was there. */
+  /** Replace the content. */
   show(...tree) {
     if (!this.signal.aborted) render(this.#place, ...tree);
   }
 
-  /** Do something now and every so often, as long as somebody looks at the page. Returns what does it
-   * at once. */
+  /**
+   * Run a function now and periodically while the page is visible. Return a function that runs it
+   * at once.
+   */
   every(ms, action) {
     let timer;
     let isRunning = false;
-    let isWanted = false; // while it ran, something has changed
+    let isWanted = false; // something changed while it ran
     const run = async () => {
       if (this.signal.aborted) return;
       isWanted = true;
@@ -41,7 +43,7 @@ export class View {
         try {
           if (!document.hidden) await action();
         } catch (problem) {
-          // What a request was refused for is shown by the screen, or by the frame.
+          // The screen or the shell reports refused requests.
           if (!this.signal.aborted && problem.status === undefined) throw problem;
         }
       }
@@ -59,9 +61,8 @@ export class View {
   }
 
   /**
-   * Look every so often, and draw what is known then. `find(parameters, found, options)` puts what it
-   * learns into `found`, which goes into `now`. What came for an address that was left meanwhile is
-   * dropped. Returns what looks at once.
+   * Poll and redraw. `find(parameters, found, options)` fills `found`, which is merged into `now`.
+   * Results for a URL that was left meanwhile are dropped. Return a function that polls at once.
    */
   look(ms, now, find, draw) {
     return this.every(ms, async () => {
@@ -79,25 +80,25 @@ export class View {
     });
   }
 
-  /** Do this when the screen is left. */
+  /** Register a callback for when the screen is left. */
   ends(stop) {
     this.#stops.push(stop);
   }
 
-  /** Do this when the address has other parameters. */
+  /** Register a callback for when the URL parameters change. */
   moves(action) {
     this.#moved = action;
   }
 
-  /** The address of this screen with some parameters changed. */
+  /** Return this screen's URL with some parameters changed. */
   link(changes) {
     const next = this.#changed(changes);
     return `#/${this.name}${next.size ? `?${next}` : ""}`;
   }
 
-  /** Go there. What was asked for before is old from now on: `parameters` is another object. */
+  /** Navigate. `parameters` becomes a new object, which marks earlier requests as stale. */
   go(changes) {
-    if (this.signal.aborted) return; // somebody has gone elsewhere while an action ran
+    if (this.signal.aborted) return; // the user navigated away while an action ran
     location.hash = this.link(changes);
     this.parameters = this.#changed(changes);
   }

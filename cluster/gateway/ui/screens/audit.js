@@ -1,4 +1,4 @@
-// Who did what, as the log tells it: changes, refusals, and commands that ran.
+// The audit screen: changes, refused requests and commands that ran.
 
 import { get } from "../api.js";
 import { h } from "../dom.js";
@@ -13,7 +13,7 @@ const KINDS_SHOWN = [
   ["commands_ran", "commands"],
 ];
 const PAGE = 100;
-const PAGES_MOST = 20; // that one press of a button looks through
+const PAGES_MOST = 20; // searched per click
 const MOST = 500; // rows
 const DRAWN_MS = 100;
 const SINCE = [
@@ -101,7 +101,7 @@ export function audit(view) {
 
 const patternOf = (asked) => `hooks.audit.${asked.get("kind") || "*"}`;
 
-/** A page of what fits, the newest first; what does not is passed over. */
+/** Fetch a page of matching entries, newest first. */
 async function look(asked, cursor, signal) {
   const hours = Number(asked.get("since") ?? 0);
   const query = {

@@ -1,4 +1,4 @@
-// The log as it grows, and one event with what caused it and what it caused.
+// The events screen: the live log, and one event with its trace.
 
 import { act } from "../actions.js";
 import { Problem, ask, get, path, permitted } from "../api.js";
@@ -12,8 +12,8 @@ import { readsLog, scopes } from "../identity.js";
 
 const PAGE = 100;
 const AGAIN_MS = 2_000;
-const DRAWN_MS = 100; // many events may come between two pictures
-const MOST = 300; // rows; what is older is in the log
+const DRAWN_MS = 100; // many events may arrive between two frames
+const MOST = 300; // rows; older events stay in the log
 const OFTEN = [
   ["All", ">"],
   ["Keys", "hooks.kv.*"],
@@ -67,7 +67,7 @@ export function events(view) {
   };
 
   const fail = (problem) => {
-    if (problem.kind === "compacted") return load(); // retention was faster than this page
+    if (problem.kind === "compacted") return load(); // retention overtook this page
     now.problem = { message: problem.detail };
     draw();
   };
@@ -172,7 +172,7 @@ export function events(view) {
   open();
 }
 
-/** The pattern of the address; by default as much as somebody may see. */
+/** The pattern in the URL; by default the widest that the user may read. */
 function wanted(view) {
   return view.parameters.get("pattern") || (scopes("topics.read", ">")?.[0] ?? ">");
 }
@@ -228,7 +228,7 @@ function list(view, now) {
   );
 }
 
-/** What an event says, in one line. */
+/** Summarize an event in one line. */
 function content({ data }) {
   if (data.payload !== undefined)
     return data.payload_encoding === "base64"
@@ -242,8 +242,10 @@ function content({ data }) {
     .join(" · ");
 }
 
-/** Everything about an event. `seen` is what the list has of it: that is all for those who may not read
- * the whole log. */
+/**
+ * Fetch the details of an event. `seen` is its row in the list, which is all that is available to a
+ * user who may not read the whole log.
+ */
 async function look(revision, seen, signal) {
   const found = { revision: Number(revision) };
   try {

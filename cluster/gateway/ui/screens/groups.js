@@ -1,4 +1,4 @@
-// Consumer groups: how far behind they are, and what they gave up.
+// The groups screen: consumer groups, their lag and their dead letters.
 
 import { act } from "../actions.js";
 import { Problem, all, ask, get, path, permitted } from "../api.js";
@@ -21,7 +21,7 @@ import { command, count, moment, number, pretty } from "../text.js";
 import { may, rowsOf } from "../identity.js";
 
 const GRANTED = { action: "groups.read", needs: "observe", one: (name) => path`/groups/${name}` };
-const HANDLERS = "hook."; // so begin the groups of handlers
+const HANDLERS = "hook."; // the prefix of handler groups
 const EVERY_MS = 3_000;
 const LETTERS_MOST = 2_000;
 const AHEAD = 1_000; // events that a preview counts
@@ -168,7 +168,7 @@ function detail(view, group, now, changed, edited) {
   );
 }
 
-/** The dead letters of a group, or null for whoever may not see it. */
+/** Fetch the dead letters of a group, or null without permission. */
 async function lettersTo(name, options) {
   if (!name.startsWith(HANDLERS) && !may("groups.read")) return null;
   const where = path`/groups/${name}/letters`;
@@ -254,7 +254,7 @@ function edit(group, { revision, event }, edited) {
   });
 }
 
-/** What a group would get from a place of the log on. */
+/** Preview what a group would receive from a position on. */
 async function ahead(pattern, start) {
   if (start === "latest") return "Only new events would be delivered.";
   const query = { pattern, from_revision: start === "earliest" ? undefined : start, limit: AHEAD };

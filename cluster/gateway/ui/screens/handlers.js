@@ -1,4 +1,4 @@
-// Handlers of events: whether they keep up, what failed last, and the switch.
+// The handlers screen: lag, recent failures, and enabling or disabling.
 
 import { act } from "../actions.js";
 import { Problem, ask, get, path, permitted } from "../api.js";

@@ -1,4 +1,4 @@
-// Work that waits for workers: queues, their jobs by state, and one job with its attempts.
+// The jobs screen: queues, their jobs by state, and one job with its attempts.
 
 import { act } from "../actions.js";
 import { all, ask, get, path } from "../api.js";

@@ -1,4 +1,4 @@
-// Keys as folders, one value with its past, and a way to change it that overwrites nobody.
+// The keys screen: keys as folders, one value with its history, and conditional edits.
 
 import { act } from "../actions.js";
 import { ask, get } from "../api.js";
@@ -82,7 +82,7 @@ export function keys(view) {
   draw();
 }
 
-/** What is in a folder; where everything begins, the places that somebody may see. */
+/** List a folder. At the root, list the prefixes that the user may read. */
 async function begin(prefix, options) {
   const places = scopes("keys.read", "");
   if (prefix !== null || places === null) return level(prefix ?? "", undefined, options);
@@ -111,7 +111,7 @@ function search(view, now, prefix) {
   );
 }
 
-/** The way back up. */
+/** Render the breadcrumbs. */
 function crumbs(view, prefix) {
   const parts = prefix.split("/").slice(0, -1);
   return h(
@@ -258,7 +258,7 @@ function canReturn({ data, revision }, entry) {
   );
 }
 
-/** Write a key at the revision at which it was looked at, so that nobody's change is lost. */
+/** Write a key only if it is still at the displayed revision, so that no change is lost. */
 function write({ key, value, revision, expires_ms: expires, from }, view, changed) {
   const isNew = revision === undefined;
   act({

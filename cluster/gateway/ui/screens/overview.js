@@ -1,4 +1,4 @@
-// The first look: is all well, and if not, what should be done?
+// The overview screen: the health of the cluster, and what to do about problems.
 
 import { all, get } from "../api.js";
 import { chart } from "../chart.js";
@@ -9,7 +9,7 @@ import { command, count, number } from "../text.js";
 import { readsLog } from "../identity.js";
 
 const EVERY_MS = 3_000;
-const SHOWN = 5; // findings before one has to ask for more
+const SHOWN = 5; // findings shown before the list is expanded
 const seen = { revisions: [], lag: [], jobs: [], nodes: new Map() }; // kept while another screen is open
 
 export function overview(view) {
@@ -19,7 +19,7 @@ export function overview(view) {
 
   const look = async () => {
     const options = { signal: view.signal };
-    // Without a leader only what a node has itself can be shown, and then it matters most.
+    // Without a leader only local reads work, and that is when this screen matters most.
     const local = { level: "local" };
     [health, groups, queues] = await Promise.all([
       get("/health", {}, options),
@@ -36,7 +36,7 @@ export function overview(view) {
     draw(now);
   };
 
-  /** The chart begins with what was before the page; nothing waits for that. */
+  /** Load the chart's history in the background. */
   const recall = async (now, newest) => {
     seen.revisions.unshift(...(await past(now, newest, view.signal).catch(() => [])));
     draw(now);
@@ -122,7 +122,7 @@ function tile(title, value, points, now, where) {
   );
 }
 
-/** How many entries a node has still to apply, as long as it answers. */
+/** The number of entries that a reachable node has not applied yet. */
 function behind(node, nodes) {
   const newest = Math.max(...nodes.map((each) => each.commit_index ?? 0));
   return node.unreachable ? null : Math.max(0, newest - node.applied_index);

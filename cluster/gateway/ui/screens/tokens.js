@@ -1,4 +1,4 @@
-// Who may do what: tokens, certificates with rights of their own, and roles.
+// The tokens screen: tokens, certificates with their own grants, and roles.
 
 import { act } from "../actions.js";
 import { all, ask, get, path } from "../api.js";
@@ -148,14 +148,14 @@ const rolesField = (roles, value) => ({
   value,
 });
 
-/** The options of a command that say the same as a form. */
+/** Convert a form to the equivalent command options. */
 const options = ({ roles, grants, expires }) => [
   ...roles.flatMap((role) => ["--role", role]),
   ...lines(grants).flatMap((grant) => ["--grant", grant]),
   ...(expires ? ["--expires", expires] : []),
 ];
 
-/** What somebody gets who is given this, in words. */
+/** Describe the permissions that a form would grant. */
 async function gets(values, roles) {
   const all = withGrants({ roles: values.roles, grants: lines(values.grants) }, roles);
   if (!all.length) return "It has no permissions yet. Choose a role or enter a grant.";
@@ -210,7 +210,7 @@ function create({ tokens: known, roles }, changed) {
           is_certificate: isCertificate,
         },
       });
-      if (made.is_first && made.token) keep(made.token); // nobody is let in without one any more
+      if (made.is_first && made.token) keep(made.token); // a token is required from now on
       changed();
       return made.token
         ? secret(name, made.token)
@@ -284,7 +284,7 @@ function revoke({ name, kind }, changed) {
   });
 }
 
-/** What a dialog shows in its end, and nobody can show again. */
+/** The final page of a dialog, which shows the secret once. */
 const secret = (name, text) => ({
   title: `The token ${name}`,
   about: "Save it now. It cannot be shown again.",
