@@ -18,6 +18,7 @@ from cluster.requests import REQUESTS
 from pubsub.consumer_groups.steps import (
     DEAD_LETTER_STEPS,
     REQUEST_STEPS_MAX,
+    SINGLE_ACK_STEPS,
     count_operations,
     operation_steps,
     verdict_steps,
@@ -58,7 +59,7 @@ def _settle_steps(items: Any, effects: Any) -> int:
     """Estimate `group.settle` without its effects. An ack with effects is applied by itself."""
     if type(items) is not list or type(effects) is not list:
         return 0
-    return 2 * len(effects) + sum(
+    return SINGLE_ACK_STEPS * len(effects) + sum(
         verdict_steps(item[2], item[3])
         for item in items
         if type(item) is list and len(item) == 4 and (item[3] is not None or item[2] != "ack")

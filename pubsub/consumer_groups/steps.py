@@ -10,10 +10,11 @@ from typing import Any, Final
 
 REQUEST_STEPS_MAX: Final = 8_000
 """Steps of one request, with the default `batch_operations_max` of 1,000."""
+SINGLE_ACK_STEPS: Final = 4  # an ack with a result or with effects
 DEAD_LETTER_STEPS: Final = 5  # in the checkpoint of a partitioned group
 _SUBMIT_STEPS: Final = 3  # plus one for every two options or tags
 _CANCEL_STEPS: Final = 8  # for each job
-_VERDICT_STEPS: Final = {"ack": 4, "nack": 6, "later": 6, "dead": 6}
+_VERDICT_STEPS: Final = {"ack": SINGLE_ACK_STEPS, "nack": 6, "later": 6, "dead": 6}
 _BYTES_PER_STEP: Final = 512  # of a result or an error, which is stored up to three times
 _LISTS: Final = (list, tuple)
 

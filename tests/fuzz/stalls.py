@@ -99,8 +99,9 @@ async def effects(ask: Ask) -> None:
     await ask("group.join", "g", "m", HOUR_MS)
     for units in (
         [[["job.submit", job[1:]]] for job in jobs(1_000, "a")],
-        [[["job.submit", job[1:]]] for job in jobs(FULL_JOBS_MAX - 25, "a")],
-        [[["job.submit", ["q", "send", b"{}"]]] * 2] * 1_000,
+        [[["job.submit", job[1:]]] for job in jobs(FULL_JOBS_MAX - 41, "a")],
+        [[["job.submit", ["q", "send", b"{}"]]]] * 1_000,
+        [[["job.submit", ["q", "send", b"{}"]]] * 2] * 800,
         [[["txn", TXN]]] * 500,
         [[["batch", [puts(10_000)]]] * 3],
         [[["batch", [puts(30)]]]] * 1_000,
