@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import typer
 
-from hooks.schedules.timing import parse, zone_meant
+from hooks.schedules.timing import parse, suggest_zone
 
 UTC_NAMES = ("Etc/UTC", "UCT", "Universal", "Zulu")
 
@@ -17,7 +17,7 @@ def check_zone(name: str) -> str:
     try:
         parse({"cron": "@daily", "zone": name})
     except ValueError:
-        meant = zone_meant(name)
+        meant = suggest_zone(name)
         hint = f'; did you mean "{meant}"?' if meant else ""
         raise typer.BadParameter(f'--zone: unknown time zone "{name}"{hint}') from None
     return name

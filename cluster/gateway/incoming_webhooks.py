@@ -29,8 +29,8 @@ from cluster.gateway.service import Service
 from cluster.limits import CONTENT_TYPE_BYTES_MAX
 from hooks.effects import Effect, emit, publish
 from hooks.webhooks import signing
-from hooks.webhooks.incoming_replies import answer_of
-from hooks.webhooks.incoming_signatures import SENDERS, STANDARD, Headers, is_from, segment
+from hooks.webhooks.incoming_replies import format_reply
+from hooks.webhooks.incoming_signatures import SENDERS, STANDARD, Headers, is_authentic, segment
 from pubsub.encoding import NotText, decode_secret
 
 log: Final = logging.getLogger("tremula.http")
@@ -74,7 +74,7 @@ class Receiver:
 
     async def _take(self, headers: Headers, body: bytes) -> Response:
         secrets = self._lines(self._incoming.secret_file, self._sender.problem)
-        if not is_from(self._sender, secrets, headers, body, int(self._wall_s())):
+        if not is_authentic(self._sender, secrets, headers, body, int(self._wall_s())):
             return problems.problem(HTTPStatus.UNAUTHORIZED, "refused")
         if self._incoming.sender == STANDARD and signing.CHALLENGE in headers:
             newest = signing.keys_of(secrets)[-1]
@@ -109,7 +109,7 @@ class Receiver:
             if reply is not None:
                 payload = reply.payload
                 await self._remember(client, published, payload)
-        response = answer_of(self._incoming.sender, payload)
+        response = format_reply(self._incoming.sender, payload)
         status = HTTPStatus.OK if response.body else HTTPStatus.NO_CONTENT
         return Response(
             response.body, status, HEADERS, response.content_type if response.body else None

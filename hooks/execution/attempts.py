@@ -23,7 +23,7 @@ from hooks.execution.work import HandlerWork
 from hooks.jobs.submission import submission
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
 from hooks.ports import ClusterPort
-from hooks.webhooks.failure_reports import Failing
+from hooks.webhooks.failure_reports import FailureReporter
 from hooks.webhooks.stored_settings import EndpointSettings
 from pubsub.consumer_groups.failures import Failure, joined
 
@@ -49,7 +49,7 @@ class Attempts:
         self._limits = limits
         self._history = history
         self._on_end = on_end
-        self.failing = Failing(port)
+        self.failing = FailureReporter(port)
         self._newest: dict[Item, None] = {}  # of each attempt
 
     @property

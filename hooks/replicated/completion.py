@@ -33,9 +33,9 @@ def checkpoint(
 ) -> list[list[Any]] | Rejection:
     """Record progress as in any group, and say what a handler gave up, and what it handled."""
     handler = handler_of(group) if isinstance(group, str) else None
-    noted: list[attempt_log.Noted] = []
+    noted: list[attempt_log.AttemptRecord] = []
     if handler is not None:
-        partitions, noted = attempt_log.take_out(apply.version, partitions)
+        partitions, noted = attempt_log.split_attempts(apply.version, partitions)
     outcome = checkpoints.record(apply, group, member, partitions, effects)
     if isinstance(outcome, Rejection):
         return outcome

@@ -1,1 +1,1 @@
-"""Schedules: when they fire, and how a crontab becomes some."""
+"""Schedules: their configuration and replicated state, when they fire, and crontab import."""

@@ -12,7 +12,7 @@ from hooks.configuration.terms import Path, Problem
 from hooks.jobs.options import target
 from hooks.limits import SCHEDULES_MAX, HookLimits
 from hooks.schedules.firing import LATEST, MISSED
-from hooks.schedules.timing import parse, zone_meant
+from hooks.schedules.timing import parse, suggest_zone
 
 JSON: Final = "application/json"
 _TIMING_FIELDS: Final = {
@@ -111,7 +111,7 @@ def _parse_timing(reader: TableReader) -> dict[str, Any]:
         keys = {name: key for key, name in _TIMING_FIELDS.items()}
         if name not in keys:  # one of the fields that `when` expands to
             name, message = "when", str(problem)
-        suggestion = zone_meant(str(values["zone"])) if name == "zone" else None
+        suggestion = suggest_zone(str(values["zone"])) if name == "zone" else None
         reader.problem(keys[name], message, suggestion)
         return {}
 

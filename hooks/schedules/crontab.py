@@ -1,8 +1,8 @@
-"""A crontab as people have it, line by line: what becomes a schedule, and what is left out.
+"""Parse a crontab into schedules, and report the lines that cannot be imported.
 
-Read as Debian's cron and cronie read it: lines of the environment hold for the lines below, `%`
-ends the command and begins its input, /etc/crontab has a column of users. Commands are only text
-here: the cluster runs none of them (`hooks.schedules.crontab_handlers` writes handlers that do).
+The syntax is that of Debian's cron and cronie: an environment line applies to the lines below it,
+`%` ends the command and starts its input, and /etc/crontab has a user column. Commands are not run
+here; `hooks.schedules.crontab_handlers` writes the handlers that run them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _PRELUDES: Final = frozenset(
     ("cd", "test", "[", "[[", "command", "if", "then", "else", "fi", "!", "sleep", "export",
      "umask", "source", ".", "set", "exec", "eval", "true", "echo", "ulimit")
 )  # fmt: skip
-"""What stands before the program that a line is about."""
+"""Shell commands that may precede a line's main program."""
 _WRAPPERS: Final = frozenset(
     ("nice", "ionice", "chronic", "sudo", "env", "nohup", "time", "timeout", "flock", "setsid",
      "systemd-cat", "then", "do", "else", "if", "exec", "-")
@@ -49,16 +49,16 @@ class Entry:
 
     line: int
     queue: str
-    label: str  # after its program, and unique in the queue
+    label: str  # named after its program; unique in the queue
     timing: Timing
     command: str
-    input: str | None = None  # for the command, after the first %
+    input: str | None = None  # standard input, after the first %
     user: str | None = None
     environment: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
-        """Of the schedule, and of the handler."""
+        """The name of both the schedule and the handler."""
         return f"{self.queue}.{self.label}"
 
     @property
@@ -213,7 +213,7 @@ def read_crontab(
 
 
 def program_of(command: str) -> str:
-    """A short name for what a command does: that of its program, or of the script it is given."""
+    """Return a short name for a command: that of its program, or of the interpreter's script."""
     for step in _STEPS.split(_QUOTED.sub(lambda found: _STEPS.sub("_", found[0]), command)):
         words = [word.strip("\"'`") for word in step.split()]
         while words and ("=" in words[0] or words[0] in _WRAPPERS or _OPTION.fullmatch(words[0])):
@@ -260,8 +260,8 @@ def _has_users(
 
 
 def _split(text: str) -> tuple[str, str]:
-    """When, and the rest of the line."""
-    text = text.removeprefix("-")  # "not into syslog", on SUSE
+    """Split a line into its time specification and the rest."""
+    text = text.removeprefix("-")  # on SUSE, this disables logging to syslog
     if text.startswith("@"):
         when, _, rest = _words(text, 1)
         if when.lower() == "@reboot":
@@ -270,24 +270,24 @@ def _split(text: str) -> tuple[str, str]:
                 " when a node starts"
             )
         if when.lower() not in ALIASES:
-            parse({"cron": when})  # which says what there is
+            parse({"cron": when})  # raises an error that lists the aliases
         return when, rest
     when, count, rest = _words(text, 5)
     if count < 5:
-        raise ValueError("five fields and a command are needed")
+        raise ValueError("expected five fields and a command")
     if "~" in when:
         raise ValueError(f"{when}: write a fixed time; RANDOM_DELAY=MINUTES above makes it late")
     return when, rest
 
 
 def _words(text: str, number: int) -> tuple[str, int, str]:
-    """The first words, how many there are, and what follows them as it stands."""
+    """Return the first `number` words, how many there are, and the unchanged rest."""
     parts = text.split(None, number)
     return " ".join(parts[:number]), len(parts[:number]), "".join(parts[number:])
 
 
 def _command(text: str) -> tuple[str, str | None]:
-    """The command, and its input: a % is a new line, and the first one begins the input."""
+    """Split a command from its input: the first % starts the input, and later ones are newlines."""
     parts = list(_parts(text))
     command, *rest = [part.replace("\\%", "%") for part in parts]
     return command.strip(), "\n".join(rest) if rest else None

@@ -1,7 +1,7 @@
-"""Handlers that run the commands of a crontab, as a file for nodes.
+"""Generate the configuration file with the handlers that run a crontab's commands.
 
-Commands come from files of the nodes alone: a schedule only says when. The text of a handler makes
-the surroundings that cron gives: the home folder, the variables of the crontab, its own input.
+Commands come only from a node's own files; a schedule only decides when they run. Each handler
+recreates cron's environment: the home directory, the crontab's variables and the standard input.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _HOME: Final = "HOME"
 
 
 def handlers_text(entries: Iterable[Entry], timeout_ms: int) -> str:
-    """A file of `[[hooks.handlers]]`: for the hooks directory, an include or `cluster dev`."""
+    """Return a `[[hooks.handlers]]` file for the hooks directory, an include or `cluster dev`."""
     entries = list(entries)
     programs = sorted({_shell(entry) or SHELL_PROGRAM for entry in entries})
     head = [
@@ -56,7 +56,7 @@ def is_handler_of(entry: Entry, definition: Mapping[str, Any]) -> bool:
 
 
 def script(entry: Entry) -> str:
-    """The command in the surroundings that cron gives it."""
+    """Return a script that runs the command in the environment that cron would give it."""
     lines = [
         f"export {name}={shlex.quote(value)}"
         for name, value in entry.environment.items()
@@ -75,13 +75,13 @@ def script(entry: Entry) -> str:
 
 
 def _shell(entry: Entry) -> str | None:
-    """Another one than `sh`."""
+    """Return the line's shell, or None for plain `sh`."""
     shell = entry.environment.get("SHELL", SHELL_PROGRAM)
     return None if shell in _PLAIN_SHELLS else shell
 
 
 def _literal(text: str) -> str:
-    """Text for TOML, as it stands if that can be."""
+    """Quote text for TOML, as a literal string if possible."""
     if (
         "'''" in text
         or text.endswith("'")

@@ -1,13 +1,13 @@
-"""Schedules that stand in files of nodes, and which of them is in force.
+"""Decide which definition is active for a schedule that is defined in configuration files.
 
-Each node tells what its own files say, entry by entry, and only what has changed since. A node that
-starts again with an old file changes nothing, and nodes with different files do not take turns:
+Each node declares the entries of its own files, and only those that changed. A node that restarts
+with an old file changes nothing, and nodes with different files do not alternate:
 
-- An entry is in force once its file has changed, or when no file says what is in force.
-- A node that is new to a schedule which others have follows them, whatever its file says.
-- The schedule goes with the last entry. A node that leaves the cluster takes nothing along.
+- An entry becomes active when its file changes, or when no file has the active definition.
+- A node that declares an existing schedule for the first time does not change it.
+- A schedule is removed with its last entry. Removing a node does not remove its schedules.
 
-Deciding code: never raises for bad input.
+Pure code that never raises for bad input.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pubsub.topics import validate_name
 
 SET: Final = "set"
 SAME: Final = "same"
-KEPT: Final = "kept"  # another file says what is in force
+KEPT: Final = "kept"  # another file has the active definition
 REMOVED: Final = "removed"
 
 
@@ -37,14 +37,14 @@ AND NOT EXISTS (
     WHERE any.name = mine.name AND any.definition = schedules.definition
 )
 """
-"""Schedules of a node for which no file says any more what is in force."""
+"""A node's schedules whose active definition is no longer in any file."""
 
 
 class Change(NamedTuple):
-    """What a node has to tell of one schedule."""
+    """A change to one schedule that a node has to declare."""
 
     name: str
-    definition: dict[str, Any] | None  # None: its files have it no more
+    definition: dict[str, Any] | None  # None: removed from the node's files
 
 
 def declare(
@@ -56,19 +56,22 @@ def declare(
     due_ms: Any = None,
     shown_ms: Any = None,
 ) -> str | Rejection:
-    """`schedule.declare [node, name, definition | nil, slot_ms, due_ms, shown_ms]` -> "set",
-    "same", "kept" or "removed": what the files of a node say of a schedule, nil: nothing more."""
+    """Apply `schedule.declare [node, name, definition | nil, slot_ms, due_ms, shown_ms]`.
+
+    A nil definition means that the node's files no longer have the schedule. Returns "set", "same",
+    "kept" or "removed".
+    """
     if problem := validate_name(node, "node") or validate_name(name, "name"):
         return malformed(problem)
     connection = apply.connection
-    said = schedule_state.in_files(connection, name)
+    declared = schedule_state.in_files(connection, name)
     if definition is None:
-        return _forget(apply, node, name, said)
+        return _forget(apply, node, name, declared)
     packed = msgpack.packb(definition)
     known = schedule_state.find(connection, name)
-    in_force = None if known is None else msgpack.packb(known.definition)
-    verdict = SAME if packed == in_force else KEPT
-    if packed != in_force and _counts(node, packed, in_force, said):
+    active = None if known is None else msgpack.packb(known.definition)
+    verdict = SAME if packed == active else KEPT
+    if packed != active and _counts(node, packed, active, declared):
         stored = schedule_state.store(apply, name, definition, slot_ms, due_ms, shown_ms)
         if isinstance(stored, Rejection):
             return stored
@@ -82,8 +85,10 @@ def declare(
 def changes(
     connection: apsw.Connection, node: str, wanted: Mapping[str, dict[str, Any]], is_whole: bool
 ) -> list[Change]:
-    """What the cluster does not know yet of the files of a node, or has forgotten. If they could
-    not all be read, what is missing may be in the others."""
+    """Return the differences between a node's files and what it has declared.
+
+    Unless all files were read (`is_whole`), a missing schedule does not count as removed.
+    """
     rows: Iterable[Any] = connection.execute(
         "SELECT name, definition FROM schedule_files WHERE node = ? ORDER BY name", (node,)
     )
@@ -99,7 +104,7 @@ def changes(
 
 
 def differing(connection: apsw.Connection) -> list[list[str]]:
-    """`[[name, node], ...]`: files that say something else than what is in force."""
+    """Return `[[name, node], ...]` for the files that differ from the active definition."""
     rows: Iterable[Any] = connection.execute(
         "SELECT name, node FROM schedule_files files JOIN schedules USING (name)"
         " WHERE schedules.definition != files.definition ORDER BY name, node"
@@ -108,26 +113,26 @@ def differing(connection: apsw.Connection) -> list[list[str]]:
 
 
 def forget_node(connection: apsw.Connection, node: str) -> None:
-    """A member is gone: nobody has changed a file, so its schedules stay."""
+    """Delete a removed member's declarations. Its schedules stay, since no file has changed."""
     connection.execute("DELETE FROM schedule_files WHERE node = ?", (node,))
 
 
 def has_any(connection: apsw.Connection, node: str) -> bool:
-    """Whether the cluster knows something of the files of a node."""
+    """Return whether the node has declared any schedule."""
     found = connection.execute("SELECT 1 FROM schedule_files WHERE node = ? LIMIT 1", (node,)).get
     return found is not None
 
 
-def _counts(node: str, packed: bytes, in_force: bytes | None, said: Mapping[str, bytes]) -> bool:
-    has_changed = node in said and said[node] != packed
-    return has_changed or not any(definition == in_force for definition in said.values())
+def _counts(node: str, packed: bytes, active: bytes | None, declared: Mapping[str, bytes]) -> bool:
+    has_changed = node in declared and declared[node] != packed
+    return has_changed or not any(definition == active for definition in declared.values())
 
 
-def _forget(apply: Apply, node: str, name: str, said: Mapping[str, bytes]) -> str:
-    if node not in said:
+def _forget(apply: Apply, node: str, name: str, declared: Mapping[str, bytes]) -> str:
+    if node not in declared:
         return SAME
     apply.connection.execute("DELETE FROM schedule_files WHERE name = ? AND node = ?", (name, node))
-    if len(said) > 1:
+    if len(declared) > 1:
         return KEPT
     schedule_state.delete(apply.connection, name)
     return REMOVED

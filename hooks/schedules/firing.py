@@ -1,7 +1,7 @@
-"""What the leader proposes when a slot is due: which one fires, and which comes next.
+"""Compute the leader's proposal for due schedules: which slot fires, and which is next.
 
-A slot that is due while the cluster had no leader, or its machines slept, was missed. By `missed` a
-schedule makes up for the latest of them alone, for all, or for none.
+A slot is missed if it was due while the cluster had no leader or was suspended. The `missed` option
+decides whether a schedule catches up on the latest missed slot, all of them, or none.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from hooks.schedules.timing import Timing, due_ms, following, moved, shown_ms, s
 LATEST, ALL, NONE = "latest", "all", "none"
 MISSED: Final = (LATEST, ALL, NONE)
 LATE_MS: Final = 60_000
-"""A slot that is so late counts as missed."""
+"""A slot that is later than this counts as missed."""
 MISSED_MAX: Final = 1_000
-"""If more slots were missed, none is made up for: the next one is near, or the clock was wrong."""
+"""If more slots were missed, none is caught up: the next one is near, or the clock was wrong."""
 PLANNED_SLOTS_MAX: Final = 200
 PLANNED_MS_MAX: Final = 50 * 365 * 86_400_000
 """One plan takes no further schedule once it has computed this many slots, or searched this much
@@ -29,7 +29,7 @@ calendar time: each costs about 20 ms. The other schedules stay due for the next
 
 
 def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
-    """The argument of `schedule.fire` for what is due; empty if nothing is."""
+    """Return the argument of `schedule.fire` for the due schedules; empty if there are none."""
     found: list[list[Any]] = []
     slots = searched_ms = 0
     bytes_left = FIRED_DEFINITIONS_BYTES_MAX
@@ -55,17 +55,18 @@ def firings(connection: apsw.Connection, wall_ms: int) -> list[list[Any]]:
 def next_times(
     name: str, timing: Timing, after_ms: int, after_shown_ms: int | None = None
 ) -> list[int | None]:
-    """The next slot, when it is due, and what the clocks of its zone show then."""
+    """Return the next slot, its due time, and its local time in the schedule's zone."""
     return _times(name, timing, following(timing, after_ms, after_shown_ms))
 
 
 def moves(connection: apsw.Connection, after: str, wall_ms: int) -> tuple[list[list[Any]], str]:
-    """The argument of `schedule.move` for some of the schedules after a name, whose next slot is
-    elsewhere by the time-zone data of this machine; and the last name that was looked at, "" at the
-    end."""
+    """Find slots that this machine's time zone data puts elsewhere, in one page of schedules.
+
+    Return the argument of `schedule.move`, and the last name checked ("" after the last page).
+    """
     found: list[list[Any]] = []
-    looked_at = schedule_state.page(connection, after, FIRINGS_MAX)
-    for schedule in looked_at:
+    page = schedule_state.page(connection, after, FIRINGS_MAX)
+    for schedule in page:
         if schedule.slot_ms is None or schedule.shown_ms is None:
             continue
         try:
@@ -76,7 +77,7 @@ def moves(connection: apsw.Connection, after: str, wall_ms: int) -> tuple[list[l
         if slot_ms is not None:
             times = _times(schedule.name, timing, slot_ms)
             found.append([schedule.name, schedule.slot_ms, *times])
-    return found, looked_at[-1].name if looked_at else ""
+    return found, page[-1].name if page else ""
 
 
 def _times(name: str, timing: Timing, slot_ms: int | None) -> list[int | None]:
@@ -96,9 +97,9 @@ def _firings(schedule: Schedule, timing: Timing, wall_ms: int) -> list[list[Any]
         return [[name, slots[0], None, len(slots), *next_times(name, timing, wall_ms)]]
     if missed == ALL:
         return [[name, slot, slot, 0, *after] for slot, after in zip(slots, times[1:], strict=True)]
-    is_left_out = missed == NONE and wall_ms - (due[-1][1] or 0) > LATE_MS
-    fires_ms = None if is_left_out else slots[-1]
-    return [[name, slots[0], fires_ms, len(slots) - (not is_left_out), *following_times]]
+    is_skipped = missed == NONE and wall_ms - (due[-1][1] or 0) > LATE_MS
+    fires_ms = None if is_skipped else slots[-1]
+    return [[name, slots[0], fires_ms, len(slots) - (not is_skipped), *following_times]]
 
 
 def _is_due(times: list[int | None], wall_ms: int) -> bool:

@@ -1,11 +1,11 @@
-"""The schedules of the cluster: what each does, and which slot fires next.
+"""The replicated schedules: the effects of each, and its next slot.
 
-A slot fires once: the leader names it, and applying compares it with the one that is next and puts
-the following one in its place, in the same entry as what the schedule does. A firing that is
-proposed twice, or by two leaders, so does nothing the second time. Time zones are no matter of this
-module: whoever proposes brings the next slot along.
+A slot fires exactly once. The leader proposes it, and apply compares it with the stored next slot,
+advances that, and applies the effects, all in one entry. A firing that is proposed twice, or by two
+leaders, does nothing the second time. The proposer computes the following slot, so this module
+needs no time zone data.
 
-Times are on the wall clock, as people see it.
+All times are on the wall clock.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ CREATE TABLE IF NOT EXISTS schedule_files(
 CREATE INDEX IF NOT EXISTS schedules_by_due ON schedules(due_ms, name) WHERE due_ms IS NOT NULL;
 """
 HEADERS: Final = ("schedule", "slot-ms")
-"""What an event published by a schedule says of its firing."""
-HEADERS_AT: Final = 4  # among the arguments of `publish`
+"""The headers that identify the firing on a schedule's events and jobs."""
+HEADERS_AT: Final = 4  # the position among the arguments of `publish`
 AUTHENTICATED_SINCE: Final = 10
 """The entry version from which on a job counts for a schedule only if the schedule submitted it,
 and a run or a restart carries the digest of the effects."""
@@ -85,19 +85,21 @@ class Schedule(NamedTuple):
 
 
 def define(apply: Apply, name: Any, definition: Any, *times: Any) -> bool | Rejection:
-    """`schedule.define [name, definition, slot_ms, due_ms, shown_ms]` -> whether it is new. One
-    that exists counts anew, and stays paused."""
+    """`schedule.define [name, definition, slot_ms, due_ms, shown_ms]` -> whether it is new.
+
+    Replacing a schedule resets its counters but keeps it paused.
+    """
     return _unless_in_file(apply, name) or store(apply, name, definition, *times)
 
 
 def store(
     apply: Apply, name: Any, definition: Any, slot_ms: Any, due_ms: Any, shown_ms: Any = None
 ) -> bool | Rejection:
-    """The same for whoever may, wherever it was defined before."""
+    """Create or replace a schedule, even if it is defined in a file."""
     if problem := validate_name(name, "name"):
         return malformed(problem)
     if not _is_definition(definition) or not _are_times(slot_ms, due_ms, shown_ms):
-        return malformed("schedule.define: a definition and its times are needed")
+        return malformed("schedule.define: expected a definition and its times")
     if refused := problem_of(definition["effects"]):
         return refused
     packed = msgpack.packb(definition)
@@ -139,7 +141,7 @@ def delete(connection: apsw.Connection, name: str) -> None:
 
 
 def pause(apply: Apply, name: Any) -> bool | Rejection:
-    """`schedule.pause [name]` -> whether that is new."""
+    """`schedule.pause [name]` -> whether it was running."""
     known = _known(apply, name)
     if isinstance(known, Rejection):
         return known
@@ -150,13 +152,15 @@ def pause(apply: Apply, name: Any) -> bool | Rejection:
 def restart(
     apply: Apply, name: Any, slot_ms: Any, due_ms: Any, shown_ms: Any = None, digest: Any = None
 ) -> bool | Rejection:
-    """`schedule.restart [name, slot_ms, due_ms, shown_ms, digest]` -> whether it was paused. What
-    passed meanwhile is passed."""
+    """`schedule.restart [name, slot_ms, due_ms, shown_ms, digest]` -> whether it was paused.
+
+    Slots that passed during the pause are not caught up.
+    """
     known = _known(apply, name, digest)
     if isinstance(known, Rejection):
         return known
     if not _are_times(slot_ms, due_ms, shown_ms):
-        return malformed("schedule.restart: times are needed")
+        return malformed("schedule.restart: expected the times of the next slot")
     if known.is_paused:
         apply.connection.execute(
             "UPDATE schedules SET is_paused = 0, failures = 0, slot_ms = ?, due_ms = ?,"
@@ -167,10 +171,12 @@ def restart(
 
 
 def move(apply: Apply, moves: Any) -> int | Rejection:
-    """`schedule.move [[name, slot_ms, another slot_ms, its due_ms, its shown_ms], ...]` -> how many
-    were moved: the rules of a time zone have changed, and the slot is next still."""
+    """`schedule.move [[name, slot_ms, new slot_ms, due_ms, shown_ms], ...]` -> how many moved.
+
+    Used after a time zone's rules change. A slot moves only if it is still the next one.
+    """
     if not isinstance(moves, list | tuple) or not all(map(_is_move, moves[:FIRINGS_MAX])):
-        return malformed("schedule.move: a list of slots is needed")
+        return malformed("schedule.move: expected a list of slots")
     execute, moved = apply.connection.execute, 0
     for name, slot_ms, *times in moves[:FIRINGS_MAX]:
         execute(
@@ -183,13 +189,13 @@ def move(apply: Apply, moves: Any) -> int | Rejection:
 
 
 def fire(apply: Apply, firings: Any) -> int | Rejection:
-    """`schedule.fire [[name, slot_ms, the slot that fires or nil, how many are skipped, next
-    slot_ms, its due_ms, its shown_ms], ...]` -> for how many of them `slot_ms` was the next, and
-    is over now.
+    """Apply `schedule.fire`, and return how many of its slots were still the next one.
 
-    It ends where its events have as many bytes as a request could bring: the rest is due still."""
+    Each firing is `[name, slot_ms, slot to fire or nil, skipped, next slot_ms, due_ms, shown_ms]`.
+    It stops once its events reach the size of a request; the remaining slots stay due.
+    """
     if not isinstance(firings, list | tuple) or not all(map(_is_firing, firings[:FIRINGS_MAX])):
-        return malformed("schedule.fire: a list of firings is needed")
+        return malformed("schedule.fire: expected a list of firings")
     fired, events = 0, apply.packed_events
     before = len(events)
     for firing in firings[:FIRINGS_MAX]:
@@ -200,13 +206,15 @@ def fire(apply: Apply, firings: Any) -> int | Rejection:
 
 
 def act(apply: Apply, name: Any, slots_ms: Any, digest: Any = None) -> int | Rejection:
-    """`schedule.act [name, slots, digest]` -> how many of them did what the schedule does, out of
-    its turn: nothing of what comes next changes."""
+    """`schedule.act [name, slots, digest]` -> for how many slots the effects were applied.
+
+    This is a manual run, which does not change the next slot.
+    """
     known = _known(apply, name, digest)
     if isinstance(known, Rejection):
         return known
     if not isinstance(slots_ms, list | tuple) or not all(map(is_count, slots_ms)):
-        return malformed("schedule.act: a list of times is needed")
+        return malformed("schedule.act: expected a list of times")
     results = [_act(apply, known, slot_ms) for slot_ms in slots_ms[:FIRINGS_MAX]]
     refused = next((result for result in results if isinstance(result, Rejection)), None)
     if refused is not None and len(results) == 1:
@@ -215,7 +223,7 @@ def act(apply: Apply, name: Any, slots_ms: Any, digest: Any = None) -> int | Rej
 
 
 def job_ended(apply: Apply, identity: int, error: str | None) -> None:
-    """A job is done, or dead with an error: if a schedule submitted it, that is how it went."""
+    """Count a completed or dead job as a success or failure of the schedule that submitted it."""
     content = tables.content_of(apply.connection, identity)
     name, slot_ms = ((content.headers or {}).get(header, "") for header in HEADERS)
     schedule = find(apply.connection, name)
@@ -228,13 +236,13 @@ def job_ended(apply: Apply, identity: int, error: str | None) -> None:
 
 
 def find(connection: apsw.Connection, name: str) -> Schedule | None:
-    """One schedule."""
+    """Return a schedule, or None."""
     found = connection.execute("SELECT * FROM schedules WHERE name = ?", (name,)).fetchone()
     return None if found is None else _schedule(found)
 
 
 def in_files(connection: apsw.Connection, name: Any) -> dict[str, bytes]:
-    """The nodes whose files have the schedule, and what they say of it."""
+    """Return the packed definitions that nodes' files have for the schedule, by node."""
     rows: Iterable[Any] = connection.execute(
         "SELECT node, definition FROM schedule_files WHERE name = ? ORDER BY node", (name,)
     )
@@ -242,14 +250,14 @@ def in_files(connection: apsw.Connection, name: Any) -> dict[str, bytes]:
 
 
 def unknown(name: object) -> Rejection:
-    """What is said of a schedule that is not there."""
+    """Return the rejection for a schedule that does not exist."""
     return Rejection("unknown_schedule", f'there is no schedule "{name}"')
 
 
 def page(
     connection: apsw.Connection, after: str = "", limit: int = READ_ROWS_MAX
 ) -> list[Schedule]:
-    """Schedules by name; a page is over where it has enough bytes, and ends with an empty one."""
+    """Return a page of schedules by name, limited in bytes. An empty page marks the end."""
     rows = connection.execute(
         "SELECT * FROM schedules WHERE name > ? ORDER BY name LIMIT ?",
         (after, min(limit, READ_ROWS_MAX)),
@@ -258,7 +266,7 @@ def page(
 
 
 def due(connection: apsw.Connection, wall_ms: int) -> list[Schedule]:
-    """Those whose next slot is due, as many as one operation fires."""
+    """Return as many due schedules as one operation can fire."""
     rows = connection.execute(
         "SELECT * FROM schedules WHERE due_ms <= ? ORDER BY due_ms, name LIMIT ?",
         (wall_ms, FIRINGS_MAX),
@@ -267,7 +275,7 @@ def due(connection: apsw.Connection, wall_ms: int) -> list[Schedule]:
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """When the next slot is due, on the steady clock; None: none is."""
+    """Return the earliest due time on the steady clock, or None if no schedule has one."""
     due_ms = connection.execute("SELECT min(due_ms) FROM schedules WHERE due_ms IS NOT NULL").get
     return None if due_ms is None else int(due_ms) - correction_at(connection).offset_ms
 
@@ -286,11 +294,11 @@ def _fire(
     if schedule is None or schedule.slot_ms != slot_ms or (fires_ms or slot_ms) > apply.wall_ms:
         return False
     if schedule.last_ms is not None and (fires_ms or 0) <= schedule.last_ms:
-        fires_ms = None  # it was defined anew where the clock was behind
+        fires_ms = None  # it was redefined while the clock was behind
     execute = apply.connection.execute
     times = schedule.definition.get("times")
     if times is not None and schedule.fired >= times:
-        fires_ms = None  # it was over when it was paused
+        fires_ms = None  # it had used up its firings before it was paused
     if times is not None and schedule.fired + (fires_ms is not None) >= times:
         next_ms = due_ms = None
     execute(
@@ -304,12 +312,12 @@ def _fire(
     if isinstance(result, Rejection):
         _count(apply, schedule, f"{result.code}: {result.detail}")
     elif not any(kind == "job.submit" for kind, _ in schedule.definition["effects"]):
-        _count(apply, schedule, None)  # how a job goes is not known yet
+        _count(apply, schedule, None)  # a job's outcome is counted when it ends
     return True
 
 
 def _count(apply: Apply, schedule: Schedule, error: str | None) -> None:
-    """What a schedule did went well, or failed for good."""
+    """Record a success, or a final failure that may pause the schedule."""
     execute = apply.connection.execute
     if error is None:
         if schedule.failures:
@@ -327,7 +335,7 @@ def _count(apply: Apply, schedule: Schedule, error: str | None) -> None:
 
 
 def _act(apply: Apply, schedule: Schedule, slot_ms: int) -> Any:
-    """Do what the schedule does, all or nothing. Its events are found by the name of the firing."""
+    """Apply the schedule's effects atomically, with the firing's name as the correlation id."""
     meta, firing = apply.meta, f"{schedule.name}@{slot_ms}"
     apply.meta = compress(schedule.actor, firing, None, 1, None)
     operations = [
@@ -339,7 +347,7 @@ def _act(apply: Apply, schedule: Schedule, slot_ms: int) -> Any:
 
 
 def _marked(operation: Sequence[Any], name: str, slot_ms: int) -> Sequence[Any]:
-    """What is published or submitted says which firing it is of."""
+    """Add the firing's headers to a publish or a job submission."""
     kind, arguments = operation
     if kind not in ("publish", "job.submit"):
         return operation
@@ -367,7 +375,7 @@ def _known(apply: Apply, name: Any, digest: Any = None) -> Schedule | Rejection:
 
 
 def _unless_in_file(apply: Apply, name: Any) -> Rejection | None:
-    """What stands in a file is changed there: or the file would say what is not so."""
+    """Reject a change to a schedule from a file, since the file would then be wrong."""
     if not isinstance(name, str) or not (nodes := in_files(apply.connection, name)):
         return None
     where = ", ".join(nodes)
@@ -377,7 +385,7 @@ def _unless_in_file(apply: Apply, name: Any) -> Rejection | None:
 
 
 def _taken(rows: Iterable[Any]) -> list[Schedule]:
-    """The first of them, up to READ_BYTES_MAX and the one that goes beyond."""
+    """Decode rows until READ_BYTES_MAX is reached, including the row that exceeds it."""
     found, size = [], 0
     for row in rows:
         found.append(_schedule(row))

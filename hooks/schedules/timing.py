@@ -1,12 +1,11 @@
-"""At which instants a schedule fires: cron, an interval, or one time.
+"""Compute when a schedule fires: by a cron expression, at an interval, or once.
 
-A *slot* is an instant in UTC. Which slots a cron expression has depends on the rules of its time
-zone, and those on the machine's time-zone data: so the leader computes the next slot, and applying
-takes it as data (`hooks.schedules.state`).
+A *slot* is an instant in UTC. The slots of a cron expression depend on the machine's time zone
+data, so the leader computes the next slot and apply takes it as data (`hooks.schedules.state`).
 
-Cron is read as Debian's cron reads it, by cronsim: what falls into the hour that is skipped in
-spring runs right after it, what falls into the hour that is repeated in autumn runs once. With a
-minute or an hour that begins with `*` it follows real time instead.
+cronsim evaluates expressions as Debian's cron does. A time in the hour that is skipped in spring
+fires right after it, and a time in the hour that is repeated in autumn fires once. An expression
+whose minute or hour starts with `*` follows real time instead.
 """
 
 from __future__ import annotations
@@ -33,30 +32,30 @@ ALIASES: Final = {
 }  # fmt: skip
 EVERY_MS_MIN: Final = 1_000
 EXCLUDED_MAX: Final = 1_000
-"""Days on which one schedule does not fire."""
+"""The maximum number of excluded days per schedule."""
 WHEN_CHARS_MAX: Final = 512  # a cron expression that lists every value of every field has 400
 ZONE_CHARS_MAX: Final = 64  # the longest name in the time zone database has 32
 _TEXT_FIELDS: Final = {"when": WHEN_CHARS_MAX, "cron": WHEN_CHARS_MAX, "zone": ZONE_CHARS_MAX}
 _COMPILED_MAX: Final = 1_024  # cached cron expressions
-_YEAR_MAX: Final = 9_000  # what `datetime` can still reckon with
+_YEAR_MAX: Final = 9_000  # safely within the range of `datetime`
 _END_MS: Final = int(datetime(_YEAR_MAX + 1, 1, 1, tzinfo=UTC).timestamp()) * 1000
-"""No slot is so late. Instants are those of anybody who asks."""
+"""All slots are before this instant. Clients can pass any later one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """One of `cron`, `every_ms` and `at_ms`, and what goes with it. Make it with `parse`."""
+    """One of `cron`, `every_ms` and `at_ms`, with its options. Create it with `parse`."""
 
     cron: str | None = None
     every_ms: int | None = None
     at_ms: int | None = None
-    from_ms: int = 0  # an interval is counted from here
+    from_ms: int = 0  # the start of an interval's first period
     zone: str = "UTC"
-    jitter_ms: int = 0  # each firing is late by up to so much
-    excluded: tuple[str, ...] = ()  # days of the zone, like 2026-12-24
+    jitter_ms: int = 0  # the maximum delay added to each firing
+    excluded: tuple[str, ...] = ()  # dates in the zone, like 2026-12-24
 
     def to_wire(self) -> dict[str, Any]:
-        """As `parse` takes it, without what says nothing."""
+        """Return the non-default fields, in the form that `parse` accepts."""
         fields = {name: getattr(self, name) for name in self.__slots__}
         fields["excluded"] = list(self.excluded)
         return {name: value for name, value in fields.items() if value and value != "UTC"}
@@ -72,8 +71,10 @@ class _Cron(CronSim):
 
 
 def parse(fields: Mapping[str, Any]) -> Timing:
-    """The timing that somebody asks for; raises ValueError with a sentence. `when` stands for one
-    of the three, as people write it: `0 2 * * *`, `10m`, `2027-01-15T09:00`."""
+    """Validate a timing from a request or a file. Raises ValueError with a message for users.
+
+    `when` accepts any of the three kinds as text: `0 2 * * *`, `10m` or `2027-01-15T09:00`.
+    """
     unknown = [name for name in fields if name not in Timing.__slots__ and name != "when"]
     if unknown:
         raise ValueError(f"{unknown[0]}: a schedule has when, {', '.join(Timing.__slots__)}")
@@ -85,14 +86,14 @@ def parse(fields: Mapping[str, Any]) -> Timing:
     if "when" in given:
         kind, value = _read(given.pop("when"), given.get("zone", "UTC"))
         if kind in given:
-            raise ValueError(f"when says the same as {kind}: one of the two")
+            raise ValueError(f"pass either when or {kind}, not both")
         given[kind] = value
     if sum(name in given for name in ("cron", "every_ms", "at_ms")) != 1:
-        raise ValueError("a schedule has a cron expression, an interval or a time: one of them")
+        raise ValueError("expected exactly one of a cron expression, an interval and a time")
     for name, least in (("every_ms", EVERY_MS_MIN), ("at_ms", 1), ("from_ms", 0), ("jitter_ms", 0)):
         value = given.get(name, least)
         if type(value) is not int or not least <= value <= INTEGER_MAX:
-            raise ValueError(f"{name}: from {least} on is needed, in milliseconds")
+            raise ValueError(f"{name}: expected milliseconds, at least {least}")
     if "excluded" in given:
         given["excluded"] = _days(given["excluded"])
     if "cron" in given:
@@ -112,8 +113,10 @@ def stored(definition: Mapping[str, Any]) -> Timing:
 
 
 def following(timing: Timing, after_ms: int, after_shown_ms: int | None = None) -> int | None:
-    """The first slot after an instant; None when there is none. `after_shown_ms`: what the clocks
-    showed then, by the rules of that time (`shown_ms`)."""
+    """Return the first slot after an instant, or None.
+
+    `after_shown_ms` is that instant's local time under the rules it was computed with (`shown_ms`).
+    """
     zone = _zone(timing.zone)
     for _ in range(EXCLUDED_MAX + 1):
         slot_ms = _next(timing, zone, after_ms, after_shown_ms) if after_ms < _END_MS else None
@@ -148,24 +151,26 @@ def upcoming(
 
 
 def shown_ms(timing: Timing, slot_ms: int) -> int | None:
-    """What the clocks of the zone show at a slot, as if that were UTC; None where it is no matter.
-    If the rules of the zone change, the slot stays at that time of the day."""
+    """Return a slot's local time, encoded as if it were UTC; None if the zone is irrelevant.
+
+    If the zone's rules change, the slot keeps this local time.
+    """
     if timing.cron is None or timing.zone == "UTC":
         return None
     return _instant(_local(slot_ms, _zone(timing.zone)).replace(tzinfo=UTC))
 
 
 def moved(timing: Timing, slot_ms: int, slot_shown_ms: int, now_ms: int) -> int | None:
-    """Where a slot that was computed by other rules is by those of this machine; None: there."""
+    """Return a stored slot's instant under this machine's zone rules; None if it is unchanged."""
     if slot_ms <= now_ms or shown_ms(timing, slot_ms) == slot_shown_ms:
         return None
     if _follows_real_time(timing):
         return following(timing, now_ms)
-    return _instant(_label(slot_shown_ms, _zone(timing.zone)))
+    return _instant(_local_datetime(slot_shown_ms, _zone(timing.zone)))
 
 
 def due_ms(name: str, timing: Timing, slot_ms: int) -> int:
-    """When the slot is to fire: with jitter later, by the same amount wherever it is computed."""
+    """Return the slot plus its jitter, which is the same on every node."""
     if not timing.jitter_ms:
         return slot_ms
     digest = blake2b(f"{name}@{slot_ms}".encode(), digest_size=8).digest()
@@ -173,7 +178,7 @@ def due_ms(name: str, timing: Timing, slot_ms: int) -> int:
 
 
 def remark(timing: Timing, slot_ms: int) -> str | None:
-    """What people should know of a slot at a change of the clocks."""
+    """Return a note for users if a daylight saving change affects the slot."""
     if timing.cron is None:
         return None
     local = _local(slot_ms, _zone(timing.zone))
@@ -185,9 +190,11 @@ def remark(timing: Timing, slot_ms: int) -> str | None:
     return None
 
 
-def zone_meant(name: str) -> str | None:
-    """The time zone that somebody may have meant: one with that city, or with nearly that name. It
-    reads many files, so no node asks for it while it serves."""
+def suggest_zone(name: str) -> str | None:
+    """Suggest a time zone with the same city or a similar name.
+
+    This reads many files, so a running node must not call it.
+    """
     known = sorted(available_timezones())
     city = name.rpartition("/")[2].lower()
     of_city = [each for each in known if each.rpartition("/")[2].lower() == city and "/" in each]
@@ -205,8 +212,8 @@ def _next(
     assert timing.cron is not None, "one of the three"
     start = _local(after_ms, zone)
     if after_shown_ms is not None and not _follows_real_time(timing):
-        label = _label(after_shown_ms, zone)
-        # by other rules: 2:00 is over for that day, whatever instant it is now
+        label = _local_datetime(after_shown_ms, zone)
+        # The zone's rules changed: that day's local time has fired, whatever its instant is now.
         start = start if start.replace(fold=0) == label else label
     cron = copy(_compiled(timing.cron, zone))
     cron.dt = start.replace(tzinfo=None) if cron.fixup_tz else start  # as its constructor does
@@ -214,7 +221,7 @@ def _next(
     for found in cron:
         if found.year > _YEAR_MAX:
             break
-        # The label of a repeated hour may stand for an instant that is over.
+        # A local time in a repeated hour may denote an instant that has passed.
         if (slot_ms := _instant(found)) > after_ms:
             return slot_ms
     return None
@@ -227,7 +234,7 @@ def _compiled(expression: str, zone: tzinfo) -> _Cron:
 
 
 def _read(when: object, zone: object) -> tuple[str, object]:
-    """Which of the three it is: a duration, a time of the zone, or else cron."""
+    """Parse `when` as a duration, else as a time in the zone, else as a cron expression."""
     text = str(when).strip()
     try:
         return "every_ms", parse_duration(text)
@@ -240,18 +247,18 @@ def _read(when: object, zone: object) -> tuple[str, object]:
     try:
         return "at_ms", _instant(moment if moment.tzinfo else moment.replace(tzinfo=_zone(zone)))
     except OverflowError:
-        raise ValueError(f"when: {text} is no time that comes") from None
+        raise ValueError(f"when: {text} is out of range") from None
 
 
 def _follows_real_time(timing: Timing) -> bool:
-    """Whether the slots are so and so far apart, and at no time of the day."""
+    """Return whether the expression repeats at intervals, and not at fixed times of day."""
     return timing.cron is not None and any(
         field.startswith("*") for field in timing.cron.split()[:2]
     )
 
 
 def _cron(given: object) -> str:
-    """The expression in five fields."""
+    """Validate a cron expression or alias, and return its five fields."""
     text = ALIASES.get(str(given).strip().lower(), str(given))
     fields = text.split()
     if text.startswith("@"):
@@ -262,20 +269,20 @@ def _cron(given: object) -> str:
     if len(fields) != 5:
         hint = "; for seconds, use an interval" if len(fields) == 6 else ""
         raise ValueError(
-            f"cron: five fields are needed (minute hour day month weekday), not {len(fields)}{hint}"
+            f"cron: expected five fields (minute hour day month weekday), not {len(fields)}{hint}"
         )
     try:
         never = next(copy(_compiled(text, UTC)), None) is None
     except CronSimError as error:
         raise ValueError(f'cron: "{text}": {str(error)[:1].lower()}{str(error)[1:]}') from None
     if never:
-        raise ValueError(f'cron: "{text}" never comes')
+        raise ValueError(f'cron: "{text}" never fires')
     return " ".join(fields)
 
 
 def _days(value: object) -> tuple[str, ...]:
     if not isinstance(value, list | tuple) or len(value) > EXCLUDED_MAX:
-        raise ValueError(f"excluded: a list of at most {EXCLUDED_MAX} days is needed")
+        raise ValueError(f"excluded: expected a list of at most {EXCLUDED_MAX} days")
     try:
         return tuple(date.fromisoformat(day).isoformat() for day in value)
     except (TypeError, ValueError):
@@ -287,7 +294,7 @@ def _zone(name: object) -> tzinfo:
         return UTC
     try:
         return ZoneInfo(str(name))
-    except (KeyError, OSError, ValueError):  # no such zone, or what is no name
+    except (KeyError, OSError, ValueError):  # unknown zone, or an invalid name
         raise ValueError(f'zone: there is no time zone "{name}"; one is "Europe/Riga"') from None
 
 
@@ -295,8 +302,8 @@ def _local(instant_ms: int, zone: tzinfo) -> datetime:
     return datetime.fromtimestamp(instant_ms // 1000, zone)
 
 
-def _label(shown: int, zone: tzinfo) -> datetime:
-    """What clocks show, as a time of their zone."""
+def _local_datetime(shown: int, zone: tzinfo) -> datetime:
+    """Convert a local time from `shown_ms` to a datetime in its zone."""
     return _local(shown, UTC).replace(tzinfo=zone)
 
 

@@ -1,4 +1,4 @@
-"""Which time-zone data this machine has: the system's, or else those of the package `tzdata`."""
+"""Find the version of this machine's time zone data: the system's, or else that of `tzdata`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from pathlib import Path
 from typing import Final
 from zoneinfo import TZPATH
 
-_FILES: Final = ("tzdata.zi", "+VERSION")  # of Linux, of macOS and the BSDs
+_FILES: Final = ("tzdata.zi", "+VERSION")  # on Linux; on macOS and the BSDs
 
 
 def version() -> str:
-    """Like `2026a`; "unknown" where the system does not say it. Reads a file each time: the data
-    may change while a node runs."""
+    """Return a version like `2026a`, or "unknown". Not cached: the data may change at any time."""
     for folder in map(Path, TZPATH):
         for name in _FILES:
             try:

@@ -1,1 +1,1 @@
-"""Requests to receivers outside: how they are signed, where they may go, and how they are sent."""
+"""Webhooks: their settings and replicated state, signing and sending, and incoming signatures."""

@@ -1,11 +1,10 @@
-"""Where requests may go: to the public internet, and to networks that the configuration opens.
+"""SSRF protection: allow requests only to the public internet and to configured networks.
 
-A node stands inside, and whoever names a receiver could have it ask what is inside: other nodes,
-databases, the metadata service of a cloud. An address is judged as a number, after the name was
-looked up, and the very address that was judged is connected to. An IPv6 address that carries IPv4
-ones leads to these: each of them is judged, and nothing else opens the way to it.
+A node is inside the network, so a webhook URL could make it call other nodes, databases or a
+cloud's metadata service. Each address is checked after DNS resolution, and the connection goes to
+exactly that address. If an IPv6 address embeds IPv4 addresses, each of them must be allowed too.
 
-Deciding code.
+Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from typing import Final
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
-_CLOSED: Final[tuple[Network, ...]] = tuple(
+_RESERVED_IPV4: Final[tuple[Network, ...]] = tuple(
     map(
         ip_network,
         (
-            # of IANA's registries of special addresses: what is no host on the internet
+            # From IANA's special-purpose address registries: not hosts on the internet.
             "0.0.0.0/8", "10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16",
             "172.16.0.0/12", "192.0.0.0/24", "192.0.2.0/24", "192.31.196.0/24", "192.52.193.0/24",
             "192.88.99.0/24", "192.168.0.0/16", "192.175.48.0/24", "198.18.0.0/15",
@@ -37,53 +36,53 @@ _CLOSED: Final[tuple[Network, ...]] = tuple(
     )
 )  # fmt: skip
 _PUBLIC_IPV6: Final = IPv6Network("2000::/3")
-_CLOSED_IPV6: Final = (
-    # of the same registries; 6to4 (2002) and Teredo (2001::) carry an IPv4 address that may be any
+_RESERVED_IPV6: Final = (
+    # From the same registries. 6to4 (2002) and Teredo (2001::) can embed any IPv4 address.
     IPv6Network("2001::/23"), IPv6Network("2001:db8::/32"), IPv6Network("2002::/16"),
     IPv6Network("3fff::/20"),
 )  # fmt: skip
 _NAT64: Final = IPv6Network("64:ff9b::/96")
 _NAT64_LOCAL: Final = IPv6Network("64:ff9b:1::/48")
 _MAPPED: Final = IPv6Network("::ffff:0:0/96")
-_COMPATIBLE: Final = IPv6Network("::/96")  # of old; its first two are "any" and loopback
+_COMPATIBLE: Final = IPv6Network("::/96")  # deprecated; starts with :: and ::1
 
 
 def networks(texts: Iterable[str]) -> tuple[Network, ...]:
-    """Networks as people write them; a ValueError says what is wrong."""
+    """Parse networks in CIDR notation. Raises ValueError."""
     return tuple(ip_network(text) for text in texts)
 
 
-def refusal(address: str, opened: Sequence[Network] = ()) -> str | None:
-    """Why nothing may be sent to an address, or None."""
-    if all(_is_public(each) or _has(opened, each) for each in _meant(address)):
+def refusal(address: str, allowed: Sequence[Network] = ()) -> str | None:
+    """Return why requests to an address are forbidden, or None if they are allowed."""
+    if all(_is_public(each) or _contains(allowed, each) for each in _destinations(address)):
         return None
     return f"{address} is not on the internet, and no opened network has it"
 
 
-def is_opened(address: str, opened: Sequence[Network]) -> bool:
-    """Whether the configuration opened networks that have an address, and what it leads to."""
-    return all(_has(opened, each) for each in _meant(address))
+def is_opened(address: str, allowed: Sequence[Network]) -> bool:
+    """Return whether the allowed networks contain an address and all that it embeds."""
+    return all(_contains(allowed, each) for each in _destinations(address))
 
 
-def _has(opened: Sequence[Network], address: Address) -> bool:
-    return any(address in network for network in opened)
+def _contains(allowed: Sequence[Network], address: Address) -> bool:
+    return any(address in network for network in allowed)
 
 
-def _meant(text: str) -> Sequence[Address]:
-    """Where packets to an address go: there, and to the IPv4 addresses that it carries."""
+def _destinations(text: str) -> Sequence[Address]:
+    """Return the addresses that packets can reach: this one, and embedded IPv4 addresses."""
     address = ip_address(text.partition("%")[0])
     if isinstance(address, IPv4Address):
         return [address]
     last = IPv4Address(int(address) & 0xFFFFFFFF)
-    if address in _MAPPED or address in _NAT64:  # nobody has such an address itself
+    if address in _MAPPED or address in _NAT64:  # only the embedded address is a real host
         return [last]
     if address in _NAT64_LOCAL or (address in _COMPATIBLE and int(address) > 1):
         return [address, last]
-    inside = (address.sixtofour,) if address.sixtofour else address.teredo or ()
-    return [address, *inside]
+    embedded = (address.sixtofour,) if address.sixtofour else address.teredo or ()
+    return [address, *embedded]
 
 
 def _is_public(address: Address) -> bool:
     if isinstance(address, IPv4Address):
-        return not any(address in network for network in _CLOSED)
-    return address in _PUBLIC_IPV6 and not any(address in network for network in _CLOSED_IPV6)
+        return not any(address in network for network in _RESERVED_IPV4)
+    return address in _PUBLIC_IPV6 and not any(address in network for network in _RESERVED_IPV6)

@@ -1,9 +1,10 @@
-"""What became of the requests that webhooks sent: the newest attempts of each, by any node.
+"""The replicated history of each webhook's most recent delivery attempts.
 
-They come with the checkpoints of handlers (`completion`), and so cost no entry of their own. An
-attempt that a node had not written down when it was killed is not here; its event is sent again.
+Attempts travel with the handler's checkpoints (`completion`), so they need no log entry of their
+own. An attempt that was not checkpointed when its node crashed is missing here, and its event is
+sent again.
 
-Deciding code: never raises for bad input.
+Pure code that never raises for bad input.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from pubsub.apply import Apply
 from pubsub.arguments import is_count
 
 SINCE: Final = 9
-"""The entry version from which on checkpoints have them."""
-ROW_ITEMS: Final = 9  # of a partition's row in a checkpoint, without them
+"""The first entry version in which checkpoints carry attempts."""
+ROW_ITEMS: Final = 9  # the length of a partition's checkpoint row without attempts
 _FACTS_DEPTH: Final = 2  # a map, and the headers in it
 
 SCHEMA: Final = """
@@ -45,8 +46,8 @@ CREATE UNIQUE INDEX IF NOT EXISTS deliveries_once
 """
 
 
-class Noted(NamedTuple):
-    """One attempt as a checkpoint has it."""
+class AttemptRecord(NamedTuple):
+    """One attempt, as a checkpoint carries it."""
 
     revision: int
     attempt: int
@@ -56,28 +57,30 @@ class Noted(NamedTuple):
     answer: bytes | None
 
 
-def take_out(version: int, partitions: Any) -> tuple[Any, list[Noted]]:
-    """The partitions of a checkpoint as groups know them, and the attempts that came with them."""
+def split_attempts(version: int, partitions: Any) -> tuple[Any, list[AttemptRecord]]:
+    """Split a checkpoint's partitions into plain group rows and the attached attempts."""
     if version < SINCE or not isinstance(partitions, list | tuple):
         return partitions, []
-    noted: list[Noted] = []
+    records: list[AttemptRecord] = []
     rows: list[Any] = []
     for row in partitions:
         if isinstance(row, list | tuple) and len(row) == ROW_ITEMS + 1:
             *row, attempts = row
-            noted += map(Noted._make, filter(_is_noted, attempts if _is_list(attempts) else ()))
+            records += map(
+                AttemptRecord._make, filter(_is_record, attempts if _is_list(attempts) else ())
+            )
         rows.append(row)
-    return rows, noted[:DELIVERIES_KEPT_MAX]
+    return rows, records[:DELIVERIES_KEPT_MAX]
 
 
-def note(apply: Apply, handler: str, noted: Iterable[Noted]) -> None:
-    """Remember attempts, and forget as many old ones."""
+def note(apply: Apply, handler: str, records: Iterable[AttemptRecord]) -> None:
+    """Store attempts, and delete old ones at a matching rate."""
     execute = apply.connection.execute
     number = int(
         execute("SELECT coalesce(max(number), 0) FROM deliveries WHERE handler = ?", (handler,)).get
     )
     added = 0
-    for each in noted:
+    for each in records:
         execute(
             "INSERT OR IGNORE INTO deliveries VALUES(?, ?, ?, ?, ?, ?, ?, ?)",
             (handler, number + 1, *each[:4], msgpack.packb(each.facts), each.answer),
@@ -97,14 +100,14 @@ def note(apply: Apply, handler: str, noted: Iterable[Noted]) -> None:
 
 
 def forget(connection: apsw.Connection, handler: str) -> None:
-    """A handler is gone for good."""
+    """Delete the history of a removed handler."""
     connection.execute("DELETE FROM deliveries WHERE handler = ?", (handler,))
 
 
 def page(
     connection: apsw.Connection, handler: str, before: int | None, limit: int, now_ms: int = 0
 ) -> list[dict[str, Any]]:
-    """The attempts of a handler before a number, the newest first."""
+    """Return a handler's attempts with numbers below `before`, newest first."""
     rows: Iterable[Any] = connection.execute(
         "SELECT number, revision, attempt, started_ms, duration_ms, facts FROM deliveries"
         " WHERE handler = ? AND number < ? AND started_ms >= ? ORDER BY number DESC LIMIT ?",
@@ -115,7 +118,7 @@ def page(
 
 
 def answer(connection: apsw.Connection, handler: str, number: int) -> bytes | None:
-    """The beginning of what a receiver answered; None: there is no such attempt."""
+    """Return the start of a response body, or None if there is no such attempt."""
     row = connection.execute(
         "SELECT coalesce(answer, x'') FROM deliveries WHERE handler = ? AND number = ?",
         (handler, number),
@@ -127,7 +130,7 @@ def _is_list(value: Any) -> bool:
     return isinstance(value, list | tuple)
 
 
-def _is_noted(value: Any) -> bool:
+def _is_record(value: Any) -> bool:
     return (
         _is_list(value)
         and len(value) == 6

@@ -1,11 +1,13 @@
-"""Receivers that fail: one that does for days is left alone, and its events wait.
+"""Disable a webhook whose receiver has been failing for days. Its events are kept.
 
-    hook.failing [handler, limit_ms, error]   an attempt failed, and after so long it is enough
+    hook.failing [handler, limit_ms, error]   an attempt failed; disable after limit_ms
     hook.failing [handler]                    an attempt succeeded
 
-Nodes say it now and then, not for each attempt. Time counts while the cluster runs. A warning comes
-when four fifths of the time are over, and a fifth of it always lies between the two: no handler is
-disabled by one failure, nor by two that are far apart. Deciding code: never raises for bad input.
+Nodes report periodically, not for each attempt, and time counts only while the cluster runs. A
+warning is emitted after four fifths of the period, and at least one fifth always passes between it
+and the disabling. Neither one failure nor two far apart can disable a webhook.
+
+Pure code that never raises for bad input.
 """
 
 from __future__ import annotations
@@ -32,15 +34,15 @@ CREATE TABLE IF NOT EXISTS failing_handlers(
 """
 WARNING_SHARE: Final = 5
 FAILED_FOR_LONG: Final = "its receiver has failed for long: "
-"""The reason for disabling a handler begins with this, and continues with its last error."""
+"""The start of the stored reason for disabling a handler. The last error follows it."""
 
 
 def note(apply: Apply, handler: Any, limit_ms: Any = None, error: Any = "") -> bool | Rejection:
-    """What a node saw of a handler; True when that has disabled it."""
+    """Apply a node's report about a handler. Return True if that disabled the handler."""
     if not isinstance(handler, str) or not (limit_ms is None or is_count(limit_ms)):
-        return malformed("a handler and a time, or nil, are needed")
+        return malformed("expected a handler name, and a duration or nil")
     if not isinstance(error, str) or len(error.encode(errors="replace")) > FAILING_ERROR_BYTES_MAX:
-        return malformed(f"error: a text of at most {FAILING_ERROR_BYTES_MAX} bytes is needed")
+        return malformed(f"error: expected a string of at most {FAILING_ERROR_BYTES_MAX} bytes")
     connection, now_ms = apply.connection, apply.elapsed_ms
     known = find(connection, handler)
     if limit_ms is None or known is None or not known.enabled:
@@ -64,7 +66,7 @@ def note(apply: Apply, handler: Any, limit_ms: Any = None, error: Any = "") -> b
 
 
 class _Step(Enum):
-    """What a failure leads to."""
+    """The consequence of a reported failure."""
 
     COUNT = "count"
     WARN = "warn"
@@ -75,7 +77,7 @@ def _step(since_ms: int, warned_ms: int | None, now_ms: int, limit_ms: int) -> _
     notice_ms = _notice_ms(limit_ms)
     if warned_ms is not None:
         return _Step.DISABLE if now_ms - warned_ms >= notice_ms else _Step.COUNT
-    # the first failure of all only counts, however short the time is
+    # The first failure only starts the period, however short that is.
     is_late = now_ms > since_ms and now_ms - since_ms >= limit_ms - notice_ms
     return _Step.WARN if is_late else _Step.COUNT
 
@@ -85,6 +87,6 @@ def _notice_ms(limit_ms: int) -> int:
 
 
 def is_failing(connection: apsw.Connection, handler: str) -> bool:
-    """Whether the cluster counts the time since a handler last worked."""
+    """Return whether the handler has a reported failure since its last success."""
     found = connection.execute("SELECT 1 FROM failing_handlers WHERE name = ?", (handler,))
     return found.fetchone() is not None

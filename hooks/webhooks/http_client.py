@@ -1,10 +1,10 @@
-"""The one way by which requests leave for receivers outside.
+"""The only HTTP client for outgoing requests, with the address guard built in.
 
-A name is looked up once, every address that it has is judged, and the very address that was judged
-is connected to. No redirect is followed and no proxy is taken from the environment: behind either
-would be somebody whom nobody has judged. Without TLS nothing leaves the opened networks.
+A host name is resolved once, all of its addresses are checked, and the connection goes to a checked
+address. Redirects are not followed and proxy variables are ignored, because either could lead to an
+unchecked host. Plain HTTP is allowed only within the configured networks.
 
-The caller bounds the time of the whole exchange; here its bytes are.
+The caller applies the timeout; this module limits the size of the response.
 """
 
 from __future__ import annotations
@@ -20,38 +20,38 @@ import trio
 from hooks.webhooks.address_guard import Network, is_opened, refusal
 
 ANSWER_BYTES_MAX: Final = 4 * 1024
-"""So much of an answer is read; its sender learns nothing of the rest."""
+"""Only this much of a response body is read."""
 CONNECTIONS_MAX: Final = 2_048
-"""More than a node makes attempts at a time, which have a bound of their own: a receiver that hangs
-must not take the place of others."""
+"""More than a node's limit on concurrent attempts, so that a hanging receiver cannot use up the
+connections of others."""
 IDLE_MAX: Final = 64
 IDLE_S: Final = 30
 _BROKEN: Final = (httpcore2.NetworkError, httpcore2.ProtocolError, httpcore2.TimeoutException)
 
 
 class NotSent(Exception):
-    """Nothing was sent, or nobody knows whether it arrived; says why."""
+    """The request was not sent, or may not have arrived. The message gives the cause."""
 
 
 class Forbidden(NotSent):
-    """The receiver is where nothing may go."""
+    """The address guard does not allow the receiver's address."""
 
 
-class Answer(NamedTuple):
-    """What a receiver said."""
+class Response(NamedTuple):
+    """A receiver's response."""
 
     status: int
     headers: Mapping[str, str]  # by lower-case names
-    body: bytes  # the beginning
+    body: bytes  # truncated
 
     @property
-    def is_taken(self) -> bool:
-        """Whether it has what it was sent."""
+    def is_success(self) -> bool:
+        """Whether the receiver accepted the request."""
         return 200 <= self.status < 300
 
 
-class _Guarded(httpcore2.TrioBackend):
-    """Connects only to what was judged."""
+class _GuardedBackend(httpcore2.TrioBackend):
+    """A network backend that connects only to addresses that pass the guard."""
 
     def __init__(self, opened: Sequence[Network], *, has_tls: bool) -> None:
         self._opened = opened
@@ -70,11 +70,11 @@ class _Guarded(httpcore2.TrioBackend):
             found = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
         except OSError as error:
             raise NotSent(f"{host}: {error.strerror or error}") from None
-        except UnicodeError:  # a part of it is empty or has more than 63 letters
+        except UnicodeError:  # a label is empty or longer than 63 characters
             raise NotSent(f"{host}: no host has such a name") from None
-        addresses = list(dict.fromkeys(str(place[4][0]) for place in found))
+        addresses = list(dict.fromkeys(str(info[4][0]) for info in found))
         for address in addresses:
-            self._judge(host, address)
+            self._check_address(host, address)
         problem: Exception | None = None
         for address in addresses:
             try:
@@ -85,7 +85,7 @@ class _Guarded(httpcore2.TrioBackend):
                 problem = error
         raise NotSent(f"{host}:{port}: {problem}")
 
-    def _judge(self, host: str, address: str) -> None:
+    def _check_address(self, host: str, address: str) -> None:
         name = "" if host == address else f"{host}: "
         if reason := refusal(address, self._opened):
             raise Forbidden(f"{name}{reason}")
@@ -94,44 +94,47 @@ class _Guarded(httpcore2.TrioBackend):
 
 
 class Sender:
-    """Sends requests, and keeps connections for the next ones."""
+    """Sends POST requests over pooled connections."""
 
     def __init__(self, opened: Sequence[Network] = (), tls: ssl.SSLContext | None = None) -> None:
-        """`opened`: networks beside the internet to which something may be sent."""
+        """`opened` are the networks that are allowed in addition to the public internet."""
         self._opened = opened
         self._tls = tls
         self._pools: dict[bytes, httpcore2.AsyncConnectionPool] = {}
 
     async def post(
         self, url: str, headers: Mapping[str, str], body: bytes, rest_s: float | None = None
-    ) -> Answer:
-        """Send a request and read the beginning of its answer; raises NotSent. With `rest_s` the
-        head of the answer is what counts, and of the body what comes within that time."""
+    ) -> Response:
+        """Send a request and read the start of its response. Raises NotSent.
+
+        With `rest_s`, the status and headers are enough, and the body is read for at most that
+        long.
+        """
         target = httpcore2.URL(url)
         if target.scheme not in (b"https", b"http"):
             raise Forbidden(f"{url}: only https is sent, and http within opened networks")
         lines = [(name.encode(), value.encode()) for name, value in headers.items()]
         lines += [(b"Host", _host(target)), (b"Content-Length", b"%d" % len(body))]
         pool = self._pools.get(target.scheme) or self._open(target.scheme)
-        found: list[bytes] = []
+        chunks: list[bytes] = []
         response: httpcore2.Response | None = None
         try:
             async with pool.stream("POST", target, headers=lines, content=body) as response:
                 with trio.move_on_after(math.inf if rest_s is None else rest_s):
-                    await _read(response, found)
+                    await _read(response, chunks)
         except _BROKEN as error:
             if response is None or rest_s is None:
                 raise NotSent(f"{type(error).__name__}: {_reason(error)}".rstrip(": ")) from None
-        answered = {
+        response_headers = {
             name.decode("latin-1").lower(): value.decode("latin-1")
             for name, value in response.headers
         }
-        return Answer(response.status, answered, b"".join(found)[:ANSWER_BYTES_MAX])
+        return Response(response.status, response_headers, b"".join(chunks)[:ANSWER_BYTES_MAX])
 
     def _open(self, scheme: bytes) -> httpcore2.AsyncConnectionPool:
         has_tls = scheme == b"https"
         if has_tls and self._tls is None:
-            try:  # once: to read what this machine trusts takes longer than a request
+            try:  # only once: loading the trust store takes longer than a request
                 self._tls = httpcore2.default_ssl_context()
             except OSError as error:
                 raise NotSent(f"what SSL_CERT_FILE names cannot be read: {error}") from None
@@ -140,18 +143,18 @@ class Sender:
             max_connections=CONNECTIONS_MAX,
             max_keepalive_connections=IDLE_MAX,
             keepalive_expiry=IDLE_S,
-            network_backend=_Guarded(self._opened, has_tls=has_tls),
+            network_backend=_GuardedBackend(self._opened, has_tls=has_tls),
         )
         return self._pools[scheme]
 
     async def aclose(self) -> None:
-        """Close the connections that are kept."""
+        """Close the pooled connections."""
         for pool in self._pools.values():
             await pool.aclose()
 
 
 def _reason(error: BaseException | None) -> str:
-    """What it says, or what it came from: of a certificate only that tells what is wrong."""
+    """Return the first message in the chain of causes. TLS errors have theirs only in a cause."""
     while error is not None:
         if text := str(error):
             return text
@@ -159,10 +162,10 @@ def _reason(error: BaseException | None) -> str:
     return ""
 
 
-async def _read(response: httpcore2.Response, found: list[bytes]) -> None:
+async def _read(response: httpcore2.Response, chunks: list[bytes]) -> None:
     size = 0
     async for part in response.aiter_stream():
-        found.append(part)
+        chunks.append(part)
         size += len(part)
         if size >= ANSWER_BYTES_MAX:
             break

@@ -1,9 +1,8 @@
-"""What a sender of webhooks is told in answer: a reply in the form that it shows to people.
+"""Format the reply to an incoming webhook so that its sender can display it.
 
-A reply that is a JSON object goes out as it is, for those who want more than text: a button, or
-`{"type": 5}`, with which Discord waits for fifteen minutes. Text stays text: it mentions nobody.
-
-Deciding code.
+A reply that is a JSON object is sent unchanged. That allows buttons, or `{"type": 5}`, which makes
+Discord wait for fifteen minutes. Any other reply is escaped as plain text and cannot mention users.
+Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -16,26 +15,26 @@ JSON: Final = "application/json"
 TEXT: Final = "text/plain; charset=utf-8"
 NOBODY: Final = "Nobody answered in time."
 DISCORD_CHARACTERS_MAX: Final = 2_000
-ONLY_FOR_YOU: Final = 64  # a flag of Discord's messages
+EPHEMERAL: Final = 64  # Discord's EPHEMERAL message flag
 _SLACK: Final = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
 
 
-class Answer(NamedTuple):
-    """The body of a response, and its type; without a body nothing is said."""
+class ReplyBody(NamedTuple):
+    """A response body, which may be empty, and its content type."""
 
     body: bytes
     content_type: str
 
 
-def answer_of(sender: str, reply: bytes | None) -> Answer:
-    """A reply as `sender` wants it; None: nobody replied in time."""
+def format_reply(sender: str, reply: bytes | None) -> ReplyBody:
+    """Format a reply for `sender`. None means that no reply arrived in time."""
     form = _FORMS.get(sender)
     if reply is not None and _is_object(reply):
-        return Answer(reply, JSON)
+        return ReplyBody(reply, JSON)
     if form is None:
-        return Answer(reply or b"", TEXT)
+        return ReplyBody(reply or b"", TEXT)
     text = NOBODY if reply is None else reply.decode(errors="replace")
-    return Answer(json.dumps(form(text, reply is None)).encode(), JSON)
+    return ReplyBody(json.dumps(form(text, reply is None)).encode(), JSON)
 
 
 def _is_object(reply: bytes) -> bool:
@@ -52,11 +51,11 @@ def _discord(text: str, is_private: bool) -> dict[str, Any]:
         "content": text,
         "allowed_mentions": {"parse": []},
     }
-    return {"type": 4, "data": {**message, "flags": ONLY_FOR_YOU} if is_private else message}
+    return {"type": 4, "data": {**message, "flags": EPHEMERAL} if is_private else message}
 
 
 def _slack(text: str, is_private: bool) -> dict[str, Any]:
-    return {"text": text.translate(_SLACK)}  # which only the one who asked sees
+    return {"text": text.translate(_SLACK)}  # Slack shows it only to the requester
 
 
 _FORMS: Final[dict[str, Callable[[str, bool], dict[str, Any]]]] = {

@@ -1,4 +1,4 @@
-"""How a handler host comes to the functions of webhooks, which are imported there alone."""
+"""Tell the handler host how to load the webhook sender, which only that process imports."""
 
 from dataclasses import asdict
 
@@ -7,5 +7,5 @@ from hooks.ports import ClientFactory
 
 
 def webhooks(rules: WebhookRules) -> ClientFactory:
-    """With what this node allows them."""
+    """Return the factory for webhook handlers under this node's rules."""
     return ClientFactory("hooks.webhooks.sending:open_webhooks", asdict(rules))

@@ -1,5 +1,8 @@
-"""What is remembered of a request and its answer: the heads, with nothing that proves who somebody
-is, and the beginning of the answer's body. Whoever tries a webhook out sees the request whole."""
+"""The record of a request and its response for the attempt history.
+
+It has the headers without credentials, and the start of the response body. A test delivery also
+records the whole request.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,10 @@ from typing import Any, Final
 from hooks.execution.attempt import Exchange
 from hooks.registry import HookContext
 from hooks.webhooks import signing
-from hooks.webhooks.http_client import Answer
+from hooks.webhooks.http_client import Response
 from pubsub.encoding import shorten
 
-_PROOFS: Final = ("authorization", "set-cookie")
+_CREDENTIAL_HEADERS: Final = ("authorization", "set-cookie")
 URL_BYTES_MAX: Final = 1_024
 HEADERS_MAX: Final = 20
 HEADER_BYTES_MAX: Final = 100
@@ -20,33 +23,33 @@ ANSWER_BYTES_MAX: Final = 1_024
 
 
 def sent(url: str, headers: Mapping[str, str], body: bytes, context: HookContext) -> Exchange:
-    """A request that is on its way."""
-    facts: dict[str, Any] = {
+    """Return the record of a request that has no response yet."""
+    details: dict[str, Any] = {
         "url": shorten(url, URL_BYTES_MAX),
-        "id": headers[signing.ID],  # by which its receiver knows it
+        "id": headers[signing.ID],  # the id that the receiver sees
         "bytes": len(body),
     }
     if len(context.deliveries) > 1:
-        facts["events"] = len(context.deliveries)
+        details["events"] = len(context.deliveries)
     if context.dry_run:
-        facts["request"] = {"headers": _shown(headers), "body": body.decode(errors="replace")}
-    return facts, None
+        details["request"] = {"headers": _redacted(headers), "body": body.decode(errors="replace")}
+    return details, None
 
 
-def answered(exchange: Exchange, answer: Answer) -> Exchange:
-    """The same with its answer."""
-    facts, _ = exchange
-    headers = dict(list(_shown(answer.headers).items())[:HEADERS_MAX])
+def answered(exchange: Exchange, answer: Response) -> Exchange:
+    """Return the record with its response added."""
+    details, _ = exchange
+    headers = dict(list(_redacted(answer.headers).items())[:HEADERS_MAX])
     body = answer.body
     if len(body) > ANSWER_BYTES_MAX:
         body = body[: ANSWER_BYTES_MAX - 3] + b"..."
-    return {**facts, "status": answer.status, "headers": headers}, body
+    return {**details, "status": answer.status, "headers": headers}, body
 
 
-def _shown(headers: Mapping[str, str]) -> dict[str, str]:
+def _redacted(headers: Mapping[str, str]) -> dict[str, str]:
     return {
         name[:HEADER_BYTES_MAX]: "..."
-        if name.lower() in _PROOFS
+        if name.lower() in _CREDENTIAL_HEADERS
         else shorten(text, HEADER_BYTES_MAX)
         for name, text in headers.items()
     }

@@ -1,5 +1,7 @@
-"""What a webhook needs that no listing shows: lines of a file, or of what the cluster has in the
-place of one (`hooks.webhooks.stored_settings`)."""
+"""Read a webhook's secrets, tokens and templates, which listings never show.
+
+They come from a file, or from the replicated state (`hooks.webhooks.stored_settings`).
+"""
 
 from __future__ import annotations
 
@@ -12,10 +14,12 @@ from pubsub.encoding import NotText, decode_secret
 
 
 def lines(settings: Mapping[str, Any], key: str, now_ms: float = 0) -> list[str]:
-    """Those that count now, none if the webhook has no such thing. Read each time: whoever rotates
-    a secret changes the file."""
-    if key in (kept := settings.get("contents") or {}):
-        return [text for text, until_ms in kept[key] if until_ms is None or now_ms < until_ms]
+    """Return the currently valid lines of a setting; none if it is not set.
+
+    The file is read every time, so that editing it rotates the secret.
+    """
+    if key in (stored := settings.get("contents") or {}):
+        return [text for text, until_ms in stored[key] if until_ms is None or now_ms < until_ms]
     if (file := settings.get(key)) is None:
         return []
     content = _read(file)  # secrets may share a line; a token may contain spaces
@@ -27,7 +31,7 @@ def lines(settings: Mapping[str, Any], key: str, now_ms: float = 0) -> list[str]
 
 
 def text(settings: Mapping[str, Any], key: str) -> str | None:
-    """The same as a whole, with its spaces."""
+    """Return a setting's whole content, including whitespace."""
     if key in (settings.get("contents") or {}):
         return next(iter(lines(settings, key)), None)
     file = settings.get(key)
@@ -35,11 +39,11 @@ def text(settings: Mapping[str, Any], key: str) -> str | None:
 
 
 def secrets(settings: Mapping[str, Any], now_s: float) -> list[str]:
-    """What a request is signed with: one signature for each."""
+    """Return the signing secrets. A request gets one signature for each."""
     found = lines(settings, "secret_file", now_s * 1000)
     for secret in found:
-        if wrong := signing.secret_problem(secret):
-            raise ValueError(f"{settings.get('secret_file') or 'secret'}: {wrong}")
+        if problem := signing.secret_problem(secret):
+            raise ValueError(f"{settings.get('secret_file') or 'secret'}: {problem}")
     return found
 
 

@@ -15,7 +15,7 @@ import trio
 from hooks.registry import HookContext, Refused, TryAgain
 from hooks.webhooks import formats, request_record, secret_files, signing, templating
 from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import Answer, NotSent, Sender
+from hooks.webhooks.http_client import NotSent, Response, Sender
 from hooks.webhooks.settings import TOKEN, is_final
 from hooks.webhooks.verification import verification_problem
 from pubsub.encoding import shorten
@@ -77,7 +77,7 @@ class Webhooks:
         if wish == "disable" and not context.dry_run:
             reason = f"its receiver answered {_CONTROL}: {wish}"
             await context.client.hooks.disable(context.handler, reason)
-        if not answer.is_taken:
+        if not answer.is_success:
             raise _refused(answer, settings, self._wall_s(), is_over=wish == "abort-message")
 
     async def _verify(self, settings: Mapping[str, Any]) -> None:
@@ -97,10 +97,10 @@ def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) ->
     token, template = _token(settings), _template(settings)
     url, headers = _target(settings, token, template)
     if template is None:
-        written = formats.written(deliveries, cluster_id, settings)
+        written = formats.format_events(deliveries, cluster_id, settings)
     else:
         found = templating.read(template)
-        written = formats.of_template(found, deliveries[-1], cluster_id, settings, token)
+        written = formats.format_template(found, deliveries[-1], cluster_id, settings, token)
     signed = signing.headers(
         secret_files.secrets(settings, now_s),
         formats.message_id(deliveries, cluster_id),
@@ -142,7 +142,7 @@ def _told(error: OSError | ValueError) -> str:
 
 
 def _refused(
-    answer: Answer, settings: Mapping[str, Any], now_s: float, *, is_over: bool
+    answer: Response, settings: Mapping[str, Any], now_s: float, *, is_over: bool
 ) -> Refused | TryAgain:
     said = shorten(" ".join(answer.body.decode(errors="replace").split()), _SHOWN)
     if "contents" in settings:  # whoever named the receiver need not be allowed to hear it

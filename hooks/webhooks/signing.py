@@ -1,11 +1,11 @@
-"""Standard Webhooks: by which a receiver knows who sent a request, and when.
+"""Sign and verify requests according to Standard Webhooks.
 
-Signed are the id of the message, the time and the body, joined by dots. A secret shared by both is
-`whsec_` and base64 (scheme v1); of a key pair the sender keeps `whsk_` and the receiver has `whpk_`
-(scheme v2a, which signs the receiver's own id as well). While a secret rotates, a request has a
-signature for each.
+The signed content is the message id, the timestamp and the body, joined by dots. A shared secret is
+`whsec_` plus base64 (scheme v1). With a key pair the sender has `whsk_` and the receiver `whpk_`
+(scheme v2a, which also signs the webhook's id). During a rotation a request has one signature per
+secret.
 
-Deciding code: the time is an argument.
+Pure code: the time is an argument.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ PUBLIC: Final = "whpk_"
 SECRET_BYTES_MIN: Final = 16
 SECRET_BYTES_MAX: Final = 64
 TOLERANCE_S: Final = 300
-"""So old may a request be, or so far ahead."""
+"""How far a request's timestamp may be in the past or the future."""
 
 
 def secret_problem(secret: str) -> str | None:
-    """What is wrong with a secret, or None."""
+    """Return why a signing secret is invalid, or None."""
     prefix = PRIVATE if secret.startswith(PRIVATE) else SHARED
     try:
         key = b64decode(secret.removeprefix(prefix), validate=True)
@@ -43,31 +43,33 @@ def secret_problem(secret: str) -> str | None:
         return f"a secret is {SHARED} and base64"
     if prefix == SHARED and not SECRET_BYTES_MIN <= len(key) <= SECRET_BYTES_MAX:
         return f"a secret has from {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes, not {len(key)}"
-    if prefix == PRIVATE and len(key) not in (32, 64):  # 64: with the public key behind it
+    if prefix == PRIVATE and len(key) not in (32, 64):  # 64: followed by the public key
         return f"a private key has 32 bytes, not {len(key)}"
     return None
 
 
 def key_problem(key: str) -> str | None:
-    """Why a receiver can verify nothing with a key, or None. He has the shared secret, which must
-    not be one that everybody knows, or `ID whpk_...`: the public key, behind his own id."""
+    """Return why a verification key is invalid, or None.
+
+    It is either a shared secret of a safe length, or `ID whpk_...`: a webhook id and a public key.
+    """
     if key.startswith(PRIVATE):
         return f"{PRIVATE} is for who signs"
     if PUBLIC not in key:
         return secret_problem(key)
-    endpoint_id, public = _of_pair(key)
+    endpoint_id, public = _split_public_key(key)
     if not endpoint_id or " " in endpoint_id or len(public) != 32:
         return f"a public key stands behind the id of the webhook: ep_shop {PUBLIC}..."
     return None
 
 
 def keys_of(lines: Iterable[str]) -> list[str]:
-    """Those that a receiver can verify with."""
+    """Return the lines that are valid verification keys."""
     return [each for each in lines if key_problem(each) is None]
 
 
 def is_signed(public: bytes, signature: bytes, signed: bytes) -> bool:
-    """Whether Ed25519 says so."""
+    """Verify an Ed25519 signature."""
     from cryptography.exceptions import InvalidSignature
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
@@ -81,38 +83,37 @@ def is_signed(public: bytes, signature: bytes, signed: bytes) -> bool:
 def headers(
     secrets: Iterable[str], message_id: str, now_s: int, body: bytes, endpoint_id: str = ""
 ) -> dict[str, str]:
-    """What a request carries beside its body."""
+    """Return the id, timestamp and signature headers for a request."""
     signatures = [_sign(secret, message_id, str(now_s), body, endpoint_id) for secret in secrets]
     found = {ID: message_id, TIMESTAMP: str(now_s)}
     return {**found, SIGNATURE: " ".join(signatures)} if signatures else found
 
 
 def holds(secrets: Iterable[str], given: Mapping[str, str], now_s: int, body: bytes) -> bool:
-    """Whether the headers of a request prove that somebody sent it lately who has one of the shared
-    secrets, or the private key of a pair."""
+    """Return whether a request has a recent timestamp and a valid signature for one of the keys."""
     message_id, sent = given.get(ID), given.get(TIMESTAMP, "")
     if not message_id or not (sent.isascii() and sent.isdigit()):
         return False
     if abs(now_s - int(sent)) > TOLERANCE_S:
         return False
-    shown = given.get(SIGNATURE, "").encode(errors="replace").split(b" ")
+    received = given.get(SIGNATURE, "").encode(errors="replace").split(b" ")
     for key in keys_of(secrets):
         if PUBLIC in key:
-            endpoint_id, public = _of_pair(key)
+            endpoint_id, public = _split_public_key(key)
             hashed = sha256(f"{endpoint_id}.{message_id}.{sent}.".encode() + body).digest()
-            if any(is_signed(public, _v2a(each), hashed) for each in shown):
+            if any(is_signed(public, _v2a(each), hashed) for each in received):
                 return True
         else:
-            right = _sign(key, message_id, sent, body, "").encode()
-            if any(compare_digest(each, right) for each in shown):
+            expected = _sign(key, message_id, sent, body, "").encode()
+            if any(compare_digest(each, expected) for each in received):
                 return True
     return False
 
 
 def response(key: str, challenge: str, endpoint_id: str = "") -> str:
-    """What a receiver answers who holds a key: `whsec_`, or the public one of a pair."""
+    """Return the expected response to a verification challenge, for any kind of key."""
     if PUBLIC in key:
-        endpoint_id, public = _of_pair(key)
+        endpoint_id, public = _split_public_key(key)
         scheme, own = "v2a", public + f".{endpoint_id}".encode()
     elif key.startswith(PRIVATE):
         scheme, own = "v2a", public_key(key) + f".{endpoint_id}".encode()
@@ -122,8 +123,8 @@ def response(key: str, challenge: str, endpoint_id: str = "") -> str:
     return f"{scheme},{b64encode(signature).decode()}"
 
 
-def _of_pair(key: str) -> tuple[str, bytes]:
-    """The id and the bytes of `ID whpk_...`; no bytes where they are none."""
+def _split_public_key(key: str) -> tuple[str, bytes]:
+    """Split `ID whpk_...` into the id and the key, which is empty if it is not base64."""
     endpoint_id, _, public = key.partition(PUBLIC)
     try:
         return endpoint_id.strip(), b64decode(public, validate=True)
@@ -131,8 +132,8 @@ def _of_pair(key: str) -> tuple[str, bytes]:
         return endpoint_id.strip(), b""
 
 
-def _v2a(shown: bytes) -> bytes:
-    scheme, _, signature = shown.partition(b",")
+def _v2a(received: bytes) -> bytes:
+    scheme, _, signature = received.partition(b",")
     try:
         return b64decode(signature, validate=True) if scheme == b"v2a" else b""
     except ValueError:
@@ -149,7 +150,7 @@ def _sign(secret: str, message_id: str, sent: str, body: bytes, endpoint_id: str
 
 
 def public_key(secret: str) -> bytes:
-    """The bytes that belong to a private key; receivers have them in base64, behind `whpk_`."""
+    """Return the public key for a private key. Receivers get it as `whpk_` plus base64."""
     return _private_key(secret).public_key().public_bytes_raw()
 
 

@@ -1,13 +1,13 @@
-"""Requests for receivers that have a form of their own: a JSON document with places in its texts.
+"""Templates for receivers with their own format: JSON documents with placeholders in strings.
 
     {"text": "{event.topic}: {json.total}", "details": "{data}"}
 
-A place has the names that conditions use (docs/reference/conditions.md), and `{data.value:100}` is
-at most so many characters of it. A text that is nothing but one place becomes the value itself;
-within others its text is put in. The document was read before anything is put in, so that whatever
-users have written stays a text in it.
+Placeholders use the variables of conditions (docs/reference/conditions.md), and `{data.value:100}`
+truncates to 100 characters. A string that is only a placeholder becomes the value itself; otherwise
+the value is inserted as text. The template is parsed before it is filled, so user data cannot
+change its structure.
 
-Deciding code.
+Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from pubsub.topics import closest
 
 TEMPLATE_CHARS_MAX: Final = 65_536  # the receivers' own limits on a message are lower
 TEMPLATE_DEPTH_MAX: Final = 200  # filling and writing a template recurse twice for each level
-_PLACE: Final = re.compile(r"\{([a-z_]+(?:\.[A-Za-z0-9_-]+)*)(?::([0-9]{1,5}))?\}")
+_PLACEHOLDER: Final = re.compile(r"\{([a-z_]+(?:\.[A-Za-z0-9_-]+)*)(?::([0-9]{1,5}))?\}")
 _OWN: Final = ("id", "time", "text", "url", "token")
 _WHOLE: Final = ("event", "data", "json")
 
 
 def read(text: str) -> object:
-    """A template; raises ValueError with what is wrong."""
+    """Parse and check a template. Raises ValueError."""
     if len(text) > TEMPLATE_CHARS_MAX:
         raise ValueError(f"a template has at most {TEMPLATE_CHARS_MAX} characters, got {len(text)}")
     too_deep = ValueError(f"a template has at most {TEMPLATE_DEPTH_MAX} levels of nesting")
@@ -43,7 +43,7 @@ def read(text: str) -> object:
         raise too_deep from None
     if _depth(template) > TEMPLATE_DEPTH_MAX:
         raise too_deep
-    for name, _ in _PLACE.findall(text):
+    for name, _ in _PLACEHOLDER.findall(text):
         first, _, rest = name.partition(".")
         known = _OWN if not rest else ()
         if first == "event" and rest and rest not in EVENT_FIELDS:
@@ -54,9 +54,11 @@ def read(text: str) -> object:
 
 
 def fill(template: object, delivery: Delivery, given: Mapping[str, str | None]) -> object:
-    """The document for an event; what the event does not have is null, and nothing in a text.
-    `given`: its id and its url, and the token of the receiver. Raises Refused as soon as the
-    inserted values exceed the largest body."""
+    """Fill a template for an event. A missing value becomes null, or nothing within a string.
+
+    `given` has the event's id and url, and the receiver's token. Raises Refused as soon as the
+    inserted values exceed the body limit.
+    """
     facts = Facts(delivery)
     own = {
         **given,
@@ -83,9 +85,9 @@ class _Filler:
             return [self.filled(value) for value in part]
         if not isinstance(part, str):
             return part
-        if whole := _PLACE.fullmatch(part):
+        if whole := _PLACEHOLDER.fullmatch(part):
             return self._insert(whole)[0]
-        return _PLACE.sub(lambda placeholder: self._insert(placeholder)[1], part)
+        return _PLACEHOLDER.sub(lambda placeholder: self._insert(placeholder)[1], part)
 
     def _insert(self, placeholder: re.Match[str]) -> tuple[object, str]:
         name, chars_max = placeholder.groups()
@@ -112,7 +114,7 @@ def _depth(template: object) -> int:
 
 
 def _content(data: Any) -> object:
-    """What was written or published, where it is a text; else all that the event says."""
+    """Return the event's value or payload if it is a string, and otherwise all its data as JSON."""
     for name in ("value", "payload") if isinstance(data, dict) else ():
         if isinstance(data.get(name), str):
             return data[name]
@@ -126,5 +128,7 @@ def _text(value: object) -> str:
 
 
 def _unknown(name: str, names: list[str]) -> str:
-    meant = closest(name, names)
-    return f"there is no {{{name}}}" + (f": {{{meant}}}?" if meant else f": {', '.join(names)}")
+    suggestion = closest(name, names)
+    return f"there is no {{{name}}}" + (
+        f": {{{suggestion}}}?" if suggestion else f": {', '.join(names)}"
+    )

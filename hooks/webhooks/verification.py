@@ -1,8 +1,8 @@
-"""Endpoint verification, an extension of Standard Webhooks: before anything is delivered, whoever
-runs the receiver shows that he holds its key, and so that he wants to be one.
+"""Endpoint verification, an extension of Standard Webhooks.
 
-The sender posts a random challenge; the answer has it signed with a key that is derived from the
-receiver's own, so that neither an echo nor a stranger's receiver passes.
+Before any delivery, the receiver proves that it has the webhook's key and so wants the events. The
+sender posts a random challenge, and the receiver signs it with a key derived from its own. Neither
+an echo server nor an unrelated receiver can pass.
 """
 
 from __future__ import annotations
@@ -33,8 +33,10 @@ async def verification_problem(
     own_headers: Mapping[str, str] = _NONE,
     wall_s: Callable[[], float] = time,
 ) -> str | None:
-    """Ask a receiver for its proof: why it has none, or None if it passed. `keys`: all that are in
-    force, `whsec_` or `whsk_`; `own_headers`: what each of its requests has."""
+    """Challenge a receiver. Return why it failed, or None if it passed.
+
+    `keys` are all active `whsec_` or `whsk_` keys. `own_headers` are the webhook's fixed headers.
+    """
     if not keys:
         return "verification needs a secret, which the receiver has as well"
     challenge = b64encode(secrets.token_bytes(32)).decode()
@@ -47,16 +49,16 @@ async def verification_problem(
     }
     with trio.move_on_after(TIMEOUT_S):
         try:
-            answer = await sender.post(url, headers, _BODY)
+            response = await sender.post(url, headers, _BODY)
         except NotSent as error:
             return str(error)
-        if not answer.is_taken:
-            return f"{url} answered {answer.status}"
-        shown = answer.headers.get(signing.RESPONSE)
-        if shown is None:
+        if not response.is_success:
+            return f"{url} answered {response.status}"
+        received = response.headers.get(signing.RESPONSE)
+        if received is None:
             return f"{url} answered without {signing.RESPONSE}"
-        rights = [signing.response(key, challenge, endpoint_id).encode() for key in keys]
-        if any(compare_digest(shown.encode(), right) for right in rights):
+        expected = [signing.response(key, challenge, endpoint_id).encode() for key in keys]
+        if any(compare_digest(received.encode(), each) for each in expected):
             return None
         return f"{url} signed the challenge with another key"
     return f"{url} has not answered within {TIMEOUT_S} s"

@@ -198,7 +198,7 @@ WEBHOOK_MUTANTS = [
     Mutant(
         edit(
             "only_the_first_secret_counts",
-            incoming_signatures.is_from,
+            incoming_signatures.is_authentic,
             "map(holds, secrets)",
             "map(holds, [*secrets][:1])",
         ),

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from hooks.registry import HookContext, Refused, TryAgain
-from hooks.webhooks.http_client import Answer, NotSent, Sender
+from hooks.webhooks.http_client import NotSent, Response, Sender
 from hooks.webhooks.sending import Webhooks as Runner
 from simulation.node.machine import Machine, SimulatedPorts
 from simulation.node.workloads.webhook_model import Version, Webhook, proof
@@ -58,7 +58,7 @@ class Request:
     ended_tick: float = math.inf
     ended_revision: float = math.inf  # the newest of the cluster
     in_file: Version | None = None  # of a webhook in a file: what the file said
-    answer: Answer | None = None
+    answer: Response | None = None
     retry_after_s: float = 0.0  # what the answer asked for
     is_complete: bool = False  # the node has learned the result; else the attempt was cancelled
 
@@ -103,7 +103,7 @@ class Receiver:
         """Return the requests without tests and challenges."""
         return [request for request in self.requests if not request.context.dry_run]
 
-    async def answer(self, request: Request) -> Answer:
+    async def answer(self, request: Request) -> Response:
         """Respond to a request, fail, or hang."""
         random = self.random
         await trio.sleep(random.random() * TAKES_S)
@@ -113,9 +113,9 @@ class Receiver:
         if self.exceptions:
             self.exceptions -= 1
         elif poison := 500 if self.is_gone else self._poison(request):
-            return Answer(poison, {}, body)
+            return Response(poison, {}, body)
         if not self.is_flaky or random.random() >= FAILS:
-            return Answer(random.choice(SUCCESSES), {}, body)
+            return Response(random.choice(SUCCESSES), {}, body)
         status, detail = next(self.failures)
         if detail == "reset":
             raise NotSent("the connection was reset")
@@ -131,7 +131,7 @@ class Receiver:
             request.retry_after_s = until_s - now_s
         elif detail:
             headers[CONTROL] = detail
-        return Answer(status, headers, body)
+        return Response(status, headers, body)
 
     def _poison(self, request: Request) -> int | None:
         """Return the status with which an event of the request always fails, if there is one."""
@@ -139,7 +139,7 @@ class Receiver:
         statuses = (json.loads(event.payload).get("status") for event in first)
         return None if self.webhook.on_failure == "block" else next(filter(None, statuses), None)
 
-    async def _answer_challenge(self, request: Request) -> Answer:
+    async def _answer_challenge(self, request: Request) -> Response:
         await trio.sleep(0.2)
         webhook, challenge = self.webhook, request.headers["webhook-challenge"]
         secret = webhook.versions[-1].secrets[0].text
@@ -147,14 +147,14 @@ class Receiver:
         status, shown = 204, proof(secret, webhook.name, challenge)
         lie = self.random.randrange(8) if self.is_flaky else None
         if lie == 0:
-            return Answer(204, {}, b"")
+            return Response(204, {}, b"")
         if lie == 1:
             status = 500
         elif lie == 2:
             shown = proof(secret, webhook.name, "another challenge")
         else:
             self.proofs[request.url].append(request.began)
-        return Answer(status, {"webhook-challenge-response": shown}, b"")
+        return Response(status, {"webhook-challenge-response": shown}, b"")
 
 
 class Outlet:
@@ -236,7 +236,7 @@ class _Connection(Sender):
 
     async def post(
         self, url: str, headers: Mapping[str, str], body: bytes, rest_s: float | None = None
-    ) -> Answer:
+    ) -> Response:
         outlet = self._outlet
         if not outlet.machine.is_connected:
             raise NotSent("the node is dead")

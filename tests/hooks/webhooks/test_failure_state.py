@@ -11,7 +11,7 @@ import trio.testing
 
 from hooks.execution.attempt import Failed, FailureKind, Succeeded
 from hooks.replicated import registrations
-from hooks.webhooks.failure_reports import TOLD_SHARE, Failing
+from hooks.webhooks.failure_reports import REPORTS_PER_PERIOD, FailureReporter
 from hooks.webhooks.failure_state import is_failing
 from tests.cluster.entries import Driver
 from tests.hooks.replicated.test_registrations import policy, register
@@ -107,9 +107,9 @@ class Port:
 async def test_only_failures_in_a_row_are_told() -> None:
     """Each now and then; one that fails now and then costs the cluster nothing."""
     port = Port()
-    told = Failing(cast("ClusterPort", port))
+    told = FailureReporter(cast("ClusterPort", port))
     handler = definition(name="audit", type="webhook", url="https://a.example")
-    failure, share_ms = Failed(FailureKind.ERROR, "answered 500"), LIMIT // TOLD_SHARE
+    failure, share_ms = Failed(FailureKind.ERROR, "answered 500"), LIMIT // REPORTS_PER_PERIOD
     async with trio.open_nursery() as nursery:
         nursery.start_soon(told.run)
         for _ in range(1_000):
@@ -129,7 +129,7 @@ async def test_only_failures_in_a_row_are_told() -> None:
 async def test_a_success_ends_a_count_that_is_not_applied_yet() -> None:
     """Otherwise the next outage, however much later, would count from this failure."""
     port = Port()
-    failing = Failing(cast("ClusterPort", port))
+    failing = FailureReporter(cast("ClusterPort", port))
     handler = definition(name="audit", type="webhook", url="https://a.example")
     failure = Failed(FailureKind.ERROR, "answered 500")
     async with trio.open_nursery() as nursery:

@@ -34,9 +34,11 @@ def settings(**keys: Any) -> dict[str, Any]:
     return {**asdict(handler.settings), "batch_max": handler.batch_max}
 
 
-def written(events: Sequence[Event], **keys: Any) -> tuple[formats.Written, Any]:
+def written(events: Sequence[Event], **keys: Any) -> tuple[formats.Content, Any]:
     """The request for some events, and its body read."""
-    found = formats.written([deliver(event) for event in events], CLUSTER_ID, settings(**keys))
+    found = formats.format_events(
+        [deliver(event) for event in events], CLUSTER_ID, settings(**keys)
+    )
     return found, json.loads(found.body)
 
 
@@ -84,7 +86,9 @@ def test_a_binary_cloud_event_has_the_payload_as_its_body(
     event: Event, body: bytes | None, kind: str | None
 ) -> None:
     """To the byte, and whoever reads it finds the event that the other mode has."""
-    request = formats.written([deliver(event)], CLUSTER_ID, settings(form="cloudevents-binary"))
+    request = formats.format_events(
+        [deliver(event)], CLUSTER_ID, settings(form="cloudevents-binary")
+    )
     assert request.headers.get("Content-Type") == kind
     if body is not None:
         assert request.body == body
@@ -109,7 +113,7 @@ def filled(template: object, event: Event, **keys: Any) -> Any:
     """The document of a template for an event."""
     read = templating.read(json.dumps(template))
     return json.loads(
-        formats.of_template(read, deliver(event), CLUSTER_ID, settings(**keys), "t0").body
+        formats.format_template(read, deliver(event), CLUSTER_ID, settings(**keys), "t0").body
     )
 
 
@@ -143,7 +147,7 @@ def test_what_users_write_stays_text_in_what_is_shipped(name: Template) -> None:
     """In places where receivers read no markup, and without the token being put into it."""
     template = templating.read((SHIPPED / f"{name}.json").read_text())
     event = published(HOSTILE.encode(), "text/plain")._replace(key=HOSTILE)
-    request = formats.of_template(template, deliver(event), CLUSTER_ID, settings(), "t0ken")
+    request = formats.format_template(template, deliver(event), CLUSTER_ID, settings(), "t0ken")
     found = list(_texts(json.loads(request.body)))
     shown = [(parent, text) for parent, text in found if "<!channel>" in text]
     assert shown
@@ -159,7 +163,7 @@ def test_the_longest_event_fits_what_receivers_take() -> None:
 
     def of(name: Template) -> Any:
         template = templating.read((SHIPPED / f"{name}.json").read_text())
-        found = formats.of_template(template, deliver(event), CLUSTER_ID, settings(), "t0")
+        found = formats.format_template(template, deliver(event), CLUSTER_ID, settings(), "t0")
         return json.loads(found.body)
 
     assert all(len(block["text"]["text"]) <= 3_000 for block in of(Template.SLACK)["blocks"])
@@ -199,6 +203,6 @@ def test_a_redelivered_event_has_its_own_address() -> None:
     event = published(b"1", None)
     again = Delivery(event, event.topic, triggered=False, fact=9)
     body = json.loads(
-        formats.written([again], CLUSTER_ID, settings(gateway_url="https://c.example")).body
+        formats.format_events([again], CLUSTER_ID, settings(gateway_url="https://c.example")).body
     )
     assert body["data"]["url"].endswith("/events/5")

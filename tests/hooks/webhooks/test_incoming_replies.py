@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from hooks.webhooks.incoming_replies import JSON, NOBODY, TEXT, Answer, answer_of
+from hooks.webhooks.incoming_replies import JSON, NOBODY, TEXT, ReplyBody, format_reply
 
 
 @pytest.mark.parametrize(
@@ -31,18 +31,18 @@ from hooks.webhooks.incoming_replies import JSON, NOBODY, TEXT, Answer, answer_o
 )  # fmt: skip
 def test_a_chat_shows_a_reply(sender: str, reply: bytes | None, told: object) -> None:
     """As a message; an object is the hook's own message."""
-    body, content_type = answer_of(sender, reply)
+    body, content_type = format_reply(sender, reply)
     assert (json.loads(body), content_type) == (told, JSON)
 
 
 def test_any_other_sender_gets_the_reply_as_it_is() -> None:
     """Never as a page; and nothing if nobody replied."""
-    assert answer_of("hmac", b"<b>") == Answer(b"<b>", TEXT)
-    assert answer_of("hmac", b'{"a": 1}') == Answer(b'{"a": 1}', JSON)
-    assert answer_of("hmac", None) == Answer(b"", TEXT)
+    assert format_reply("hmac", b"<b>") == ReplyBody(b"<b>", TEXT)
+    assert format_reply("hmac", b'{"a": 1}') == ReplyBody(b'{"a": 1}', JSON)
+    assert format_reply("hmac", None) == ReplyBody(b"", TEXT)
 
 
 def test_a_long_reply_is_cut_where_discord_would_refuse_it() -> None:
     """At 2,000 characters."""
-    body, _ = answer_of("discord", "ä".encode() * 3_000)
+    body, _ = format_reply("discord", "ä".encode() * 3_000)
     assert json.loads(body)["data"]["content"] == "ä" * 1_997 + "..."

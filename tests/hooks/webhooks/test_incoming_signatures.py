@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from hooks.webhooks import signing
-from hooks.webhooks.incoming_signatures import SENDERS, is_from, segment
+from hooks.webhooks.incoming_signatures import SENDERS, is_authentic, segment
 from pubsub.topics import validate_topic
 
 NOW = 1_700_000_000
@@ -56,8 +56,8 @@ SIGNED: dict[str, tuple[str, Signed]] = {
 def test_a_secret_may_have_any_letters() -> None:
     """Also where it is shown in a header, whose bytes are read as Latin-1."""
     shown = {"x-gitlab-token": "Schlüssel".encode().decode("latin-1")}
-    assert is_from(SENDERS["gitlab"], ["Schlüssel"], shown, b"", NOW)
-    assert not is_from(SENDERS["gitlab"], ["Schl"], shown, b"", NOW)
+    assert is_authentic(SENDERS["gitlab"], ["Schlüssel"], shown, b"", NOW)
+    assert not is_authentic(SENDERS["gitlab"], ["Schl"], shown, b"", NOW)
 
 
 def test_githubs_own_example_holds() -> None:
@@ -67,7 +67,7 @@ def test_githubs_own_example_holds() -> None:
         "757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"
     }
     secret = "It's a Secret to Everybody"
-    assert is_from(SENDERS["github"], [secret], headers, b"Hello, World!", NOW)
+    assert is_authentic(SENDERS["github"], [secret], headers, b"Hello, World!", NOW)
 
 
 @pytest.mark.parametrize("name", SENDERS)
@@ -75,22 +75,24 @@ def test_each_sender_proves_itself_and_nobody_else_does(name: str) -> None:
     """By either of two secrets; not with another body, secret or header, or without any."""
     sender, (secret, sign), body = SENDERS[name], SIGNED[name], b'{"id": "1"}'
     headers = sign(body)
-    assert is_from(sender, ["00" * 32, secret], headers, body, NOW)
-    assert not is_from(sender, [], headers, body, NOW)
-    assert not is_from(sender, ["00" * 32], headers, body, NOW)
-    assert not is_from(sender, [secret], {}, body, NOW)
+    assert is_authentic(sender, ["00" * 32, secret], headers, body, NOW)
+    assert not is_authentic(sender, [], headers, body, NOW)
+    assert not is_authentic(sender, ["00" * 32], headers, body, NOW)
+    assert not is_authentic(sender, [secret], {}, body, NOW)
     if name != "gitlab":  # which shows its secret and signs nothing
-        assert not is_from(sender, [secret], headers, body + b" ", NOW)
+        assert not is_authentic(sender, [secret], headers, body + b" ", NOW)
     for header in headers:
-        assert not is_from(sender, [secret], {**headers, header: "é"}, body, NOW)
+        assert not is_authentic(sender, [secret], {**headers, header: "é"}, body, NOW)
 
 
 @pytest.mark.parametrize("name", ["stripe", "slack", "discord", "standard"])
 def test_an_old_request_is_refused(name: str) -> None:
     """Where the time is signed as well."""
     secret, sign = SIGNED[name]
-    assert is_from(SENDERS[name], [secret], sign(b"{}"), b"{}", NOW + signing.TOLERANCE_S)
-    assert not is_from(SENDERS[name], [secret], sign(b"{}"), b"{}", NOW + signing.TOLERANCE_S + 1)
+    assert is_authentic(SENDERS[name], [secret], sign(b"{}"), b"{}", NOW + signing.TOLERANCE_S)
+    assert not is_authentic(
+        SENDERS[name], [secret], sign(b"{}"), b"{}", NOW + signing.TOLERANCE_S + 1
+    )
 
 
 def test_a_repetition_is_told_by_what_is_signed() -> None:
@@ -124,7 +126,7 @@ def test_a_key_that_everybody_knows_proves_nothing(name: str, secret: str) -> No
         signing.TIMESTAMP: str(NOW),
         signing.SIGNATURE: f"v1,{b64encode(signed).decode()}",
     }
-    assert not is_from(SENDERS[name], [secret], headers, b"{}", NOW)
+    assert not is_authentic(SENDERS[name], [secret], headers, b"{}", NOW)
     assert SENDERS["standard"].problem(secret) is not None
 
 
