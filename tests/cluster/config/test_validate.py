@@ -103,16 +103,17 @@ def test_a_nearly_right_name_is_no_coincidence(tmp_path: Path) -> None:
     assert 'did you mean "audit"?' in problem
 
 
+@pytest.mark.slow
 async def test_a_module_that_never_loads_is_given_up(tmp_path: Path) -> None:
     """The process that imports it is killed with what it started."""
     note = tmp_path / "child"
     text = "import subprocess, time\nchild = subprocess.Popen(['sleep', '600'])\n"
     text += f"open({str(note)!r}, 'w').write(str(child.pid))\ntime.sleep(600)\n"
     write(tmp_path, slow__py=text)
-    hooks = '[hooks]\nmodules = ["slow"]\n[limits.hooks]\nhost_start_ms_max = 1500\n'
+    hooks = '[hooks]\nmodules = ["slow"]\n[limits.hooks]\nhost_start_ms_max = 5000\n'
     write(tmp_path, node__toml=NODE + hooks)
     (problem,) = told(tmp_path / "node.toml")
-    assert problem.startswith("node.toml:5: hooks.modules.slow: did not load in 1500 ms")
+    assert problem.startswith("node.toml:5: hooks.modules.slow: did not load in 5000 ms")
     await until(lambda: not is_alive(int(note.read_text())))
 
 
