@@ -32,7 +32,7 @@ def dumps(value: object) -> bytes:
 
 def loads(text: str) -> Any:
     """Decode JSON so that `dumps` writes the same values again, or raise a DefiniteError."""
-    if len(text) > JSON_VALUES_MAX and (values := _count_values(text)) > JSON_VALUES_MAX:
+    if len(text) > JSON_VALUES_MAX and (values := exact_json.count_values(text)) > JSON_VALUES_MAX:
         raise LimitExceeded("json_values_max", values, JSON_VALUES_MAX)
     try:
         value = exact_json.loads(text)
@@ -46,12 +46,6 @@ def loads(text: str) -> Any:
     if is_too_deep:
         raise Malformed(f"JSON may be nested at most {JSON_DEPTH_MAX} levels deep")
     return value
-
-
-def _count_values(text: str) -> int:
-    """Count the commas and opening brackets outside of strings, much faster than decoding."""
-    parts = text.replace("\\\\", "").replace('\\"', "").split('"')
-    return sum(map("".join(parts[::2]).count, ",[{"))
 
 
 def plain(value: object) -> Any:
