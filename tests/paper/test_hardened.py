@@ -60,7 +60,7 @@ class _MovesBack(Progress):
 class _ResendsAndTruncates(NoTrimming):
     """Both rules that answer A are gone."""
 
-    def _watch(self, name: str, next_index: int) -> None:
+    def _track_peer(self, name: str, next_index: int) -> None:
         connected = self._connected.get(name, False)
         self._progress[name] = _MovesBack(next_index, connected)
 

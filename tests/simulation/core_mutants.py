@@ -148,7 +148,7 @@ class IdsStartAnew(Core):
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
-        self._asked_id = 0
+        self._read_request_id = 0
         self.proposals = Proposals()
 
 

@@ -176,7 +176,7 @@ def sleep_ends_leases(patch: pytest.MonkeyPatch) -> None:
 
     def awake(self: ClusterClock, now: float) -> None:
         before = self._slept_ms
-        self._time(now)
+        self._local_ms(now)
         self._elapsed += self._slept_ms - before
         tick(self, now)
 

@@ -189,8 +189,8 @@ WEBHOOK_MUTANTS = [
         edit(
             "an_old_request_is_taken",
             incoming_signatures._is_recent,
-            "abs(now - int(sent))",
-            "int(sent) - now",
+            "abs(now - int(timestamp))",
+            "int(timestamp) - now",
         ),
         "a forged request",
         pinned=DELIVERIES,
@@ -199,8 +199,8 @@ WEBHOOK_MUTANTS = [
         edit(
             "only_the_first_secret_counts",
             incoming_signatures.is_authentic,
-            "map(holds, secrets)",
-            "map(holds, [*secrets][:1])",
+            "map(is_valid, secrets)",
+            "map(is_valid, [*secrets][:1])",
         ),
         "is genuine",
         pinned=DELIVERIES,

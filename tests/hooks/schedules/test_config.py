@@ -98,5 +98,5 @@ def test_files_of_the_directory_have_schedules(tmp_path: Path) -> None:
     found = assemble(config, [], read_directory(str(tmp_path)).tables)
     assert [schedule.name for schedule in found.schedules] == ["nightly", "one", "two"]
     wrong, second = map(str, found.problems)
-    assert f"{tmp_path}/c.toml:3: schedules.0.when: cron: five fields are needed" in wrong
+    assert f"{tmp_path}/c.toml:3: schedules.0.when: cron: expected five fields" in wrong
     assert f'{tmp_path}/b.toml:1: duplicate schedule name "one"' in second

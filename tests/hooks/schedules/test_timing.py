@@ -75,8 +75,8 @@ def test_cron_is_read_as_debian_reads_it(
 @pytest.mark.parametrize(
     ("fields", "told"),
     [
-        ({}, "one of them"),
-        ({"cron": "* * * * *", "every_ms": 1000}, "one of them"),
+        ({}, "exactly one of"),
+        ({"cron": "* * * * *", "every_ms": 1000}, "exactly one of"),
         ({"cron": "0 0 31 2 *"}, "day-of-month"),
         ({"cron": "@reboot"}, "not rebooted"),
         ({"cron": "* * * * * *"}, "for seconds, use an interval"),
@@ -84,8 +84,8 @@ def test_cron_is_read_as_debian_reads_it(
         ({"cron": 5}, "five fields"),
         ({"cron": "@daily", "zone": "Mars/Olympus"}, "Europe/Riga"),
         ({"cron": "@daily", "zone": "../etc/passwd"}, "no time zone"),
-        ({"every_ms": 5}, "from 1000 on"),
-        ({"every_ms": True}, "from 1000 on"),
+        ({"every_ms": 5}, "at least 1000"),
+        ({"every_ms": True}, "at least 1000"),
         ({"cron": "@daily", "excluded": ["24.12."]}, "like 2026-12-24"),
         ({"corn": "@daily"}, "a schedule has when, cron"),
     ],
