@@ -159,7 +159,7 @@ class Hosts:
         self.invariants.stamps(process, *process.state.stamps()[:2])
         if core.members is not self._members.get(process.name):
             self._members[process.name] = core.members
-            self.require_uid(process, core.members)
+            self.insist(process, core.members)
         if len(core.log) > self.options.compact_entries:
             durable = process.state.checkpoint()
             keep = max(durable - self.options.compact_entries // 4, core.log.first.index)
@@ -167,7 +167,7 @@ class Hosts:
             if keep > core.log.first.index:
                 core.log.compact(keep)
 
-    def require_uid(self, process: Process, members: Membership) -> None:
+    def insist(self, process: Process, members: Membership) -> None:
         """Hang up on whoever has a member's name and is another node."""
         for member in members.members:
             if self.processes[member.name].uid != member.uid:
