@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-
-import trio
+from functools import partial
 
 from simulation.node.world import World
+from tests import waiting
 
 Script = Callable[[World], Awaitable[None]]
 
@@ -29,11 +29,7 @@ class Scripted(World):
         await self._script(self)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """On virtual time, where looking again costs nothing."""
-    with trio.fail_after(10.0):
-        while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.05)
+until = partial(waiting.until, timeout_s=10.0)  # virtual seconds
 
 
 async def leader(world: World, *but: str) -> str:
