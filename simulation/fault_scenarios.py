@@ -1,6 +1,6 @@
-"""Schedules of several steps that random faults hardly ever find, each with its random details.
+"""Fault sequences that random faults almost never produce, each with random details.
 
-A script yields how long to wait, or what to wait for.
+A script yields a time or a condition to wait for.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class Faults(Protocol):
 
 
 def late_answers(faults: Faults, random: Random, leader: str) -> Script:
-    """One follower's acknowledgements are on their way while two elections pass, and the same node
-    leads again when they arrive (RAFT.md, defect G)."""
+    """Delay one follower's acknowledgements over two elections, until the same node leads again
+    (RAFT.md, defect G)."""
     stage = faults.stage
     names = list(stage.names)
     others = random.sample([n for n in names if n != leader], len(names) - 1)
@@ -43,14 +43,14 @@ def late_answers(faults: Faults, random: Random, leader: str) -> Script:
 def _answers_for_lost_entries(
     stage: Stage, random: Random, leader: str, keeper: str, *rest: str
 ) -> Script:
-    """What they confirm was overwritten meanwhile."""
+    """Deliver acknowledgements of entries that have been overwritten since."""
     stage.cut(keeper, leader)
     _cut(stage, [leader, keeper], rest)
-    yield random.uniform(0.1, 0.6)  # the leader and the keeper alone have what is written now
+    yield random.uniform(0.1, 0.6)  # only the leader and the keeper get these writes
     yield lambda: stage.leader() in rest
     stage.cut(leader, keeper)
     _mend(stage, [leader], rest)
-    yield random.uniform(0.3, 1.0)  # the old leader follows, the keeper hears nothing
+    yield random.uniform(0.3, 1.0)  # the old leader follows; the keeper is cut off
     yield from _transfer(stage, leader)
     for name in rest[1:]:
         stage.cut(leader, name)
@@ -61,7 +61,7 @@ def _answers_for_lost_entries(
 def _answers_for_old_rounds(
     stage: Stage, random: Random, leader: str, keeper: str, *rest: str
 ) -> Script:
-    """The rounds of reads that they echo are another leadership's."""
+    """Deliver responses to the read rounds of an earlier term."""
     stage.cut(keeper, leader)
     yield random.uniform(0.1, 0.3)
     _cut(stage, [leader], rest)
@@ -82,8 +82,10 @@ def _answers_for_old_rounds(
 
 
 def rivals(faults: Faults, random: Random, leader: str) -> Script:
-    """Several candidates in one term, because their disks are slow to keep it, and one that dies
-    as soon as its vote has left: it must remember it when it is back (Fig. 2)."""
+    """Use slow disks to get several candidates in one term, and kill a node right after it votes.
+
+    It must remember its vote after the restart (Fig. 2).
+    """
     stage = faults.stage
     names = list(stage.names)
     for name in names:
@@ -99,22 +101,24 @@ def rivals(faults: Faults, random: Random, leader: str) -> Script:
 
 
 def hurried_requests(faults: Faults, random: Random, leader: str) -> Script:
-    """A follower dies with each request that it hands to a slow leader, and is back before the
-    answer: it must not take that for the answer to its next request."""
+    """Kill a follower each time it forwards a request to a slow leader, and restart it before the
+    response. It must not mistake that for the response to its next request."""
     stage = faults.stage
     stage.slow_disk(leader, (0.25, 0.1))
     follower = random.choice([n for n in stage.names if n != leader])
     stage.favour(follower)
     for _ in range(4):
         faults.lay(_kill_at((random.choice(["forward", "read_index"]),), follower, 0), random)
-        yield random.uniform(0.5, 1.0)  # the next request is under way when the answer comes
+        yield random.uniform(0.5, 1.0)  # the response arrives during the next request
     stage.favour(None)
     stage.slow_disk(leader, None)
 
 
 def deaf_leader(faults: Faults, random: Random, leader: str) -> Script:
-    """The leader is stopped and cut off, the others elect and go on; when it runs again it still
-    believes in itself and hears nobody who knows better."""
+    """Freeze and isolate the leader while the others elect a new one.
+
+    It resumes as a leader and cannot learn that it was replaced.
+    """
     stage = faults.stage
     _cut(stage, [leader], [name for name in stage.names if name != leader])
     frozen_s = random.choice([0.0, 1.0, 2.0])
@@ -122,7 +126,7 @@ def deaf_leader(faults: Faults, random: Random, leader: str) -> Script:
     thaws_at = stage.now + frozen_s
     yield lambda: stage.leader() not in (None, leader)
     yield random.choice([0.0, 0.3])
-    stage.favour(leader)  # who comes to it now is answered when it runs again
+    stage.favour(leader)  # these clients get responses when it resumes
     yield lambda: stage.now >= thaws_at
     yield random.uniform(0.2, 1.0)
     stage.favour(None)
@@ -130,7 +134,7 @@ def deaf_leader(faults: Faults, random: Random, leader: str) -> Script:
 
 
 def stale_reader(faults: Faults, random: Random, leader: str) -> Script:
-    """A follower that hears nothing is asked by most while the others go on without it."""
+    """Send most clients to a follower that receives nothing while the others make progress."""
     stage = faults.stage
     follower = random.choice([n for n in stage.names if n != leader])
     stage.favour(follower)
@@ -145,7 +149,7 @@ def stale_reader(faults: Faults, random: Random, leader: str) -> Script:
 
 
 def hunt(faults: Faults, random: Random) -> Script:
-    """Whoever comes to lead is struck down at once, several times in a row."""
+    """Disable each new leader as soon as it is elected, several times in a row."""
     stage = faults.stage
     for _ in range(random.choice([2, 4, 6])):
         yield lambda: stage.leader() is not None
@@ -180,7 +184,7 @@ def _kill_at(whats: tuple[str, ...], name: str | None, skip: int) -> Ambush:
 
 
 def _transfer(stage: Stage, target: str) -> Script:
-    """Ask whoever leads to hand over to `target`, and wait until it leads."""
+    """Ask the leader to transfer leadership to `target`, and wait for that."""
     if stage.leader() not in (None, target):
         stage.transfer(target)
     yield lambda: stage.leads(target)

@@ -1,10 +1,9 @@
-"""The faults of a run, in one language for both levels: a schedule drawn from the seed, and what
-each kind does to the stage.
+"""The faults of a run at either level: a schedule drawn from the seed, and the effect of each kind.
 
-A schedule is a list of strikes, each with a time, a kind and a seed of its own, so that a strike
-can be left out and the others stay what they were: that is how a failing run is made smaller. Each
-kind is a method that does it and arranges its own healing; those that need several steps in the
-right order are in aimed.py, those that wait for their moment in ambush.py.
+A schedule is a list of strikes. Each has a time, a kind and its own seed, so one can be left out
+without changing the others; that is how a failing run is shrunk. Each kind is a method that injects
+the fault and schedules its repair. Faults with several ordered steps are in fault_scenarios.py, and
+those that an event triggers are in triggered_faults.py.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from simulation.triggered_faults import Ambush
 
 SCRIPT_STEP_S = 0.01
 CONDITION_S = 3.0
-"""A script waits no longer for a condition, and an ambush no longer for its moment."""
+"""The longest that a script waits for a condition, or an ambush for its trigger."""
 
 
 class Strike(NamedTuple):
@@ -37,7 +36,7 @@ class Strike(NamedTuple):
 
 
 def draw_strikes(random: Random, options: Options) -> list[Strike]:
-    """Strikes at random times of the safety phase, of the kinds that the options name."""
+    """Draw strikes of the options' kinds at random times of the safety phase."""
     strikes: list[Strike] = []
     kinds = list(options.faults)
     at_s = random.expovariate(options.fault_rate)
@@ -49,7 +48,7 @@ def draw_strikes(random: Random, options: Options) -> list[Strike]:
 
 
 class Faults:
-    """Plays a schedule on a stage, and takes every fault back in the end."""
+    """Injects a schedule of faults into a stage, and undoes them all at the end."""
 
     KINDS: tuple[str, ...] = (
         "crash",
@@ -81,7 +80,7 @@ class Faults:
     def __init__(
         self, stage: Stage, strikes: Iterable[Strike], kept: Collection[int] | None = None
     ) -> None:
-        """Of the strikes only those are played whose numbers are in `kept`, if it is given."""
+        """If `kept` is given, inject only the strikes with these numbers."""
         self.stage = stage
         self.over = False
         self._strikes = list(strikes)
@@ -95,7 +94,7 @@ class Faults:
                 self.later(strike.at_s, partial(self._strike, strike))
 
     def heal_all(self) -> None:
-        """From here on nothing breaks: everybody is up, every path is open."""
+        """End all faults: start every node and open every link."""
         self.over = True
         self._ambushes = []
         stage = self.stage
@@ -119,7 +118,10 @@ class Faults:
         return bool(self._ambushes)
 
     def happens(self, name: str, what: str, to: str | None) -> None:
-        """A node does something that an ambush may wait for; may raise, as `Stage.crash_now`."""
+        """Report an action of a node that may trigger an ambush.
+
+        May raise, like `Stage.crash_now`.
+        """
         for waiting in [w for w in self._ambushes if w[0].waits_for(name, what)]:
             self._ambushes.remove(waiting)
             ambush, random = waiting
@@ -127,7 +129,7 @@ class Faults:
             self._spring(ambush, random, name, to)
 
     def lay(self, ambush: Ambush, random: Random) -> None:
-        """Let an ambush wait, for a while."""
+        """Arm an ambush for a limited time."""
         waiting = (ambush, random)
         self._ambushes.append(waiting)
 
@@ -138,7 +140,10 @@ class Faults:
         self.later(CONDITION_S, give_up)
 
     def _spring(self, ambush: Ambush, random: Random, sender: str, to: str | None) -> None:
-        """Do it. What happens to others happens when the message has left."""
+        """Inject an ambush's fault.
+
+        Other nodes are affected only once the message has been sent.
+        """
         stage = self.stage
         action, _, whom = ambush.action.partition("_")
         name = to if whom == "receiver" and to is not None and to in stage.names else sender
@@ -159,14 +164,17 @@ class Faults:
         elif to is not None and to in stage.names:
             stage.when_sent(sender, partial(stage.disconnect, sender, to))
 
-    # --- what kinds are made of ---
+    # --- building blocks ---
 
     def later(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Do it after so long, unless all faults are over by then."""
+        """Run an action after a delay, unless the faults are over by then."""
         self.stage.after(delay_s, lambda: None if self.over else action())
 
     def play(self, script: Script) -> None:
-        """Run a script step by step, unless all faults end before. All need three nodes."""
+        """Run a script step by step until it or the faults end.
+
+        Scripts need at least three nodes.
+        """
         stage = self.stage
         if len(stage.names) < 3:
             return
@@ -192,16 +200,19 @@ class Faults:
     def restart_later(
         self, random: Random, name: str, choices: tuple[float, ...] = (0.05, 0.5, 2.0)
     ) -> None:
-        """A dead node comes back, unless it did already."""
+        """Restart a dead node after a random delay, unless it is running by then."""
         self.later(random.choice(choices), lambda: self.stage.start(name))
 
     def separate(self, side: list[str], breaks: bool, seconds: float) -> None:
-        """Nothing passes between `side` and the others; their sessions break or they stand."""
+        """Block the traffic between `side` and the other nodes.
+
+        `breaks` also closes their sessions.
+        """
         others = [name for name in self.stage.names if name not in side]
         self.part([(a, b) for a in side for b in others], breaks, seconds)
 
     def part(self, pairs: list[tuple[str, str]], breaks: bool, seconds: float) -> None:
-        """Nothing passes within each of these pairs, for so long."""
+        """Block the traffic within each pair for this long."""
         stage = self.stage
         left, right = (" ".join(dict.fromkeys(pair[side] for pair in pairs)) for side in (0, 1))
         stage.note(f"nothing passes between {left} and {right}", seconds)
@@ -220,7 +231,7 @@ class Faults:
     def _strike(self, strike: Strike) -> None:
         random = Random(strike.seed)
         if self._scripts and random.random() < 0.9:
-            return  # a script is mostly left alone
+            return  # mostly do not disturb a running script
         victim = self._victim(random)
         self.stage.note(f"{strike.kind} {victim}")
         if strike.kind in fault_scenarios.SCRIPTS:
@@ -230,7 +241,7 @@ class Faults:
             getattr(self, f"_{strike.kind}")(random, victim)
 
     def _victim(self, random: Random) -> str:
-        """Half of the time a leader: that is where it hurts."""
+        """Choose a node, with a 50% preference for the leader."""
         leader = self.stage.leader()
         if leader is not None and random.random() < 0.5:
             return leader
@@ -239,7 +250,7 @@ class Faults:
     # --- processes ---
 
     def _crash(self, random: Random, victim: str) -> None:
-        """kill -9 at some port call in the next moments."""
+        """Kill the node during one of its next port calls."""
         stage = self.stage
         stage.crash_soon(victim, random.randrange(12))
 
@@ -251,7 +262,7 @@ class Faults:
         self.later(0.05, make_sure)
 
     def _power(self, random: Random, victim: str) -> None:
-        """Some nodes, perhaps all, lose power at once."""
+        """Cut the power of some or all nodes at once."""
         names = list(self.stage.names)
         self._power_off(random, random.sample(names, random.randint(1, len(names))))
 
@@ -259,7 +270,7 @@ class Faults:
         self._majority_off(random, self.stage.leader() or victim)
 
     def _majority_off(self, random: Random, leader: str) -> None:
-        """A majority loses power at once, the leader among them; the others go on alone."""
+        """Cut the power of a majority that includes the leader."""
         others = [name for name in self.stage.names if name != leader]
         self._power_off(random, [leader, *random.sample(others, len(others) // 2)])
 
@@ -269,7 +280,7 @@ class Faults:
             self.restart_later(random, name)
 
     def _storm(self, random: Random, victim: str) -> None:
-        """One crash after the other, whoever it hits, and quick restarts."""
+        """Crash random nodes in quick succession, and restart them quickly."""
         for turn in range(random.randint(3, 8)):
             name = random.choice(list(self.stage.names))
             self.later(turn * 0.15, partial(self.stage.crash, name))
@@ -280,7 +291,7 @@ class Faults:
         self.play(fault_scenarios.hunt(self, random))
 
     def _freeze(self, random: Random, victim: str) -> None:
-        """SIGSTOP, and later SIGCONT: the sessions stand."""
+        """Suspend the node (SIGSTOP) and resume it later. Its sessions stay open."""
         self.stage.freeze(victim, random.choice([0.1, 1.0, 3.0]))
 
     # --- links ---
@@ -301,7 +312,7 @@ class Faults:
         self.separate(side, random.random() < 0.5, random.choice([0.2, 1.0, 3.0]))
 
     def _bridge(self, random: Random, victim: str) -> None:
-        """One node sees both sides, which do not see each other."""
+        """Split the cluster so that only one node reaches both sides."""
         others = [name for name in self.stage.names if name != victim]
         random.shuffle(others)
         left, right = others[: len(others) // 2], others[len(others) // 2 :]
@@ -322,7 +333,7 @@ class Faults:
             self.later(turn * 0.2, lambda: self._disconnect(random, victim))
 
     def _swizzle(self, random: Random, victim: str) -> None:
-        """Nodes are cut off one after the other, and come back in another order."""
+        """Isolate nodes one after another, and reconnect them in a different order."""
         names = random.sample(list(self.stage.names), random.randint(1, len(self.stage.names)))
         back = random.sample(names, len(names))
         for turn, (gone, returned) in enumerate(zip(names, back, strict=True)):
@@ -347,11 +358,11 @@ class Faults:
         self.later(2.0, partial(self.stage.slow_disk, victim, None))
 
     def _clock(self, random: Random, victim: str) -> None:
-        """The one wrong clock jumps."""
+        """Make the one wrong clock jump."""
         self.stage.wrong_clock(random.choice([0, 5_000, 3_600_000, -3_600_000]))
 
     def _sleep(self, random: Random, victim: str) -> None:
-        """The lid is closed, and opened again."""
+        """Suspend all machines, as closing a laptop's lid does."""
         seconds = random.choice([1, 10, 28_800])
         self.stage.note(f"all machines sleep for {seconds} s")
         self.stage.sleep(seconds)

@@ -1,10 +1,10 @@
-"""The history of a key-value workload: what clients asked of registers, and what they were told.
+"""The history of a key-value workload: clients' operations on registers, and their results.
 
-Each key is a register that holds a value or nothing (None). The order of events is the order in
-which they are noted here; the times are for people.
+Each key is a register that holds a value or None. Events are ordered as they are recorded; the
+times are only for display.
 
-May not: judge (simulation/linearizability.py does), nor take an answer for more than it says. A
-definite error is `fail`; whatever else is not an answer is `info`.
+This module checks nothing (simulation/linearizability.py does). A definite error is `fail`, and any
+other missing result is `info`.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ class Kind(Enum):
     WRITE = "write"
     DELETE = "delete"
     CAS = "cas"
-    """Compare and set: puts `value` where `expected` stands (None: where nothing stands)."""
+    """Compare and set: write `value` if the register holds `expected` (None: if it is empty)."""
 
 
 class Outcome(Enum):
     """How an operation ended."""
 
     OPEN = "open"
-    """Not yet. At the end of a history that is as good as INFO."""
+    """Still in progress. At the end of a history this is equivalent to INFO."""
     OK = "ok"
     """It happened, between its invocation and now."""
     FAIL = "fail"
@@ -38,7 +38,7 @@ class Outcome(Enum):
 
 
 Result = str | bool | None
-"""Of a read: the value, or None. Of a compare and set: whether it matched. Else None."""
+"""A read's value or None, whether a compare and set matched, or None for other operations."""
 
 
 @dataclass(slots=True, eq=False)
@@ -84,7 +84,10 @@ class History:
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self.events: list[tuple[Operation, bool]] = []
-        """Each operation with whether this is its invocation; the place is the event's number."""
+        """Each operation with whether this event is its invocation.
+
+        The index is the event's number.
+        """
         self._newest: dict[int, Operation] = {}  # client -> its operation that began last
 
     def invoke(
@@ -97,7 +100,7 @@ class History:
         *,
         expected: str | None = None,
     ) -> Operation:
-        """An operation begins. `value` is what it writes: None for a read and a delete."""
+        """Record an invocation. `value` is the value to write, or None for a read or a delete."""
         assert client >= 0, "process numbers are counted from the number of the client"
         assert (value is not None) == (kind in (Kind.WRITE, Kind.CAS)), "only these two write"
         assert expected is None or kind is Kind.CAS, "only a compare and set expects a value"
@@ -112,7 +115,10 @@ class History:
         return operation
 
     def ok(self, operation: Operation, result: Result, time_s: float) -> None:
-        """It happened. A compare and set that did not match happened too: it saw another value."""
+        """Record a success.
+
+        A compare and set that did not match also succeeded: it saw another value.
+        """
         kind = operation.kind
         assert isinstance(result, bool) == (kind is Kind.CAS), "whether a compare and set matched"
         assert not isinstance(result, str) or kind is Kind.READ, "only a read returns a value"
@@ -120,12 +126,12 @@ class History:
         self._complete(operation, Outcome.OK, time_s)
 
     def fail(self, operation: Operation, error: str, time_s: float) -> None:
-        """It did not happen and never will."""
+        """Record that the operation did not happen and never will."""
         operation.error = error
         self._complete(operation, Outcome.FAIL, time_s)
 
     def info(self, operation: Operation, error: str, time_s: float) -> None:
-        """It may have happened, and may still happen."""
+        """Record that the operation may have happened, or may still happen."""
         operation.error = error
         self._complete(operation, Outcome.INFO, time_s)
 
@@ -138,17 +144,17 @@ class History:
 
 
 def to_edn(history: History) -> str:
-    """The history in the format of Jepsen: one map per line, times in nanoseconds.
+    """Format the history as Jepsen does: one map per line, with times in nanoseconds.
 
-    Jepsen knows a process by one thread of operations and never uses one again whose outcome is
-    unknown: the client goes on under its number plus a multiple of the number of clients. A compare
-    and set that did not match is `:fail` there.
+    A Jepsen process is one sequence of operations, and is retired after an unknown outcome. The
+    client then continues under its number plus a multiple of the number of clients. A compare and
+    set that did not match is `:fail`.
     """
     return "".join(f"{line}\n" for line in edn_lines(history))
 
 
 def edn_lines(history: History) -> Iterator[str]:
-    """The lines of `to_edn`, for a history that is too long for one string."""
+    """Yield the lines of `to_edn`, for a history that is too long for one string."""
     clients = 1 + max((operation.client for operation in history.operations), default=0)
     for index, (operation, begins) in enumerate(history.events):
         time_s, type_, error = operation.invoked_s, "invoke", None
@@ -183,7 +189,7 @@ _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 
 def quoted(value: Result) -> str:
-    """A value as EDN writes it, on one line whatever is in it."""
+    """Format a value as single-line EDN."""
     if value is None:
         return "nil"
     if isinstance(value, bool):

@@ -1,8 +1,8 @@
-"""What must hold inside the cluster at every moment, seen with the disks of all nodes at hand.
+"""Raft's invariants, checked continuously with access to every node's disk.
 
-A broken promise shows only when the faults that follow are unlucky; the rule that was broken shows
-at once. Each check cites its rule (Raft, Fig. 2 and Fig. 3) and raises Violation. Both levels call
-the same checks: the core level with its platters, the node level through `node/observer.py`.
+Clients notice a broken rule only after further unlucky faults, while these checks notice it at
+once. Each cites its rule (Raft, Fig. 2 and Fig. 3) and raises Violation. Both levels use the same
+checks: the core level with its own disks, the node level through `node/observer.py`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Disk(Protocol):
     @property
     def last_index(self) -> int: ...
     def holds(self, index: int, term: int) -> bool:
-        """Whether the entry is there, or compacted: then the state has it."""
+        """Return whether the entry is in the log, or compacted into the state."""
 
 
 class Observed(Protocol):
@@ -41,11 +41,11 @@ class Observed(Protocol):
     def core(self) -> Core | None: ...
     @property
     def skew_ms(self) -> int:
-        """By how much its wall clock is ahead of real time."""
+        """How far its wall clock is ahead of the true time."""
 
 
 class Invariants:
-    """Sees every message that is sent, every entry that is applied or leaves a disk."""
+    """Checks every message that is sent, and every entry that is applied or truncated."""
 
     def __init__(
         self,
@@ -66,17 +66,17 @@ class Invariants:
         """(index, term) -> command, and the term of the entry before it."""
         self._ends: dict[str, tuple[object, Entry]] = {}  # node -> its log, how far it was read
         self.applied: dict[int, tuple[int, bytes]] = {}  # index -> (term, command)
-        self._committed: dict[int, int] = {}  # index -> its term, once a leader has told it
+        self._committed: dict[int, int] = {}  # index -> term, once a leader has announced it
         self._committed_in: dict[int, int] = {}  # index -> the term of that leader
         self.committed_index = 1
         self.leaders: dict[int, str] = {}
-        self._ahead: dict[str, None] = {}  # whose clocks ever were
+        self._ahead: dict[str, None] = {}  # nodes whose clocks were ever ahead
         self._are_outvoted = True
 
     # --- messages ---
 
     def sends(self, node: Observed, to: str, message: Message) -> None:
-        """A message leaves: what it claims must be on the disk already."""
+        """Check that what a message claims is already on the sender's disk."""
         self._looks_at_clock(node)
         kind = message["type"]
         if kind == "append_entries":
@@ -92,8 +92,11 @@ class Invariants:
             self._votes_for(node, message["term"], node.name)
 
     def _acknowledges(self, node: Observed, term: int, index: int) -> None:
-        """Stable storage before the answer (Fig. 2). One tick may acknowledge entries to a leader
-        and then cut them for the next: as if the disk had had them for a moment."""
+        """Check for stable storage before the response (Fig. 2).
+
+        One tick may acknowledge entries to a leader and truncate them for the next, as if the disk
+        had held them briefly.
+        """
         core = node.core
         last = self._disks[node.uid].last_index
         if last < index and core is not None and core.term == term:
@@ -119,7 +122,7 @@ class Invariants:
             self._commits(node, index)
 
     def _commits(self, node: Observed, index: int) -> None:
-        """A leader says that `index` is committed: it is on the disks of a majority (§5.3)."""
+        """Check that an index that a leader commits is on the disks of a majority (§5.3)."""
         core = _living(node)
         entry = core.log.get(index)
         term = entry.term if entry is not None else self.applied[index][0]
@@ -160,8 +163,8 @@ class Invariants:
                 raise Violation(f"{node.name} leads term {core.term} without entry {index}")
 
     def grows(self, node: Observed) -> None:
-        """Log matching (§5.3): an index and a term name one entry and one entry before it, and so
-        the whole log up to there. Reads what is new in the node's log."""
+        """Check log matching (§5.3) for a node's new entries: an index and a term identify an entry
+        and its predecessor, and so the whole log up to there."""
         core = _living(node)
         log, last = core.log, core.log.last
         known, end = self._ends.get(node.name, (None, last))
@@ -186,7 +189,7 @@ class Invariants:
         self._ends[node.name] = (log, last)
 
     def cuts(self, node: Observed, removed: Sequence[Entry]) -> None:
-        """Entries leave a disk by truncation: none of them is committed (§5.4)."""
+        """Check that no truncated entry is committed (§5.4)."""
         for entry in removed:
             if self._committed.get(entry.index) == entry.term:
                 raise Violation(f"{node.name} drops the committed entry {entry.index}")
@@ -203,8 +206,10 @@ class Invariants:
                 self._commits(node, entry.index)
 
     def opens(self, node: Observed, term: int, index: int, index_term: int) -> None:
-        """A new process on an old directory, whose log was in `term` and ended with the entry
-        `index` of `index_term`: it knows its vote, and what of that is committed (Fig. 2)."""
+        """Check that a restarted node remembers its vote and its committed entries (Fig. 2).
+
+        Its log was in `term`, and ended with entry `index` of `index_term`.
+        """
         log = _living(node).log
         if log.term < term:
             raise Violation(f"{node.name} was in term {term} and starts in term {log.term}")
@@ -224,8 +229,11 @@ class Invariants:
             raise Violation(f"{node.name} starts without the committed entry {index}")
 
     def stamps(self, node: Observed, wall_ms: int, elapsed_ms: int) -> None:
-        """The clocks of the applied state are not ahead of real time, as long as so few clocks
-        were wrong that any majority outvotes them: one, of two to six voters."""
+        """Check that the state's clocks are not ahead of the true time.
+
+        For the wall clock this holds while any majority outvotes the wrong clocks: one, of two to
+        six voters.
+        """
         self._looks_at_clock(node)
         passed_ms = int(self._now() * 1000)
         ahead_ms = wall_ms - self._epoch_ms - passed_ms - self._sky.slept_ms
@@ -235,13 +243,13 @@ class Invariants:
             raise Violation(f"{elapsed_ms} ms elapsed in {passed_ms}")
 
     def _looks_at_clock(self, node: Observed) -> None:
-        """Messages carry clocks, and a peer remembers what it heard."""
+        """Track the clocks that were ahead. Messages carry clocks, and peers remember them."""
         if node.skew_ms > 0:
             self._ahead[node.name] = None
         core = node.core
         if self._ahead and core is not None and core.is_leader:
             ahead = sum(voter in self._ahead for voter in core.members.voters)
-            # a leader takes the lower middle of the clocks that it knows, a majority at least
+            # a leader takes the lower median of the clocks of at least a majority
             self._are_outvoted &= ahead <= core.members.quorum // 2
 
 

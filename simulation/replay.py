@@ -1,4 +1,4 @@
-"""One run of either level: made from what its replay line says, run to its end, and reported."""
+"""Build a run of either level from its replay command, simulate it and report the result."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ LEVELS: dict[str, type[World]] = {"core": CoreWorld, "node": NodeWorld}
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """What decides a run: the same recipe is the same run."""
+    """The parameters of a run. The same recipe gives the same run."""
 
     level: str
     seed: int
     nodes: int
-    strikes: tuple[int, ...] | None = None  # of its schedule only these; None: all
+    strikes: tuple[int, ...] | None = None  # the faults to inject; None: all
 
     @property
     def line(self) -> str:
-        """The command that runs it again."""
+        """The command that replays the run."""
         only = f" --strikes {','.join(map(str, self.strikes))}" if self.strikes is not None else ""
         return (
             f"python -m simulation --level {self.level} --seed {self.seed} "
@@ -34,11 +34,14 @@ class Recipe:
         )
 
     def only(self, strikes: Collection[int]) -> Recipe:
-        """The same with fewer faults."""
+        """Return this recipe with only these faults."""
         return replace(self, strikes=tuple(sorted(strikes)))
 
     def world(self, *, looks: bool = False) -> World:
-        """A fresh one; with `looks` it keeps every moment and message, for a timeline."""
+        """Create a fresh world.
+
+        With `looks` it keeps the whole trace and all messages, for a timeline.
+        """
         trace = Trace(None if looks else 400)
         trace.keeps_messages = looks
         kept = None if self.strikes is None else frozenset(self.strikes)
@@ -46,7 +49,7 @@ class Recipe:
 
 
 class Outcome(NamedTuple):
-    """How a run ended. `problem` is empty, or what broke; `report` tells it all."""
+    """The result of a run. `problem` is the violation or empty, and `report` has the details."""
 
     recipe: Recipe
     virtual_s: float
@@ -58,7 +61,7 @@ class Outcome(NamedTuple):
 
 
 def run(recipe: Recipe, events: int) -> Outcome:
-    """Run it to its end; a report shows so many of the last events."""
+    """Simulate a run. Its report shows this many of the last events."""
     world = recipe.world()
     problem = play(world)
     report = "\n".join(story(recipe, world, problem, events)) if problem else ""
@@ -69,11 +72,11 @@ def run(recipe: Recipe, events: int) -> Outcome:
 
 
 def play(world: World) -> str:
-    """Run a world; what broke, in one line, or nothing."""
+    """Run a world. Return its failure in one line, or an empty string."""
     try:
         world.run()
     except (Exception, BaseExceptionGroup) as raised:
-        # a broken promise, or whatever the product raised: it failed
+        # a violation, or any exception from the product
         problem: Any = raised
         while isinstance(problem, BaseExceptionGroup):
             problem = problem.exceptions[0]
@@ -82,7 +85,7 @@ def play(world: World) -> str:
 
 
 def story(recipe: Recipe, world: World, problem: str, events: int) -> list[str]:
-    """What was drawn, the last events, what broke, and the line that replays it."""
+    """Report the options, the last events, the failure and the replay command."""
     lines = [f"{recipe.level} level, seed {recipe.seed}, {recipe.nodes} nodes"]
     lines += world.options.lines()
     lines += [f"  {'schedule':<16}{', '.join(_strikes(recipe, world)) or 'no faults'}"]
@@ -94,7 +97,7 @@ def story(recipe: Recipe, world: World, problem: str, events: int) -> list[str]:
 
 
 def timeline(recipe: Recipe) -> tuple[str, str]:
-    """Run it, keeping everything: the problem, and the page that shows it all."""
+    """Simulate a run with a full trace. Return the failure and the HTML timeline."""
     world = recipe.world(looks=True)
     problem = play(world)
     html = page(
@@ -110,7 +113,7 @@ def timeline(recipe: Recipe) -> tuple[str, str]:
 
 
 def _strikes(recipe: Recipe, world: World) -> list[str]:
-    """Those that are played, with their numbers."""
+    """List the injected faults with their numbers."""
     return [
         f"{number}: {strike}"
         for number, strike in enumerate(world.strikes)

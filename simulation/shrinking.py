@@ -1,7 +1,7 @@
-"""Finds a smaller fault schedule that still fails: what is left of it is mostly the cause.
+"""Find a smaller fault schedule that still fails. The remaining faults are usually the cause.
 
-Delta debugging (Zeller and Hildebrandt, 2002): leave out ever smaller parts of the schedule, and
-keep what still breaks the same promise.
+This is delta debugging (Zeller and Hildebrandt, 2002): remove ever smaller parts of the schedule,
+and keep each reduction that fails in the same way.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from simulation.replay import Outcome, Recipe
 
 
 def shrink(failed: Outcome, strikes: int, run: Callable[[Recipe], Outcome]) -> Outcome:
-    """The smallest failing run that was found; `failed` has so many strikes in its schedule."""
+    """Return the smallest failing run found. `strikes` is the length of the full schedule."""
     smallest = failed
     kept = list(failed.recipe.strikes if failed.recipe.strikes is not None else range(strikes))
     parts = 2
@@ -32,7 +32,10 @@ def shrink(failed: Outcome, strikes: int, run: Callable[[Recipe], Outcome]) -> O
 
 
 def _same(tried: Outcome, failed: Outcome) -> bool:
-    """The same kind of failure: its first words, since numbers and names differ."""
+    """Return whether two failures are of one kind.
+
+    Only the first words count, since numbers and names differ.
+    """
     return bool(tried.problem) and _kind(tried.problem) == _kind(failed.problem)
 
 

@@ -1,6 +1,6 @@
-"""What the faults may do to a world, the same at both levels.
+"""The operations that faults perform on a simulated cluster, the same at both levels.
 
-Whoever has a name is a node. Nothing here waits: what takes time is arranged with `after`.
+Every name is that of a node. No method blocks; delays are scheduled with `after`.
 """
 
 from __future__ import annotations
@@ -10,68 +10,71 @@ from typing import Protocol
 
 
 class Stage(Protocol):
-    """A world as its faults see it."""
+    """The interface of a simulated cluster for fault injection."""
 
     @property
     def now(self) -> float: ...
 
     @property
     def names(self) -> Sequence[str]:
-        """All nodes that there are, alive or not."""
+        """The names of all nodes, alive or not."""
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None: ...
 
     def note(self, what: str, seconds: float | None = None) -> None:
-        """Tell the trace of a fault, and how long it will last if that is known."""
+        """Record a fault in the trace, with its duration if that is known."""
 
     def leader(self) -> str | None:
-        """The living leader of the newest term."""
+        """Return the live leader of the newest term."""
 
     def leads(self, name: str) -> bool: ...
 
     # --- processes ---
 
     def start(self, name: str) -> None:
-        """Unless it runs."""
+        """Start a node unless it is running."""
 
     def crash(self, name: str, *, power: bool = False) -> None:
-        """kill -9, or a power cut: what was not synced is lost."""
+        """Kill a node. With `power`, data that was not synced is lost."""
 
     def crash_soon(self, name: str, calls: int | None) -> None:
-        """kill -9 after so many calls to a port; None: no more."""
+        """Kill a node after this many port calls. None cancels that."""
 
     def crash_now(self, name: str, *, power: bool) -> None:
-        """In the very call to a port that is in progress; it may raise."""
+        """Kill a node within its current port call. May raise."""
 
     def stop(self, name: str) -> None:
-        """SIGTERM, where there is such a thing."""
+        """Stop a node as SIGTERM does, if the level supports that."""
 
     def freeze(self, name: str, seconds: float) -> None:
-        """SIGSTOP, and SIGCONT after `seconds`; 0: now."""
+        """Suspend a node for `seconds`. 0 resumes it now."""
 
     def when_sent(self, name: str, action: Callable[[], None]) -> None:
-        """Do it when what the node is just sending has left."""
+        """Run an action once the node's current message has been sent."""
 
     # --- links ---
 
     def cut(self, one: str, other: str) -> None:
-        """Nothing gets from `one` to `other`."""
+        """Block the traffic from `one` to `other`."""
 
     def heal(self, one: str, other: str) -> None: ...
 
     def disconnect(self, one: str, other: str) -> None:
-        """Break their sessions."""
+        """Close the sessions between two nodes."""
 
     def delay(self, one: str, other: str, seconds: float) -> None:
-        """What goes from `one` to `other` takes so much longer."""
+        """Add latency to the traffic from `one` to `other`."""
 
     # --- disks and clocks ---
 
     def slow_disk(self, name: str, sync_s: tuple[float, float] | None) -> None:
-        """How long a sync takes, at least and at random more; None: as drawn for the run."""
+        """Set the minimum and the random extra time of an fsync.
+
+        None restores the run's default.
+        """
 
     def sleep(self, seconds: int) -> None:
-        """All machines sleep: no monotonic clock counts it, and every wall clock does."""
+        """Suspend all machines. Wall clocks count the time, and monotonic clocks do not."""
 
     def wrong_clock(self, off_ms: int) -> None:
         """Set the one wrong wall clock of the cluster."""
@@ -79,7 +82,7 @@ class Stage(Protocol):
     # --- requests ---
 
     def transfer(self, target: str | None) -> None:
-        """Ask the leader to hand over."""
+        """Ask the leader to transfer leadership."""
 
     def favour(self, name: str | None) -> None:
-        """Let most clients ask this node, while it lives."""
+        """Direct most clients to this node while it is alive."""

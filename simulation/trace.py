@@ -24,7 +24,7 @@ Style = Literal["dead", "leads", "fault", "ok", "failed", "unknown"]
 Kind = Literal["message", "fault", "election", "commit", "client", "node", "log", "world"]
 
 LINE = 160
-TIME = 11  # of the line: the time and two blanks
+TIME = 11  # width of the time column, with two spaces
 COLUMNS = (16, 26)  # narrowest and widest
 
 DEATHS = (
@@ -36,21 +36,23 @@ _LEADS = re.compile(r"leads term (\d+)")
 
 
 class Moment(NamedTuple):
-    """Something that a node, a client, the links or the world did."""
+    """One trace entry: an action of a node, a client, the links or the world."""
 
     now_s: float
     who: str
     kind: Kind
     what: str
     to: str | None = None
-    """Who a message goes to."""
+    """The recipient of a message."""
     until_s: float | None = None
-    """When the message arrives, when the fault or the operation ends, if it is known by now. A
-    fault with infinity lasts until it is said to be healed; a message with None never arrives."""
+    """When the message arrives, or the fault or operation ends, if that is known.
+
+    Infinity means that a fault lasts until it is healed. A message with None never arrives.
+    """
 
 
 class Span(NamedTuple):
-    """Something that lasted, in the lane of `who`."""
+    """An interval in the lane of `who`."""
 
     who: str
     style: Style
@@ -60,21 +62,21 @@ class Span(NamedTuple):
 
 
 class Trace:
-    """The hash of every moment of a run, and its last `kept` moments; None keeps all.
+    """The hash of all moments of a run, and its last `kept` moments (None keeps all).
 
-    Messages are only for looking at. They are never in the hash, so a run that keeps them has the
-    fingerprint of one that does not; whoever sends asks `keeps_messages` before it adds one.
+    Messages are only for display and are never hashed, so keeping them does not change the
+    fingerprint. Senders check `keeps_messages` before they add one.
     """
 
     def __init__(self, kept: int | None = 400) -> None:
         self.moments: deque[Moment] = deque(maxlen=kept)
         self.keeps_messages = False
-        self.is_over = False  # what the end of the simulated world itself causes is left out
+        self.is_over = False  # the teardown of the run is not recorded
         self._hash = hashlib.blake2b(digest_size=16)
 
     @property
     def fingerprint(self) -> str:
-        """In hex, of what has been added so far."""
+        """The hash of all moments so far, in hex."""
         return self._hash.hexdigest()
 
     def add(
@@ -86,7 +88,8 @@ class Trace:
         to: str | None = None,
         until_s: float | None = None,
     ) -> None:
-        """Note a moment, in two microseconds at most: a run has tens of thousands."""
+        """Record a moment. This must take at most two microseconds, since a run has tens of
+        thousands."""
         if self.is_over:
             return
         self.moments.append(Moment(now_s, who, kind, what, to, until_s))
@@ -98,7 +101,7 @@ class Trace:
 
 
 def kind_of(who: str, what: str, is_node: bool) -> Kind:
-    """The kind of a moment that was noted in words."""
+    """Infer the kind of a moment from its text."""
     if is_node:
         begins = what.partition(" ")[0]
         return "election" if begins == "leads" else "commit" if begins == "apply" else "node"
@@ -108,9 +111,9 @@ def kind_of(who: str, what: str, is_node: bool) -> Kind:
 
 
 def columns(moments: Iterable[Moment], nodes: Sequence[str]) -> list[str]:
-    """A line per moment: its time, what was of no node, then a column for each node.
+    """Format one line per moment: its time, a column for the world, and one for each node.
 
-    The more nodes, the narrower the columns; what does not fit ends in an ellipsis.
+    Columns get narrower with more nodes, and text that does not fit is truncated.
     """
     narrowest, widest = COLUMNS
     width = max(narrowest, min(widest, (LINE - TIME) // (len(nodes) + 1)))
@@ -127,7 +130,7 @@ def columns(moments: Iterable[Moment], nodes: Sequence[str]) -> list[str]:
 
 
 def spans(moments: Sequence[Moment], nodes: Sequence[str], end_s: float) -> list[Span]:
-    """Whatever lasted; what had no end by `end_s` lasts until then."""
+    """Find all intervals. Those that are still open end at `end_s`."""
     return [
         *_deaths(moments, nodes, end_s),
         *_leaderships(moments, nodes, end_s),
@@ -168,7 +171,7 @@ def _starts(moment: Moment, nodes: Sequence[str]) -> bool:
 
 
 def _leaderships(moments: Sequence[Moment], nodes: Sequence[str], end_s: float) -> Iterator[Span]:
-    """More than one may be going on, if somebody leads an older term than is known already."""
+    """Yield the leaderships. They can overlap if a node leads an older term than a known one."""
     leading: dict[str, tuple[int, Moment]] = {}
     for moment in moments:
         found = _LEADS.search(moment.what) if moment.kind == "election" else None
@@ -193,7 +196,7 @@ def _leadership(term: int, began: Moment, end_s: float) -> Span:
 
 
 def _faults(moments: Sequence[Moment], end_s: float) -> Iterator[Span]:
-    """One whose end nobody knows is a moment and no span."""
+    """Yield the faults whose end is known. The others stay single moments."""
     healed: dict[tuple[str, str], float] = {}
     found: list[Span] = []
     for moment in reversed(moments):
@@ -210,9 +213,9 @@ def _faults(moments: Sequence[Moment], end_s: float) -> Iterator[Span]:
 
 
 def _operations(moments: Sequence[Moment], nodes: Sequence[str], end_s: float) -> Iterator[Span]:
-    """What a node answered is a moment of the node; only clients have lanes for operations."""
+    """Yield the operations of clients. A node's response is a moment in the node's lane."""
     asked: dict[tuple[str, str], Moment] = {}
-    verbs: set[str] = set()  # what is an operation, and no remark
+    verbs: set[str] = set()  # first words of operations, as opposed to remarks
     for moment in moments:
         if moment.kind != "client" or moment.who in nodes:
             continue

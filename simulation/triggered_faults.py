@@ -1,6 +1,5 @@
-"""Faults that wait for their moment: the crash right after an acknowledgement, the cut right after
-a read began, the power that goes between the first messages of a tick and its fsync.
-"""
+"""Faults that an event triggers (ambushes): a crash right after an acknowledgement, a partition
+right after a read begins, or a power cut between a tick's first messages and its fsync."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ MOMENTS: dict[str, tuple[str, ...]] = {
     "installation": ("install",),
     "answer": ("answer",),
 }
-"""What a node does: mostly a message between nodes by its type. `answer` goes to a client."""
+"""The triggers, mostly types of messages between nodes. `answer` is a response to a client."""
 
 ACTIONS: dict[str, tuple[str, ...]] = {
     "acknowledgement": ("kill_sender", "power_sender", "break_link", "isolate_receiver"),
@@ -38,7 +37,7 @@ QUICKLY = (0.002, 0.01, 0.05)
 
 @dataclass(eq=False)
 class Ambush:
-    """Waits for the `skip`-th such moment, of one node or of any."""
+    """A fault that ignores `skip` triggers and fires at the next, on one node or on any."""
 
     whats: tuple[str, ...]
     action: str
@@ -60,7 +59,7 @@ class Ambush:
         )
 
     def waits_for(self, name: str, what: str) -> bool:
-        """Whether this is the moment."""
+        """Count a trigger, and return whether the ambush fires."""
         if what not in self.whats or self.name not in (None, name):
             return False
         self.skip -= 1

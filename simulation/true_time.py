@@ -1,16 +1,16 @@
-"""What time it really is, for all machines of a run together."""
+"""The true time that all machines of a run share."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 EPOCH_MS = 1_700_000_000_000
-"""When every run begins."""
+"""The wall-clock time at which every run begins."""
 
 
 @dataclass(slots=True)
 class Sky:
-    """Virtual seconds are those in which machines are awake: monotonic clocks count them."""
+    """The offsets of wall clocks from virtual time, which counts only while machines are awake."""
 
-    slept_ms: int = 0  # all machines at once, as nodes on one laptop do
-    off_ms: int = 0  # all wall clocks are wrong by so much, until they are put right
+    slept_ms: int = 0  # all machines sleep together, as nodes on one laptop do
+    off_ms: int = 0  # the error of all wall clocks, until they are corrected

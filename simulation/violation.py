@@ -1,4 +1,4 @@
-"""What a checker of either level raises."""
+"""The exception that checkers of both levels raise."""
 
 from __future__ import annotations
 

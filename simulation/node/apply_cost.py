@@ -1,10 +1,9 @@
-"""What applying an entry costs a node, as virtual time.
+"""The virtual time that a node spends applying an entry.
 
-Nothing else happens on a node meanwhile: an entry that costs as much as an election timeout takes
-the leader away. What counts is what SQLite counts, the same in each run: the steps of its virtual
-machine (some ten for each row that is looked at) and the pages that it touches.
-
-Prices are about those of a slow processor, with what Python does around each row.
+The node does nothing else meanwhile, so an entry that takes as long as the election timeout costs
+the leadership. The cost comes from SQLite's deterministic counters: virtual machine steps (about
+ten per row read) and pages touched. The rates approximate a slow processor, including Python's work
+per row.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ import apsw
 from cluster.storage.storage import Storage
 from simulation.violation import Violation
 
-STEPS: Final = 1_000  # between two calls of SQLite
+STEPS: Final = 1_000  # between two progress callbacks
 STEP_S: Final = 0.3e-6
 PAGE_S: Final = 1e-6
 ENTRY_S_MAX: Final = 0.25
-"""What one entry may take: less than the shortest election timeout."""
+"""The limit for one entry, which is below the shortest election timeout."""
 
 
 def count(
@@ -30,7 +29,10 @@ def count(
     spend: Callable[[float], None],
     keeping: Callable[[], AbstractContextManager[None]],
 ) -> None:
-    """From now on what the storage applies takes time. `keeping` notes a Violation for the run."""
+    """Charge time for each entry that the storage applies.
+
+    `keeping` records a Violation for the run.
+    """
     apply = storage.apply
 
     def counted(index: int, term: int, command: bytes) -> list[object]:
@@ -40,7 +42,7 @@ def count(
         def more() -> bool:
             nonlocal steps
             steps += STEPS
-            return False  # go on
+            return False  # do not abort
 
         pages = -_pages(connection)
         connection.set_progress_handler(more, STEPS)
@@ -60,6 +62,6 @@ def count(
 
 
 def _pages(connection: apsw.Connection) -> int:
-    """Touched so far, in memory or not."""
+    """Return the number of pages touched so far, cached or not."""
     kinds = (apsw.SQLITE_DBSTATUS_CACHE_HIT, apsw.SQLITE_DBSTATUS_CACHE_MISS)
     return sum(connection.status(kind)[0] for kind in kinds)

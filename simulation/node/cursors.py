@@ -1,9 +1,8 @@
-"""What consumer groups may do: a cursor goes back only by a seek, tokens (generations) only rise,
-and a member that was fenced moves nothing. Competing groups have rules of their own as well
-(`simulation.node.competing`).
+"""Invariants of consumer groups: a cursor goes back only by a seek, fencing tokens only rise, and a
+fenced member changes nothing. Competing groups have further rules (`simulation.node.competing`).
 
-Follows the one log: whoever applies an index first shows the state that it led to. The fence is
-judged from the tables before and after, not from what production answered.
+The first node to apply an index supplies the state after it. Fencing is checked against the tables
+before and after, not against the product's responses.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ WHERE g.id NOT IN (SELECT group_id FROM job_queues) ORDER BY g.id, partition
 
 
 class Partition(NamedTuple):
-    """A partition's rows, as far as they are judged."""
+    """The checked columns of a partition."""
 
     token: int
     owner: str | None
@@ -41,7 +40,7 @@ class Partition(NamedTuple):
 
 
 class Group(NamedTuple):
-    """A group's rows, as far as they are judged."""
+    """The checked columns of a group."""
 
     name: str
     token: int
@@ -51,7 +50,7 @@ class Group(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """What a checkpoint says about one partition."""
+    """A checkpoint's claim about one partition."""
 
     group: str
     member: str
@@ -61,17 +60,17 @@ class Claim(NamedTuple):
 
 
 class Step(NamedTuple):
-    """What some entries want of groups."""
+    """The changes to groups that some entries request."""
 
     moves: frozenset[str]  # groups that are sought or removed
     claims: list[Claim]
     answers: list[tuple[str, Answer]]
     skips: list[tuple[str, int]]
-    left: frozenset[str]  # members that were removed: groups of their own go with them
+    left: frozenset[str]  # removed members, whose own groups are removed too
 
 
 class Cursors:
-    """The groups of the cluster at the newest index that was shown."""
+    """The groups of the cluster at the newest observed index."""
 
     def __init__(self) -> None:
         self.index = 1
@@ -79,16 +78,19 @@ class Cursors:
         self._newest_id = 0
 
     def advance(self, index: int, entries: Sequence[Entry], connection: apsw.Connection) -> None:
-        """`connection` shows the state at `index`, to which `entries` led from the last one."""
+        """Check the step to `index`.
+
+        `entries` led there, and `connection` shows the resulting state.
+        """
         is_whole = len(entries) == index - self.index
         self.index = index
-        if not is_whole:  # a snapshot that came from nobody who was seen
+        if not is_whole:  # a snapshot from an unobserved node
             self.groups = read_groups(connection)
         elif any(map(_is_of_groups, entries)):
             self.judge(step_of(entries), read_groups(connection))
 
     def judge(self, step: Step, after: dict[int, Group]) -> None:
-        """Hold what a step did against what it was allowed to do."""
+        """Check that a step changed only what it was allowed to."""
         for identity, group in self.groups.items():
             if identity in after:
                 _judge_group(group, after[identity], step)
@@ -104,7 +106,7 @@ class Cursors:
 
 
 def read_groups(connection: apsw.Connection) -> dict[int, Group]:
-    """All groups of a state, except those of queues."""
+    """Read all groups of a state, except those of queues."""
     groups: dict[int, Group] = {}
     for identity, name, last, completed, dead, number, *partition in connection.execute(_ROWS):
         group = groups.get(identity)
@@ -117,7 +119,7 @@ def read_groups(connection: apsw.Connection) -> dict[int, Group]:
 
 
 def step_of(entries: Sequence[Entry]) -> Step:
-    """What the operations in `entries` want of groups."""
+    """Collect the changes to groups that `entries` request."""
     moves: list[str] = []
     claims: list[Claim] = []
     answers: list[tuple[str, Answer]] = []
@@ -137,7 +139,7 @@ def step_of(entries: Sequence[Entry]) -> Step:
 
 
 def _left(entries: Iterable[Entry]) -> frozenset[str]:
-    """The members that were removed."""
+    """Return the members that were removed."""
     changes = [
         operations.unseal(entry.command[1:]) or []
         for entry in entries
@@ -204,7 +206,7 @@ def _judge_competing(before: Group, after: Group, step: Step, *, moved: bool) ->
 
 
 def _is_valid(claim: Claim, before: Partition) -> bool:
-    """Whether the claim can be the owner's: a later token may have come within the same step."""
+    """Return whether the claim can be the owner's. A later token may stem from the same step."""
     if claim.token == before.token:
         return claim.member == before.owner
     return claim.token > before.token

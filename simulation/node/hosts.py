@@ -1,5 +1,4 @@
-"""The machines of one run, what they stand on, and who leads among them: what all runs of whole
-nodes have in common."""
+"""The machines of a run and their infrastructure, shared by all runs of whole nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ from simulation.trace import Trace, kind_of
 
 
 class Hosts(ABC):
-    """Whoever derives from it sets `faults`, and calls `build` before anything else happens."""
+    """A subclass sets `faults`, and calls `build` before anything else."""
 
     faults: NodeFaults
     site: Site
@@ -34,24 +33,24 @@ class Hosts(ABC):
         self.founders = founders
         self.trace = trace
         self.machines: dict[str, Machine] = {}
-        self.favourite: str | None = None  # the node that most clients ask, while it lives
-        self.is_operated = False  # its members are being changed
+        self.favourite: str | None = None  # the node that most clients prefer while it is alive
+        self.is_operated = False  # a membership change is in progress
         self.observer = Observer(note=lambda who, what: self.note(who, what))
         self.stage = NodeStage(self)
 
     def draw(self) -> Random:
-        """A part of the run has its own: what it draws changes nothing for the others."""
+        """Return an independent Random, so that one component's draws do not affect the others."""
         return Random(self.random.getrandbits(64))
 
     @property
     def names(self) -> list[str]:
-        """Of all nodes that there were."""
+        """The names of all nodes that ever existed."""
         return list(self.machines)
 
     def build(
         self, folder: Path, disks: SimulatedDisks, scheduler: Scheduler, nursery: trio.Nursery
     ) -> None:
-        """What the machines stand on."""
+        """Create the infrastructure that the machines share."""
         links = Links(self.draw(), scheduler, self.options.latency_s)
         links.on_send = self.stage.sends
         self.site = Site(
@@ -59,14 +58,14 @@ class Hosts(ABC):
         )
 
     def place(self, machine: Machine) -> Machine:
-        """One more machine is there; it is not started yet."""
+        """Add a machine without starting it."""
         self.machines[machine.name] = machine
         machine.disk.sync_s = self.options.fsync_s
         machine.on_sync = lambda: self.faults.happens(machine.name, "commit", None)
         return machine
 
     async def end(self) -> None:
-        """Nobody runs any more."""
+        """Kill all nodes and end the run."""
         for machine in self.machines.values():
             machine.crash()
             await machine.gone()
@@ -76,7 +75,7 @@ class Hosts(ABC):
         self.trace.add(trio.current_time(), who, kind_of(who, what, who in self.machines), what)
 
     def guard(self, action: Callable[[], None]) -> None:
-        """Do what belongs to no task; what it raises ends the run."""
+        """Run a callback outside any task. An exception ends the run."""
         try:
             action()
         except Exception as problem:
@@ -84,17 +83,17 @@ class Hosts(ABC):
 
     @abstractmethod
     def fail(self, problem: Exception) -> None:
-        """The run ends with this, unless something has ended it before."""
+        """End the run with this error, unless an earlier one has ended it."""
 
     def leader(self) -> Machine | None:
-        """The living leader of the newest term."""
+        """Return the live leader of the newest term."""
         leaders = [machine for machine in self.machines.values() if machine.is_leader]
         return max(leaders, key=lambda machine: machine.core.term, default=None)
 
     def open_client(
         self, number: int, random: Random, *, first: str | None = None, token: str | None = None
     ) -> AbstractAsyncContextManager[Client]:
-        """A production client on a host of its own; it tries the nodes in an order of its own."""
+        """Open a production client on its own host. It tries the nodes in a random order."""
         names = random.sample(self.names, len(self.machines))
         if first is not None:
             names.sort(key=lambda name: name != first)
@@ -107,7 +106,7 @@ class Hosts(ABC):
 
 
 def agree(machines: Iterable[Machine]) -> bool:
-    """Whether all of them are at one applied index under one leader."""
+    """Return whether all machines are at the same applied index under one leader."""
     machines = list(machines)
     if not machines or not all(machine.has_core for machine in machines):
         return False

@@ -1,7 +1,7 @@
-"""One simulated machine: the production node in it, its clock, its ports, its deaths.
+"""One simulated machine: its production node, clock, ports and crashes.
 
-A node that crashes is dead before its own cleanup runs: its links carry nothing any more when the
-cancellation reaches its tasks.
+A crashed node is dead before its own cleanup runs: its links are already cut when the cancellation
+reaches its tasks.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from simulation.trace import Trace
 from simulation.true_time import EPOCH_MS, Sky
 from simulation.violation import Violation
 
-RESERVE_BYTES = 8 << 20  # of each disk: little, so that one is soon full without it
+RESERVE_BYTES = 8 << 20  # per disk; small, so that a disk fills up soon
 PEER_PORT, CLIENT_PORT, HTTP_PORT = 7471, 7470, 7472
 
 T = TypeVar("T")
@@ -80,33 +80,33 @@ class SimulatedPorts:
         return Disk(self._machine.disk.left_bytes, DISK_BYTES)
 
     async def _aside(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """A worker thread: what it waits for its disk holds up nobody else."""
+        """Simulate a worker thread, whose disk waits block no other task."""
         result, seconds = self._scheduler.spent_aside(lambda: function(*arguments))
         await trio.sleep(seconds)
         return result
 
 
 class _Addresses(dict[str, str]):
-    """By node; of one that never moved, where all begin."""
+    """Peer addresses by node. A node that never moved has the default address."""
 
     def __missing__(self, name: str) -> str:
         return f"{name}:{PEER_PORT}"
 
 
 class Places:
-    """Where nodes listen for their peers."""
+    """The addresses at which nodes listen for peers."""
 
     def __init__(self) -> None:
         self.now = _Addresses()
-        self.written = _Addresses()  # what the founders' files say of each other
+        self.written = _Addresses()  # as the initial members' configuration files list them
 
     def move(self, name: str) -> None:
-        """Nobody is told, and no file is changed."""
+        """Change a node's address without notifying its peers or changing their files."""
         self.now[name] = f"{name}:{int(self.now[name].partition(':')[2]) + 10}"
 
 
 class Site(NamedTuple):
-    """What all machines of a run stand on."""
+    """The infrastructure that all machines of a run share."""
 
     scheduler: Scheduler
     links: Links
@@ -119,7 +119,8 @@ class Site(NamedTuple):
 
 
 class _Log(io.StringIO):
-    """What a node logs is in the trace as well, wherever the files of this run and ours lie."""
+    """A node's log. It copies each line to the trace, without the paths that differ between
+    runs."""
 
     def __init__(self, name: str, trace: Trace, folder: Path) -> None:
         super().__init__()
@@ -129,9 +130,9 @@ class _Log(io.StringIO):
 
     def write(self, text: str) -> int:
         if " a request met a fault " in text:
-            raise Violation(text)  # a node goes on after it; a run does not
+            raise Violation(text)  # a node survives this, but the run fails
         for line in text.splitlines():
-            what = line.split(None, 4)[-1]  # behind time, level, node and term
+            what = line.split(None, 4)[-1]  # after time, level, node and term
             for place in self._places:
                 what = what.replace(place, "")
             self._trace.add(trio.current_time(), self._name, "log", what)
@@ -139,7 +140,7 @@ class _Log(io.StringIO):
 
 
 class Machine:
-    """A place for a node: it starts, dies and starts again on the same disk."""
+    """A host on which a node starts, crashes and restarts with the same disk."""
 
     def __init__(
         self, name: str, site: Site, founders: list[str], random: Random, *, joins: bool = False
@@ -149,21 +150,21 @@ class Machine:
         self.clock_off_ms = 0
         self.clock_drift_ms_per_s = 0.0
         self.registry: Registry | None = None
-        self.options: Options | None = None  # those that concern a node's file
+        self.options: Options | None = None  # the source of some configuration settings
         self.labels: Mapping[str, str] = {}
-        self.handlers = ""  # tables that its file always has
-        self._hooks: str | None = None  # tables of its file, if somebody has written some
-        self.frozen_until_s = 0.0  # the newest time at which it was stopped in the middle
-        self.is_alive = False  # a process runs here; it may be about to die or to stop
+        self.handlers = ""  # permanent tables of its configuration file
+        self._hooks: str | None = None  # tables set by `rewrite`
+        self.frozen_until_s = 0.0  # the end of its last freeze
+        self.is_alive = False  # a process runs here, perhaps about to exit
         self.node: Node | None = None
         self.log = _Log(name, site.trace, site.folder)
-        self.problem: Exception | None = None  # that ended the node, unasked
-        self.may_fail = False  # its disk has given it a reason to end
-        self.is_rotten = False  # a byte on its disk is not what was written
+        self.problem: Exception | None = None  # the error with which the node exited by itself
+        self.may_fail = False  # a disk fault justifies an exit
+        self.is_rotten = False  # a byte on its disk is corrupt
         self._rot: Random | None = None
         self.lives = 0
         self._founders = founders
-        self._joins = joins  # its file says so, and it waits to be added
+        self._joins = joins  # it is configured to join, and waits to be added
         self._site = site
         self._random = random
         self._folder = site.folder / name
@@ -172,7 +173,7 @@ class Machine:
         self.disk.sync_takes = self.work_takes = site.scheduler.spend
         self.disk.on_call = self._on_call
         self.on_sync: Callable[[], None] = lambda: None
-        self._calls_left: int | None = None  # to the disk, before it dies there
+        self._calls_left: int | None = None  # disk calls until it crashes
         self._scope = trio.CancelScope()
         self._gone = trio.Event()
         self._stop = trio.Event()
@@ -182,12 +183,12 @@ class Machine:
 
     @property
     def is_connected(self) -> bool:
-        """Alive, and no crash has begun: what it does now has an effect outside."""
+        """Whether it is alive and not crashing, so that its actions have external effects."""
         return self.is_alive and not self._dies
 
     @property
     def is_up(self) -> bool:
-        """Alive, and neither about to die nor to stop."""
+        """Whether it is alive, and neither crashing nor stopping."""
         return self.is_connected and not self._stop.is_set()
 
     @property
@@ -196,20 +197,22 @@ class Machine:
 
     @property
     def has_core(self) -> bool:
-        """Its node has come so far that it takes part in Raft, and has not closed its state again:
-        it may be frozen between that and its end."""
+        """Whether its node takes part in Raft and has not closed its state.
+
+        A node may be frozen between closing its state and exiting.
+        """
         node = self.node
         return node is not None and node.core is not None and _is_open(node.machine.connection)
 
     @property
     def core(self) -> Core:
-        """Of a node that has one."""
+        """The Raft core. Check `has_core` first."""
         assert self.node is not None, "the caller has looked"
         assert self.node.core is not None, "the caller has looked"
         return self.node.core
 
     def start(self) -> None:
-        """Begin another life, as soon as the last one is over."""
+        """Start the node, as soon as its previous process has exited."""
         self._is_wanted = True
         if self.is_alive:
             return
@@ -229,8 +232,10 @@ class Machine:
             site.nursery.start_soon(self._live, self._configured(load(file, {})), ports, log)
 
     def crash(self, *, power: bool = False) -> None:
-        """As kill -9, or as a power cut, which nobody hears of: from now on nothing that it does
-        has an effect."""
+        """Kill the node, or with `power` cut its power, which peers do not notice.
+
+        From now on its actions have no effect.
+        """
         self._is_wanted = False
         if not self.is_alive:
             return
@@ -244,17 +249,17 @@ class Machine:
             self._site.scheduler.go_on(self.name)
 
     def crash_at_call(self, calls: int | None) -> None:
-        """Crash after so many more calls to the disk; None: no more."""
+        """Crash after this many more disk calls. None cancels that."""
         self._calls_left = calls
 
     def stop(self) -> None:
-        """As SIGTERM."""
+        """Stop the node as SIGTERM does."""
         self._is_wanted = False
         self._stop.set()
 
     def reload(self) -> None:
-        """Its hooks are read again, and are mostly what they were: a new service takes the old
-        one's place. A node that has not come so far does nothing."""
+        """Reload the node's hooks, usually unchanged, so that a new hook service replaces the old
+        one. Do nothing if its hooks are not running yet."""
         hooks = None if self.node is None else self.node.hooks
         if self.is_up and hooks is not None and hooks.is_running:
             config = hooks.runtime.config
@@ -264,18 +269,18 @@ class Machine:
                 hooks.reload_soon(config)
 
     def rewrite(self, hooks: str) -> None:
-        """Put other `[[hooks...]]` tables into its file, and have it reload them."""
+        """Replace the `[[hooks...]]` tables of its configuration file, and reload them."""
         self._hooks = hooks
         self.reload()
 
     def rot(self, random: Random) -> None:
-        """It dies, and when it starts again a byte on its disk has changed."""
+        """Crash the node, and corrupt one byte on its disk before it restarts."""
         self.may_fail = self.is_rotten = True
         self._rot = random
         self.crash()
 
     def wipe(self) -> None:
-        """Its disk is lost: what starts here next is a new node, which waits to be added."""
+        """Erase the disk. The next node to start here is new, and waits to be added."""
         assert not self.is_alive, "crash it and wait until it is gone"
         shutil.rmtree(self._folder / "data", ignore_errors=True)
         self._joins = True
@@ -303,7 +308,7 @@ class Machine:
                 self._site.observer.watch(self)
                 await self.node.run(self._stop)
         except BaseException as problem:
-            if not self._dies:  # the dead complain of dead disks
+            if not self._dies:  # errors of a crashed node are expected
                 if not isinstance(problem, Exception):
                     raise
                 self.problem = problem
@@ -311,7 +316,7 @@ class Machine:
             self._bury()
 
     def _bury(self) -> None:
-        """What the operating system does for a process that is gone."""
+        """Clean up after an exited process, as the operating system does."""
         self._site.links.crash(self.name)
         if self.node is not None:
             _let_go(self.node)
@@ -319,7 +324,7 @@ class Machine:
         if self._loses_power:
             self.disk.lose_power()
         if self._rot is not None:
-            # in the newest transaction of a log, rot and a torn write look the same
+            # in a log's newest transaction, corruption looks like a torn write
             self.disk.flip(self._rot, spared="raft.db-wal")
         self._rot = None
         self._loses_power = False
@@ -331,7 +336,7 @@ class Machine:
             self.start()
 
     def _configured(self, config: NodeConfig) -> NodeConfig:
-        """A log is cut far sooner here than any file may ask for."""
+        """Compact the log much sooner than a configuration file may request."""
         if self.options is None or not self.options.compact_entries:
             return config
         raft = replace(config.raft, log_entries_max=self.options.compact_entries)
@@ -385,7 +390,7 @@ def _close(close: Callable[[], None]) -> None:
     try:
         close()
     except (apsw.Error, StorageFailed, OSError, Died):
-        pass  # a node that stopped in order has closed it itself
+        pass  # a node that stopped cleanly has closed it already
 
 
 async def _refuse_to_spawn(*arguments: object, **options: object) -> trio.Process:

@@ -1,9 +1,9 @@
-"""The checkers on whole nodes: sees what every node sends, and its state after every tick.
+"""Apply the invariants to whole nodes: check each message sent, and the state after each tick.
 
-It hangs on public places of a production node (`on_flush`, its transport's `send`, its log's
-`truncate`) and reads attributes; it draws no random number and writes nothing, so that a run is the
-same without it. What it finds it raises where it looks, which stops that node, and keeps: whoever
-was told first, ask `raise_broken`.
+The observer wraps public hooks of a production node (`on_flush`, the transport's `send`, the log's
+`truncate`) and reads attributes. It draws no random numbers and writes nothing, so it does not
+change the run. A violation is raised where it is found, which stops that node, and is also recorded
+for `raise_broken`.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from simulation.violation import Violation
 
 
 class LogDisk:
-    """Implements `Disk`: what a node's log says is on its disk, the last word of a dead one too.
-    Whether that was true shows when the next process opens it."""
+    """Implements `Disk` with what a node's log claims to have persisted, also after the node has
+    died. The claim is verified when the next process opens the log."""
 
     def __init__(self, log: SqliteLog) -> None:
         self.log = log
@@ -57,7 +57,7 @@ class LogDisk:
 
 
 class Kept(NamedTuple):
-    """What a directory certainly had on disk."""
+    """What a data directory had certainly persisted."""
 
     term: int
     last_index: int
@@ -65,7 +65,7 @@ class Kept(NamedTuple):
 
 
 class Life:
-    """Implements `Observed`: one process of a node, and what was last seen of it."""
+    """Implements `Observed`: one process of a node, and its last observed state."""
 
     def __init__(self, machine: Machine, node: Node) -> None:
         self.name = machine.name
@@ -90,7 +90,7 @@ class Life:
 
     @property
     def is_current(self) -> bool:
-        """It lives, and what it does has an effect."""
+        """Whether the process is alive and its actions have an effect."""
         return self.machine.node is self.node and self.machine.is_connected
 
 
@@ -109,7 +109,7 @@ class Observer:
         self.invariants = Invariants(self._disks, trio.current_time, EPOCH_MS, note, self.sky)
 
     def watch(self, machine: Machine) -> None:
-        """Another life begins: call it when `machine.node` was made and does not run yet."""
+        """Observe a new process. Call this after `machine.node` is created and before it runs."""
         node = machine.node
         assert node is not None, "a life begins with its node"
         life = self._lives[machine.name] = Life(machine, node)
@@ -158,7 +158,7 @@ class Observer:
         node.storage.apply = watched_apply  # type: ignore[method-assign]
 
     def look(self, machine: Machine) -> None:
-        """Something may have happened on `machine`; costs little when nothing has. HOT."""
+        """Check a machine's state. This is a hot path, and is cheap if nothing has changed."""
         life = self._lives[machine.name]
         core = life.core
         if core is None or not life.is_current:
@@ -177,7 +177,7 @@ class Observer:
             self._look(life, core)
 
     def final(self) -> None:
-        """All is quiet: nodes at one index have equal states, row by row."""
+        """Check at the end that nodes at the same index have equal tables, row by row."""
         self.raise_broken()
         rows: dict[int, tuple[str, str]] = {}  # applied index -> node, digest of its rows
         for life in self._lives.values():
@@ -193,7 +193,7 @@ class Observer:
                 )
 
     def raise_broken(self) -> None:
-        """Raise what was found, if anything was: a node that raised it is merely dead."""
+        """Raise the first violation, if any. Raising it inside a node only killed that node."""
         if self.broken is not None:
             raise self.broken
 
@@ -214,7 +214,7 @@ class Observer:
         done: Callable[[TremulaError | None], None],
         error: TremulaError | None,
     ) -> None:
-        """A read is served: what was `committed` when it was asked must be applied (§8)."""
+        """Check that a read sees everything that was `committed` when it was requested (§8)."""
         core = life.core
         if error is None and core is not None and life.is_current:
             with self._keeping():
@@ -234,7 +234,8 @@ class Observer:
             raise
 
     def _meet(self, life: Life, core: Core) -> None:
-        """The first sight of a life's log, in its first tick: it is what was left on the disk."""
+        """Check a process's log in its first tick, when it is what the previous process left on
+        disk."""
         known = self._disks.get(life.uid)
         if known is None or known.log is not core.log:
             assert isinstance(core.log, SqliteLog), "production keeps its log in SQLite"
@@ -264,7 +265,7 @@ class Observer:
 
         commit = log.commit
 
-        def watched_commit() -> None:  # what a leader counts must not wait for this
+        def watched_commit() -> None:  # a leader must not count its own copy before this
             core = life.core
             leader = core if core is not None and core.is_leader and life.is_current else None
             if leader is not None and leader.commit_index > self.invariants.committed_index:
@@ -296,7 +297,7 @@ class Observer:
             self._kept[life.uid] = Kept(log.persisted_term, last.index, last.term)
 
     def _applies(self, life: Life, core: Core) -> None:
-        """Entries were applied in this tick, or a snapshot became the state."""
+        """Check the entries applied in this tick, or the snapshot that was installed."""
         machine = life.node.machine
         before, index = life.applied, core.applied_index
         if index < before or index != machine.applied_index:
@@ -319,7 +320,7 @@ class Observer:
 
 
 def _digest_rows(connection: apsw.Connection) -> str:
-    """Of every table but the one whose row is written with the next transaction."""
+    """Hash every table except `meta`, whose row is written with the next transaction."""
     digest = blake2b(digest_size=16)
     tables = connection.execute(
         "SELECT name FROM sqlite_schema WHERE type = 'table' AND name != 'meta'"
