@@ -1,128 +1,67 @@
-"""The shape of the house: who imports whom, and what deciding code must not know.
-
-What ARCHITECTURE.md draws is checked here on the source itself, without importing it.
-"""
+"""Check the structure that ARCHITECTURE.md describes: the direction of imports, the absence of
+cycles, and the separation of pure code from I/O. The checks parse the source code."""
 
 import ast
 import re
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
+from cluster.requests import REQUESTS
+
 ROOT = Path(__file__).parents[1]
-PACKAGES = ("tremula", "simulation", "cluster", "hooks", "pubsub")  # each imports those behind it
+PACKAGES = ("tremula", "simulation", "cluster", "hooks", "pubsub")  # from top to bottom
 LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
 
-DECIDING = (
-    "pubsub/**/*.py",
-    "hooks/execution/attempt.py",
-    "hooks/events/catalogue.py",
-    "hooks/events/schema.py",
-    "hooks/configuration/capture.py",
-    "hooks/configuration/assembly.py",
-    "hooks/configuration/config.py",
-    "hooks/configuration/definition.py",
-    "hooks/configuration/handlers.py",
-    "hooks/conditions/clauses.py",
-    "hooks/conditions/condition.py",
-    "hooks/delivery.py",
-    "hooks/effects.py",
-    "hooks/handlers/frames.py",
-    "hooks/handlers/renderers.py",
-    "hooks/jobs/config.py",
-    "hooks/configuration/keys.py",
-    "hooks/configuration/toml_lines.py",
-    "hooks/configuration/parsers.py",
-    "hooks/configuration/relations.py",
-    "hooks/configuration/sections.py",
-    "hooks/configuration/terms.py",
-    "hooks/configuration/*_settings.py",
-    "hooks/conditions/expression.py",
-    "hooks/conditions/variables.py",
-    "hooks/jobs/submission.py",
-    "hooks/limits.py",
-    "hooks/routing.py",
-    "hooks/control/stage.py",
-    "hooks/control/metrics.py",
-    "hooks/control/in_flight.py",
-    "hooks/execution/batches.py",
-    "hooks/execution/breaker.py",
-    "hooks/execution/coalescing.py",
-    "hooks/execution/history.py",
-    "hooks/execution/lane.py",
-    "hooks/execution/partition.py",
-    "hooks/execution/roster.py",
-    "hooks/execution/progress.py",
-    "hooks/events/publisher.py",
-    "hooks/execution/rates.py",
-    "hooks/execution/retry.py",
-    "hooks/execution/shaping.py",
-    "hooks/execution/start_queue.py",
-    "hooks/replicated/*.py",
-    "hooks/webhooks/templating.py",
-    "hooks/webhooks/formats.py",
-    "hooks/webhooks/address_guard.py",
-    "hooks/webhooks/signing.py",
-    "hooks/execution/predecessors.py",
-    "hooks/execution/work.py",
-    "cluster/members/administration.py",
-    "cluster/members/bootstrap.py",
-    "cluster/storage/divergence.py",
-    "cluster/access/secrets.py",
-    "cluster/access/state.py",
-    "cluster/machine/entry.py",
-    "cluster/machine/first_entries.py",
-    "cluster/errors.py",
-    "cluster/forwarding/plan.py",
-    "cluster/machine/kv.py",
-    "cluster/machine/dead_letters.py",
-    "cluster/limits.py",
-    "cluster/machine/machine.py",
-    "cluster/machine/operations.py",
-    "cluster/protocol.py",
-    "cluster/machine/publishing.py",
-    "cluster/members/reachability.py",
-    "cluster/machine/registry.py",
-    "cluster/machine/sessions.py",
-    "cluster/machine/transactions.py",
-    "cluster/client/call.py",
-    "cluster/client/window.py",
-    "cluster/config/address.py",
-    "cluster/config/models.py",
-    "cluster/config/relations.py",
-    "cluster/raft/clock.py",
-    "cluster/raft/consensus.py",
-    "cluster/raft/core.py",
-    "cluster/raft/driver.py",
-    "cluster/raft/batch_delay.py",
-    "cluster/raft/membership.py",
-    "cluster/raft/messages.py",
-    "cluster/raft/peers.py",
-    "cluster/raft/proposals.py",
-    "cluster/raft/reads.py",
-    "cluster/raft/replication.py",
-    "cluster/raft/snapshot.py",
-    "cluster/transfer/batches.py",
-    "cluster/transfer/documents.py",
-    "cluster/transfer/lines.py",
-    "cluster/transfer/records.py",
-    "cluster/transfer/table.py",
+# Every module of pubsub, hooks and cluster is pure, except these and those in IO_FOLDERS.
+IO_MODULES = {
+    "hooks": "callables ports registry system_ports",
+    "hooks/conditions": "evaluator worker_main",
+    "hooks/control": "backtest waiters waiting",
+    "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
+    " runner runtime service session",
+    "hooks/handlers": "cancellation file_runner host host_main host_process inprocess lazy_host"
+    " managed_file orphans output_capture shell threads",
+    "hooks/jobs": "attempts pool progress_reports workers",
+    "hooks/webhooks": "failure_reports http_client sending verification",
+    "cluster": "blocking callback_result private_files",
+    "cluster/config": "validate",
+    "cluster/forwarding": "handler",
+    "cluster/jobs": "node_worker waiting",
+    "cluster/members": "peering",
+    "cluster/raft": "dialer engine transport wal_tail",
+    "cluster/schedules": "file_sync",
+    "cluster/server": "caller connection fetching handshake reads replies server streams",
+    "cluster/storage": "datadir disk_space housekeeping indexing storage",
+    "cluster/transfer": "importer progress",
+    "cluster/vetoes": "gate node_rules ordering rule_calls",
+    "cluster/webhooks": "admin",
+}
+# Folders whose purpose is I/O, and the modules in them that must stay pure.
+IO_FOLDERS = tuple(
+    f"cluster/{name}/" for name in ("bench", "cli", "client", "gateway", "net", "node", "security")
 )
-OUTSIDE_WORLD = frozenset(
+PURE_IN_IO_FOLDERS = ("cluster/client/call.py", "cluster/client/window.py")
+IO_LIBRARIES = frozenset(
     (
         "asyncio", "logging", "multiprocessing", "os", "random", "secrets", "selectors", "signal",
         "socket", "ssl", "subprocess", "tempfile", "threading", "time", "trio", "uuid",
     )
 )  # fmt: skip
-EXCEPTIONS = {
-    ("cluster/raft/consensus.py", "random"): "the type of the generator that it is given",
+TYPE_ONLY_IMPORTS = {"cluster/raft/consensus.py": {"random"}}  # the generator is an argument
+
+# Imports of I/O modules by modules that apply also uses. Apply calls nothing through them.
+NOT_USED_BY_APPLY = {
+    ("cluster.machine.state", "cluster.private_files"),  # creates the database file
+    ("cluster.protocol", "cluster.security.tls"),  # two constants
 }
 
-# What the Raft package may know of the node around it: no state machine, no server, no node.
-RAFT_KNOWS = (
+# All that the Raft package may import from the rest: no state machine, server or node.
+RAFT_DEPENDENCIES = (
     "cluster.errors",
     "cluster.net.network",
     "cluster.machine.operations",
@@ -131,12 +70,12 @@ RAFT_KNOWS = (
     "cluster.private_files",
 )
 
-# Who may look at the environment: the entry points, which hand it on.
+# The entry points, which read the environment and pass it on.
 READS_ENVIRONMENT = ("cluster/cli/", "cluster/node/daemon.py")
 
 
-# Earlier names that lead to where a thing is now: they import what others of their room may not.
-EARLIER_NAMES = ("simulation/pytest_plugin.py",)
+# These keep an old import path working, so they may import from a package above.
+COMPATIBILITY_MODULES = ("simulation/pytest_plugin.py",)
 
 
 def _sources(*packages: str) -> list[Path]:
@@ -153,15 +92,42 @@ def _tree(path: Path) -> ast.Module:
 
 
 def _imports(path: Path) -> Iterator[str]:
-    """Every module that a file imports, wherever in the file, for types alone or not."""
+    """Yield every name that a file imports, also inside functions or only for type checking."""
     for node in ast.walk(_tree(path)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            assert not node.level, f"{_name(path)}: imports are absolute"
+            assert not node.level, f"{_name(path)}: imports must be absolute"
             assert node.module
             yield node.module
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+@cache
+def _modules() -> dict[str, Path]:
+    """Map the name of each module and package to its file."""
+    return {
+        _name(path).removesuffix(".py").removesuffix("/__init__").replace("/", "."): path
+        for path in _sources(*PACKAGES)
+    }
+
+
+def _dependencies(module: str) -> set[str]:
+    """Return our modules that a module imports. `from package import module` is no dependency on
+    the package itself."""
+    modules, found = _modules(), set()
+    for node in ast.walk(_tree(modules[module])):
+        if isinstance(node, ast.Import):
+            found |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            names = (f"{node.module}.{alias.name}" for alias in node.names)
+            found |= {name if name in modules else str(node.module) for name in names}
+    return found & modules.keys()
+
+
+def _io_imports(path: Path) -> set[str]:
+    libraries = {module.partition(".")[0] for module in _imports(path)}
+    return (libraries & IO_LIBRARIES) - TYPE_ONLY_IMPORTS.get(_name(path), set())
 
 
 def _functions(path: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
@@ -170,9 +136,9 @@ def _functions(path: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
             yield node
 
 
-def test_nothing_stands_in_our_packages_themselves() -> None:
-    """Where a user has a `cluster/__init__.py`, `from cluster import NAME` would look there: only
-    modules are found in both."""
+def test_top_level_packages_export_only_modules() -> None:
+    """If a user has a `cluster/__init__.py`, `from cluster import NAME` looks there. Only
+    submodules are found in both packages."""
     wrong = [
         f"{_name(path)} imports {module}"
         for path in _sources(*PACKAGES)
@@ -186,20 +152,20 @@ def test_nothing_stands_in_our_packages_themselves() -> None:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_imports_go_one_way(package: str) -> None:
-    """In the order of PACKAGES, never back, and nothing imports the tests."""
+    """A package imports only those after it in PACKAGES, and never the tests."""
     above = (*PACKAGES[: PACKAGES.index(package)], "tests")
     wrong = [
         f"{_name(path)} imports {module}"
         for path in _sources(package)
         for module in _imports(path)
-        if module.partition(".")[0] in above and _name(path) not in EARLIER_NAMES
+        if module.partition(".")[0] in above and _name(path) not in COMPATIBILITY_MODULES
         if not module.startswith("tremula.shadowing")  # it imports none of our packages
     ]
     assert wrong == []
 
 
-def test_examples_import_what_users_import() -> None:
-    """Whoever copies one has `tremula` alone to know."""
+def test_examples_import_only_the_public_api() -> None:
+    """A user who copies an example needs to know only `tremula`."""
     wrong = [
         f"{_name(path)} imports {module}"
         for path in _sources("examples")
@@ -209,51 +175,70 @@ def test_examples_import_what_users_import() -> None:
     assert wrong == []
 
 
-def test_raft_knows_no_state_machine() -> None:
-    """cluster/raft declares what it needs of the state; only the node composes the two."""
+def test_raft_does_not_import_the_state_machine() -> None:
+    """cluster/raft declares what it needs from the state, and the node connects the two."""
     wrong = [
         f"{_name(path)} imports {module}"
         for path in _sources("cluster/raft")
         for module in _imports(path)
         if module.partition(".")[0] in PACKAGES
-        and not module.startswith(("cluster.raft", *RAFT_KNOWS))
+        and not module.startswith(("cluster.raft", *RAFT_DEPENDENCIES))
     ]
     assert wrong == []
 
 
-@pytest.mark.parametrize("pattern", DECIDING)
-def test_deciding_code_does_not_know_the_outside_world(pattern: str) -> None:
-    """No clock, no randomness, no sockets, no files, no tasks where decisions are made."""
-    paths = sorted(ROOT.glob(pattern))
-    assert paths, f"{pattern} names no file any more"
-    for path in paths:
-        known = {module.partition(".")[0] for module in _imports(path)} & OUTSIDE_WORLD
-        excused = {module for name, module in EXCEPTIONS if name == _name(path)}
-        assert known == excused, _name(path)
+def test_there_are_no_import_cycles() -> None:
+    """Imports under TYPE_CHECKING and inside functions count too. The error shows one cycle."""
+    TopologicalSorter({module: _dependencies(module) for module in _modules()}).prepare()
 
 
-def test_one_module_knows_pysyncobj() -> None:
-    """Its private names, and the name of its module, stand in consensus.py alone."""
-    knowing = [
+def test_modules_are_pure_unless_listed() -> None:
+    """Pure code imports no clock, randomness, sockets or tasks. A new file is pure by default."""
+    listed = {f"{folder}/{name}.py" for folder in IO_MODULES for name in IO_MODULES[folder].split()}
+    impure = {
+        _name(path)
+        for path in _sources("pubsub", "hooks", "cluster")
+        if _name(path) in PURE_IN_IO_FOLDERS or not _name(path).startswith(IO_FOLDERS)
+        if _io_imports(path)
+    }
+    assert impure == listed
+
+
+def test_everything_that_apply_imports_is_pure() -> None:
+    """The check starts at the machine and at each operation's function, and is transitive."""
+    waiting = [row.function.partition(":")[0] for row in REQUESTS.values() if row.is_operation]
+    reached: set[str] = set()
+    while waiting:
+        module = waiting.pop()
+        if module not in reached:
+            reached.add(module)
+            waiting += (m for m in _dependencies(module) if (module, m) not in NOT_USED_BY_APPLY)
+    assert "cluster.machine.machine" in reached
+    assert sorted(module for module in reached if _io_imports(_modules()[module])) == []
+
+
+def test_only_one_module_uses_pysyncobj() -> None:
+    """Only consensus.py imports it or uses its private names."""
+    users = [
         _name(path)
         for path in _sources(*PACKAGES)
         if "_SyncObj__" in path.read_text()
         or "pysyncobj" in {module.partition(".")[0] for module in _imports(path)}
     ]
-    assert knowing == ["cluster/raft/consensus.py"]
+    assert users == ["cluster/raft/consensus.py"]
 
 
-def test_nobody_knows_trios_private_names() -> None:
-    """Whatever begins with an underscore in trio may change with any release: one file of the
-    simulator turns such switches, and tests/simulation/test_canary.py looks at them."""
+def test_only_one_module_uses_private_names_of_trio() -> None:
+    """They may change with any release of trio. One file of the simulator uses some, and
+    tests/simulation/test_canary.py checks that they still work."""
     pattern = re.compile(r"\btrio(\.\w+)*\._\w")
-    knowing = [_name(p) for p in _sources(*PACKAGES) if pattern.search(p.read_text())]
-    assert knowing == ["simulation/node/determinism.py"]
+    users = [_name(p) for p in _sources(*PACKAGES) if pattern.search(p.read_text())]
+    assert users == ["simulation/node/determinism.py"]
 
 
-def test_requests_leave_by_one_way() -> None:
-    """Outgoing requests pass the address guard of hooks/webhooks/http_client.py: no other
-    file has a client for HTTP or mail, and no other one below hooks/ opens a connection."""
+def test_outgoing_requests_use_one_send_path() -> None:
+    """Outgoing requests pass the address guard of hooks/webhooks/http_client.py. No other file
+    imports an HTTP or mail client, and no other file in hooks/ opens a connection."""
     clients = {
         "aiohttp", "ftplib", "http.client", "httpcore", "httpcore2", "httpx", "httpx2", "requests",
         "smtplib", "urllib.request", "urllib3", "xmlrpc.client",
@@ -268,8 +253,8 @@ def test_requests_leave_by_one_way() -> None:
     assert sending == ["hooks/webhooks/http_client.py"]
 
 
-def test_nothing_turns_data_into_code() -> None:
-    """No pickle, no eval, no shell that is not asked for by its argument vector."""
+def test_data_is_never_executed() -> None:
+    """There is no pickle, no eval and no `shell=True`."""
     modules = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
     calls = {"eval", "exec", "compile", "__import__", "os.system", "os.popen"}
     wrong: list[str] = []
@@ -281,7 +266,7 @@ def test_nothing_turns_data_into_code() -> None:
             if ast.unparse(node.func) in calls:
                 wrong.append(f"{_name(path)}:{node.lineno} calls {ast.unparse(node.func)}")
             if ast.unparse(node.func) == "HooksConfig":
-                continue  # whose `shell` is the section [hooks.shell]
+                continue  # its `shell` is the section [hooks.shell]
             for keyword in node.keywords:
                 if keyword.arg == "shell" and ast.unparse(keyword.value) != "False":
                     wrong.append(f"{_name(path)}:{node.lineno} passes shell=")
@@ -289,7 +274,7 @@ def test_nothing_turns_data_into_code() -> None:
 
 
 def test_only_entry_points_read_the_environment() -> None:
-    """Everything else is given what it needs of it."""
+    """All other code gets what it needs as arguments."""
     reading = [
         f"{_name(path)}:{node.lineno}"
         for path in _sources(*PACKAGES)
@@ -300,29 +285,29 @@ def test_only_entry_points_read_the_environment() -> None:
     assert reading == []
 
 
-def test_every_module_says_what_it_is_for() -> None:
-    """A docstring first, in tests too; only empty files have none."""
-    silent = [
+def test_every_module_has_a_docstring() -> None:
+    """This includes test modules. Only empty files have none."""
+    undocumented = [
         _name(path)
         for path in _sources(*PACKAGES, "tests")
         if path.read_text().strip() and not ast.get_docstring(_tree(path))
     ]
-    assert silent == []
+    assert undocumented == []
 
 
-def test_every_test_says_what_it_shows() -> None:
-    """One sentence of behaviour in each test's docstring."""
-    silent = [
+def test_every_test_has_a_docstring() -> None:
+    """The docstring describes the behaviour that the test checks."""
+    undocumented = [
         f"{_name(path)}: {function.name}"
         for path in _sources("tests")
         for function in _functions(path)
         if function.name.startswith("test_") and not ast.get_docstring(function)
     ]
-    assert silent == []
+    assert undocumented == []
 
 
 def test_files_and_functions_stay_small() -> None:
-    """A file of 600 lines wants to be two, and a function fits on a screen."""
+    """A file has at most 600 lines, and a function at most 70."""
     large: list[str] = []
     for path in _sources(*PACKAGES, "examples", "tests"):
         lines = len(path.read_text().splitlines())
@@ -335,7 +320,7 @@ def test_files_and_functions_stay_small() -> None:
     assert large == []
 
 
-def test_no_file_is_named_for_everything() -> None:
-    """A file is named by its noun; these names say that nobody knew it."""
+def test_no_file_has_a_vague_name() -> None:
+    """A file is named after its one job."""
     vague = {"utils", "util", "common", "helpers", "helper", "manager", "misc"}
     assert [_name(p) for p in _sources(*PACKAGES, "tests") if p.stem in vague] == []
