@@ -86,7 +86,7 @@ def test_a_page_and_a_history_are_written(tmp_path: Path, simulation: Simulation
         (("--seed", "1", "--strikes", "a"), "not a list of numbers"),
         (("--html", "x.html"), "select it with --seed"),
         (("--edn", "x.edn"), "select it with --seed"),
-        (("--seed", "1", "--nodes", "3", "5", "--html", "x"), "one number of nodes"),
+        (("--seed", "1", "--nodes", "3", "5", "--html", "x"), "give --nodes a single value"),
         (("--nodes", "4"), "invalid choice: 4"),
         (("--level", "moon"), "invalid choice: 'moon'"),
     ],
