@@ -235,7 +235,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("a_reload_doubles_the_concurrency", Workers.__init__,
              "if predecessor else", "if False else"),
-        "jobs at a time", pinned=RELOADS, begin=1,
+        "jobs at a time", pinned=RELOADS,
     ),
     Mutant(
         edit("a_handler_ignores_the_timeout_of_its_job", JobAttempts._run,

@@ -35,13 +35,12 @@ REQUEST_MUTANTS = [
         edit("a_late_reply_is_accepted", replies.accept, " or due_ms < apply.steady_ms", ""),
         "after its deadline",
         pinned=REQUESTS,
-        begin=3,
     ),
     Mutant(
         edit("the_deadline_is_exclusive", replies.accept, "due_ms < apply", "due_ms <= apply"),
         "first reply in time was refused",
         pinned=REQUESTS,
-        begin=2,
+        begin=4,
     ),
     Mutant(
         edit("a_kept_reply_is_dropped", replies.forget, "later is True", "False"),

@@ -87,7 +87,7 @@ SCHEDULE_MUTANTS = [
     ),
     Mutant(
         edit("a_fired_slot_counts_as_skipped", firing._firings,
-             "len(slots) - (not is_left_out)", "len(slots)"),
+             "len(slots) - (not is_skipped)", "len(slots)"),
         "the skipped slots", pinned=SCHEDULES,
     ),
 ]  # fmt: skip
