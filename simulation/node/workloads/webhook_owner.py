@@ -112,7 +112,9 @@ class Owner(LoopingClient[SharedState]):
         if self.steps:
             await self.steps[0](client)
             del self.steps[0]
-            if self.webhook.state.version is not None and not self.webhook.state.is_enabled:
+            webhook = self.webhook
+            is_current = webhook.name == self._name and webhook.state.version is not None
+            if is_current and not webhook.state.is_enabled:
                 await self._enable(client)
             await trio.sleep(self.random.random() * (0.1 if self.world.faults.over else 0.6))
         elif self.workload.is_published:
