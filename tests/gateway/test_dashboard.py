@@ -78,7 +78,7 @@ def dead_letters(dashboard: Dashboard) -> None:
     page.press("Edit …")
     page.fill("Payload", "mended")
     page.press("Save")
-    page.wait_for("Edited.")
+    page.wait_for("Saved.")
     page.press("Redrive …")
     page.press("Redrive")
     page.wait_for("1 redriven")
@@ -183,7 +183,7 @@ def test_the_reference_is_read_offline(browser: Page) -> None:
         for width, dark in ((400, False), (1280, True)):
             browser.size(width, dark=dark)
             browser.open(f"http://127.0.0.1:{port}/api/v1/docs#errors")
-            browser.wait_for("It may have happened")
+            browser.wait_for("It may have taken effect")
             assert browser.evaluate("document.documentElement.scrollWidth - innerWidth") <= 0
             colour = "getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0] < 128"
             assert browser.evaluate(colour) is dark
