@@ -12,7 +12,6 @@ This code must not read a clock, use randomness, or depend on anything but the e
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -39,6 +38,7 @@ from cluster.machine.operations import (
 )
 from cluster.machine.publishing import publish_each
 from cluster.machine.registry import by_version, operations_of
+from cluster.machine.results import Applied, Each, without_messages
 from cluster.machine.sessions import NEW, OWNED_SINCE, Sessions
 from cluster.vetoes import operations as veto_operations
 from hooks import routing
@@ -49,7 +49,6 @@ from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_rules
 from hooks.vetoes.rule import NO_REASON
 from pubsub import log
-from pubsub.apply import Terms
 from pubsub.arguments import is_count, malformed
 from pubsub.events import (
     AUDIT_CHANGED,
@@ -67,23 +66,6 @@ DIGEST_BYTES: Final = 32
 UNCOMMITTED_ENTRIES_MAX: Final = 64
 UNCOMMITTED_BYTES_MAX: Final = 128 << 10
 """The limits of one transaction, which is committed between two ticks."""
-
-
-@dataclass(frozen=True, slots=True)
-class Applied:
-    """The outcome of one entry: the results for its callers, and the events for readers."""
-
-    index: int
-    term: int
-    results: list[Any]  # one for each operation of the entry
-    batch: log.Batch | None  # its events, if it made any
-    alike: Terms | None  # the search terms of the events, if they all have the same
-    wall_ms: int  # the cluster's clock at this entry
-    trimmed_to: int  # the newest event that retention deleted in this entry, or 0
-
-
-class Each(list[Any]):
-    """The results of one `each`, in its order."""
 
 
 class Machine:
@@ -265,7 +247,7 @@ class Machine:
         digest.update(self._pack(heads))
         digest.update(command)
         # a release may reword its error messages
-        digest.update(self._pack(_without_messages(results)))
+        digest.update(self._pack(without_messages(results)))
         for packed in packed_events:
             digest.update(packed)
         self.digest = self.digests[self.applied_index] = digest.digest()
@@ -594,15 +576,3 @@ def _is_member(value: Any) -> bool:
         and _is_names(value)
         and value[3] in ("voter", "learner")
     )
-
-
-def _without_messages(results: list[Any]) -> list[Any]:
-    """Replace each rejection in `results` with its code."""
-    return [
-        result.code
-        if result.__class__ is Rejection
-        else _without_messages(result)
-        if result.__class__ is Each
-        else result
-        for result in results
-    ]

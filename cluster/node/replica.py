@@ -14,7 +14,8 @@ import trio
 from cluster.blocking import Blocking
 from cluster.callback_result import Done
 from cluster.logs import NodeLog
-from cluster.machine.machine import Applied, Each, Machine
+from cluster.machine.machine import Machine
+from cluster.machine.results import Applied, Each
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.raft.core import Core
 from cluster.raft.driver import Driver

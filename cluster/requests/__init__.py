@@ -11,7 +11,7 @@ used by the client port and is not logged.
 
 Clients import this package to learn what they may retry, so it must be cheap to import. A row names
 its implementation without importing it, and its annotations are resolved on first use: plain names
-in `types/common.py`, and `t` as the feature's module in `types/`.
+in `types/primitives.py`, and `t` as the feature's module in `types/`.
 """
 
 from __future__ import annotations

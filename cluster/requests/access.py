@@ -18,7 +18,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import access as t
-    from cluster.requests.types.common import (
+    from cluster.requests.types.primitives import (
         AfterName,
         Changed,
         Count,

@@ -20,7 +20,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import events as t
-    from cluster.requests.types.common import (
+    from cluster.requests.types.primitives import (
         AfterId,
         AfterName,
         Changed,

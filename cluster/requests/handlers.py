@@ -17,7 +17,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import handlers as t
-    from cluster.requests.types.common import (
+    from cluster.requests.types.primitives import (
         Changed,
         Count,
         Done,

@@ -19,7 +19,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import keys as t
-    from cluster.requests.types.common import (
+    from cluster.requests.types.primitives import (
         AfterName,
         Count,
         Limit,

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from cluster.requests import FEATURES, Argument, Kind, Request
 from cluster.requests.schema import Schema, description_of, schemas_of, type_name
-from cluster.requests.types.common import Level
+from cluster.requests.types.primitives import Level
 
 _GRANTS: Final = {
     "range()": "keys.read:PREFIX",

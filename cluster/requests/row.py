@@ -135,7 +135,7 @@ class Request(_Columns):
     def _hints(self) -> dict[str, Any]:
         """Resolve the annotations. Clients never get here, so they do not import the types."""
         feature = self._declaration.__module__.rpartition(".")[2]
-        names = vars(import_module(f"{__package__}.types.common"))
+        names = vars(import_module(f"{__package__}.types.primitives"))
         types = import_module(f"{__package__}.types.{feature}")
         return get_type_hints(self._declaration, names, {"t": types}, include_extras=True)
 

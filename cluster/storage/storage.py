@@ -22,8 +22,9 @@ from cluster.blocking import Blocking, in_thread
 from cluster.errors import Overloaded
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState, explained
-from cluster.machine.machine import Applied, Machine
+from cluster.machine.machine import Machine
 from cluster.machine.operations import VERSION
+from cluster.machine.results import Applied
 from cluster.net import descriptors
 from cluster.private_files import open_private
 from cluster.raft.log import StorageFailed

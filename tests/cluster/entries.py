@@ -9,8 +9,9 @@ import apsw
 import msgpack
 
 from cluster.machine import operations, state
-from cluster.machine.machine import Applied, Machine
+from cluster.machine.machine import Machine
 from cluster.machine.operations import MEMBERSHIP, NO_OP, REGULAR
+from cluster.machine.results import Applied
 from pubsub import log
 from pubsub.events import Event
 

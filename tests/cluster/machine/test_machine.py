@@ -15,9 +15,10 @@ from hypothesis import strategies as st
 
 from cluster.limits import DIGESTS_MAX
 from cluster.machine import kv, operations, state
-from cluster.machine.machine import Applied, Machine
+from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, NO_OP, REGULAR, VERSION, VERSION_MIN, UnsupportedEntry
 from cluster.machine.registry import OPERATIONS, Operation, by_version, operations_of
+from cluster.machine.results import Applied
 from pubsub import groups
 from pubsub.limits import MEMBERS_MAX
 from pubsub.rejection import Rejection

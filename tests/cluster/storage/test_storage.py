@@ -18,7 +18,8 @@ import trio
 from cluster.errors import Overloaded
 from cluster.machine import kv, operations, state
 from cluster.machine.corruption import CorruptState
-from cluster.machine.machine import UNCOMMITTED_BYTES_MAX, UNCOMMITTED_ENTRIES_MAX, Applied
+from cluster.machine.machine import UNCOMMITTED_BYTES_MAX, UNCOMMITTED_ENTRIES_MAX
+from cluster.machine.results import Applied
 from cluster.raft.log import StorageFailed
 from cluster.raft.snapshot import SnapshotSource
 from cluster.storage import storage
