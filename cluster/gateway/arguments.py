@@ -16,7 +16,7 @@ from cluster.gateway import schemas
 from cluster.gateway.bodies import bytes_of, dumps
 from cluster.protocol import INTEGER_MAX, LINEARIZABLE
 from cluster.requests import REQUESTS, Argument
-from cluster.requests.types.primitives import Effects, Level
+from cluster.requests.types.base import Effects, Level
 from cluster.requests.validation import check_names, without_null
 from pubsub.topics import did_you_mean
 

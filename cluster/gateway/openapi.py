@@ -15,7 +15,7 @@ from cluster.gateway.routes import PLACEHOLDER, ROUTES, STREAM, Route
 from cluster.gateway.streams import NDJSON, SSE
 from cluster.requests import Argument
 from cluster.requests.schema import REFERENCE, NativeSchema, Schema, schemas_of
-from cluster.requests.types.primitives import TraceId
+from cluster.requests.types.base import TraceId
 from cluster.requests.validation import without_null
 from cluster.version import VERSION
 

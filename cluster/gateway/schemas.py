@@ -8,7 +8,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from cluster.requests.types import groups, handlers, jobs, nodes
-from cluster.requests.types.primitives import (
+from cluster.requests.types.base import (
     AfterId,
     AfterName,
     Check,

@@ -377,16 +377,16 @@ class Machine:
             if name in self._registries[VERSION]:
                 detail += " until no member of the cluster is of an older release"
             return Rejection("unknown_operation", detail)
-        function, least, most, _, revocable, _, told_as, changes_access = operation
-        written = self.connection.total_changes() if told_as else 0
+        function, least, most, _, revocable, _, audited_as, changes_access = operation
+        written = self.connection.total_changes() if audited_as else 0
         if not least <= len(args) <= most:
             result: Any = malformed(f"{name}: from {least} to {most} arguments are needed")
         elif revocable:
             result = self._apply.atomically(lambda: function(self._apply, *args))
         else:
             result = function(self._apply, *args)
-        if told_as and self.connection.total_changes() != written:
-            self._audit(told_as, args[0], result)
+        if audited_as and self.connection.total_changes() != written:
+            self._audit(audited_as, args[0], result)
         if changes_access:
             self.fingerprints = Fingerprints(self.connection)
         counts = self.operations[name]

@@ -28,7 +28,7 @@ class Operation(NamedTuple):
     nestable: bool = False  # may be an effect of a handler, inside a checkpoint
     revocable: bool = False  # may be refused after it began to write: runs under a savepoint
     since: int = VERSION_MIN  # the entry version that introduced it
-    told_as: str = ""  # the request name in `hooks.audit.changed`
+    audited_as: str = ""  # the request name in `hooks.audit.changed`
     changes_access: bool = False  # may change tokens, roles or the rights of certificates
 
     @classmethod
@@ -38,7 +38,7 @@ class Operation(NamedTuple):
         arguments = least, len(row.logged)
         is_access = row.function.startswith(OF_ACCESS)
         return cls(
-            function, *arguments, row.effect, row.revocable, row.since, row.told_as, is_access
+            function, *arguments, row.effect, row.revocable, row.since, row.audited_as, is_access
         )
 
 

@@ -11,7 +11,7 @@ used by the client port and is not logged.
 
 Clients import this package to learn what they may retry, so it must be cheap to import. A row names
 its implementation without importing it, and its annotations are resolved on first use: plain names
-in `types/primitives.py`, and `t` as the feature's module in `types/`.
+in `types/base.py`, and `t` as the feature's module in `types/`.
 """
 
 from __future__ import annotations
@@ -65,7 +65,9 @@ CHECKED_ON_CURRENT_STATE: Final = frozenset(
     and (row.also or (row.permission.endswith("()") and not row.effect))
 )
 """Mutations whose required grants depend on the state, so a node must catch up to check them."""
-ACTIONS: Final = frozenset(row.name for row in _ROWS if row.kind is Kind.DEED and not row.is_local)
+ACTIONS: Final = frozenset(
+    row.name for row in _ROWS if row.kind is Kind.ACTION and not row.is_local
+)
 """Requests that a node performs in its own name, so apply cannot check the caller's grants."""
 MUTATIONS: Final = PROPOSED | {row.name for row in _ROWS if row.kind is Kind.PARKED}
 """Requests that a client may retry under the same number: the cluster remembers the result."""

@@ -6,19 +6,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from cluster.requests.row import (
+    ACTION,
     BOUNDED,
-    DEED,
+    CALLER_INFO,
+    INTERNAL,
     MUTATION,
-    OWN,
     PAGE,
     READ,
-    SELF,
     Request,
 )
 
 if TYPE_CHECKING:
     from cluster.requests.types import access as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         AfterName,
         Changed,
         Count,
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     )
 
 
-@Request("whoami", SELF, "cluster.server.admission:whoami", "", BOUNDED)
+@Request("whoami", CALLER_INFO, "cluster.server.admission:whoami", "", BOUNDED)
 def whoami() -> t.Identity:
     """Return the caller's name and grants."""
 
 
-@Request("token.create", DEED, "cluster.access.admin:create", "admin", BOUNDED)
+@Request("token.create", ACTION, "cluster.access.admin:create", "admin", BOUNDED)
 def token_create(
     name: str,
     grants: t.Grants | None = None,
@@ -43,7 +43,7 @@ def token_create(
     """Create a token, valid for 90 days by default, or give grants to a certificate name."""
 
 
-@Request("token.change", DEED, "cluster.access.admin:change", "admin", BOUNDED)
+@Request("token.change", ACTION, "cluster.access.admin:change", "admin", BOUNDED)
 def token_change(
     name: str,
     grants: t.Grants | None = None,
@@ -53,7 +53,7 @@ def token_change(
     """Change a token. Null leaves a value unchanged."""
 
 
-@Request("token.rotate", DEED, "cluster.access.admin:rotate", "admin", BOUNDED)
+@Request("token.rotate", ACTION, "cluster.access.admin:rotate", "admin", BOUNDED)
 def token_rotate(
     name: str, overlap_ms: Count | None = None, lifetime_ms: t.Lifetime | None = None
 ) -> t.RotatedToken:
@@ -75,7 +75,7 @@ def token_show(name: str) -> t.Token:
     """Describe a token."""
 
 
-@Request("role.set", DEED, "cluster.access.admin:set_role", "admin", BOUNDED)
+@Request("role.set", ACTION, "cluster.access.admin:set_role", "admin", BOUNDED)
 def role_set(name: str, grants: t.Grants) -> IsNew:
     """Create or replace a role."""
 
@@ -111,7 +111,13 @@ def certificate_role_show() -> t.CertificateRole:
 
 
 @Request(
-    "access.create", OWN, "cluster.access.state:create", "", BOUNDED, since=8, told="token.create"
+    "access.create",
+    INTERNAL,
+    "cluster.access.state:create",
+    "",
+    BOUNDED,
+    since=8,
+    audit="token.create",
 )
 def access_create(
     name: str,
@@ -125,7 +131,13 @@ def access_create(
 
 
 @Request(
-    "access.change", OWN, "cluster.access.state:change", "", BOUNDED, since=8, told="token.change"
+    "access.change",
+    INTERNAL,
+    "cluster.access.state:change",
+    "",
+    BOUNDED,
+    since=8,
+    audit="token.change",
 )
 def access_change(
     name: str,
@@ -137,7 +149,13 @@ def access_change(
 
 
 @Request(
-    "access.rotate", OWN, "cluster.access.state:rotate", "", BOUNDED, since=8, told="token.rotate"
+    "access.rotate",
+    INTERNAL,
+    "cluster.access.state:rotate",
+    "",
+    BOUNDED,
+    since=8,
+    audit="token.rotate",
 )
 def access_rotate(
     name: str, id: str, hash: bytes, overlap_ms: Count, lifetime_ms: t.Lifetime | None = None
@@ -145,11 +163,13 @@ def access_rotate(
     """Store the hash of a token's new secret."""
 
 
-@Request("access.role", OWN, "cluster.access.state:set_role", "", BOUNDED, since=8, told="role.set")
+@Request(
+    "access.role", INTERNAL, "cluster.access.state:set_role", "", BOUNDED, since=8, audit="role.set"
+)
 def access_role(name: str, grants: t.Grants) -> IsNew:
     """Store a role."""
 
 
-@Request("access.expire", OWN, "cluster.access.state:expire", "", BOUNDED, since=8)
+@Request("access.expire", INTERNAL, "cluster.access.state:expire", "", BOUNDED, since=8)
 def access_expire(steady_ms: Count) -> int:
     """Expire tokens and old secrets, and return their number."""

@@ -9,9 +9,9 @@ from cluster.requests.row import (
     AWAITED,
     BOUNDED,
     GROWS,
+    INTERNAL,
     MUTATION,
     ONE_WAY,
-    OWN,
     PAGE,
     SEARCH,
     STREAM,
@@ -20,7 +20,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import events as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         AfterId,
         AfterName,
         Changed,
@@ -107,12 +107,12 @@ def delayed_cancel(id: Count) -> bool:
     """Cancel a delayed event. Return whether it was still waiting."""
 
 
-@Request("delayed.publish", OWN, "pubsub.publishing.delayed:publish", "", BOUNDED)
+@Request("delayed.publish", INTERNAL, "pubsub.publishing.delayed:publish", "", BOUNDED)
 def delayed_publish(steady_ms: Count, events_max: Count) -> int:
     """Publish the delayed events that are due, and return their number."""
 
 
-@Request("message.forget", OWN, "pubsub.publishing.message_ids:forget", "", BOUNDED)
+@Request("message.forget", INTERNAL, "pubsub.publishing.message_ids:forget", "", BOUNDED)
 def message_forget(elapsed_ms: Count) -> int:
     """Remove expired message ids, and return their number."""
 
@@ -232,7 +232,7 @@ def reply_forget(id: t.RequestId, later: bool | None = None) -> bool:
     existed."""
 
 
-@Request("reply.expire", OWN, "pubsub.publishing.replies:expire", "", BOUNDED, since=9)
+@Request("reply.expire", INTERNAL, "pubsub.publishing.replies:expire", "", BOUNDED, since=9)
 def reply_expire(steady_ms: Count) -> int:
     """Remove expired requests, and return their number."""
 
@@ -257,7 +257,7 @@ def retention_cap(max_events: Count | None, max_bytes: Count | None = None) -> D
     """Limit the size of the whole log."""
 
 
-@Request("retention.trim", OWN, "pubsub.retention:trim", "", BOUNDED)
+@Request("retention.trim", INTERNAL, "pubsub.retention:trim", "", BOUNDED)
 def retention_trim(batches_max: Count) -> int:
     """Remove events that exceed the retention rules, and return their number."""
 
@@ -278,7 +278,7 @@ def capture_delete(prefix: str) -> Done:
     """Delete a capture rule."""
 
 
-@Request("capture.seed", OWN, "hooks.replicated.capture:seed", "", BOUNDED)
+@Request("capture.seed", INTERNAL, "hooks.replicated.capture:seed", "", BOUNDED)
 def capture_seed(rules: list[tuple[str, t.CaptureMode, int | None]]) -> list[str]:
     """Adopt the capture rules of a configuration file. Return the prefixes that already have
     another rule."""

@@ -10,8 +10,8 @@ from cluster.requests.row import (
     BOUNDED,
     BY_CONTENT,
     GROWS,
+    INTERNAL,
     MUTATION,
-    OWN,
     PAGE,
     PARKED,
     SEARCH,
@@ -21,7 +21,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import groups as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         AfterId,
         AfterName,
         Changed,
@@ -115,7 +115,7 @@ def group_leave(member: str, group: str | None = None) -> int:
 
 @Request(
     "group.expire",
-    OWN,
+    INTERNAL,
     "pubsub.consumer_groups.membership:expire",
     "",
     BOUNDED,
@@ -126,7 +126,7 @@ def group_expire(elapsed_ms: Count) -> int:
     """Remove members whose sessions expired, and return their number."""
 
 
-@Request("group.rebalance", OWN, "pubsub.groups:rebalance", "", BOUNDED)
+@Request("group.rebalance", INTERNAL, "pubsub.groups:rebalance", "", BOUNDED)
 def group_rebalance(elapsed_ms: Count) -> int:
     """Rebalance the groups whose cooldown has ended, and return their number."""
 
@@ -195,7 +195,12 @@ def group_settle(
 
 
 @Request(
-    "lease.expire", OWN, "pubsub.consumer_groups.competing:expire", "", BOUNDED, wakes_fetches=True
+    "lease.expire",
+    INTERNAL,
+    "pubsub.consumer_groups.competing:expire",
+    "",
+    BOUNDED,
+    wakes_fetches=True,
 )
 def lease_expire(elapsed_ms: Count) -> int:
     """Release the events whose leases expired, and return their number."""
@@ -306,7 +311,7 @@ def dlq_edit(
     "pubsub.consumer_groups.dead_letters:redrive",
     "group.manage()",
     GROWS,
-    told="",
+    audit="",
     wakes_fetches=True,
     also="letters",
 )
@@ -320,7 +325,7 @@ def dlq_redrive(group: str, revisions: list[Count]) -> list[t.Redriven]:
     "pubsub.consumer_groups.replays:start",
     "group.manage()",
     GROWS,
-    told="",
+    audit="",
     also="pattern",
 )
 def replay_start(
@@ -337,7 +342,7 @@ def replay_cancel(id: Count) -> bool:
     """Cancel a replay. Return whether it was still running."""
 
 
-@Request("replay.step", OWN, "pubsub.consumer_groups.replays:step", "", GROWS)
+@Request("replay.step", INTERNAL, "pubsub.consumer_groups.replays:step", "", GROWS)
 def replay_step(id: Count, events_max: Count) -> int:
     """Continue a replay, and return the number of events replayed."""
 

@@ -6,18 +6,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.requests.row import (
+    ACTION,
     BOUNDED,
-    DEED,
     GROWS,
+    INTERNAL,
     MUTATION,
-    OWN,
-    QUESTION,
+    QUERY,
     Request,
 )
 
 if TYPE_CHECKING:
     from cluster.requests.types import handlers as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         Changed,
         Count,
         Done,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 @Request(
     "hook.register",
-    OWN,
+    INTERNAL,
     "cluster.machine.machine:Machine.register_hooks",
     "",
     BOUNDED,
@@ -44,7 +44,7 @@ def hook_register(node: str, handlers: list[Any]) -> list[Any]:
     "cluster.machine.machine:Machine.change_hook_settings",
     "admin",
     BOUNDED,
-    told="",
+    audit="",
 )
 def hook_settings(settings: t.HookSettings, node: str | None = None) -> list[t.SettingChange]:
     """Change the hook settings. With `node`, record the settings of that node's configuration
@@ -81,12 +81,12 @@ def hook_forget(handler: str) -> Done:
     """Delete the groups and dead letters of a handler that no node defines."""
 
 
-@Request("hook.failing", OWN, "hooks.webhooks.failure_state:note", "", BOUNDED, since=9)
+@Request("hook.failing", INTERNAL, "hooks.webhooks.failure_state:note", "", BOUNDED, since=9)
 def hook_failing(handler: str, limit_ms: Count | None = None, error: str | None = None) -> bool:
     """Record whether a handler is failing. Return whether this disabled it."""
 
 
-@Request("hook.trigger", OWN, "hooks.replicated.trigger:trigger", "", GROWS)
+@Request("hook.trigger", INTERNAL, "hooks.replicated.trigger:trigger", "", GROWS)
 def hook_trigger(
     topic: str, key: str | None, payload: bytes, content_type: str | None = None
 ) -> tuple[int, list[str]]:
@@ -95,7 +95,7 @@ def hook_trigger(
 
 @Request(
     "hooks.list",
-    QUESTION,
+    QUERY,
     "cluster.node.hooks.requests:list_",
     "observe",
     BOUNDED,
@@ -106,46 +106,46 @@ def hooks_list() -> list[t.Handler]:
 
 
 @Request(
-    "hooks.info", QUESTION, "cluster.node.hooks.requests:info", "observe", BOUNDED, redact="handler"
+    "hooks.info", QUERY, "cluster.node.hooks.requests:info", "observe", BOUNDED, redact="handler"
 )
 def hooks_info(handler: str) -> t.HandlerDetails:
     """Describe a handler."""
 
 
-@Request("hooks.metrics", QUESTION, "cluster.node.hooks.requests:metrics", "observe", BOUNDED)
+@Request("hooks.metrics", QUERY, "cluster.node.hooks.requests:metrics", "observe", BOUNDED)
 def hooks_metrics(handler: str | None = None) -> list[t.HandlerMetrics]:
     """Return the counters of one handler, or of all."""
 
 
-@Request("hooks.settings", QUESTION, "cluster.node.hooks.requests:settings", "observe", BOUNDED)
+@Request("hooks.settings", QUERY, "cluster.node.hooks.requests:settings", "observe", BOUNDED)
 def hooks_settings() -> t.ActiveSettings:
     """Return the hook settings."""
 
 
-@Request("hooks.events", QUESTION, "cluster.node.hooks.requests:events", "observe", BOUNDED)
+@Request("hooks.events", QUERY, "cluster.node.hooks.requests:events", "observe", BOUNDED)
 def hooks_events() -> t.Catalogue:
     """Return the catalogue of system events."""
 
 
-@Request("hooks.history", QUESTION, "cluster.node.hooks.requests:history", "explain()", BOUNDED)
+@Request("hooks.history", QUERY, "cluster.node.hooks.requests:history", "explain()", BOUNDED)
 def hooks_history(handler: str, limit: Limit | None = None) -> t.NodeHistory:
     """Return the recent attempts of a handler on this node."""
 
 
-@Request("hooks.explain", QUESTION, "cluster.node.hooks.requests:explain", "explain()", BOUNDED)
+@Request("hooks.explain", QUERY, "cluster.node.hooks.requests:explain", "explain()", BOUNDED)
 def hooks_explain(question: t.ExplainQuery) -> t.Explanation:
     """Explain how handlers process an event."""
 
 
 @Request(
-    "hooks.wait", QUESTION, "cluster.node.hooks.requests:wait", "observe", BOUNDED, redact="outcome"
+    "hooks.wait", QUERY, "cluster.node.hooks.requests:wait", "observe", BOUNDED, redact="outcome"
 )
 def hooks_wait(handler: str, revision: Count, timeout_ms: Count | None = None) -> t.HandlerOutcome:
     """Wait up to 10 seconds for a handler to finish an event."""
 
 
 @Request(
-    "hooks.test", DEED, "cluster.node.hooks.requests:test", "back_test()", BOUNDED, is_local=True
+    "hooks.test", ACTION, "cluster.node.hooks.requests:test", "back_test()", BOUNDED, is_local=True
 )
 def hooks_test(
     handler: str, first: Count, last: Count | None = None, options: t.BacktestOptions | None = None
@@ -153,7 +153,7 @@ def hooks_test(
     """Test a handler against a range of revisions."""
 
 
-@Request("hooks.trigger", DEED, "cluster.node.hooks.requests:trigger", "handlers", GROWS)
+@Request("hooks.trigger", ACTION, "cluster.node.hooks.requests:trigger", "handlers", GROWS)
 def hooks_trigger(
     topic: str, payload: Any = None, key: str | None = None, content_type: str | None = None
 ) -> t.Triggered:

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from cluster.requests.row import (
     BOUNDED,
     GROWS,
+    INTERNAL,
     MUTATION,
-    OWN,
     PAGE,
-    QUESTION,
+    QUERY,
     READ,
     SEARCH,
     Request,
@@ -19,7 +19,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import jobs as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         AfterId,
         AfterName,
         Count,
@@ -116,7 +116,9 @@ def job_note(
     cancelled."""
 
 
-@Request("job.due", OWN, "pubsub.jobs.changes:pass_time", "", BOUNDED, since=7, wakes_fetches=True)
+@Request(
+    "job.due", INTERNAL, "pubsub.jobs.changes:pass_time", "", BOUNDED, since=7, wakes_fetches=True
+)
 def job_due(steady_ms: Count) -> int:
     """Start or delete the jobs that are due, and return their number."""
 
@@ -168,7 +170,7 @@ def job_find(
 
 @Request(
     "job.wait",
-    QUESTION,
+    QUERY,
     "cluster.jobs.waiting:wait",
     "jobs.read queue",
     BOUNDED,

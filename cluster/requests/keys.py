@@ -9,8 +9,8 @@ from cluster.requests.row import (
     BOUNDED,
     BY_CONTENT,
     GROWS,
+    INTERNAL,
     MUTATION,
-    OWN,
     PAGE,
     READ,
     SEARCH,
@@ -19,7 +19,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import keys as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         AfterName,
         Count,
         Limit,
@@ -90,7 +90,7 @@ def txn(
     """Run `success` if all comparisons hold, and otherwise `failure`, atomically."""
 
 
-@Request("kv.expire", OWN, "cluster.machine.kv:expire", "", BOUNDED)
+@Request("kv.expire", INTERNAL, "cluster.machine.kv:expire", "", BOUNDED)
 def kv_expire(steady_ms: Count, keys_max: Count | None = None) -> int:
     """Remove expired keys, and return their number."""
 

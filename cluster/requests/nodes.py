@@ -6,19 +6,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.requests.row import (
+    ACTION,
     BOUNDED,
-    DEED,
-    FACT,
+    INTERNAL,
     MUTATION,
-    OWN,
-    QUESTION,
+    NODE_INFO,
+    QUERY,
     READ,
     Request,
 )
 
 if TYPE_CHECKING:
     from cluster.requests.types import nodes as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         Count,
         Revision,
         Time,
@@ -35,17 +35,17 @@ def session_close(client_id: Count) -> bool:
     """Close a session. Return whether it existed."""
 
 
-@Request("session.expire", OWN, "cluster.machine.machine:Machine.expire_sessions", "", BOUNDED)
+@Request("session.expire", INTERNAL, "cluster.machine.machine:Machine.expire_sessions", "", BOUNDED)
 def session_expire(elapsed_ms: Count) -> int:
     """Remove expired sessions, and return their number."""
 
 
-@Request("ping", FACT, "cluster.server.keys:ping", "", BOUNDED)
+@Request("ping", NODE_INFO, "cluster.server.keys:ping", "", BOUNDED)
 def ping() -> None:
     """Check that the node responds, even without a leader."""
 
 
-@Request("status", FACT, "cluster.server.keys:status", "observe", BOUNDED)
+@Request("status", NODE_INFO, "cluster.server.keys:status", "observe", BOUNDED)
 def status() -> t.Status:
     """Return the status of this node."""
 
@@ -55,30 +55,30 @@ def members() -> list[t.Member]:
     """List the members of the cluster."""
 
 
-@Request("member.add", DEED, "cluster.server.membership:add", "admin", BOUNDED, vetoed="member")
+@Request("member.add", ACTION, "cluster.server.membership:add", "admin", BOUNDED, vetoed="member")
 def member_add(name: str, address: str, override: str | None = None) -> Revision:
     """Add a learner at a peer address. `override` is a reason to bypass veto rules."""
 
 
-@Request("member.promote", DEED, "cluster.server.membership:promote", "admin", BOUNDED)
+@Request("member.promote", ACTION, "cluster.server.membership:promote", "admin", BOUNDED)
 def member_promote(name: str) -> Revision:
     """Promote a learner to a voter."""
 
 
-@Request("member.remove", DEED, "cluster.server.membership:remove", "admin", BOUNDED)
+@Request("member.remove", ACTION, "cluster.server.membership:remove", "admin", BOUNDED)
 def member_remove(name: str, members: list[str] | None = None) -> Revision:
     """Remove a member. With `members`, do so only if the cluster still has exactly these
     members."""
 
 
-@Request("leader.transfer", DEED, "cluster.server.membership:transfer", "admin", BOUNDED)
+@Request("leader.transfer", ACTION, "cluster.server.membership:transfer", "admin", BOUNDED)
 def leader_transfer(name: str | None = None) -> None:
     """Transfer the leadership to a member, by default the most suitable one."""
 
 
 @Request(
     "doctor.node",
-    QUESTION,
+    QUERY,
     "cluster.node.doctor:findings",
     "observe",
     BOUNDED,
@@ -89,21 +89,21 @@ def doctor_node() -> list[t.Finding]:
     """Run the health checks of this node."""
 
 
-@Request("doctor.scan", DEED, "cluster.node.doctor:scan", "admin", BOUNDED, is_local=True)
+@Request("doctor.scan", ACTION, "cluster.node.doctor:scan", "admin", BOUNDED, is_local=True)
 def doctor_scan() -> t.ScanResult:
     """Verify the checksums and indexes of this node's database."""
 
 
-@Request("clock.correct", OWN, "pubsub.wall_clock:correct", "", BOUNDED, since=4)
+@Request("clock.correct", INTERNAL, "pubsub.wall_clock:correct", "", BOUNDED, since=4)
 def clock_correct(offset_ms: int) -> Time:
     """Correct the cluster's wall clock, and return its previous time."""
 
 
-@Request("system.report", OWN, "hooks.replicated.reports:report", "", BOUNDED)
+@Request("system.report", INTERNAL, "hooks.replicated.reports:report", "", BOUNDED)
 def system_report(code: int, node: str, start: int, number: int, data: list[Any]) -> int:
     """Append a node's system event. Return its revision, or 0 for a duplicate."""
 
 
-@Request("health.report", OWN, "hooks.replicated.reports:health", "", BOUNDED)
+@Request("health.report", INTERNAL, "hooks.replicated.reports:health", "", BOUNDED)
 def health_report(node: str, state: str, reason: str | None = None) -> int:
     """Record a node's health. Return the revision, or 0 if nothing changed."""

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from cluster.requests import FEATURES, Argument, Kind, Request
 from cluster.requests.schema import Schema, description_of, schemas_of, type_name
-from cluster.requests.types.primitives import Level
+from cluster.requests.types.base import Level
 
 _GRANTS: Final = {
     "range()": "keys.read:PREFIX",
@@ -46,7 +46,8 @@ _LINK: Final = '<a href="#type-{0}">{0}</a>'
 def render_markdown() -> str:
     """Return a section for each feature with the requests that clients may send, then the types."""
     features = {
-        title: [row for row in rows if row.kind is not Kind.OWN] for title, rows in FEATURES.items()
+        title: [row for row in rows if row.kind is not Kind.INTERNAL]
+        for title, rows in FEATURES.items()
     }
     hints = [
         hint
@@ -94,7 +95,7 @@ def _request(row: Request, schemas: dict[Any, Schema]) -> Iterator[str]:
     if row.is_operation:
         effect = " It may be an effect." if row.effect else ""
         lines.append(f"- Log operation since entry version {row.since}.{effect}")
-    elif row.kind is Kind.DEED:
+    elif row.kind is Kind.ACTION:
         lines.append("- Not safe to retry after an unknown outcome.")
     yield "\n".join(lines)
 

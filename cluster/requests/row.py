@@ -18,11 +18,11 @@ class Kind(Enum):
     PARKED = "parked"
     """A mutation that waits at the node until there may be events for the caller
     (cluster/server/fetching.py)."""
-    OWN = "own"
+    INTERNAL = "internal"
     """A log operation that only the cluster itself proposes."""
-    FACT = "fact"
+    NODE_INFO = "node info"
     """Information about the node, returned at once even without a leader."""
-    SELF = "self"
+    CALLER_INFO = "caller info"
     """Information about the caller's connection, returned at once."""
     READ = "read"
     """A short read of the applied state."""
@@ -30,9 +30,9 @@ class Kind(Enum):
     """A longer read. A node runs one at a time."""
     SEARCH = "search"
     """A read that may scan all stored data. It runs in a thread, on its own database connection."""
-    QUESTION = "question"
+    QUERY = "query"
     """An async task without side effects."""
-    DEED = "deed"
+    ACTION = "action"
     """An async task with side effects, which is not safe to retry. It gets the caller's
     principal."""
     STREAM = "stream"
@@ -55,8 +55,8 @@ class Growth(Enum):
 
 
 (
-    MUTATION, PARKED, OWN, FACT, SELF, READ, PAGE, SEARCH, QUESTION, DEED, STREAM, AWAITED,
-    ONE_WAY,
+    MUTATION, PARKED, INTERNAL, NODE_INFO, CALLER_INFO, READ, PAGE, SEARCH, QUERY, ACTION, STREAM,
+    AWAITED, ONE_WAY,
 ) = Kind  # fmt: skip
 BOUNDED, GROWS, BY_CONTENT = Growth
 ALL_EFFECTS: Final = "put delete publish respond job"
@@ -87,7 +87,7 @@ class _Columns(NamedTuple):
     effect: bool = False  # a handler may return it, to be applied inside a checkpoint
     revocable: bool = False  # may be rejected after it began to write, so it gets a savepoint
     guard: str = ""  # what the client port checks before it proposes the operation
-    told: str | None = None  # the request name in `hooks.audit.changed`; empty: no such event
+    audit: str | None = None  # the request name in `hooks.audit.changed`; empty: no such event
     nests: str = ""  # where it contains other operations (cluster/nesting.py)
     vetoed: str = ""  # the veto rule operations that apply to it, separated by spaces
     wakes_fetches: bool = False  # may make events available to a group without adding an event
@@ -135,15 +135,15 @@ class Request(_Columns):
     def _hints(self) -> dict[str, Any]:
         """Resolve the annotations. Clients never get here, so they do not import the types."""
         feature = self._declaration.__module__.rpartition(".")[2]
-        names = vars(import_module(f"{__package__}.types.primitives"))
+        names = vars(import_module(f"{__package__}.types.base"))
         types = import_module(f"{__package__}.types.{feature}")
         return get_type_hints(self._declaration, names, {"t": types}, include_extras=True)
 
     @cached_property
-    def told_as(self) -> str:
+    def audited_as(self) -> str:
         """The request name under which the operation is audited; empty if it is not audited."""
-        if self.told is not None:
-            return self.told
+        if self.audit is not None:
+            return self.audit
         return self.name if self.kind is Kind.MUTATION and self.is_administration else ""
 
     @property
@@ -154,12 +154,12 @@ class Request(_Columns):
     @property
     def changes_state(self) -> bool:
         """Whether it may have taken effect when it fails midway."""
-        return self.is_operation or self.kind is Kind.DEED
+        return self.is_operation or self.kind is Kind.ACTION
 
     @property
     def is_operation(self) -> bool:
         """Whether it appears in log entries."""
-        return self.kind in (Kind.MUTATION, Kind.PARKED, Kind.OWN)
+        return self.kind in (Kind.MUTATION, Kind.PARKED, Kind.INTERNAL)
 
     @property
     def has_level(self) -> bool:

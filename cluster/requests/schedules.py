@@ -6,21 +6,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.requests.row import (
+    ACTION,
     ALL_EFFECTS,
     BOUNDED,
-    DEED,
     GROWS,
+    INTERNAL,
     MUTATION,
-    OWN,
     PAGE,
-    QUESTION,
+    QUERY,
     READ,
     Request,
 )
 
 if TYPE_CHECKING:
     from cluster.requests.types import schedules as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         AfterName,
         Changed,
         Count,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 @Request(
     "schedule.add",
-    DEED,
+    ACTION,
     "cluster.schedules.admin:add",
     "schedule()",
     GROWS,
@@ -74,7 +74,7 @@ def schedule_pause(name: str) -> Changed:
 
 @Request(
     "schedule.resume",
-    DEED,
+    ACTION,
     "cluster.schedules.admin:resume",
     "schedules.write name",
     BOUNDED,
@@ -86,7 +86,7 @@ def schedule_resume(name: str) -> Changed:
 
 @Request(
     "schedule.run",
-    DEED,
+    ACTION,
     "cluster.schedules.admin:run",
     "schedules.write name",
     GROWS,
@@ -121,15 +121,19 @@ def schedule_show(name: str) -> t.ScheduleDetails:
     """Describe a schedule."""
 
 
-@Request(
-    "schedule.next", QUESTION, "cluster.schedules.admin:coming", "schedules.read name", BOUNDED
-)
+@Request("schedule.next", QUERY, "cluster.schedules.admin:coming", "schedules.read name", BOUNDED)
 def schedule_next(name: str, number: Count | None = None) -> list[Time]:
     """Return the next times of a schedule: 5 by default, and at most 1,000."""
 
 
 @Request(
-    "schedule.define", OWN, "hooks.schedules.state:define", "", GROWS, since=6, told="schedule.add"
+    "schedule.define",
+    INTERNAL,
+    "hooks.schedules.state:define",
+    "",
+    GROWS,
+    since=6,
+    audit="schedule.add",
 )
 def schedule_define(
     name: str,
@@ -143,7 +147,7 @@ def schedule_define(
 
 @Request(
     "schedule.declare",
-    OWN,
+    INTERNAL,
     "cluster.machine.machine:Machine.declare_schedule",
     "",
     BOUNDED,
@@ -162,12 +166,12 @@ def schedule_declare(
 
 @Request(
     "schedule.restart",
-    OWN,
+    INTERNAL,
     "hooks.schedules.state:restart",
     "",
     BOUNDED,
     since=6,
-    told="schedule.resume",
+    audit="schedule.resume",
 )
 def schedule_restart(
     name: str,
@@ -179,16 +183,18 @@ def schedule_restart(
     """Resume a schedule at a given slot."""
 
 
-@Request("schedule.fire", OWN, "hooks.schedules.state:fire", "", GROWS, since=6)
+@Request("schedule.fire", INTERNAL, "hooks.schedules.state:fire", "", GROWS, since=6)
 def schedule_fire(firings: list[list[Any]]) -> int:
     """Fire due schedules, and return their number."""
 
 
-@Request("schedule.move", OWN, "hooks.schedules.state:move", "", BOUNDED, since=6)
+@Request("schedule.move", INTERNAL, "hooks.schedules.state:move", "", BOUNDED, since=6)
 def schedule_move(moves: list[list[Any]]) -> int:
     """Move slots after a change of time zone rules, and return their number."""
 
 
-@Request("schedule.act", OWN, "hooks.schedules.state:act", "", GROWS, since=6, told="schedule.run")
+@Request(
+    "schedule.act", INTERNAL, "hooks.schedules.state:act", "", GROWS, since=6, audit="schedule.run"
+)
 def schedule_act(name: str, slots_ms: list[Time], digest: t.Digest | None = None) -> int:
     """Apply a schedule's effects for given slots, and return the number of runs."""

@@ -19,7 +19,7 @@ from typing_extensions import get_type_hints, is_typeddict
 from cluster.errors import LimitExceeded, Malformed
 from cluster.protocol import REQUEST_ITEMS_MAX
 from cluster.requests.row import Argument
-from cluster.requests.types.primitives import Check, Doc
+from cluster.requests.types.base import Check, Doc
 from pubsub.topics import did_you_mean
 
 

@@ -6,26 +6,26 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.requests.row import (
+    ACTION,
     BOUNDED,
     BY_CONTENT,
-    DEED,
     GROWS,
+    INTERNAL,
     MUTATION,
-    OWN,
     PAGE,
     Request,
 )
 
 if TYPE_CHECKING:
     from cluster.requests.types import vetoes as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         Changed,
         Done,
     )
 
 
 @Request(
-    "veto.set", DEED, "cluster.vetoes.node_rules:set_rule", "vetoes.write", GROWS, also="new rule"
+    "veto.set", ACTION, "cluster.vetoes.node_rules:set_rule", "vetoes.write", GROWS, also="new rule"
 )
 def veto_set(rule: t.VetoRuleDefinition) -> Changed:
     """Create or replace a veto rule."""
@@ -75,20 +75,20 @@ def veto_list() -> list[t.VetoRule]:
     """List the veto rules."""
 
 
-@Request("veto.define", OWN, "hooks.vetoes.state:define", "", GROWS, since=9, told="veto.set")
+@Request("veto.define", INTERNAL, "hooks.vetoes.state:define", "", GROWS, since=9, audit="veto.set")
 def veto_define(rule: t.StoredRule) -> Changed:
     """Store a veto rule."""
 
 
 @Request(
-    "veto.declare", OWN, "cluster.machine.machine:Machine.declare_vetoes", "", BOUNDED, since=9
+    "veto.declare", INTERNAL, "cluster.machine.machine:Machine.declare_vetoes", "", BOUNDED, since=9
 )
 def veto_declare(node: str, rules: list[t.StoredRule]) -> list[str]:
     """Record the rules of a node's configuration file. Return those for which another definition is
     active."""
 
 
-@Request("veto.refuse", OWN, "hooks.vetoes.state:refuse", "", GROWS, since=9)
+@Request("veto.refuse", INTERNAL, "hooks.vetoes.state:refuse", "", GROWS, since=9)
 def veto_refuse(rule: str, operation: t.VetoOperation, about: str | None, reason: str) -> None:
     """Reject a request through the log, so that a retry of an applied request still gets its
     result."""

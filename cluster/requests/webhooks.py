@@ -6,11 +6,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.requests.row import (
+    ACTION,
     BOUNDED,
-    DEED,
     GROWS,
+    INTERNAL,
     MUTATION,
-    OWN,
     PAGE,
     READ,
     Request,
@@ -18,7 +18,7 @@ from cluster.requests.row import (
 
 if TYPE_CHECKING:
     from cluster.requests.types import webhooks as t
-    from cluster.requests.types.primitives import (
+    from cluster.requests.types.base import (
         Count,
         Done,
         Limit,
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     )
 
 
-@Request("webhook.create", DEED, "cluster.webhooks.admin:create", "webhook.create()", GROWS)
+@Request("webhook.create", ACTION, "cluster.webhooks.admin:create", "webhook.create()", GROWS)
 def webhook_create(
     definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
 ) -> t.CreatedWebhook:
@@ -34,7 +34,7 @@ def webhook_create(
 
 
 @Request(
-    "webhook.update", DEED, "cluster.webhooks.admin:update", "webhook()", GROWS, redact="webhook"
+    "webhook.update", ACTION, "cluster.webhooks.admin:update", "webhook()", GROWS, redact="webhook"
 )
 def webhook_update(
     webhook: str, definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
@@ -43,7 +43,12 @@ def webhook_update(
 
 
 @Request(
-    "webhook.rotate", DEED, "cluster.webhooks.admin:rotate", "webhook()", BOUNDED, redact="webhook"
+    "webhook.rotate",
+    ACTION,
+    "cluster.webhooks.admin:rotate",
+    "webhook()",
+    BOUNDED,
+    redact="webhook",
 )
 def webhook_rotate(
     webhook: str, overlap_ms: Count | None = None, secret: str | None = None
@@ -53,7 +58,7 @@ def webhook_rotate(
 
 @Request(
     "webhook.enable",
-    DEED,
+    ACTION,
     "cluster.webhooks.admin:enable",
     "handlers",
     BOUNDED,
@@ -92,7 +97,7 @@ def webhook_show(webhook: str) -> t.Webhook:
     """Describe a webhook."""
 
 
-@Request("webhook.test", DEED, "cluster.webhooks.admin:test", "webhook.test()", BOUNDED)
+@Request("webhook.test", ACTION, "cluster.webhooks.admin:test", "webhook.test()", BOUNDED)
 def webhook_test(webhook: str, event: t.SampleEvent | None = None) -> t.TestDelivery:
     """Send a synthetic event to the receiver."""
 
@@ -118,7 +123,7 @@ def webhook_answer(webhook: str, number: Count) -> bytes:
 
 @Request(
     "webhook.resend",
-    DEED,
+    ACTION,
     "cluster.webhooks.admin:resend",
     "handlers",
     GROWS,
@@ -130,7 +135,7 @@ def webhook_resend(webhook: str, revision: Count) -> t.Resent:
 
 @Request(
     "webhook.recover",
-    DEED,
+    ACTION,
     "cluster.webhooks.admin:recover",
     "handlers",
     GROWS,
@@ -142,13 +147,13 @@ def webhook_recover(webhook: str, since_ms: Count) -> t.Recovered:
 
 @Request(
     "webhook.add",
-    OWN,
+    INTERNAL,
     "hooks.webhooks.state:define",
     "",
     GROWS,
     since=9,
     revocable=True,
-    told="webhook.create",
+    audit="webhook.create",
 )
 def webhook_add(
     webhook: str,
@@ -163,13 +168,13 @@ def webhook_add(
 
 @Request(
     "webhook.change",
-    OWN,
+    INTERNAL,
     "hooks.webhooks.state:define",
     "",
     GROWS,
     since=9,
     revocable=True,
-    told="webhook.update",
+    audit="webhook.update",
 )
 def webhook_change(
     webhook: str,
@@ -184,13 +189,13 @@ def webhook_change(
 
 @Request(
     "webhook.rekey",
-    OWN,
+    INTERNAL,
     "hooks.webhooks.state:define",
     "",
     BOUNDED,
     since=9,
     revocable=True,
-    told="webhook.rotate",
+    audit="webhook.rotate",
 )
 def webhook_rekey(
     webhook: str,
@@ -205,12 +210,12 @@ def webhook_rekey(
 
 @Request(
     "webhook.verified",
-    OWN,
+    INTERNAL,
     "hooks.webhooks.state:verified",
     "",
     BOUNDED,
     since=9,
-    told="webhook.enable",
+    audit="webhook.enable",
 )
 def webhook_verified(webhook: str, version: Count) -> bool:
     """Record that the receiver has proved that it knows the secret."""

@@ -13,7 +13,8 @@ from cluster.requests.validation import Validator
 _VALIDATORS: Final = {
     id(row.arguments): tuple(map(Validator, row.arguments))
     for row in REQUESTS.values()
-    if row.kind not in (Kind.MUTATION, Kind.OWN)  # apply validates these: it cannot trust the log
+    if row.kind
+    not in (Kind.MUTATION, Kind.INTERNAL)  # apply validates these: it cannot trust the log
 }
 """By the identity of a row's arguments, because hashing their types is slow."""
 SCALARS: Final = frozenset((str, bytes, int, float, bool, type(None)))

@@ -120,4 +120,4 @@ def _is_local(name: str, args: list[Any]) -> bool:
     row = REQUESTS[name]
     if row.kind in (Kind.READ, Kind.PAGE, Kind.SEARCH):
         return not is_linearizable(args, len(row.arguments))
-    return row.is_local or row.kind is Kind.FACT
+    return row.is_local or row.kind is Kind.NODE_INFO

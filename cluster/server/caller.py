@@ -193,7 +193,7 @@ class Caller:
             return result
         if isinstance(result, TremulaError) and not isinstance(result, Rejected):
             return result  # it reveals nothing about the state
-        refusal = None if row.kind is Kind.DEED else self.authorizer.refusal(name, args)
+        refusal = None if row.kind is Kind.ACTION else self.authorizer.refusal(name, args)
         return refusal or self.authorizer.redacted(row, args, result)
 
     def deadline(self, now: float, timeout_ms: int | None) -> tuple[float, int]:

@@ -61,15 +61,15 @@ class Dispatcher:
         self._start_task = start_task
         self._starters: dict[Kind, Callable[[_Call], Read | None]] = {
             Kind.PARKED: self._start_fetch,
-            Kind.FACT: self._serve_about_node,
-            Kind.SELF: self._serve_about_caller,
+            Kind.NODE_INFO: self._serve_about_node,
+            Kind.CALLER_INFO: self._serve_about_caller,
             Kind.READ: self._start_read,
             Kind.PAGE: self._start_read,
             Kind.SEARCH: self._start_read,
             Kind.STREAM: partial(_delegate, streams),
             Kind.AWAITED: partial(_delegate, replies),
-            Kind.QUESTION: self._start_in_task,
-            Kind.DEED: self._start_in_task,
+            Kind.QUERY: self._start_in_task,
+            Kind.ACTION: self._start_in_task,
         }
         for row in REQUESTS.values():
             function_of(row)  # import it now: a node that is out of file descriptors cannot
@@ -115,7 +115,7 @@ class Dispatcher:
 
     def _start_in_task(self, call: _Call) -> None:
         args = call.checked()
-        if call.row.kind is Kind.DEED:
+        if call.row.kind is Kind.ACTION:
             args.insert(0, call.caller.principal)
         if call.row.growth is Growth.GROWS and (refusal := self._node.disk_refusal()):
             raise refusal
@@ -123,7 +123,7 @@ class Dispatcher:
 
     async def _serve_in_task(self, call: _Call, args: list[Any]) -> None:
         try:
-            if call.row.also and call.row.kind is Kind.DEED:
+            if call.row.also and call.row.kind is Kind.ACTION:
                 # Authorize in the turn of the event loop in which the function reads the state.
                 call.caller.authorizer.check(call.row.name, call.args)
             result = await function_of(call.row)(self._node, *args)
@@ -148,7 +148,7 @@ def serve_one_way(caller: Caller, name: str, args: list[Any]) -> None:
 
 def offered() -> list[str]:
     """Return the names of all requests that a client may send."""
-    return [name for name, row in REQUESTS.items() if row.kind not in (Kind.OWN, Kind.ONE_WAY)]
+    return [name for name, row in REQUESTS.items() if row.kind not in (Kind.INTERNAL, Kind.ONE_WAY)]
 
 
 @cache

@@ -94,10 +94,10 @@ def test_every_row_names_a_function_that_takes_its_arguments(name: str) -> None:
     """Rows refer to functions by name, so nothing else checks that the signatures match."""
     row = REQUESTS[name]
     function = server_dispatch.function_of(row)
-    assert inspect.iscoroutinefunction(function) is (row.kind in (Kind.QUESTION, Kind.DEED))
-    before = {Kind.DEED: 2, Kind.STREAM: 3, Kind.AWAITED: 3}.get(row.kind, 1) + row.function.count(
-        ":Machine."
-    )
+    assert inspect.iscoroutinefunction(function) is (row.kind in (Kind.QUERY, Kind.ACTION))
+    before = {Kind.ACTION: 2, Kind.STREAM: 3, Kind.AWAITED: 3}.get(
+        row.kind, 1
+    ) + row.function.count(":Machine.")
     state = row.kind is Kind.SEARCH
     arguments = row.logged if row.is_operation else row.arguments
     signature = inspect.signature(function)
@@ -110,7 +110,7 @@ def test_clients_cannot_send_internal_operations() -> None:
     """Every logged operation is either internal or a client mutation."""
     operations = set(Machine(open_state(":memory:")).operations)
     assert operations == {name for name, row in REQUESTS.items() if row.is_operation}
-    assert {name for name in operations if REQUESTS[name].kind is not Kind.OWN} == MUTATIONS
+    assert {name for name in operations if REQUESTS[name].kind is not Kind.INTERNAL} == MUTATIONS
 
 
 @pytest.mark.parametrize("topic", SYSTEM_TOPICS.values())

@@ -199,7 +199,7 @@ async def run(folder: Path, seed: int, rounds: int, large_share: float, report: 
         examples = await session.fill(has_rules=seed % 2 == 1)
         names = []
         for name, row in REQUESTS.items():
-            assert name in examples or row.kind is Kind.OWN or not row.arguments, name
+            assert name in examples or row.kind is Kind.INTERNAL or not row.arguments, name
             names += [name] * rounds * (1 + len(repr(examples.get(name))) // 60)
         random.shuffle(names)
         for name in names:

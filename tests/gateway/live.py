@@ -143,5 +143,5 @@ def signature(body: bytes) -> str:
 
 def _is_requested(name: str) -> bool:
     row = REQUESTS.get(name)
-    is_timer = row is not None and row.kind is Kind.OWN and not row.told_as
+    is_timer = row is not None and row.kind is Kind.INTERNAL and not row.audited_as
     return not is_timer and not name.startswith(_BOOKKEEPING)

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from typing_extensions import TypedDict
 
-from cluster.requests.types.primitives import Count, Doc, Time
+from cluster.requests.types.base import Count, Doc, Time
 
 Grants = Annotated[list[str], Doc("Grants such as `observe` or `keys.read:orders/`.")]
 Lifetime = Annotated[Count, Doc("The time from now until it expires, or 0 for never.")]

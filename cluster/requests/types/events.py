@@ -4,7 +4,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from typing_extensions import TypedDict
 
-from cluster.requests.types.primitives import (
+from cluster.requests.types.base import (
     Check,
     Count,
     Doc,

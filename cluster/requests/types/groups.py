@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from typing_extensions import TypedDict
 
-from cluster.requests.types.primitives import Count, Doc, Effects, EventRecord, Time, closed
+from cluster.requests.types.base import Count, Doc, Effects, EventRecord, Time, closed
 
 Floor = Annotated[int, Doc("Every event up to this revision is complete.")]
 Deadline = Annotated[int, Doc("The deadline on the cluster's elapsed clock, in milliseconds.")]

@@ -4,8 +4,8 @@ from typing import Annotated, Any, Literal, NamedTuple, NotRequired
 
 from typing_extensions import TypedDict
 
+from cluster.requests.types.base import Count, Doc, Effect, Time, closed
 from cluster.requests.types.groups import DeadLetterSummary, Partition
-from cluster.requests.types.primitives import Count, Doc, Effect, Time, closed
 
 Configuration = Annotated[dict[str, Any], Doc("Configuration keys of a handler, with values.")]
 

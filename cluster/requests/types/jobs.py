@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from typing_extensions import TypedDict
 
+from cluster.requests.types.base import Count, Doc, Headers, Time, closed
 from cluster.requests.types.groups import FailedAttempt
-from cluster.requests.types.primitives import Count, Doc, Headers, Time, closed
 
 Priority = Literal["critical", "high", "normal", "low"]
 State = Literal["scheduled", "ready", "held", "running", "completed", "dead", "cancelled"]

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Literal, NamedTuple
 
-from cluster.requests.types.primitives import Count, Doc, More, Time
+from cluster.requests.types.base import Count, Doc, More, Time
 
 Ttl = Annotated[Count, Doc("The time to live. Without it the key never expires.")]
 ExpectedRevision = Annotated[

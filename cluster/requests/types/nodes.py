@@ -4,7 +4,7 @@ from typing import Annotated, Literal, NamedTuple, NotRequired
 
 from typing_extensions import TypedDict
 
-from cluster.requests.types.primitives import Doc, Time
+from cluster.requests.types.base import Doc, Time
 
 
 class Member(NamedTuple):

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from typing_extensions import TypedDict
 
-from cluster.requests.types.primitives import Count, Doc, Effects, Time, closed
+from cluster.requests.types.base import Count, Doc, Effects, Time, closed
 
 Slot = Annotated[int, Doc("The next scheduled time, in milliseconds since 1970.")]
 Due = Annotated[int, Doc("When that slot fires, including jitter.")]

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Required
 
 from typing_extensions import TypedDict
 
-from cluster.requests.types.primitives import Count, Doc, Duration, Time
+from cluster.requests.types.base import Count, Doc, Duration, Time
 
 VetoOperation = Literal["put", "delete", "publish", "respond", "job", "member"]
 StoredRule = Annotated[dict[str, Any], Doc("The fields of a rule that differ from the defaults.")]

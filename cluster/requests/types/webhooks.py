@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, NotRequired
 
 from typing_extensions import TypedDict
 
-from cluster.requests.types.primitives import Count, Doc, Duration, Headers, Time, closed
+from cluster.requests.types.base import Count, Doc, Duration, Headers, Time, closed
 
 Contents = Annotated[dict[str, Any], Doc("The secrets and the body template, with their expiry.")]
 Problem = Annotated[str | None, Doc("Why the receiver is not verified.")]

@@ -29,9 +29,9 @@ TOLD_OTHERWISE = {
 def test_every_request_that_administers_is_told(name: str) -> None:
     """By the operation of its own name, by that which a node proposes for it, or by the node."""
     row = REQUESTS[name]
-    if not row.is_administration or row.kind not in (Kind.MUTATION, Kind.DEED):
+    if not row.is_administration or row.kind not in (Kind.MUTATION, Kind.ACTION):
         return
-    told = {each.told_as for each in REQUESTS.values()}
+    told = {each.audited_as for each in REQUESTS.values()}
     by_nodes = {"member.add", "member.promote", "member.remove", "leader.transfer"}
     assert name in told | by_nodes | TOLD_OTHERWISE.keys()
 

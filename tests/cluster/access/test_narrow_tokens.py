@@ -29,8 +29,8 @@ from tests.cluster.served_node import ERROR
 
 SEEDS: Final = range(*map(int, os.environ.get("TREMULA_ACCESS_SEEDS", "0:2").split(":")))
 ROUNDS: Final = 12
-ROWS: Final = [row for row in REQUESTS.values() if row.kind not in (Kind.OWN, Kind.ONE_WAY)]
-READS: Final = (Kind.FACT, Kind.READ, Kind.PAGE, Kind.SEARCH, Kind.QUESTION, Kind.STREAM)
+ROWS: Final = [row for row in REQUESTS.values() if row.kind not in (Kind.INTERNAL, Kind.ONE_WAY)]
+READS: Final = (Kind.NODE_INFO, Kind.READ, Kind.PAGE, Kind.SEARCH, Kind.QUERY, Kind.STREAM)
 LISTS_NAMES: Final = {"observe", "topics.read:hooks.>"}
 
 _GROUPS: Final = "(SELECT id FROM consumer_groups WHERE pattern != 'hooks.job' AND name IN \

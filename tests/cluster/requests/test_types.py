@@ -17,7 +17,7 @@ from tests.fuzz.session import CALLERS, open_session
 from tests.strict_schema import StrictSchemas
 from tests.waiting import until
 
-ROWS = [row for row in REQUESTS.values() if row.kind is not Kind.OWN]
+ROWS = [row for row in REQUESTS.values() if row.kind is not Kind.INTERNAL]
 UNANSWERED = {"member.add", "member.promote", "member.remove", "leader.transfer", "hook.forget"}
 """Requests that cannot succeed here: they need a second node, or a handler that was removed."""
 

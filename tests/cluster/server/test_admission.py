@@ -232,7 +232,7 @@ async def test_nothing_is_free_by_being_forgotten() -> None:
     async with cluster_of(1) as cluster:
         state = cluster.node.machine.connection
         for name, row in REQUESTS.items():
-            if row.kind is Kind.OWN or name in FREE:
+            if row.kind is Kind.INTERNAL or name in FREE:
                 continue
             assert row.permission, f"{name} says nothing about who may ask for it"
             if row.permission.endswith("()") or " " in row.permission:
