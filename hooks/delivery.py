@@ -1,12 +1,12 @@
-"""What a handler is handed: an event under the topic that handlers know it by.
+"""A delivery: an event together with the topic under which handlers see it.
 
-They differ for a triggered event and for one that is handed out again. To trigger a handler is
-itself something that happened, so it is an event of its own (`TRIGGER_TOPIC`) that carries the
-topic it imitates: the log never says that a key was written when it was not. Handlers get it
-under the imitated topic, marked; of a user's topic exactly as if it had been published. In the
-same way an event that a group gets again, by a replay or a
-redrive, is a fact of its own that names the group (`pubsub.consumer_groups.addressing`): its
-handler gets the original, marked.
+The two topics differ in two cases. A manual trigger is logged under `TRIGGER_TOPIC` and carries the
+topic that it imitates, so that the log never claims a write that did not happen. Handlers get it
+under the imitated topic with a `triggered` flag; for a user topic it is otherwise identical to a
+published event.
+
+A replay or redrive is also logged as its own event, which names the group
+(`pubsub.consumer_groups.addressing`). The handler gets the original event with a `replayed` flag.
 """
 
 import json
@@ -23,7 +23,7 @@ from pubsub.topics import is_reserved
 TRIGGER_TOPIC: Final = TRIGGERED
 TRIGGER_HEADER: Final = TRIGGERED_TOPIC_HEADER
 JSON_TYPE: Final = "application/json"
-_JSON_VALUES_MAX: Final = 30_000  # of an encoded payload that is parsed: a microsecond each
+_JSON_VALUES_MAX: Final = 30_000  # in an encoded payload; parsing takes 1 µs for each
 
 
 class Delivery(NamedTuple):
@@ -32,53 +32,57 @@ class Delivery(NamedTuple):
     event: Event
     topic: str  # what patterns are matched against
     triggered: bool
-    fact: int | None = None  # where it stands in the log when that is not the event's own place
-    redrives: int = 0  # how often it came back out of the dead letters
-    is_job: bool = False  # somebody submitted it, in the form of an event
+    fact: int | None = None  # the revision of the replay or redrive event, if there is one
+    redrives: int = 0  # how often it was redriven from the dead letters
+    is_job: bool = False  # a job, presented as an event
 
     @property
     def revision(self) -> int:
-        """Where it stands in the log: what the group's progress counts by. HOT."""
+        """The log position that the group's progress refers to. Hot path."""
         return self.event.revision if self.fact is None else self.fact
 
     @property
     def replayed(self) -> bool:
-        """Whether the group had the event before, and somebody wanted it to get it again."""
+        """Whether the event is being delivered again, by a replay or a redrive."""
         return self.fact is not None
 
     @property
     def order_key(self) -> str:
-        """Deliveries of one order key reach a handler one after the other; the event's partition
-        goes by it, so it is that of the event in the log."""
+        """The key that orders deliveries.
+
+        It is the logged event's, since that picks the partition.
+        """
         if self.event.key is not None:
             return self.event.key
         return TRIGGER_TOPIC if self.triggered else self.event.topic
 
     @property
     def is_made_up(self) -> bool:
-        """Whether a person gave the whole payload: of a triggered topic of the cluster's own."""
+        """Whether this imitates a system event, so that the operator supplied the whole payload."""
         return self.triggered and is_reserved(self.topic)
 
     def payload(self) -> Any:
-        """The payload for handlers; of a job what was submitted, a value or bytes."""
+        """Return the payload for handlers. For a job, that is the submitted value or bytes."""
         if self.is_job:
             is_json = self.event.content_type == JSON_TYPE
             return json.loads(self.event.payload) if is_json else self.event.payload
         return self._made_up(json.loads) if self.is_made_up else publisher.payload(self.event)
 
     def text(self) -> str | None:
-        """The value or payload in `payload()`, without all that stands beside it there. None where
-        it is no text, and where only the whole payload can tell. HOT."""
+        """Return only the value or payload field of `payload()`. Hot path.
+
+        Return None if it is not text, or cannot be found without building the whole payload.
+        """
         if self.is_job or self.is_made_up:
             return None
         return publisher.text(self.event)
 
     def cloud_event(self, cluster_id: str) -> dict[str, Any]:
-        """The CloudEvent that shell handlers read."""
+        """Return the CloudEvent that shell handlers read."""
         document = publisher.cloud_event(self.event, cluster_id)
         if self.is_made_up:
             document |= {"type": self.topic, "data": self._made_up(exact_json.loads)}
-            document.pop("dataschema", None)  # a person's payload is of no type of ours
+            document.pop("dataschema", None)  # an operator's payload follows none of our schemas
         if self.triggered:
             document["triggered"] = True
         if self.replayed:
@@ -100,9 +104,10 @@ class Delivery(NamedTuple):
 
 
 def payload_bytes(topic: str, payload: object) -> bytes:
-    """What somebody gives as the payload of an event of a topic, as the log has it: of a user's
-    topic any bytes or text; else data that becomes JSON, or the bytes of some. ValueError or
-    TypeError for what is none."""
+    """Encode a payload for the log. Raises ValueError or TypeError.
+
+    A user topic takes any bytes or text. Anything else must be JSON data, or encoded JSON.
+    """
     if not is_reserved(topic):
         if isinstance(payload, bytes):
             return payload
@@ -120,7 +125,7 @@ def payload_bytes(topic: str, payload: object) -> bytes:
 
 
 def deliver(event: Event) -> Delivery:
-    """The delivery that stands for `event`."""
+    """Return the delivery for `event`."""
     if event.topic != TRIGGER_TOPIC:
         return Delivery(event, event.topic, False)
     body, content_type, headers = event.data[:3]
@@ -131,8 +136,10 @@ def deliver(event: Event) -> Delivery:
 
 
 def deliver_again(fact: Event, read: Callable[[int], Event | None]) -> Delivery | None:
-    """The delivery of an event that `fact` hands out again; `read` gets one by its revision. None
-    when retention took it meanwhile."""
+    """Return the delivery for a replay or redrive event, or None if retention deleted the original.
+
+    `read` loads an event by its revision.
+    """
     found = resolve(fact, read)
     if found is None:
         return None
@@ -141,5 +148,5 @@ def deliver_again(fact: Event, read: Callable[[int], Event | None]) -> Delivery 
 
 
 def event_id(cluster_id: str, revision: int) -> str:
-    """The id of an event outside the cluster: the same on every node, for ever."""
+    """Return an event's external id, which is permanent and the same on every node."""
     return f"{cluster_id}-{revision}"

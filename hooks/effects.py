@@ -1,12 +1,12 @@
-"""Effects: changes as values, for whoever has them applied together.
+"""Effects: writes as values, to be committed together.
 
     return [put("seen/" + event.key, b"1"), publish("orders.seen", b"...")]  # a handler
     delivery.ack([put("seen/" + event.key, b"1")])                           # a consumer
     client.txn([compare("lock", "exists", "=", False)], [put("lock", b"me")])
 
-A handler and a consumer have them committed with the completion of the event: in the given order,
-all or none, exactly once. If the state refuses one (an expected revision that does not hold, a
-reserved topic), none is applied and the event becomes a dead letter that says why.
+The effects of a handler or consumer are committed with the event's completion: in order, atomically
+and exactly once. If one is rejected (for a wrong expected revision or a reserved topic, say), none
+is applied and the event becomes a dead letter with the reason.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ if TYPE_CHECKING:  # every client imports this module
     from pubsub.events import Event
 
 REPLY_MS: Final = 60_000
-"""So long can a request be answered of which nobody says it."""
-Operation = list[object]  # `[name, argument, ...]`: how a batch or a transaction has an effect
+"""The default time within which a request can be answered."""
+Operation = list[object]  # `[name, argument, ...]`, an item of a batch or transaction
 
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """One replicated operation: its name and arguments, as the state machine knows them."""
+    """One replicated operation, with the name and arguments that the state machine expects."""
 
     name: str
     arguments: tuple[object, ...]
 
     def __iter__(self) -> Iterator[Any]:
-        """Its name and the list of its arguments: the form of effects that were written by hand."""
+        """Iterate over the name and the argument list, like a hand-written effect."""
         return iter(self.to_wire())
 
     def to_wire(self) -> Operation:
@@ -61,8 +61,10 @@ def put(
     ttl_ms: int | None = None,
     expected_revision: int | None = None,
 ) -> Effect:
-    """Write a key, for ever or for a `ttl` like "1h". Text is stored as UTF-8; an expected revision
-    of 0 means: must not exist."""
+    """Write a key, optionally with a `ttl` like "1h". A string value is stored as UTF-8.
+
+    `expected_revision=0` requires that the key does not exist.
+    """
     return Effect(
         "put",
         (
@@ -75,7 +77,7 @@ def put(
 
 
 def delete(key: str, *, expected_revision: int | None = None) -> Effect:
-    """Delete a key; without an expected revision a missing one is no error."""
+    """Delete a key. A missing key is not an error unless there is an expected revision."""
     revision = _number("expected_revision", expected_revision, 0)
     return Effect("delete", (_text("key", key), revision))
 
@@ -91,10 +93,10 @@ def publish(
     expected_last_revision: int | None = None,
     schema_version: str | None = None,
 ) -> Effect:
-    """Publish to a user topic; events of the same key stay in order.
+    """Publish to a user topic. Events with the same key stay in order.
 
-    An event is handled at least once and its effects are applied once, so a `message_id` is needed
-    only where others publish the same message.
+    Effects are applied exactly once, so `message_id` is only needed if other publishers send the
+    same message.
     """
     arguments = _event(topic, payload, key, content_type, headers)
     options = _options(message_id, expected_last_revision, schema_version)
@@ -129,8 +131,10 @@ def submit(
     headers: dict[str, str] | None = None,
     **options: Unpack[JobOptions],
 ) -> Effect:
-    """Give a job to a queue: submit("mail", "send", {"to": "ann"}, delay="10m"). The payload is
-    stored as JSON, and bytes as they are."""
+    """Submit a job: `submit("mail", "send", {"to": "ann"}, delay="10m")`.
+
+    A payload of bytes is stored unchanged, and any other as JSON.
+    """
     from hooks.jobs import options as job_options
 
     _text("queue", queue)
@@ -152,7 +156,7 @@ def emit(
     message_id: str | None = None,
     schema_version: str | None = None,
 ) -> Effect:
-    """Publish an event that may be answered for a time like "1h", or a minute."""
+    """Publish a request that can be answered within a time like "1h" (default: one minute)."""
     within_ms = _number("reply_within", in_ms("reply_within", reply_within, reply_within_ms), 1)
     event = _event(topic, payload, key, content_type, headers)
     options = _options(message_id, None, schema_version)
@@ -166,20 +170,22 @@ def respond(
     content_type: str | None = None,
     headers: dict[str, str] | None = None,
 ) -> Effect:
-    """Answer a request, an event or its id: respond(event, "1.20"). A reply that is not the first,
-    or too late, changes nothing."""
+    """Reply to a request, given as an event or its id: `respond(event, "1.20")`.
+
+    A second or late reply is ignored.
+    """
     identity = getattr(request, "revision", request)
     rest = None if content_type is None else _text("content_type", content_type), _headers(headers)
     return Effect("respond", (_number("request", identity, 0), _value(payload), *rest))
 
 
 def get(key: str) -> Effect:
-    """Read a key among the other items of a transaction; alone it has no effect to apply."""
+    """Read a key within a transaction. On its own this does nothing."""
     return Effect("get", (_text("key", key),))
 
 
 def compare(key: str, field: str, operator: str, operand: bytes | str | int | bool) -> Operation:
-    """A condition of `txn`: field is value, version, create_revision, mod_revision or exists."""
+    """Build a condition for `txn` on value, version, create_revision, mod_revision or exists."""
     if isinstance(operand, bytes | bytearray | memoryview | str):
         plain: object = _value(operand)
     else:
@@ -197,7 +203,7 @@ def txn(
 
 
 def items(effects: Iterable[Effect | Sequence[object]]) -> list[Operation]:
-    """Effects as a batch or a transaction has them; those written by hand stay as they are."""
+    """Convert effects to the items of a batch or transaction. Hand-written items are kept."""
     return [
         [each.name, *each.arguments] if isinstance(each, Effect) else list(each)
         for each in several(effects)
@@ -205,19 +211,18 @@ def items(effects: Iterable[Effect | Sequence[object]]) -> list[Operation]:
 
 
 def several(effects: Iterable[Any]) -> Iterable[Any]:
-    """What was given where effects are expected: one alone, which type checkers let pass because it
-    can be iterated, stands for a list of one."""
+    """Wrap a single effect in a list. Type checkers accept one as an iterable, so users pass it."""
     return [effects] if isinstance(effects, Effect) else effects
 
 
 def are_effects(returned: object) -> bool:
-    """Whether a handler returned effects, or nothing."""
+    """Return whether a handler's result is None, an effect, or a list of effects."""
     some = returned if isinstance(returned, list | tuple) else [returned]
     return returned is None or all(isinstance(each, Effect) for each in some)
 
 
 def check(returned: object, limits: HookLimits) -> tuple[Effect, ...]:
-    """What a handler returned, as effects; raises TypeError or ValueError when it is none."""
+    """Validate a handler's result and return its effects. Raises TypeError or ValueError."""
     if returned is None:
         return ()
     if isinstance(returned, Effect):
@@ -248,7 +253,7 @@ def _event(
     content_type: object,
     headers: dict[str, str] | None,
 ) -> tuple[object, ...]:
-    """What an event is made of, as `publish` takes it."""
+    """Validate an event's fields and return them in the order of `publish`."""
     return (
         _text("topic", topic),
         None if key is None else _text("key", key),
@@ -280,7 +285,7 @@ def _options(
 def _text(name: str, value: object) -> str:
     if not isinstance(value, str):
         raise TypeError(f"{name}: text is expected, not {type(value).__name__}")
-    value.encode()  # a lone surrogate raises here, in the handler that made it
+    value.encode()  # a lone surrogate raises here, in the handler that produced it
     return value
 
 

@@ -1,8 +1,7 @@
-"""Every bound of the hook service: unit, reason, precedent.
+"""The limits of the hook service, each with its unit, reason and precedent.
 
-What decides about replicated state is a constant, here or in `pubsub.limits`. What concerns one
-node is a field of a value that the node is given: a configuration may change each of them.
-Relations between them are checked when the value is made.
+Limits that affect the replicated state are constants, here or in `pubsub.limits`. Limits of one
+node are configurable fields of `HookLimits`, which checks the relations between them.
 """
 
 from dataclasses import dataclass, field
@@ -21,66 +20,66 @@ Number = TypeVar("Number", int, float)
 KIB = 1024
 MIB = 1024 * 1024
 
-# The state that is replicated: the same on every node of one entry version. A policy is a few
-# hundred bytes; what makes it long are a condition and names of other handlers.
-HOOKS_MAX: Final = 1_000  # handlers of a cluster, the removed ones too: each has a group
+# Replicated state: the same on all nodes of one entry version. A policy is usually a few hundred
+# bytes; only a condition or the names of other handlers make it long.
+HOOKS_MAX: Final = 1_000  # per cluster, including removed ones: each has a group
 POLICY_BYTES_MAX: Final = 32 * KIB
-POLICY_DEPTH_MAX: Final = 4  # maps and lists inside of each other
-PROBLEM_BYTES_MAX: Final = 2 * KIB  # kept of why a handler does not run on a node
-REASON_BYTES_MAX: Final = 1 * KIB  # why somebody disabled a handler: a sentence
-PUBLISH_TOPICS_MAX: Final = 100  # patterns; each topic is matched once and then remembered
-PUBLISH_TOPICS_BYTES_MAX: Final = 16 * KIB  # of them together: they stand in an event
+POLICY_DEPTH_MAX: Final = 4  # nesting of maps and lists
+PROBLEM_BYTES_MAX: Final = 2 * KIB  # the stored reason why a node cannot run a handler
+REASON_BYTES_MAX: Final = 1 * KIB  # the reason for disabling a handler: a sentence
+PUBLISH_TOPICS_MAX: Final = 100  # patterns; each topic is matched once and then cached
+PUBLISH_TOPICS_BYTES_MAX: Final = 16 * KIB  # all patterns together, which go into one event
 
-FAILING_ERROR_BYTES_MAX: Final = 512  # told of a receiver that fails: it ends as a reason
+FAILING_ERROR_BYTES_MAX: Final = 512  # a receiver's error, which may become such a reason
 
 # Schedules
 SCHEDULES_MAX: Final = 10_000
-SCHEDULE_BYTES_MAX: Final = 1 * MIB  # packed, with what it publishes or writes
-FIRINGS_MAX: Final = 100  # slots that fire in one operation; the next follows at once
-FIRED_DEFINITIONS_BYTES_MAX: Final = 32 * KIB  # of their schedules: 3,000 of the smallest effects
-FIRED_BYTES_MAX: Final = 4 * MIB  # of their events, beyond which no other slot begins
+SCHEDULE_BYTES_MAX: Final = 1 * MIB  # packed, including its effects
+FIRINGS_MAX: Final = 100  # slots per operation; the next operation follows immediately
+FIRED_DEFINITIONS_BYTES_MAX: Final = 32 * KIB  # of those schedules: 3,000 minimal effects
+FIRED_BYTES_MAX: Final = 4 * MIB  # of their events; after that no further slot fires
 
-# Webhooks that the cluster knows, and what became of their requests
+# Webhooks created through the API, and their attempt history
 ENDPOINTS_MAX: Final = 500  # each is a handler on every node
-ENDPOINT_BYTES_MAX: Final = 16 * KIB  # the keys of one: an address, headers, a template
-ENDPOINT_SECRETS_MAX: Final = 4  # of one kind at a time, while they rotate
-ENDPOINT_SECRETS_BYTES_MAX: Final = 8 * KIB  # of one webhook together
-RETRY_PAUSES_MAX: Final = 100  # of a webhook's own schedule
-RETRY_PAUSE_MS_MAX: Final = 7 * 86_400_000  # longer than anybody's: Standard Webhooks ends with 1 d
-DELIVERIES_KEPT_MAX: Final = 1_000  # attempts that are remembered of one webhook
-DELIVERIES_AGE_MS_MAX: Final = 30 * 86_400_000  # and no longer than this
-DELIVERIES_NOTED_BYTES_MAX: Final = 256 * KIB  # that one checkpoint takes along
-DELIVERY_BYTES_MAX: Final = 8 * KIB  # packed: the head of the answer, and the beginning of its body
+ENDPOINT_BYTES_MAX: Final = 16 * KIB  # one definition: URL, headers and template
+ENDPOINT_SECRETS_MAX: Final = 4  # of one kind at a time, during rotations
+ENDPOINT_SECRETS_BYTES_MAX: Final = 8 * KIB  # all secrets of one webhook
+RETRY_PAUSES_MAX: Final = 100  # steps in a webhook's retry schedule
+RETRY_PAUSE_MS_MAX: Final = 7 * 86_400_000  # Standard Webhooks' longest delay is one day
+DELIVERIES_KEPT_MAX: Final = 1_000  # attempts in one webhook's history
+DELIVERIES_AGE_MS_MAX: Final = 30 * 86_400_000  # their maximum age
+DELIVERIES_NOTED_BYTES_MAX: Final = 256 * KIB  # of attempts in one checkpoint
+DELIVERY_BYTES_MAX: Final = 8 * KIB  # one packed attempt: response headers and start of body
 
-# Veto. Kubernetes allows an admission webhook 10 s, and several of them outlast the request.
-VETOES_MAX: Final = 256  # rules of a cluster: each write looks for those that concern it
-VETO_BYTES_MAX: Final = 12 * KIB  # of one rule as it is replicated; a node sends all of its file
-VETO_REASON_BYTES_MAX: Final = 512  # of what a caller is told
-VETO_TIMEOUT_MS_DEFAULT: Final = 500  # for the answer of one rule
+# Veto rules. Kubernetes allows an admission webhook 10 s, so several can outlast the request.
+VETOES_MAX: Final = 256  # rules per cluster: each write is matched against them
+VETO_BYTES_MAX: Final = 12 * KIB  # one replicated rule; a node declares all of its rules at once
+VETO_REASON_BYTES_MAX: Final = 512  # the reason that the client gets
+VETO_TIMEOUT_MS_DEFAULT: Final = 500  # for one rule's verdict
 VETO_BUDGET_MS: Final = 2_000  # for all rules of one request together
-VETO_ASKED_MAX: Final = 256  # requests of a node that wait for the code of rules
-VETO_ROUNDS_MAX: Final = 16  # so often are the rules asked anew when a key changed meanwhile
-VETO_NOTES_MAX: Final = 16  # objections of mode warn and audit that one request carries
-VETO_EVENT_EVERY_MS: Final = 1_000  # for each rule; what happens meanwhile is counted in the next
+VETO_ASKED_MAX: Final = 256  # requests per node that wait for rule code
+VETO_ROUNDS_MAX: Final = 16  # evaluations of one request whose keys keep changing
+VETO_NOTES_MAX: Final = 16  # objections in warn and audit mode per request
+VETO_EVENT_EVERY_MS: Final = 1_000  # per rule; refusals in between are counted in the next event
 
-# Conditions. Every node must say the same of an event, so these are no settings of one node.
-# Kubernetes bounds CEL in the same way, by an estimate from the text and the sizes of the values.
+# Conditions. These are not configurable, because all nodes must agree on every event. Kubernetes
+# limits CEL in the same way, with an estimate from the text and the value sizes.
 CONDITION_BYTES_MAX: Final = 2 * KIB
-CONDITION_TOKENS_MAX: Final = 512  # a chain of so many operators takes the library half a MiB stack
-CONDITION_DEPTH_MAX: Final = 32  # brackets in brackets: some 8 KiB of stack each
-CONDITION_MACROS_MAX: Final = 8  # all, exists, exists_one; never one inside of another
+CONDITION_TOKENS_MAX: Final = 512  # a chain of this many operators needs 512 KiB of stack
+CONDITION_DEPTH_MAX: Final = 32  # nested brackets, about 8 KiB of stack each
+CONDITION_MACROS_MAX: Final = 8  # all, exists, exists_one; never nested
 CONDITION_REGEXES_MAX: Final = 4  # in one condition
 REGEX_WEIGHT_MAX: Final = 2_048  # some 2 ms to compile
-CONDITION_COST_MAX: Final = 32 * MIB  # units of at most some 10 ns, of one condition and event
+CONDITION_COST_MAX: Final = 32 * MIB  # per condition and event, in units of at most about 10 ns
 CONDITION_JSON_BYTES_MAX: Final = 64 * KIB  # of a value that a condition reads as JSON
-CONDITION_VALUE_DEPTH_MAX: Final = 64  # lists and maps inside of each other in what is looked at
-CONDITION_ERROR_BYTES_MAX: Final = 512  # of what a condition says that failed
-CONDITIONS_KEPT_MAX: Final = 1_024  # ready to be asked, per process: more than there are handlers
+CONDITION_VALUE_DEPTH_MAX: Final = 64  # nesting of the values that a condition reads
+CONDITION_ERROR_BYTES_MAX: Final = 512  # the error message of a failed condition
+CONDITIONS_KEPT_MAX: Final = 1_024  # compiled conditions per process: more than HOOKS_MAX
 
-# Schemas of veto rules. What is judged has CONDITION_JSON_BYTES_MAX at most: some 1.4 ms.
+# Schemas of veto rules. A payload has at most CONDITION_JSON_BYTES_MAX, which takes about 1.4 ms.
 SCHEMA_BYTES_MAX: Final = 8 * KIB  # as JSON without spaces
-SCHEMA_PARTS_MAX: Final = 256  # schemas in it, each counted wherever something refers to it
-SCHEMAS_KEPT_MAX: Final = VETOES_MAX  # ready to be asked, per process
+SCHEMA_PARTS_MAX: Final = 256  # subschemas, counted once for each reference
+SCHEMAS_KEPT_MAX: Final = VETOES_MAX  # compiled schemas per process
 
 assert ENDPOINTS_MAX <= HOOKS_MAX, "each is one"
 assert HOOKS_MAX <= GROUPS_MAX, "each has a group at least"

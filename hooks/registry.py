@@ -1,10 +1,10 @@
-"""Registration in Python: the `@hook` decorator, and what a handler is called with.
+"""The `@hook` decorator, and the context that a handler is called with.
 
     @hook("hooks.kv.*", priority=10)
     async def on_write(context: HookContext) -> list[Effect] | None: ...
 
-The decorator only marks the function: there is no global registry, because many nodes may live in
-one process. Whoever runs handlers collects the marked functions of the modules that it loads.
+The decorator only marks the function. There is no global registry, because one process may run many
+nodes. The code that loads a module collects its marked functions.
 """
 
 import inspect
@@ -25,26 +25,27 @@ from pubsub.events import Event
 from pubsub.limits import REDELIVERY_DELAY_MS_MAX
 
 _MARK: Final = "__tremula_hook__"
-_OF_THE_MARK: Final = ("pattern", "name")  # arguments of @hook that are no options
+_OF_THE_MARK: Final = ("pattern", "name")  # arguments of @hook that are not options
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class GiveUp(Exception):
-    """Raised by a handler: this event will never succeed, so that no retry is made. What becomes of
-    it then is up to the handler's `on_failure`."""
+    """Raise this in a handler to fail the event without retries. `on_failure` then applies."""
 
 
 class Refused(GiveUp):
-    """The same of a webhook, whose reason says all: no line of our code belongs to it."""
+    """`GiveUp` for webhooks. It is reported without a traceback, which would show only our code."""
 
 
 class Veto(GiveUp):
-    """Raised by the function of a veto rule: the request is refused, and its caller is told why."""
+    """Raise this in a veto rule's function to refuse the request. The client gets the message."""
 
 
 class TryAgain(Exception):
-    """Raised by a function of ours: the attempt failed, and the next one comes no sooner than after
-    `pause_ms`. With `holds_ms` everything of the handler waits, 0 for as long as its breaker."""
+    """Raised by built-in handlers to fail an attempt and delay the next by at least `pause_ms`.
+
+    `holds_ms` pauses the whole handler; 0 means for its circuit breaker's usual time.
+    """
 
     def __init__(
         self, reason: str, pause_ms: int | None = None, holds_ms: int | None = None
@@ -55,8 +56,7 @@ class TryAgain(Exception):
 
 
 class Snooze(Exception):
-    """Raised at work on a job: not yet. The job comes again after a time like "10m", and this
-    attempt does not count."""
+    """Raise this in a job to run it again after a delay like "10m". The attempt does not count."""
 
     def __init__(self, delay: str | None = None, *, delay_ms: int | None = None) -> None:
         found = in_ms("delay", delay, delay_ms) or 0
@@ -67,41 +67,42 @@ class Snooze(Exception):
 
 
 class JobLine(Protocol):
-    """Between a function at work on a job and the node."""
+    """The channel between a running job function and its node."""
 
     @property
     def is_cancelled(self) -> bool: ...
 
     def tell(self, text: str, percent: int | None) -> None:
-        """Say how far it is."""
+        """Report the job's progress and log text."""
 
 
 class BuiltIn(Protocol):
-    """What makes the attempts of a type whose function is ours."""
+    """The implementation of a built-in handler type."""
 
     async def run(self, context: "HookContext", settings: Mapping[str, Any]) -> None:
-        """Make one, with the settings of its handler."""
+        """Run one attempt with the handler's settings."""
 
 
 class ClientUnavailable(Exception):
-    """There is no client for handlers where this one runs."""
+    """The handler runs in a place that provides no client."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HookContext:
-    """What a handler knows about its events and its attempt."""
+    """The argument of a handler: its events, and details of the current attempt."""
 
-    deliveries: tuple[Delivery, ...]  # several only where the handler takes batches
+    deliveries: tuple[Delivery, ...]  # more than one only for a batch handler
     handler: str
     attempt: int  # from 1
-    fencing_token: int  # higher than that of every earlier owner: downstream systems can compare
+    fencing_token: int  # higher than any earlier owner's, for external systems to compare
     cluster_id: str
     log: Log
-    coalesced: int = 0  # earlier events of the key that were passed over in favour of this one
+    coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
     scope: trio.CancelScope | None = None  # see `cancel_scope`
     clients: Clients | None = None  # see `client`
     job: JobLine | None = None  # see `progress` and `cancelled`
-    exchange: list[Exchange] = field(default_factory=list, repr=False)  # of a webhook: it adds it
+    # request records that a webhook adds
+    exchange: list[Exchange] = field(default_factory=list, repr=False)
 
     @property
     def delivery(self) -> Delivery:
@@ -109,30 +110,33 @@ class HookContext:
 
     @property
     def event(self) -> Event:
-        """The event; of a batch the newest."""
+        """The event, or the newest event of a batch."""
         return self.deliveries[-1].event
 
     @property
     def events(self) -> tuple[Event, ...]:
-        """The events of the batch, in the order of the log; without batches the one event."""
+        """All events of the batch in log order, or just the one event."""
         return tuple(delivery.event for delivery in self.deliveries)
 
     @property
     def cancel_scope(self) -> trio.CancelScope:
-        """What an async handler runs in. Its deadline is the attempt's: moving it forward gains
-        nothing, because the attempt is stopped from outside as well. A sync handler has none."""
+        """The cancel scope of an async handler, with the attempt's deadline.
+
+        Extending the deadline has no effect, because the attempt is also stopped from outside. A
+        sync handler has no scope.
+        """
         if self.scope is None:
             raise RuntimeError("a sync handler has no cancel scope: nothing can cancel it")
         return self.scope
 
     @property
     def client(self) -> Any:
-        """A client of this node: `cluster.client.Client` in an async handler, in a sync one
-        `cluster.client.blocking.BlockingClient`.
+        """A client for this node: `tremula.TrioClient` if the handler is async, else
+        `tremula.Client`.
 
-        What it causes names the event as its cause, as effects do. It is not part of the event's
-        completion: it happens again when the attempt is made again, and may have happened when the
-        attempt failed. Effects do not.
+        Its writes name the event as their cause, as effects do. Unlike effects, they are not
+        committed with the event's completion: they are repeated on a retry, and remain if the
+        attempt fails.
         """
         if self.clients is None:
             raise ClientUnavailable(
@@ -144,8 +148,10 @@ class HookContext:
         return self.clients.of_async(self.origin)
 
     def progress(self, percent: int | None = None, text: str = "") -> bool:
-        """Tell how far the job is, and add a line to its log; never waits. False: somebody has
-        cancelled it. An event that is handled without a job has nobody to tell."""
+        """Report a job's progress and add a line to its log, without waiting.
+
+        Return False if the job was cancelled. Outside a job this does nothing.
+        """
         if percent is not None and not (isinstance(percent, int) and 0 <= percent <= 100):
             raise ValueError(f"percent: from 0 to 100, got {percent!r}")
         if self.job is not None:
@@ -154,13 +160,16 @@ class HookContext:
 
     @property
     def cancelled(self) -> bool:
-        """Whether somebody has cancelled the job: a function that goes on is ended after the grace
-        time. An async one is cancelled by itself."""
+        """Whether the job was cancelled.
+
+        An async function is cancelled automatically. A sync one that continues is killed after the
+        grace period.
+        """
         return self.job is not None and self.job.is_cancelled
 
     @property
     def origin(self) -> Origin:
-        """Why this handler does what it does, for what it causes."""
+        """The cause to record in the events that this attempt produces."""
         event = self.event
         correlation_id = event.correlation_id
         return Origin(
@@ -173,13 +182,15 @@ class HookContext:
 
     @property
     def dry_run(self) -> bool:
-        """True when the handler is only tried out (`cluster hook test --run`): the effects that it
-        returns are shown and thrown away. What it does by itself is done."""
+        """Whether this is a test run (`cluster hook test --run`).
+
+        Its effects are shown and discarded, but anything else that the handler does is real.
+        """
         return self.fencing_token == DRY_RUN_TOKEN
 
     @property
     def topic(self) -> str:
-        """The event's topic; of a triggered event, the one that it imitates."""
+        """The event's topic. For a triggered event, this is the topic that it imitates."""
         return self.delivery.topic
 
     @property
@@ -192,27 +203,28 @@ class HookContext:
 
     @property
     def triggered(self) -> bool:
-        """True when a person triggered the handler instead of a change."""
+        """Whether the event was triggered manually, and not by a change."""
         return self.delivery.triggered
 
     @property
     def replayed(self) -> bool:
-        """True when the handler had this event before, and somebody wanted it to get it again: by
-        a replay, or out of its dead letters."""
+        """Whether the event is being delivered again, by a replay or a dead letter redrive."""
         return self.delivery.replayed
 
     @property
     def event_id(self) -> str:
-        """The same for every attempt on every node: what outside systems can deduplicate by."""
+        """An id that is the same for every attempt on every node, for deduplication elsewhere."""
         return event_id(self.cluster_id, self.revision)
 
     def payload(self) -> Any:
-        """The event's payload as plain values (docs/reference/events.md); of a batch the newest
-        one's. Of a job what was submitted: the value, or bytes."""
+        """Return the (newest) event's payload as plain values; see docs/reference/events.md.
+
+        For a job, return the submitted value or bytes.
+        """
         return self.delivery.payload()
 
     def payloads(self) -> list[dict[str, Any]]:
-        """The payloads of a batch, in the order of `events`."""
+        """Return the payloads of a batch, in the order of `events`."""
         return [delivery.payload() for delivery in self.deliveries]
 
 
@@ -264,12 +276,12 @@ def hook(
     required: bool | None = None,
     **unknown: Never,
 ) -> Callable[[_F], _F]:
-    """Mark a function, sync or async, as a handler for topics that match `pattern`.
+    """Mark a sync or async function as a handler for topics that match `pattern`.
 
-    Without a pattern the function only runs when a `[[hooks.handlers]]` table names it. The
-    arguments are the keys of that table (docs/guides/hooks.md), and everything is checked when the
-    node starts, by the same rules; what is not given has the table's default. A misspelt one is
-    told there as well: an error here would take the other functions of the module with it.
+    Without a pattern, the function runs only if a `[[hooks.handlers]]` table names it. The
+    arguments are the keys of that table (docs/guides/hooks.md), with the same defaults. They are
+    validated when the node starts. Unknown arguments are reported then too, because raising here
+    would keep the module's other handlers from loading.
     """
     given = dict(locals())
     if callable(pattern):
@@ -284,8 +296,11 @@ def hook(
 
 
 def job(queue: str, names: str | None = None, **options: Any) -> Callable[[_F], _F]:
-    """Mark a function as the one that does the jobs of a queue: those that are called like it, or
-    whose names match a pattern. `options` are those of `hook` that mean something to it."""
+    """Mark a function as the worker for a queue's jobs.
+
+    It gets the jobs whose names match the pattern `names`, or by default its own name. `options`
+    are the arguments of `hook` that apply to jobs.
+    """
     return hook(queue=queue, job=names, **options)
 
 
@@ -297,13 +312,12 @@ _OPTIONS: Final = tuple(
 
 
 def is_marked(value: object) -> bool:
-    """Whether a value carries the mark of @hook itself. Not by hasattr: a lazy object may answer to
-    any attribute."""
+    """Return whether @hook marked the value. Avoids hasattr, which a lazy proxy always passes."""
     return isinstance(inspect.getattr_static(value, _MARK, None), _Mark)
 
 
 def marked(module: ModuleType) -> Iterator[tuple[str, Callable[..., Any]]]:
-    """The marked functions of a module with their names in it, in the order of its text."""
+    """Yield the name and function of each marked function, in source order."""
     for name, value in vars(module).items():
         if is_marked(value):
             yield name, value
@@ -315,12 +329,12 @@ def _takes_a_context(function: Callable[..., Any]) -> bool:
     except TypeError:
         return False
     except ValueError:
-        pass  # some callables do not tell
+        pass  # some callables have no signature
     return True
 
 
 class Registry:
-    """The handlers that were found, by handler id."""
+    """The discovered handler functions, by handler id."""
 
     def __init__(self) -> None:
         self.functions: dict[str, Function] = {}
@@ -329,19 +343,21 @@ class Registry:
 
     @property
     def found(self) -> list[RegisteredFunction]:
-        """What the decorators said, in the order of registration."""
+        """The decorator arguments of each function, in the order of registration."""
         return list(self._found.values())
 
     def add(self, function: Callable[..., Any], where: str = "") -> None:
-        """Register a marked function; raises ValueError if another one has its name, or if it could
-        not be called."""
+        """Register a marked function.
+
+        Raises ValueError if its name is taken or it cannot be called.
+        """
         mark: _Mark = getattr(function, _MARK)
         handler_id = str(getattr(function, "__name__", type(function).__name__))
         pattern, options = None, mark.options
         if isinstance(mark.name, str):
             handler_id = mark.name
         elif mark.name is not None:
-            options = {**options, "name": mark.name}  # wrong, and told with the other options
+            options = {**options, "name": mark.name}  # invalid; reported with the options
         if isinstance(mark.pattern, str):
             pattern = mark.pattern
         elif mark.pattern is not None:
@@ -362,7 +378,7 @@ class Registry:
         )
 
     def collect(self, modules: Iterable[ModuleType]) -> "Registry":
-        """Register every marked function that the modules hold, in the order of their text."""
+        """Register every marked function of the modules, in source order."""
         for module in modules:
             for name, function in marked(module):
                 self.add(function, f"{module.__name__}:{name}")

@@ -1,10 +1,9 @@
-"""What programs, scripts and hooks import of Tremula.
+"""The public API of Tremula, for programs, scripts and hooks.
 
     from tremula import hook, open_client, publish, put
 
-A folder or a file of your own may well be called `hooks` or `cluster`, as two of our packages are,
-and Python finds yours first when it runs beside it. This module lets both be found. For tests there
-is `tremula.testing`.
+This import works even next to a file or folder of yours named `hooks` or `cluster`, like two of our
+packages. For testing hooks, see `tremula.testing`.
 """
 
 from typing import TYPE_CHECKING
@@ -120,7 +119,7 @@ def __dir__() -> list[str]:
 
 
 def _load(name: str) -> object:
-    """A name at its first use: whoever imports `put` pays for no client."""
+    """Import a name on first use, so that importing `put` does not load the client."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     found = globals()[name] = find(_HOMES[name])
@@ -128,4 +127,4 @@ def _load(name: str) -> object:
 
 
 if not TYPE_CHECKING:
-    __getattr__ = _load  # which would let a type checker believe in any name
+    __getattr__ = _load  # hidden from type checkers, which would accept any name

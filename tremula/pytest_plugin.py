@@ -1,7 +1,6 @@
-"""The pytest plugin of `tremula[testing]`: the fixture `simulated_cluster`, once for each seed.
+"""The pytest plugin of `tremula[testing]`: the `simulated_cluster` fixture, run once per seed.
 
-It is loaded in every run of pytest where it is installed, so that it imports the simulator only for
-a test that asks for the fixture.
+pytest loads it in every run, so it imports the simulator only when a test uses the fixture.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """One test for each seed, so that nothing of one is left for the next."""
+    """Create one test per seed, so that no state carries over between seeds."""
     if FIXTURE in metafunc.fixturenames:
         options = metafunc.config.option
         one: int | None = options.tremula_seed
@@ -59,7 +58,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     """A cluster of production nodes on virtual time: `simulated_cluster.run(scenario, hooks=...)`.
 
-    See docs/guides/testing-hooks.md of Tremula.
+    See docs/guides/testing-hooks.md in Tremula's manual.
     """
     from tremula.testing import SimulatedCluster
 
@@ -77,7 +76,7 @@ def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Let a failure tell what happened in the run, and how to have it again."""
+    """Add the run's history and a replay command to the report of a failed test."""
     report = yield
     simulated = item.stash.get(_RUNS, None)
     if simulated is not None and report.when == "call" and report.failed:
@@ -88,14 +87,14 @@ def pytest_runtest_makereport(
 
 
 def _name(item: Any) -> str:
-    """Of a test, the same for all of its seeds."""
+    """Return a name for the test that is the same for all of its seeds."""
     parameters = dict(item.callspec.params)
     parameters.pop(FIXTURE, None)
     return f"{item.nodeid.partition('[')[0]} {parameters!r}"
 
 
 def _replay(item: pytest.Item, seed: int) -> str:
-    """One line for a shell, from the folder in which pytest was called."""
+    """Return a shell command that replays the seed from pytest's working directory."""
     _, _, inner = item.nodeid.partition("::")
     if list(item.callspec.params) == [FIXTURE]:  # type: ignore[attr-defined]
         inner = inner.partition("[")[0]

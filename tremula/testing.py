@@ -1,4 +1,4 @@
-"""What tests of your own hooks import, beside the fixture `simulated_cluster` of pytest.
+"""Types for testing your own hooks with the `simulated_cluster` pytest fixture.
 
 from tremula.testing import Cluster, SimulatedCluster
 """
@@ -14,7 +14,7 @@ __all__ = ["Attempt", "Cluster", "SimulatedCluster"]
 
 
 def _load(name: str) -> object:
-    """A name at its first use, as in `tremula`: the simulator is all of a node."""
+    """Import a name on first use, because the simulator loads the whole node."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return find(f"simulation.testing:{name}")

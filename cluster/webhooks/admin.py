@@ -1,5 +1,7 @@
-"""Requests about webhooks that a node has a part in: it draws the secrets, says what is wrong with
-a definition, and asks receivers. Whoever asked gets the secret, once.
+"""Requests that manage webhooks and need work on the node before they are proposed.
+
+The node generates secrets, validates definitions and verifies receivers. A secret is returned only
+once, to the client that created it.
 """
 
 from __future__ import annotations
@@ -41,12 +43,12 @@ if TYPE_CHECKING:
     from cluster.node.node import Node
 
 OVERLAP_MS: Final = 86_400_000
-"""So long the secret before signs as well after a rotation, unless somebody says otherwise."""
-SECRET: Final = "secret_file"  # its place among the contents
+"""By default, how long the old secret still signs after a rotation."""
+SECRET: Final = "secret_file"  # its key in the contents
 BODY: Final = "body_file"
 PREFIXES: Final = {"v1": signing.SHARED, "v2a": signing.PRIVATE}
 _OPTIONS: Final = ("name", "signature", "verify")
-_EVENT: Final = ("topic", "key", "payload")  # what can be said of one that is made up
+_EVENT: Final = ("topic", "key", "payload")  # the fields of a test event
 _ID_BITS: Final = 60
 
 
@@ -61,11 +63,11 @@ async def create(
     name = f"{node.random.getrandbits(_ID_BITS):015x}" if name is None else str(name)
     endpoint_id = WEBHOOK_PREFIX + name.removeprefix(WEBHOOK_PREFIX)
     given, contents = _read({**definition})
-    contents.setdefault(SECRET, [[_draw(node, PREFIXES[signature]), None]])
+    contents.setdefault(SECRET, [[_generate_secret(node, PREFIXES[signature]), None]])
     is_verified = False if options.get("verify") else None
     new = Endpoint(endpoint_id, 1, given, contents, is_verified, 0, None)
     await _define(node, principal, "webhook.add", new)
-    return {**await _verified(node, principal, new), **await _told(node, contents)}
+    return {**await _verified(node, principal, new), **await _reveal_secret(node, contents)}
 
 
 async def update(
@@ -75,8 +77,10 @@ async def update(
     definition: dict[str, Any],
     options: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """`webhook.update [id, definition, options]` -> the map of `webhook.show`. What the definition
-    does not name stays; nil takes a key away."""
+    """`webhook.update [id, definition, options]` -> the map of `webhook.show`.
+
+    Keys that the definition omits are unchanged, and nil removes a key.
+    """
     known, options = _known(node, webhook), _checked(options)
     if "secret" in definition:
         raise Malformed("secret: `webhook.rotate` gives another one, and the old one time")
@@ -105,12 +109,13 @@ async def update(
 async def rotate(
     node: Node, principal: str, webhook: str, overlap_ms: int | None, secret: str | None
 ) -> dict[str, Any]:
-    """`webhook.rotate [id, overlap_ms, secret]` -> the same with the new secret."""
+    """`webhook.rotate [id, overlap_ms, secret]` -> the map of `webhook.show` with the new
+    secret."""
     known, now_ms = _known(node, webhook), node.wall_ms()
     until_ms = now_ms + (OVERLAP_MS if overlap_ms is None else overlap_ms)
     before = known.contents.get(SECRET, [])
     prefix = signing.PRIVATE if before and before[0][0].startswith(signing.PRIVATE) else None
-    new = _checked_secret(secret) if secret else _draw(node, prefix or signing.SHARED)
+    new = _checked_secret(secret) if secret else _generate_secret(node, prefix or signing.SHARED)
     ends = [(text, until_ms if until is None else min(until, until_ms)) for text, until in before]
     kept = [[text, until] for text, until in ends if until > now_ms]
     if len(kept) >= ENDPOINT_SECRETS_MAX:
@@ -119,18 +124,20 @@ async def rotate(
     contents = {**known.contents, SECRET: [[new, None], *(each for each in kept if each[0] != new)]}
     changed = known._replace(version=known.version + 1, contents=contents)
     await _define(node, principal, "webhook.rekey", changed)
-    return {**_facts(node, changed), **await _told(node, contents)}
+    return {**_facts(node, changed), **await _reveal_secret(node, contents)}
 
 
 async def enable(node: Node, principal: str, webhook: str, start: object) -> dict[str, Any]:
-    """`webhook.enable [id, start]` -> the map of `webhook.show`; a receiver that has to show first
-    that it knows the secret is asked."""
+    """`webhook.enable [id, start]` -> the map of `webhook.show`.
+
+    Verifies the receiver if needed.
+    """
     known = _known(node, webhook)
     steps: list[tuple[str, list[object]]] = []
     if known.is_verified is False:
         if problem := await _challenge(node, known):
             raise Rejected("webhook_unverified", problem)
-        if start is not None:  # the proof enables the webhook, and `hook.enable` then moves nothing
+        if start is not None:  # verifying enables it, and `hook.enable` would then not seek
             groups = handler_groups.by_handler(node.machine.connection).get(webhook, [])
             steps += [("group.seek", [group, start]) for group in groups]
         steps.append(("webhook.verified", [webhook, known.version]))
@@ -144,7 +151,7 @@ async def enable(node: Node, principal: str, webhook: str, start: object) -> dic
 async def test(
     node: Node, principal: str, webhook: str, event: dict[str, Any] | None
 ) -> dict[str, Any]:
-    """`webhook.test [id, event]` -> what was sent and answered. The event is in no log."""
+    """`webhook.test [id, event]` -> the request and the response. The event is not logged."""
     service, event = service_of(node), event or {}
     if unknown := [key for key in event if key not in _EVENT]:
         raise Malformed(f"event: there is no {unknown[0]!r}; it has {', '.join(_EVENT)}")
@@ -153,9 +160,9 @@ async def test(
     delivery = made_up(service, {"payload": {"test": True}, **event, "topic": topic})
     if isinstance(delivery, Rejection):
         raise Rejected.of(delivery)
-    now_ms = node.wall_ms()  # as its revision: no event ever has that one, so no receiver knows it
+    now_ms = node.wall_ms()  # used as the revision, so that no receiver drops it as a duplicate
     made = delivery.event._replace(revision=now_ms, wall_ms=now_ms)
-    outcome, took_ms = await _ask(node, handler, delivery._replace(event=made))
+    outcome, took_ms = await _attempt_once(node, handler, delivery._replace(event=made))
     sent, answer = outcome.exchange or ({}, None)
     return {
         "webhook": webhook,
@@ -168,8 +175,7 @@ async def test(
 
 
 async def resend(node: Node, principal: str, webhook: str, revision: int) -> dict[str, Any]:
-    """`webhook.resend [id, revision]` -> how it comes again: out of the dead letters, or by a
-    replay."""
+    """`webhook.resend [id, revision]` -> whether it is resent from the dead letters or the log."""
     service = service_of(node)
     found = find_handler(service, webhook)
     if isinstance(found, Rejection):
@@ -190,8 +196,7 @@ async def resend(node: Node, principal: str, webhook: str, revision: int) -> dic
 
 
 async def recover(node: Node, principal: str, webhook: str, since_ms: int) -> dict[str, Any]:
-    """`webhook.recover [id, since_ms]` -> how many events that were given up since then come
-    again."""
+    """`webhook.recover [id, since_ms]` -> how many dead letters since then are redriven."""
     group, after, recovered = group_name(webhook), 0, 0
     while True:
         page = dead_letters.listing(node.machine.connection, group, after, READ_ROWS_MAX)
@@ -206,18 +211,18 @@ async def recover(node: Node, principal: str, webhook: str, since_ms: int) -> di
             with partly_applied_if(recovered > 0):
                 done = await node.client.deed(principal, "dlq.redrive", [group, waiting])
             if not done:
-                break  # their events are gone
+                break  # their events no longer exist
             recovered += len(done)
             again = dict.fromkeys(revision for revision, _ in done)
             waiting = [revision for revision in waiting if revision not in again]
 
 
-# --- what they share ---
+# --- helpers ---
 
 
 def _sender(node: Node, webhook: str) -> HandlerDefinition:
-    """The handler of a webhook, be it the cluster's, of which the service of this node may not have
-    heard yet, or that of a file."""
+    """Return the handler of a stored webhook, which the service may not know yet, or of a
+    file's."""
     if (known := webhook_state.find(node.machine.connection, webhook)) is not None:
         return _handler(node, known)
     found = find_handler(service_of(node), webhook)
@@ -236,7 +241,7 @@ def _checked(options: dict[str, Any] | None) -> dict[str, Any]:
 
 
 def _read(given: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The keys of a handler, each in its one form, and what nobody is shown."""
+    """Split a request's definition into normalized handler keys and secret contents."""
     contents: dict[str, Any] = {}
     for key, file in kept_keys().items():
         if key not in given:
@@ -263,7 +268,7 @@ def _merged(known: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, A
     return {key: value for key, value in {**known, **changes}.items() if value is not None}
 
 
-def _draw(node: Node, prefix: str) -> str:
+def _generate_secret(node: Node, prefix: str) -> str:
     return prefix + b64encode(node.random.randbytes(32)).decode()
 
 
@@ -280,8 +285,8 @@ def _check_body(text: str) -> None:
         raise Malformed(f"body: {error}") from None
 
 
-async def _told(node: Node, contents: Mapping[str, Any]) -> dict[str, Any]:
-    """What whoever asked for a secret is given, this once."""
+async def _reveal_secret(node: Node, contents: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the new secret and its public key, which are shown only this once."""
     secret = contents[SECRET][0][0]
     if not secret.startswith(signing.PRIVATE):
         return {"secret": secret, "public_key": None}
@@ -301,7 +306,7 @@ def _facts(node: Node, endpoint: Endpoint) -> dict[str, Any]:
 
 
 def _handler(node: Node, endpoint: Endpoint) -> HandlerDefinition:
-    """Its handler; raises Malformed with everything that is wrong."""
+    """Return the webhook's handler. Raises Malformed with all of its problems."""
     definition = _merged(endpoint.definition, {})
     handler, problems = defined(
         endpoint.id, endpoint.version, definition, endpoint.contents, node.config.limits.hooks
@@ -340,12 +345,14 @@ async def _challenge(node: Node, endpoint: Endpoint) -> str | None:
     asking = replace(EndpointSettings.of(handler.settings), is_asking=True)
     delivery = made_up(service_of(node), {"topic": "test"})
     assert isinstance(delivery, Delivery), "it is a topic"
-    outcome, _ = await _ask(node, replace(handler, settings=asking), delivery)
+    outcome, _ = await _attempt_once(node, replace(handler, settings=asking), delivery)
     return outcome.error if isinstance(outcome, Failed) else None
 
 
-async def _ask(node: Node, handler: HandlerDefinition, delivery: Delivery) -> tuple[Any, int]:
-    """One attempt of which nothing is written down, and how long it took."""
+async def _attempt_once(
+    node: Node, handler: HandlerDefinition, delivery: Delivery
+) -> tuple[Any, int]:
+    """Run one attempt without recording it. Return the outcome and its duration."""
     service = service_of(node)
     runner = service.runners.get(HandlerType.WEBHOOK)
     if runner is None:

@@ -1,5 +1,4 @@
-"""A webhook as a function of the handler host: from an event to a request, and what its answer
-means."""
+"""The webhook handler, run in the handler host: send an event and interpret the response."""
 
 from __future__ import annotations
 
@@ -21,18 +20,18 @@ from hooks.webhooks.verification import verification_problem
 from pubsub.encoding import shorten
 
 _CONTROL: Final = "webhook-delivery"
-"""By which a receiver ends the attempts at an event, or all that it gets."""
+"""The response header with which a receiver aborts one event or disables the webhook."""
 _SLOWER: Final = (429, 502, 503, 504)
-"""The receiver as a whole has too much to do."""
+"""Statuses that mean that the whole receiver is overloaded."""
 RETRY_AFTER_S_MAX: Final = 86_400
 _REST_S: Final = 1.0
-"""Whoever has answered with a status has answered; what else he says is for people."""
+"""How long to wait for the response body. It is only informative; the status decides."""
 _SHOWN: Final = 200
 SHIPPED: Final = Path(__file__).with_name("templates")
 
 
 def open_webhooks(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Webhooks:
-    """For a handler host."""
+    """Create the handler host's webhook sender."""
     return Webhooks(Sender(networks(arguments["open_networks"])))
 
 
@@ -40,24 +39,24 @@ class _Request(NamedTuple):
     url: str
     headers: Mapping[str, str]
     body: bytes
-    secret: bytes  # in the body, where no listing shows it
+    secret: bytes  # a token in the body, to be redacted from the record
 
 
 class Webhooks:
-    """Sends events; one for all webhooks of a node."""
+    """Sends the events of all of a node's webhooks."""
 
     def __init__(self, sender: Sender, wall_s: Callable[[], float] = time) -> None:
         self._sender = sender
         self._wall_s = wall_s
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
-        """Send the events of an attempt. Raises Refused or TryAgain unless they arrived."""
+        """Send the events of an attempt. Raises Refused or TryAgain unless they are accepted."""
         if settings.get("is_asking"):
             await self._verify(settings)
             return
         try:
             request = _request(context, settings, self._wall_s())
-        except (OSError, ValueError) as error:  # a file of this node, which somebody can mend
+        except (OSError, ValueError) as error:  # a local file, which an operator can fix
             raise TryAgain(_told(error)) from None
         body = request.body
         if len(body) > settings["body_bytes_max"]:
@@ -66,11 +65,12 @@ class Webhooks:
                 " (body_bytes_max). With gateway_url a receiver gets the address of an event"
             )
         shown = body.replace(request.secret, b"...") if request.secret else body
-        headers = {**request.headers, **dict(settings["headers"])}  # which say no token
+        # with placeholders, not the token
+        headers = {**request.headers, **dict(settings["headers"])}
         context.exchange.append(request_record.sent(settings["url"], headers, shown, context))
         try:
             answer = await self._sender.post(request.url, request.headers, body, _REST_S)
-        except NotSent as error:  # also where this node may not send: another one may, or soon will
+        except NotSent as error:  # even if the guard refused: other nodes or a reload may allow it
             raise TryAgain(str(error)) from None
         context.exchange.append(request_record.answered(context.exchange[-1], answer))
         wish = answer.headers.get(_CONTROL, "").strip().lower()
@@ -81,7 +81,7 @@ class Webhooks:
             raise _refused(answer, settings, self._wall_s(), is_over=wish == "abort-message")
 
     async def _verify(self, settings: Mapping[str, Any]) -> None:
-        """Nothing is delivered: the receiver shows that it knows the secret."""
+        """Send a verification challenge instead of an event."""
         keys, endpoint_id = (
             secret_files.secrets(settings, self._wall_s()),
             settings.get("endpoint_id", ""),
@@ -89,7 +89,7 @@ class Webhooks:
         url, headers = _target(settings, _token(settings), _template(settings))
         sender, wall_s = self._sender, self._wall_s
         if problem := await verification_problem(sender, url, keys, endpoint_id, headers, wall_s):
-            raise Refused(problem.replace(url, settings["url"]))  # which says no token
+            raise Refused(problem.replace(url, settings["url"]))  # hide the token in the URL
 
 
 def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) -> _Request:
@@ -125,7 +125,7 @@ def _template(settings: Mapping[str, Any]) -> str | None:
 def _target(
     settings: Mapping[str, Any], token: str, template: str | None
 ) -> tuple[str, dict[str, str]]:
-    """The address, and the headers without which a receiver listens to nobody."""
+    """Return the URL and headers, with the receiver's credentials filled in."""
     url, given = settings["url"], dict(settings["headers"])
     headers = {name: text.replace(TOKEN, token) for name, text in given.items()}
     if token and not any(TOKEN in text for text in (url, template or "", *given.values())):
@@ -145,7 +145,7 @@ def _refused(
     answer: Response, settings: Mapping[str, Any], now_s: float, *, is_over: bool
 ) -> Refused | TryAgain:
     said = shorten(" ".join(answer.body.decode(errors="replace").split()), _SHOWN)
-    if "contents" in settings:  # whoever named the receiver need not be allowed to hear it
+    if "contents" in settings:  # the webhook's author may not be allowed to read the body
         said = ""
     what = f"{settings['url']} answered {answer.status}" + (f": {said}" if said else "")
     if is_over or is_final(answer.status, settings["final_statuses"]):
@@ -155,7 +155,7 @@ def _refused(
 
 
 def _retry_after_ms(text: str, now_s: float) -> int | None:
-    """Seconds, or a date; never more than a day."""
+    """Parse Retry-After, in seconds or as a date, and limit it to one day."""
     if text.isascii() and text.isdigit():
         seconds = float(text[:9])
     else:

@@ -1,17 +1,16 @@
-"""Receivers of events that the cluster itself knows: each is a handler of type webhook, on every
-node, beside those of its files.
+"""The replicated webhooks that were created through the API. Every node runs each as a handler.
 
     webhook.add | webhook.change | webhook.rekey
         [id, node, policy, definition, contents, is_verified | nil]   -> its version
-    webhook.verified [id, version]                                    -> whether that is news
+    webhook.verified [id, version]                                    -> whether it changed
     webhook.delete [id]                                               -> true
 
-The id is the name of its handler, and is never given to another one while there are traces of the
-first. `definition` has the keys of a handler as somebody gave them, `contents` what a node would
-have in files: secrets, which stand here and nowhere else in the state. The group of the handler is
-defined in the same entry, so that nothing is missed that is published after it.
+The id is the handler's name, and is not reused while any state of the old handler remains.
+`definition` has the handler's keys as they were given. `contents` has what would otherwise be in
+files, such as secrets, which are stored nowhere else. The handler's group is defined in the same
+entry, so that no later event is missed.
 
-Deciding code: never raises for bad input.
+Pure code that never raises for bad input.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean, validate_name
 
 UNVERIFIED: Final = "the receiver has not shown yet that it knows the secret"
-"""Why an endpoint is disabled that has to show it first."""
+"""The stored reason for which an unverified webhook is disabled."""
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS endpoints(
@@ -85,7 +84,7 @@ def define(
     contents: Any,
     is_verified: Any = None,
 ) -> int | Rejection:
-    """Add an endpoint, or change it: the policy's version must be the next one."""
+    """Add or change a webhook. The policy must have the next version."""
     if problem := id_problem(endpoint) or validate_name(node, "node"):
         return malformed(problem)
     reported = parse([[policy, True, None]])
@@ -129,7 +128,7 @@ def define(
 
 
 def verified(apply: Apply, endpoint: Any, version: Any) -> bool | Rejection:
-    """The receiver of this version has shown that it knows the secret: it gets its events."""
+    """Record that the receiver of this version passed verification, and enable the webhook."""
     known = find(apply.connection, endpoint)
     if known is None:
         return unknown(apply.connection, endpoint)
@@ -140,12 +139,12 @@ def verified(apply: Apply, endpoint: Any, version: Any) -> bool | Rejection:
     apply.connection.execute("UPDATE endpoints SET is_verified = 1 WHERE id = ?", (endpoint,))
     handler = registrations.find(apply.connection, endpoint)
     if handler is not None and handler.disabled_reason == UNVERIFIED:
-        switches.enable(apply, endpoint)  # else somebody wants it to wait
+        switches.enable(apply, endpoint)  # any other reason is an operator's
     return True
 
 
 def delete(apply: Apply, endpoint: Any) -> bool | Rejection:
-    """Forget an endpoint with its secrets, its place in the log, its dead letters and history."""
+    """Delete a webhook with its secrets, group, dead letters and history."""
     connection = apply.connection
     if find(connection, endpoint) is None:
         return unknown(connection, endpoint)
@@ -160,7 +159,7 @@ def delete(apply: Apply, endpoint: Any) -> bool | Rejection:
 
 
 def find(connection: apsw.Connection, endpoint: Any) -> Endpoint | None:
-    """One endpoint."""
+    """Return a webhook, or None."""
     if not isinstance(endpoint, str):
         return None
     row = connection.execute("SELECT * FROM endpoints WHERE id = ?", (endpoint,)).fetchone()
@@ -168,12 +167,12 @@ def find(connection: apsw.Connection, endpoint: Any) -> Endpoint | None:
 
 
 def load(connection: apsw.Connection) -> list[Endpoint]:
-    """All of them, by id."""
+    """Return all webhooks, ordered by id."""
     return [_endpoint(row) for row in connection.execute("SELECT * FROM endpoints ORDER BY id")]
 
 
 def unknown(connection: apsw.Connection, endpoint: Any) -> Rejection:
-    """What is said of an endpoint that is not there."""
+    """Return the rejection for a webhook that does not exist."""
     shown = endpoint if isinstance(endpoint, str) else "?"
     if registrations.find(connection, shown) is not None:
         detail = f'"{shown}" is a handler in a file of a node, and no webhook of the cluster'
@@ -184,7 +183,7 @@ def unknown(connection: apsw.Connection, endpoint: Any) -> Rejection:
 
 
 def id_problem(endpoint: Any) -> str | None:
-    """What is wrong with an id, or None."""
+    """Return why an id is invalid, or None."""
     if problem := validate_name(endpoint, "webhook"):
         return problem
     if not endpoint.startswith(WEBHOOK_PREFIX) or "." in endpoint or "@" in endpoint:

@@ -1,6 +1,6 @@
-"""The webhooks that the cluster itself knows, as handlers of a node.
+"""Turn the replicated webhooks into handler definitions for one node.
 
-What somebody gave as the keys of one is read as a table of a file would be. Deciding code.
+A stored definition is parsed like a table in a configuration file.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ from hooks.webhooks.state import Contents, Endpoint
 from hooks.webhooks.stored_settings import EndpointSettings, kept_keys
 
 KEPT: Final = "kept by the cluster"
-"""What a key says that names a file elsewhere."""
+"""The placeholder for a file name whose content is in the replicated state."""
 OURS: Final = ("name", "type", "version", "enabled", "required")
-"""Keys that nobody gives to a webhook of the cluster."""
+"""Keys that the cluster sets itself, and that a stored definition may not have."""
 OF_JOBS: Final = ("queue", "job", "job_priority", "execution_mode")
 
 
 class Endpoints:
-    """The handlers that a node has beside its own; read again when something has changed."""
+    """Provides a node's handlers for the replicated webhooks, and parses only those that
+    changed."""
 
     def __init__(self, port: ClusterPort, limits: HookLimits, *, is_on: bool) -> None:
         self.is_on = is_on
@@ -35,7 +36,7 @@ class Endpoints:
         self._known: dict[str, tuple[Endpoint, HandlerDefinition | None]] = {}
 
     def handlers(self, others: Collection[str]) -> tuple[HandlerDefinition, ...]:
-        """Those whose names no others have."""
+        """Return the handlers whose names are not in `others`."""
         if not self.is_on:
             return ()
         known, self._known = self._known, {}
@@ -52,7 +53,7 @@ class Endpoints:
         handler, problems = defined(
             endpoint.id, endpoint.version, endpoint.definition, endpoint.contents, self._limits
         )
-        if handler is None:  # of a newer release, or beyond the limits of this node
+        if handler is None:  # written by a newer release, or over this node's limits
             reason = "; ".join(map(str, problems))
             self._port.log.error("webhook not run on this node", webhook=endpoint.id, reason=reason)
         return handler
@@ -65,7 +66,7 @@ def defined(
     contents: Contents,
     limits: HookLimits,
 ) -> tuple[HandlerDefinition | None, list[Problem]]:
-    """The handler of a webhook, or None and everything that is wrong."""
+    """Return a webhook's handler, or None and all of its problems."""
     for key in definition:
         instead = next((name for name, file in kept_keys().items() if file == key), None)
         if instead is not None:
