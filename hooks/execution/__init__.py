@@ -1,1 +1,1 @@
-"""Running handlers: what to read, when to start, what becomes of it, what is written down."""
+"""Handler execution: read events, schedule attempts, process outcomes and checkpoint progress."""

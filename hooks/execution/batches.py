@@ -1,8 +1,9 @@
-"""Batches: several events of one partition in one attempt, each key in order.
+"""Batch several events of one partition into one attempt, preserving the order of each key.
 
-A batch takes keys whose first event could start, and of each as many as follow; never the second
-event of a key without the first. What has failed before goes alone: a batch that failed says
-nothing about any of its events, so each of them is tried by itself, from its first attempt.
+A batch takes the keys whose first event can start, together with the events that follow it. It
+never takes a key's second event without the first. An event that has failed before runs alone. A
+failed batch does not show which event is at fault, so each of its events is then retried
+separately, starting from attempt 1.
 """
 
 from collections.abc import Callable
@@ -11,10 +12,10 @@ from hooks.execution.partition import Held, Item, PartitionWork, State
 
 
 def gather(partition: PartitionWork, may_start: Callable[[Item], bool]) -> list[Item]:
-    """What could be in the next batch, in the order of the log: cut off anywhere, it still keeps
-    the order of each key.
+    """Return the candidates for the next batch in log order.
 
-    `may_start` tells of an event whether anything else holds it back.
+    Every prefix of the result preserves the order of each key. `may_start` returns False for an
+    event that something else is delaying.
     """
     found: list[Item] = []
     for queue in partition.queues.values():
@@ -29,16 +30,17 @@ def gather(partition: PartitionWork, may_start: Callable[[Item], bool]) -> list[
 
 
 def waits(item: Item) -> bool:
-    """Whether an event is held until its batch is full."""
+    """Return whether an event is held until its batch is full."""
     return item.state is State.HELD and item.held is Held.BATCH
 
 
 def due_ms(batch: list[Item], wait_ms: int) -> int | None:
-    """Until when a batch that is not full waits for more; None: it does not."""
-    came = [item.first_ms for item in batch if item.first_ms is not None]
-    return min(came) + wait_ms if len(came) == len(batch) else None
+    """Return when an incomplete batch stops waiting for more events, or None if it need not
+    wait."""
+    arrivals = [item.first_ms for item in batch if item.first_ms is not None]
+    return min(arrivals) + wait_ms if len(arrivals) == len(batch) else None
 
 
 def is_batchable(item: Item) -> bool:
-    """Whether an event may share an attempt."""
+    """Return whether an event may share an attempt with others."""
     return not item.alone and item.failure is None and item.attempt == 1

@@ -1,11 +1,11 @@
-"""The circuit breaker of a handler on one node: leaving alone for a while what fails every time.
+"""A circuit breaker that pauses a handler on one node when it keeps failing.
 
-    CLOSED      counts failures in a row                  -> OPEN at so many
-    OPEN        starts nothing                            -> HALF_OPEN when its time has passed
-    HALF_OPEN   starts one attempt, the probe             -> CLOSED if it succeeds, else OPEN
+    CLOSED      counts consecutive failures     -> OPEN at the threshold
+    OPEN        starts nothing                  -> HALF_OPEN after the open period
+    HALF_OPEN   starts one attempt, the probe   -> CLOSED if it succeeds, else OPEN
 
-Attempts that began before the breaker changed have no say any more when they end: whoever starts
-one keeps the epoch, and brings it back with the outcome.
+Outcomes of attempts that started before the last state change are ignored. For this, the caller
+keeps the epoch that `start` returns and passes it to `end`.
 """
 
 from enum import Enum
@@ -18,17 +18,17 @@ class BreakerState(Enum):
 
 
 class Breaker:
-    """Knows whether a handler may start an attempt here."""
+    """Decides whether a handler may start an attempt on this node."""
 
     def __init__(self) -> None:
         self.state = BreakerState.CLOSED
-        self.until_ms = 0  # OPEN: when it will be half open
-        self.epoch = 0  # rises with every change
-        self.failures = 0  # CLOSED: in a row
+        self.until_ms = 0  # when OPEN becomes HALF_OPEN
+        self.epoch = 0  # incremented on every state change
+        self.failures = 0  # consecutive failures while CLOSED
         self._probing = False
 
     def admits(self, now_ms: int) -> bool:
-        """Whether an attempt may start."""
+        """Return whether an attempt may start."""
         if self.state is BreakerState.OPEN and now_ms >= self.until_ms:
             self._become(BreakerState.HALF_OPEN)
         if self.state is BreakerState.HALF_OPEN:
@@ -36,12 +36,12 @@ class Breaker:
         return self.state is BreakerState.CLOSED
 
     def start(self) -> int:
-        """An attempt starts, which `admits` allowed; returns the epoch that it began in."""
+        """Record the start of an attempt that `admits` allowed, and return the current epoch."""
         self._probing = self.state is BreakerState.HALF_OPEN
         return self.epoch
 
     def end(self, epoch: int, failed: bool, now_ms: int, failures_max: int, open_ms: int) -> bool:
-        """An attempt of `epoch` ended; True when that has opened the breaker."""
+        """Record the outcome of an attempt of `epoch`. Return True if it opened the breaker."""
         if epoch != self.epoch:
             return False
         if not failed:
@@ -57,7 +57,7 @@ class Breaker:
         return True
 
     def cancel(self, epoch: int) -> None:
-        """An attempt of `epoch` was stopped and says nothing; if it was the probe, another is."""
+        """Ignore a stopped attempt of `epoch`. If it was the probe, allow another probe."""
         if epoch == self.epoch:
             self._probing = False
 

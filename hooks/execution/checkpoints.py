@@ -1,4 +1,4 @@
-"""Writing progress down: checkpoints sent, repeated until answered, and what a refusal means."""
+"""Send checkpoints, retry them until there is a definite result, and handle rejections."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -29,7 +29,10 @@ class Checkpoints:
         on_fenced: Callable[[], None],
         on_answer: Callable[[], None],
     ) -> None:
-        """`on_fenced`: read the assignments at once. `on_answer`: look at everything again."""
+        """`on_fenced` must reread the assignments immediately.
+
+        `on_answer` is called after each result, to make the service recheck its state.
+        """
         self._port = port
         self._member = member
         self._limits = limits
@@ -38,7 +41,7 @@ class Checkpoints:
         self._on_answer = on_answer
 
     def send(self, lanes: Sequence[Lane], nursery: trio.Nursery, *, flush: bool) -> int | None:
-        """Send what is due, and with `flush` everything; returns when the next one will be due."""
+        """Send due checkpoints, or all with `flush`. Return when the next one is due."""
         now_ms = self._port.monotonic_ms()
         due: list[int] = []
         for lane in lanes:
@@ -68,15 +71,20 @@ class Checkpoints:
         self._on_answer()
 
     def _refused_before(self, group: str, checkpoint: Checkpoint) -> list[tuple[int, str]]:
-        """What was refused when a checkpoint was applied whose answer was lost: applied again it
-        says nothing of that, and the dead letters do."""
+        """Find the effects that were rejected when a checkpoint's first response was lost.
+
+        The response to a retry does not list them, but the dead letters do.
+        """
         found: list[tuple[int, str]] = []
         unit: Any
         for unit in checkpoint.effects:
-            for revision in (unit[1], *(unit[3] if len(unit) > 3 else ())):  # with its batch
-                for letter in groups.dead_letters(self._port.connection, group, revision - 1, 1):
-                    error = str(letter["error"])
-                    if letter["revision"] == revision and error.startswith(REFUSED):
+            # and the rest of its batch
+            for revision in (unit[1], *(unit[3] if len(unit) > 3 else ())):
+                for dead_letter in groups.dead_letters(
+                    self._port.connection, group, revision - 1, 1
+                ):
+                    error = str(dead_letter["error"])
+                    if dead_letter["revision"] == revision and error.startswith(REFUSED):
                         found.append((revision, error.removeprefix(REFUSED)))
         return found
 
@@ -95,7 +103,7 @@ class Checkpoints:
         progress.confirmed(len(refused))
 
     async def _submit(self, arguments: Sequence[object]) -> tuple[Any, bool]:
-        """The answer, and whether it was asked for more than once."""
+        """Submit a checkpoint. Return the result and whether it had to be retried."""
         is_repeated = False
         while True:
             try:
@@ -105,7 +113,7 @@ class Checkpoints:
                 await trio.sleep(self._limits.rejected_pause_ms / 1000)
 
     async def _on_refusal(self, work: HandlerWork, refusal: Rejection) -> None:
-        """Stop partitions that have another owner; pause, so that nothing is refused in a loop."""
+        """Stop partitions that have a new owner, then sleep to avoid a tight loop of rejections."""
         if refusal.code == "fenced":
             work.metrics.checkpoints_fenced += 1
             self._on_fenced()

@@ -1,6 +1,6 @@
-"""The files that the hooks of a node are made from: whether they have changed.
+"""Detect changes to the files that define a node's hooks.
 
-Reads files, so it runs where that holds up nobody.
+These functions block on file I/O, so call them outside the event loop.
 """
 
 import os
@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _ENDINGS: Final = (".py", ".toml")
-_FILES_MAX: Final = 2_000  # of a directory; it has far fewer, or none of it is loaded
+_FILES_MAX: Final = 2_000  # per directory; one with nearly this many is not loaded at all
 
 
 class Stamp(NamedTuple):
-    """What a look at a file tells without reading it; all 0: it is not there."""
+    """A file's metadata. All fields are 0 if the file does not exist."""
 
     inode: int = 0
     size_bytes: int = 0
@@ -22,7 +22,7 @@ class Stamp(NamedTuple):
 
 
 def stamps(files: Iterable[str], directory: str | None) -> dict[str, Stamp]:
-    """A look at each of the files, and at those of a directory, by path."""
+    """Return the stamps of `files` and of the hook files in `directory`, by path."""
     paths = dict.fromkeys(files)
     if directory is not None:
         paths |= dict.fromkeys(_listed(directory))
@@ -30,7 +30,7 @@ def stamps(files: Iterable[str], directory: str | None) -> dict[str, Stamp]:
 
 
 def contents(paths: Iterable[str]) -> Mapping[str, bytes | None]:
-    """What stands in the files, as a digest of each; None: it cannot be read."""
+    """Return a digest of each file's contents, or None for a file that cannot be read."""
     return {path: _digest(path) for path in paths}
 
 

@@ -1,17 +1,17 @@
-"""One owned partition and the events of it that are in hand. Bookkeeping of `work` only.
+"""An owned partition and its in-flight events. This is the bookkeeping for `work`.
 
-The states of an event in hand:
+The states of an in-flight event:
 
-    QUEUED    an earlier event of its key is not finished        -> READY
-    READY     first of its key, waits for a free place           -> RUNNING, HELD
-    HELD      may not start yet (`Held` says why)                -> READY
-    RUNNING   an attempt is being made                           -> FINISHED, WAITING, READY, QUEUED
-    WAITING   failed, to be tried again after a pause            -> READY
-    FINISHED  completed or given up, not yet checkpointed        -> GONE
-    GONE      written down, lost with its partition, or left to the partition's next owner
+    QUEUED    an earlier event of its key is unfinished      -> READY
+    READY     first of its key, waiting for a free slot      -> RUNNING, HELD
+    HELD      may not start yet (`Held` has the reason)      -> READY
+    RUNNING   an attempt is running                          -> FINISHED, WAITING, READY, QUEUED
+    WAITING   failed, to be retried after a backoff          -> READY
+    FINISHED  completed or failed for good, no checkpoint    -> GONE
+    GONE      checkpointed, lost with its partition, or left to the partition's next owner
 
-An event that is coalesced goes from QUEUED, READY or HELD to FINISHED, and a newer one of its key
-takes its place in the queue, with everything that is known of it (`supersede`).
+A coalesced event goes from QUEUED, READY or HELD to FINISHED. The newer event of its key takes over
+its position in the queue and all of its state (see `supersede`).
 """
 
 from collections import deque
@@ -36,22 +36,22 @@ class State(Enum):
 
 
 class Held(StrEnum):
-    """Why an event does not start that is the first of its key."""
+    """The reason why the first event of a key cannot start."""
 
     DEBOUNCE = "debounce"
     THROTTLE = "throttle"
     KEY_RATE = "rate_limit_per_key"
-    BATCH = "batch"  # waits for more
-    AFTER = "after"  # another handler is not done with it
-    RATE = "rate_limit"  # holds the whole handler, as the next does
+    BATCH = "batch"  # waiting for more events
+    AFTER = "after"  # another handler has not finished it
+    RATE = "rate_limit"  # this and BREAKER hold the whole handler
     BREAKER = "breaker"
 
 
 class Item:
-    """One event in hand."""
+    """An in-flight event."""
 
-    # Slots hold what every event needs. The rest are class attributes until an event differs: it
-    # then pays for a dictionary of its own, and the others pay nothing.
+    # Fields that every event needs are slots. The rest default to class attributes, so only an
+    # event that sets one of them pays for an instance dictionary.
     __slots__ = (
         "__dict__",
         "attempt",
@@ -67,44 +67,44 @@ class Item:
         "stop",
     )
 
-    error: str | None = None  # of an event given up
-    failures: tuple[Failure, ...] = ()  # the attempts that failed, if the cluster wants them
-    skipped = False  # given up without a dead letter
-    newer: int | None = None  # the event of its key that is handled in its place
-    failure: Failed | None = None  # its condition could not be evaluated
-    held: Held | None = None  # why it is held, or was when it was held last
-    due_ms = 0  # WAITING, HELD: until when
-    ticket = 0  # of its place in the heap of those that wait; 0: it never had one
-    started = False  # with shaping: an attempt was begun
-    first_ms: int | None = None  # with shaping: when the first event came that it stands for
-    arrived_ms: int | None = None  # with shaping: when it came; None: nobody has looked yet
-    coalesced = 0  # earlier events of its key that it stands for
-    alone = False  # shares no attempt any more
-    others: tuple[int, ...] = ()  # the newest of a batch: the revisions of the rest
-    epoch = 0  # of the breaker, when its attempt began
-    took_ms: int | None = None  # its last attempt succeeded, and is to be reported
+    error: str | None = None  # set if the event failed for good
+    failures: tuple[Failure, ...] = ()  # failed attempts, if the cluster stores them
+    skipped = False  # failed for good, without a dead letter
+    newer: int | None = None  # the revision that replaced this event
+    failure: Failed | None = None  # set if its filter could not be evaluated
+    held: Held | None = None  # why it is held, or was last held
+    due_ms = 0  # when WAITING or HELD ends
+    ticket = 0  # identifies its entry in the timer heap; 0 if it has none
+    started = False  # with shaping: an attempt has started
+    first_ms: int | None = None  # with shaping: when it, or the first event it replaced, arrived
+    arrived_ms: int | None = None  # with shaping: when it arrived; None if not recorded yet
+    coalesced = 0  # how many earlier events of its key it replaced
+    alone = False  # must not be batched again
+    others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions
+    epoch = 0  # the breaker's epoch when its attempt started
+    took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
 
     def __init__(self, delivery: Delivery, partition: "PartitionWork", key: str) -> None:
-        self.delivery: Delivery | None = delivery  # let go of when finished: it may be large
+        self.delivery: Delivery | None = delivery  # cleared when finished, as it may be large
         self.revision = delivery.revision
-        self.key = key  # its order key
+        self.key = key  # the ordering key
         self.size_bytes = delivery.event.size_bytes
         self.partition = partition
         self.state = State.QUEUED
-        self.attempt = 1  # the next one, or the one that is being made
-        self.stop: Callable[[], None] | None = None  # of the attempt that is being made
+        self.attempt = 1  # the number of the running or next attempt
+        self.stop: Callable[[], None] | None = None  # stops the running attempt
         self.effects: tuple[Effect, ...] = ()
         self.effects_bytes = 0
-        self.included = False  # in the checkpoint that is under way
+        self.included = False  # part of the pending checkpoint
 
     @property
     def is_first(self) -> bool:
-        """Whether no earlier event of its key is unfinished."""
+        """Whether all earlier events of its key are finished."""
         return self.partition.queues[self.key][0] is self
 
     @property
     def is_unstarted(self) -> bool:
-        """Whether a newer event of its key may take its place."""
+        """Whether a newer event of its key may still replace it."""
         return (
             self.state in _UNSTARTED
             and not self.started
@@ -120,17 +120,21 @@ class Item:
         return [self.revision, self.attempt, self.took_ms or 0, 1 + len(self.others)]
 
     def letter(self, bytes_max: int, now_ms: int) -> list[object]:
-        letter: list[object] = [self.revision, self.attempt, bounded(self.error or "", bytes_max)]
+        dead_letter: list[object] = [
+            self.revision,
+            self.attempt,
+            bounded(self.error or "", bytes_max),
+        ]
         if self.failures and not self.skipped:
-            letter.append(to_wire(self.failures, now_ms))
-        return letter
+            dead_letter.append(to_wire(self.failures, now_ms))
+        return dead_letter
 
 
 _UNSTARTED = frozenset((State.QUEUED, State.READY, State.HELD))
 
 
 class PartitionWork(OwnedPartition):
-    """A partition of a handler on this node."""
+    """A handler's partition that this node owns."""
 
     __slots__ = (
         "batch_head",
@@ -147,29 +151,29 @@ class PartitionWork(OwnedPartition):
 
     def __init__(self, number: int, token: int, floor: int, completed: Iterable[int]) -> None:
         super().__init__(number, token, floor, completed)
-        self.scanned = floor  # every event up to here has been taken in hand
+        self.scanned = floor  # every event up to this revision has been read
         self.reading = False
-        self.paused = False  # by an operator, with its whole group
-        self.is_reordering = False  # what runs was ordered otherwise than what is read next
-        self.batch_head: Item | None = None  # held until its batch is full, or has waited
+        self.paused = False  # an operator paused the whole group
+        self.is_reordering = False  # `order_by` changed, and running attempts use the old order
+        self.batch_head: Item | None = None  # held until its batch is full or times out
         self.open: dict[int, Item] = {}  # by revision
-        self.queues: dict[str, deque[Item]] = {}  # per key, unfinished, in order
-        self.unfinished = 0  # of the open ones
-        self.noted: list[tuple[int, list[object]]] = []  # attempts at webhooks, with their sizes
-        self.bytes = 0  # of the unfinished
+        self.queues: dict[str, deque[Item]] = {}  # unfinished events by key, in order
+        self.unfinished = 0  # how many of `open` are unfinished
+        self.noted: list[tuple[int, list[object]]] = []  # webhook attempts, with their sizes
+        self.bytes = 0  # the size of the unfinished events
 
     @property
     def is_quiet(self) -> bool:
-        """Whether nothing new of it may be started here."""
+        """Whether this node must not start new attempts for the partition."""
         return self.releasing or self.paused or self.is_reordering
 
     @property
     def unsettled(self) -> int:
-        """Events above the floor that are finished, whether the cluster knows it or not. HOT."""
+        """The number of finished events above the floor, checkpointed or not. Hot path."""
         return len(self.above) + len(self.open) - self.unfinished
 
     def add(self, item: Item) -> bool:
-        """Take an event in hand; True when it is the first of its key."""
+        """Add an in-flight event. Return True if it is the first of its key."""
         self.open[item.revision] = item
         self.unfinished += 1
         self.bytes += item.size_bytes
@@ -178,8 +182,10 @@ class PartitionWork(OwnedPartition):
         return len(queue) == 1
 
     def supersede(self, item: Item, delivery: Delivery) -> Item:
-        """Give the place of an unstarted event to a newer one of its key; returns the older one as
-        an event that is finished. Both are in hand: no floor passes the newer one."""
+        """Replace an unstarted event with a newer one of its key. Return the older one, finished.
+
+        Both stay in flight, so the floor cannot pass the newer one.
+        """
         assert item.delivery is not None
         older = Item(item.delivery, self, item.key)
         older.finish()
@@ -193,7 +199,7 @@ class PartitionWork(OwnedPartition):
         return older
 
     def finish(self, item: Item) -> Item | None:
-        """The first of its key is finished; returns the one after it."""
+        """Finish the first event of a key, and return the next one."""
         queue = self.queues[item.key]
         queue.popleft()
         self.unfinished -= 1
@@ -205,11 +211,11 @@ class PartitionWork(OwnedPartition):
         return None
 
     def empty_row(self) -> list[object]:
-        """The row of a checkpoint that completes nothing."""
+        """Return a checkpoint row that completes nothing."""
         return [self.number, self.token, self.floor, [], False, 0, []]
 
     def drop_unstarted(self) -> None:
-        """Let go of everything that is neither running nor finished; it will be read again."""
+        """Drop the events that are neither running nor finished. They will be read again."""
         for key, queue in list(self.queues.items()):
             for item in list(queue):
                 if item.state is not State.RUNNING:
@@ -219,14 +225,14 @@ class PartitionWork(OwnedPartition):
                 del self.queues[key]
 
     def drop_all(self) -> list[Item]:
-        """Let go of everything; returns what is running, for it must be stopped."""
+        """Drop all events. Return the running ones, which the caller must stop."""
         running = [item for item in self.open.values() if item.state is State.RUNNING]
         for item in self.open.values():
             item.state = State.GONE
         return running
 
     def forget_running(self, item: Item) -> None:
-        """Let go of an event whose attempt has ended and will not be repeated here."""
+        """Drop an event whose attempt has ended and will not be retried on this node."""
         queue = self.queues[item.key]
         queue.remove(item)
         if not queue:
@@ -234,7 +240,7 @@ class PartitionWork(OwnedPartition):
         self._drop(item)
 
     def settle(self, floor: int, included: Sequence[int]) -> None:
-        """A checkpoint was confirmed: these events are the cluster's to remember."""
+        """Forget the events of a confirmed checkpoint, which the cluster now tracks."""
         for revision in included:
             del self.open[revision]
         self.record(floor, included)

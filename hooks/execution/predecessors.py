@@ -1,10 +1,12 @@
-"""`after = [...]`: whether the handlers that come first are done with an event. Deciding code.
+"""Implement `after = [...]`: check whether the preceding handlers have finished an event.
 
-Done is done: completed, skipped or given up, with its effects applied. Where the other handler
-works on this node too and left no effects, what it has in hand says so at once. Else the replicated
-floor and completions do, as soon as they are written down; with effects that is at once. A handler
-that the cluster does not have, that is disabled, or that is not for this event at all is not waited
-for; and nobody waits in a ring.
+An event is finished when it is completed, skipped or dead-lettered, and its effects are applied. If
+the preceding handler runs on this node and returned no effects, its in-flight state shows this
+immediately. Otherwise the replicated floor and completions show it after the next checkpoint, which
+is sent at once if there are effects.
+
+A handler does not wait for one that is unknown to the cluster, is disabled, or does not match the
+event. Handlers in a cycle do not wait at all. This module only reads local state.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,7 +23,7 @@ from pubsub import groups
 
 
 class Predecessors:
-    """The handlers that others wait for, as one node knows them."""
+    """One node's view of the handlers that other handlers wait for."""
 
     def __init__(self, node: str, decide_filter: DecideFilter) -> None:
         self._decide_filter = decide_filter
@@ -32,7 +34,7 @@ class Predecessors:
         self._circular: frozenset[str] = frozenset()
 
     def learn(self, in_force: InForce, works: Iterable[HandlerWork]) -> None:
-        """Take over what the cluster says now; `works` are those of this node."""
+        """Update from the cluster's registrations and this node's `works`."""
         self._works = {work.definition.name: work for work in works}
         self._topics = in_force.publish_topics
         self._definitions = {name: work.definition for name, work in self._works.items()}
@@ -43,7 +45,7 @@ class Predecessors:
                 try:
                     self._definitions[name] = HandlerDefinition.of_policy(registration.policy)
                 except (ValueError, TypeError, KeyError):
-                    continue  # of a newer release; nobody here can tell what it is for
+                    continue  # registered by a newer release, so its events are unknown here
         after = {name: definition.after for name, definition in self._definitions.items()}
         self._circular = frozenset(circular(after))
         awaited = {name for names in after.values() for name in names}
@@ -53,10 +55,10 @@ class Predecessors:
     def is_blocked(
         self, connection: apsw.Connection, definition: HandlerDefinition, item: Item
     ) -> bool:
-        """Whether an event of a handler must wait for another handler."""
+        """Return whether a handler's event must wait for another handler."""
         delivery = item.delivery
         if delivery is None or delivery.replayed or definition.name in self._circular:
-            return False  # what a group gets again is for that group alone
+            return False  # a replayed event goes to this group only
         return any(not self._is_done(connection, name, delivery) for name in definition.after)
 
     def _is_done(self, connection: apsw.Connection, name: str, delivery: Delivery) -> bool:
@@ -80,7 +82,7 @@ class Predecessors:
 
 
 def circular(after: Mapping[str, Iterable[str]]) -> list[str]:
-    """The handlers that wait for themselves, by way of others."""
+    """Return the handlers that are part of a cycle of `after` dependencies."""
     found: list[str] = []
     for name in after:
         seen: dict[str, None] = {}

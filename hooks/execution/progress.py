@@ -1,9 +1,9 @@
-"""Checkpoints of one handler on one node, decided: when one is due, what is in it, what it means.
+"""Decide when a handler's checkpoint is due, what it contains, and how to apply its result.
 
-Deciding code. One checkpoint is under way at a time. It carries, for each partition that moved, the
-floor (every event up to there is done), the events done above it, the dead letters, and the effects
-of the events that it completes. What it carries stays in hand until the answer is there: a refusal
-puts everything back, and an unanswered checkpoint is sent again as it was.
+Only one checkpoint is pending at a time. For each partition that advanced, it has the floor (every
+event up to it is done), the events done above the floor, the dead letters, and the effects of the
+events that it completes. Those events stay in flight until the result arrives. A rejection puts
+them all back, and a checkpoint without a response is resent unchanged. This module does no I/O.
 """
 
 from collections.abc import Sequence
@@ -19,13 +19,13 @@ from pubsub.limits import CHECKPOINT_EFFECTS_MAX, CHECKPOINT_STEPS_MAX, EXECUTED
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """One checkpoint command and what has to be remembered about it."""
+    """A checkpoint command and the state needed to apply its result."""
 
     rows: list[list[object]]
     effects: list[list[object]]
     items: list[Item]
     floors: list[tuple[PartitionWork, int]]
-    noted: list[tuple[PartitionWork, int]]  # how many of its attempts at webhooks
+    noted: list[tuple[PartitionWork, int]]  # how many webhook attempts of each are included
 
 
 class Progress:
@@ -35,15 +35,15 @@ class Progress:
         self.under_way: Checkpoint | None = None
         self.work = work
         self._limits = limits
-        self._floors_ms = now_ms  # when floors alone were last written
+        self._floors_ms = now_ms  # when floor-only updates were last due
 
     @property
     def is_settled(self) -> bool:
-        """Whether nothing that finished waits to be written down."""
+        """Whether every finished event has been checkpointed."""
         return self.under_way is None and not self.work.finished
 
     def due_ms(self, now_ms: int) -> int:
-        """When the next checkpoint is due, as far as it can be told now."""
+        """Return when the next checkpoint is due, given the current state."""
         work = self.work
         is_awaited = work.is_awaited and work.effects_bytes > 0
         if is_awaited or len(work.finished) >= self._limits.checkpoint_events or self._releasable():
@@ -54,7 +54,7 @@ class Progress:
         return due
 
     def build(self, now_ms: int, *, flush: bool = False) -> Checkpoint | None:
-        """The checkpoint that is due now (with `flush`, everything), or None."""
+        """Return the checkpoint that is due, or None. With `flush`, everything is due."""
         if self.under_way is not None or (not flush and self.due_ms(now_ms) > now_ms):
             return None
         floors_due = flush or now_ms >= self._floors_ms + self._limits.floor_checkpoint_ms
@@ -67,7 +67,7 @@ class Progress:
         rows: list[list[object]] = []
         floors: list[tuple[PartitionWork, int]] = []
         noted: list[tuple[PartitionWork, int]] = []
-        room = DELIVERIES_NOTED_BYTES_MAX
+        bytes_left = DELIVERIES_NOTED_BYTES_MAX
         for partition in self.work.partitions.values():
             included = by_partition.get(partition.number, [])
             waiting = (item.revision for item in partition.open.values() if not item.included)
@@ -76,7 +76,7 @@ class Progress:
             if partition.noted and (row is not None or floors_due):
                 row = row or partition.empty_row()
                 row += [[] for _ in range(ROW_ITEMS - len(row))]
-                count, room = _fitting(partition.noted, room)
+                count, bytes_left = _fitting(partition.noted, bytes_left)
                 row.append([attempt for _, attempt in partition.noted[:count]])
                 noted.append((partition, count))
             if row is not None:
@@ -91,34 +91,34 @@ class Progress:
         return self.under_way
 
     def confirmed(self, refused_effects: int) -> None:
-        """The checkpoint under way was applied; so many events had their effects refused.
+        """Apply a confirmed checkpoint in which `refused_effects` events had effects rejected.
 
-        Whether a partition that it released has moved is for the assignment to say: the member that
-        waited for it may have gone in the meantime.
+        Only the assignment shows whether a released partition has moved, because the member that
+        waited for it may have left since.
         """
         sent = self._end()
         work, metrics = self.work, self.work.metrics
         revisions: dict[int, list[int]] = {}
-        letters = 0
+        dead_letters = 0
         for item in sent.items:
             metrics.skipped += item.skipped
-            letters += item.error is not None and not item.skipped
+            dead_letters += item.error is not None and not item.skipped
             if item.state is State.FINISHED:
                 revisions.setdefault(item.partition.number, []).append(item.revision)
                 item.state = State.GONE
         for partition, floor in sent.floors:
-            if work.partitions.get(partition.number) is partition:  # else lost in the meantime
+            if work.partitions.get(partition.number) is partition:  # otherwise it was lost
                 partition.settle(floor, revisions.get(partition.number, ()))
         for partition, count in sent.noted:
             del partition.noted[:count]
         work.forget_settled()
         metrics.checkpoints += 1
-        metrics.completed += len(sent.items) - letters - refused_effects
-        metrics.dead_letters += letters + refused_effects
+        metrics.completed += len(sent.items) - dead_letters - refused_effects
+        metrics.dead_letters += dead_letters + refused_effects
         metrics.effects_refused += refused_effects
 
     def refused(self) -> None:
-        """The checkpoint under way was refused as a whole: what it carried is in hand again."""
+        """Put back the events of a checkpoint that was rejected as a whole."""
         sent = self._end()
         for item in sent.items:
             item.included = False
@@ -130,7 +130,7 @@ class Progress:
         return sent
 
     def _take_finished(self) -> list[Item]:
-        """Mark what fits into one command, in the order in which it finished."""
+        """Mark and return the finished events that fit into one command, oldest first."""
         items: list[Item] = []
         size, units, steps, executed = 0, 0, 0, 0
         for item in self.work.finished:
@@ -146,7 +146,7 @@ class Progress:
                 or steps > CHECKPOINT_STEPS_MAX
                 or executed > EXECUTED_MAX
             )
-            if full and items:  # never within a batch: its newest event stands for all of it
+            if full and items:  # never splits a batch, whose newest event carries its effects
                 break
             item.included = True
             items.append(item)
@@ -161,19 +161,19 @@ class Progress:
         *,
         floors_due: bool,
     ) -> list[object] | None:
-        given_up = [item for item in included if item.error is not None]
+        failed = [item for item in included if item.error is not None]
         bytes_max = self._limits.error_bytes_max
-        letters = [item.letter(bytes_max, now_ms) for item in given_up if not item.skipped]
+        dead_letters = [item.letter(bytes_max, now_ms) for item in failed if not item.skipped]
         row = partition.row(
             floor,
             [item.revision for item in included],
-            letters,
+            dead_letters,
             is_all=len(partition.open) == len(included),
             floors_due=floors_due,
         )
         if row is None:
             return None
-        skipped = [item.letter(bytes_max, now_ms) for item in given_up if item.skipped]
+        skipped = [item.letter(bytes_max, now_ms) for item in failed if item.skipped]
         executed = [item.executed() for item in included if item.took_ms is not None]
         if executed:
             row += [skipped, executed]
@@ -182,7 +182,7 @@ class Progress:
         return row
 
     def _unit(self, item: Item) -> list[object]:
-        """The effects of an event, or of a batch under its newest event."""
+        """Encode the effects of an event. A batch's effects go under its newest event."""
         operations = [effect.to_wire() for effect in item.effects]
         unit: list[object] = [item.partition.number, item.revision, operations]
         if item.others:
@@ -197,10 +197,10 @@ class Progress:
         )
 
 
-def _fitting(noted: Sequence[tuple[int, object]], room: int) -> tuple[int, int]:
-    """How many attempts fit, and the room that is left."""
+def _fitting(noted: Sequence[tuple[int, object]], bytes_left: int) -> tuple[int, int]:
+    """Return how many attempts fit into `bytes_left`, and how many bytes then remain."""
     for count, (size, _) in enumerate(noted):
-        if size > room:
-            return count, room
-        room -= size
-    return len(noted), room
+        if size > bytes_left:
+            return count, bytes_left
+        bytes_left -= size
+    return len(noted), bytes_left

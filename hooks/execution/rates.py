@@ -1,14 +1,14 @@
-"""How often a handler starts: over the whole cluster, and per key. Whole numbers only.
+"""Cluster-wide and per-key rate limits for a handler's attempts, in integer arithmetic.
 
-**Over the cluster** each node may start its share: as much of the rate as it owns of the handler's
-partitions. What was not used is kept up to one period's share. Who asks nobody can promise this
-much: nodes that begin, or that are given partitions, start with no more than one start in hand, so
-after partitions have moved at most one start per node is too early.
+**Cluster-wide**: each node gets a share of the rate in proportion to the handler's partitions that
+it owns. Unused capacity accumulates up to one period's share. Nodes do not coordinate, so the
+guarantee is limited: a node that starts or receives partitions begins with credit for at most one
+attempt. After partitions move, at most one attempt per node therefore starts too early.
 
-**Per key** the count is exact as long as the key's partition stays where it is: at most the rate's
-number at once, and one more each time that its share of the period has passed (the generic cell
-rate algorithm: a key that is not in the table has had nothing lately). With a new owner, and for
-a key that a full table has dropped, the count begins anew.
+**Per key**: the limit is exact while the key's partition stays on one node. A key may burst up to
+the rate's count, and earns one more start every period / count. This is the generic cell rate
+algorithm, in which a key that is not in the table has no recent starts. The count restarts when the
+partition gets a new owner or the key is evicted from the full table.
 """
 
 from collections import OrderedDict
@@ -17,23 +17,23 @@ from hooks.configuration.terms import Rate
 
 
 class SharedRate:
-    """This node's share of a rate. Filled in units of which one start costs `_cost`."""
+    """A token bucket for this node's share of a rate. One start costs `_cost` units."""
 
     def __init__(self, rate: Rate, partitions: int) -> None:
         self.rate = rate
         self._cost = rate.period_ms * partitions
-        self._level = self._cost  # one start, however few partitions it has: or a rare rate waits
+        self._level = self._cost  # credit for one start, or a low rate would delay the first
         self._owned = 0
-        self._least = 0  # the fewest partitions that it had since it was last filled
+        self._least = 0  # the fewest partitions owned since the last refill
         self._at_ms: int | None = None
 
     def own(self, partitions: int) -> None:
-        """So many partitions are this node's now."""
+        """Set the number of partitions that this node owns."""
         self._owned = partitions
         self._least = min(self._least, partitions)
 
     def due_ms(self, now_ms: int) -> int | None:
-        """When the next start may be; None: now."""
+        """Return when the next start is allowed, or None if it is allowed now."""
         self._fill(now_ms)
         if self._level >= self._cost:
             return None
@@ -41,7 +41,7 @@ class SharedRate:
         return now_ms + _ceil(missing, self.rate.starts * max(1, self._owned))
 
     def start(self) -> None:
-        """One start, that `due_ms` allowed."""
+        """Record a start that `due_ms` allowed."""
         self._level -= self._cost
 
     def _fill(self, now_ms: int) -> None:
@@ -53,29 +53,29 @@ class SharedRate:
 
 
 class KeyRate:
-    """A rate that each key has for itself. Kept per key: when it will have nothing behind it."""
+    """A separate rate limit for each key. Stores the time at which each key's debt is cleared."""
 
     def __init__(self, rate: Rate, keys_max: int) -> None:
         self.rate = rate
         self._clear = RecentKeys(keys_max)  # in ms times `rate.starts`
 
     def due_ms(self, key: str, now_ms: int) -> int | None:
-        """When the key may start next; None: now."""
+        """Return when the key may start next, or None if it may start now."""
         starts, period_ms = self.rate
         clear = self._clear.get(key)
-        # How much may be behind it: a whole burst, less the start that is asked for.
+        # The allowed debt is a full burst minus the requested start.
         excess = 0 if clear is None else clear - now_ms * starts - period_ms * (starts - 1)
         return now_ms + _ceil(excess, starts) if excess > 0 else None
 
     def start(self, key: str, now_ms: int) -> None:
-        """One start, that `due_ms` allowed."""
+        """Record a start that `due_ms` allowed."""
         now = now_ms * self.rate.starts
         clear = self._clear.get(key)
         self._clear.put(key, max(now, now if clear is None else clear) + self.rate.period_ms, now)
 
 
 class RecentKeys:
-    """A number per key, of the keys that were set last: full, it drops the one set longest ago."""
+    """A bounded map from keys to integers. When full, it evicts the least recently set key."""
 
     def __init__(self, keys_max: int) -> None:
         self._keys_max = keys_max
@@ -88,11 +88,14 @@ class RecentKeys:
         return self._values.get(key)
 
     def put(self, key: str, value: int, outdated: int) -> None:
-        """Set a key's number; what is not above `outdated` means nothing any more."""
+        """Set a key's value.
+
+        Entries with values up to `outdated` have expired and may be removed.
+        """
         values = self._values
         values[key] = value
         values.move_to_end(key)
-        for _ in range(2):  # so that the outdated go faster than others come
+        for _ in range(2):  # remove expired entries faster than new ones arrive
             oldest = next(iter(values))
             if values[oldest] > outdated:
                 break

@@ -1,6 +1,6 @@
-"""Where the work of handlers comes from: the partitions that this node owns, and their events.
+"""Track the partitions that this node owns, and route their events to the handlers.
 
-The log of this node is read once for all handlers, and each event goes to those that it is for.
+The node's log is read once for all handlers, and each event goes to those that match it.
 """
 
 from collections.abc import Sequence
@@ -32,12 +32,12 @@ class Reading:
         self._works: Sequence[HandlerWork] = ()
         self._publish_topics: Sequence[str] = ()
         self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}
-        self._lost_to: dict[str, int] = {}  # handler -> up to where it was told
+        self._lost_to: dict[str, int] = {}  # handler -> the revision up to which loss was logged
         self._assignments_version = -1
-        self.is_stale = False  # a lane may work on other partitions, whatever the cluster says
+        self.is_stale = False  # a lane changed, so reapply the assignments even if they did not
 
     def follow(self, member: str, lanes: Sequence[Lane]) -> list[Item]:
-        """Follow what the member owns; returns the events whose attempts must be stopped."""
+        """Apply the member's assignments. Return the events whose attempts must be stopped."""
         connection = self._port.connection
         version = groups.assignments_version(connection)
         if version == self._assignments_version and not self.is_stale:
@@ -54,21 +54,21 @@ class Reading:
         return lost
 
     def route_to(self, works: Sequence[HandlerWork], publish_topics: Sequence[str]) -> None:
-        """From now on: these handlers, in the order of their starts, and these topics."""
+        """Set the handlers, in start order, and the topics that are published to them."""
         self._works = works
         self._publish_topics = publish_topics
         self._routes.clear()
 
     def read_slice(self) -> bool:
-        """One pass over the log for all handlers that want more; whether there may be more."""
+        """Read one slice of the log for all handlers with capacity. Return whether to read on."""
         for work in self._works:
             work.unpark()
         revision = self._port.revision
         waiting = self._filters.waiting
-        hungry = [w for w in self._works if w.wants(revision, w.definition.name in waiting)]
-        if not hungry:
+        readers = [w for w in self._works if w.wants(revision, w.definition.name in waiting)]
+        if not readers:
             return False
-        position = min(work.position for work in hungry)
+        position = min(work.position for work in readers)
         limits = self._limits
         found = self._port.read_events(position + 1, limits.read_events_max, limits.read_bytes_max)
         time = self._filters.time
@@ -78,13 +78,13 @@ class Reading:
                 found = found[:count]
                 break
         if has_gap(found, position + 1):
-            self._tell_lost(hungry, found)
-        for work in hungry:
+            self._tell_lost(readers, found)
+        for work in readers:
             work.advance(found[-1].revision if found else position)
         return bool(found)
 
     def _route(self, event: Event) -> None:
-        """Offer an event to the handlers of its topic. HOT."""
+        """Offer an event to the handlers of its topic. Hot path."""
         delivery: Delivery | None = None
         topic, triggered = event.topic, False
         if topic in ADDRESSED:
@@ -99,29 +99,33 @@ class Reading:
             for work in route:
                 work.offer(delivery)
 
-    def _route_again(self, fact: Event) -> None:
-        """Offer an event that is handed out again to the handler whose group it names; for all
-        others it is the plain fact."""
-        group = recipient(fact)
-        readers = self._route_of(fact.topic, False)
+    def _route_again(self, notice: Event) -> None:
+        """Offer a redelivered event to the handler whose group `notice` names.
+
+        Other handlers receive `notice` itself as an ordinary event.
+        """
+        group = recipient(notice)
+        readers = self._route_of(notice.topic, False)
         for work in self._works:
             if work.definition.group_of(self._port.node) == group:
-                delivery = deliver_again(fact, self._read_event)
+                delivery = deliver_again(notice, self._read_event)
                 if delivery is None:
-                    self._port.log.warning("an event to replay is gone", revision=fact.data[1])
+                    self._port.log.warning("an event to replay is gone", revision=notice.data[1])
                 else:
                     work.offer(delivery)
             elif work in readers:
-                work.offer(Delivery(fact, fact.topic, False))
+                work.offer(Delivery(notice, notice.topic, False))
 
     def _read_event(self, revision: int) -> Event | None:
         found = self._port.read_events(revision, 1, 1)
         return found[0] if found and found[0].revision == revision else None
 
-    def _tell_lost(self, hungry: Sequence[HandlerWork], found: Sequence[Event]) -> None:
-        """Say what retention took from handlers: their groups are not protected, or the cap of the
-        whole log outweighed them."""
-        for work in hungry:
+    def _tell_lost(self, readers: Sequence[HandlerWork], found: Sequence[Event]) -> None:
+        """Report events that retention deleted before the handlers read them.
+
+        This happens if their groups are not protected, or if the log's overall cap overrode that.
+        """
+        for work in readers:
             first, last = work.position + 1, found[-1].revision
             lost = compacted(self._port.connection, work.definition.pattern.text, first)
             missing = last - first + 1 - sum(event.revision >= first for event in found)
@@ -139,12 +143,12 @@ class Reading:
                 )
 
     def _route_of(self, topic: str, triggered: bool) -> list[HandlerWork]:
-        """The handlers whose pattern matches a topic. HOT."""
+        """Return the handlers whose pattern matches a topic. Hot path."""
         route = self._routes.get((topic, triggered))
         if route is not None:
             return route
         route = []
-        if triggered or is_published(topic, self._publish_topics):  # by hand it is meant
+        if triggered or is_published(topic, self._publish_topics):  # triggers bypass the setting
             route = [work for work in self._works if work.definition.matches(topic)]
         if len(self._routes) >= self._limits.topics_cached_max:
             self._routes.clear()

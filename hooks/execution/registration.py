@@ -1,8 +1,8 @@
-"""What a node tells the cluster about its handlers: the whole list, whenever it is not known there.
+"""Register a node's handlers with the cluster, always as a complete list.
 
-A service registers before it joins any group, and again when the cluster forgot it (the node was
-removed and added) or when what it has to say changed. One that is being replaced says nothing any
-more: its successor speaks for the node.
+A service registers before it joins any group. It registers again when the list changes or the
+cluster has forgotten it, as happens when the node is removed and added again. A service that is
+being replaced stops registering, because its successor now represents the node.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -17,11 +17,11 @@ from hooks.replicated import registrations, settings
 from pubsub.rejection import Rejection
 from pubsub.topics import Pattern
 
-_UNKNOWN: Final = "unknown_operation"  # the answer of a leader that writes entries of version 1
+_UNKNOWN: Final = "unknown_operation"  # returned by a leader that writes version 1 entries
 
 
 class Registering:
-    """Registers the handlers of one node, and what its file says of the cluster's settings."""
+    """Registers one node's handlers and the cluster settings from its configuration file."""
 
     def __init__(
         self,
@@ -33,10 +33,10 @@ class Registering:
         load_problems: Mapping[str, str],
         on_change: Callable[[], None],
     ) -> None:
-        """`load_problems`: why a handler, or a module or file whose handlers are not known, could
-        not be loaded. `on_change`: look at `is_settled` again."""
-        self.is_settled = False  # the cluster has what there is to say, or has refused it
-        self.kept: dict[str, str] = {}  # handler -> why another policy is in force
+        """`load_problems` has the load error for each handler, or for a module or file whose
+        handlers are unknown. `on_change` is called when `is_settled` may have changed."""
+        self.is_settled = False  # the cluster has accepted or rejected the registration
+        self.kept: dict[str, str] = {}  # handler -> why a different policy is active
         self.problems: dict[str, str] = dict(load_problems)  # handler -> why it does not run here
         self._port = port
         self._handlers = handlers
@@ -44,12 +44,12 @@ class Registering:
         self._topics = sorted({pattern.text for pattern in publish_topics})
         self._load_problems = load_problems
         self._on_change = on_change
-        self._rows: list[list[Any]] | None = None  # as the cluster confirmed them
+        self._rows: list[list[Any]] | None = None  # the last list that the cluster confirmed
         self._changed = trio.Event()
         self._scope = trio.CancelScope()
 
     async def run(self) -> None:
-        """Keep the cluster informed until `retire`."""
+        """Keep the registration up to date until `retire` is called."""
         with self._scope:
             while True:
                 self._changed = trio.Event()
@@ -62,29 +62,29 @@ class Registering:
                 if pause_ms:
                     await trio.sleep(pause_ms / 1000)
                     continue
-                if not self.is_settled:  # there is nothing to say
+                if not self.is_settled:  # there is nothing to register
                     self.is_settled = True
                     self._on_change()
                 await self._changed.wait()
 
     def retire(self) -> None:
-        """Say nothing any more: another service speaks for this node."""
+        """Stop registering, because another service now represents this node."""
         self._scope.cancel()
 
     def tell(self, problems: Mapping[str, str]) -> None:
-        """Why handlers do not run here, as it turned out."""
+        """Set the reasons, found at run time, why handlers do not run on this node."""
         problems = {**self._load_problems, **problems}
         if problems != self.problems:
             self.problems = problems
             self._changed.set()
 
     def take(self, handlers: Sequence[HandlerDefinition]) -> None:
-        """The node has these handlers from now on."""
+        """Replace the node's list of handlers."""
         self._handlers = handlers
         self._changed.set()
 
     def look_again(self) -> None:
-        """What the cluster knows may have changed."""
+        """Recheck the registration, because the cluster state may have changed."""
         self._changed.set()
 
     def _is_due(self) -> bool:
@@ -102,13 +102,13 @@ class Registering:
         return any(node in registration.nodes for registration in registered.values())
 
     def _list(self) -> list[list[Any]]:
-        """One row per handler of this node, and per thing that it could not load."""
+        """Return a row for each handler of this node and for each item that failed to load."""
         rows: list[list[Any]] = [
             [handler.policy(), handler.enabled, self.problems.get(handler.name)]
             for handler in self._handlers
         ]
         known = {handler.name for handler in self._handlers}
-        # what is no handler and did load once, such as a file that was not read again
+        # Problems with items that are not handlers and loaded before, such as a failed reread.
         noted = {
             name: problem
             for name, problem in self.problems.items()
@@ -118,8 +118,8 @@ class Registering:
             name: problem for name, problem in self._load_problems.items() if name not in known
         }
         if unloaded:
-            # Handlers that this node had before may be in what it could not load: as long as it
-            # says that it has them, retention keeps their events.
+            # Handlers that this node had before may be in a file that failed to load. Keep them
+            # registered, so that retention keeps their events.
             problem = f"not loaded: {next(iter(unloaded.values()))}"
             for name, registration in registrations.load(self._port.connection).items():
                 if name not in known and self._port.node in registration.nodes:
@@ -127,21 +127,21 @@ class Registering:
         return rows + [[name, True, problem] for name, problem in {**unloaded, **noted}.items()]
 
     async def _register(self) -> int:
-        """Say everything once; returns how long to wait before saying it again, in milliseconds."""
+        """Register once. Return the delay before a retry in milliseconds, or 0 on success."""
         rows = self._list()
-        answer = await self._port.submit("hook.register", [self._port.node, rows])
-        if isinstance(answer, Rejection):
-            if answer.code == _UNKNOWN:
+        result = await self._port.submit("hook.register", [self._port.node, rows])
+        if isinstance(result, Rejection):
+            if result.code == _UNKNOWN:
                 return self._limits.register_pause_ms
             self.is_settled = True
-            self._port.log.error("handlers not registered", reason=answer.detail, code=answer.code)
-            self.kept = {handler.name: answer.detail for handler in self._handlers}
+            self._port.log.error("handlers not registered", reason=result.detail, code=result.code)
+            self.kept = {handler.name: result.detail for handler in self._handlers}
             self._on_change()
             return self._limits.rejected_pause_ms
         own = {handler.name for handler in self._handlers} - self._load_problems.keys()
         kept = {
             name: reason
-            for name, _, verdict, reason in answer
+            for name, _, verdict, reason in result
             if verdict == registrations.KEPT and reason and name in own
         }
         for name, reason in kept.items():
@@ -155,13 +155,13 @@ class Registering:
         return 0
 
     async def _seed(self) -> None:
-        """Say what this node's file has for the whole cluster; it counts if it is the first."""
+        """Propose the cluster settings in this node's configuration. The first proposal wins."""
         port = self._port
-        said = {settings.PUBLISH_TOPICS: self._topics} if self._topics else {}
-        if said or any(item.node == port.node for item in settings.differing(port.connection)):
-            answer = await port.submit("hook.settings", [said, port.node])
-            if not isinstance(answer, Rejection):
-                for name, value, verdict in answer:
+        proposed = {settings.PUBLISH_TOPICS: self._topics} if self._topics else {}
+        if proposed or any(item.node == port.node for item in settings.differing(port.connection)):
+            result = await port.submit("hook.settings", [proposed, port.node])
+            if not isinstance(result, Rejection):
+                for name, value, verdict in result:
                     if verdict == settings.KEPT:
                         port.log.warning(
                             "the cluster has another value than this node's file",

@@ -1,6 +1,6 @@
-"""What happens after a failed attempt: again after a pause, or given up.
+"""Decide whether and when to retry a failed attempt.
 
-Deciding code: the randomness is an argument.
+This is pure code: randomness is passed in as an argument.
 """
 
 from typing import Final
@@ -8,14 +8,14 @@ from typing import Final
 from hooks.limits import HookLimits
 
 JITTER: Final = 0.1
-"""Pauses that somebody has named are longer by up to this part of them."""
+"""Explicitly configured delays are lengthened by up to this fraction."""
 
 
 def backoff_ms(attempt: int, random: float, limits: HookLimits) -> int:
-    """The pause after the failed `attempt` (from 1): doubles up to a bound, its upper half random.
+    """Return the delay after the failed `attempt` (from 1): capped exponential backoff.
 
-    `random` is in [0, 1). Half of the pause is fixed so that a burst of failures is spread without
-    any retry coming at once (full jitter may return 0).
+    `random` is in [0, 1). Half of the delay is random, to spread a burst of failures. The other
+    half is fixed, because full jitter could return 0 and retry immediately.
     """
     doublings = min(attempt - 1, 32)
     ceiling = min(limits.backoff_first_ms << doublings, limits.backoff_ms_max)
@@ -23,5 +23,5 @@ def backoff_ms(attempt: int, random: float, limits: HookLimits) -> int:
 
 
 def is_last(attempt: int, retry_count: int) -> bool:
-    """Whether `attempt` (from 1) was the last: the first one and `retry_count` more."""
+    """Return whether `attempt` (from 1) was the last of one attempt plus `retry_count` retries."""
     return attempt > retry_count

@@ -1,13 +1,14 @@
-"""Which handlers a node runs now, and under which policy: decided from what the cluster knows.
+"""Decide from the cluster state which handlers a node runs, and under which policy.
 
-The code of a handler is a node's own, its policy is the cluster's: whatever the file of a node
-says, it routes and handles by what is registered. Deciding code.
+A handler's code belongs to the node, but its policy belongs to the cluster. A node routes and
+handles events by the registered policy, whatever its own configuration file says. This module only
+reads local state.
 
-    scope      members of the group          group
-    cluster    every node                    hook.NAME
-    selector   nodes whose labels fit        hook.NAME
-    leader     the node that leads           hook.NAME
-    node       every node, each of its own   hook.NAME@NODE
+    scope      members of the group           group
+    cluster    every node                     hook.NAME
+    selector   nodes with matching labels     hook.NAME
+    leader     the leader                     hook.NAME
+    node       every node, in its own group   hook.NAME@NODE
 """
 
 from collections.abc import Iterable, Mapping
@@ -23,14 +24,14 @@ from hooks.replicated.registrations import Registration
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InForce:
-    """The handlers and settings that are in force in the cluster."""
+    """The cluster's active handlers and settings."""
 
     registered: Mapping[str, Registration]
-    publish_topics: tuple[str, ...]  # of which topics events reach handlers; none: of all
+    publish_topics: tuple[str, ...]  # the topics that reach handlers; empty means all
 
     @classmethod
     def load(cls, connection: apsw.Connection) -> "InForce":
-        """As it stands in the replicated state."""
+        """Read them from the replicated state."""
         return cls(
             registered=registrations.load(connection),
             publish_topics=tuple(settings.publish_topics(connection)),
@@ -39,26 +40,26 @@ class InForce:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Here:
-    """The facts about a node that its handlers are chosen by."""
+    """The properties of a node that determine which handlers it runs."""
 
     name: str
     labels: Mapping[str, str]
     leads: bool
-    has_jobs: bool = True  # every node of the cluster knows what a job is
+    has_jobs: bool = True  # every node in the cluster supports jobs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """A handler on one node."""
+    """A handler's placement on one node."""
 
-    definition: HandlerDefinition  # this node's code under the policy in force
+    definition: HandlerDefinition  # this node's code with the active policy
     group: str
-    is_member: bool  # whether this node takes part in the handler's group now
-    does_jobs: bool = False  # whether it does the jobs that are for the handler
-    problem: str | None = None  # why it can never, as things stand
+    is_member: bool  # whether this node should be in the handler's group
+    does_jobs: bool = False  # whether this node runs the handler's jobs
+    problem: str | None = None  # why this node cannot run the handler
 
     def continues(self, other: "Place") -> bool:
-        """Whether what this one had in hand is also the other one's."""
+        """Return whether the in-flight events of `other` remain valid under this placement."""
         mine, others = self.definition, other.definition
         return (
             self.group == other.group
@@ -68,7 +69,7 @@ class Place:
 
 
 def place(handler: HandlerDefinition, in_force: InForce, here: Here) -> Place:
-    """The place of a handler that this node has code for."""
+    """Return the placement of a handler that this node has code for."""
     registration = in_force.registered.get(handler.name)
     problem: str | None = None
     definition = handler
@@ -83,7 +84,8 @@ def place(handler: HandlerDefinition, in_force: InForce, here: Here) -> Place:
         except (ValueError, TypeError, KeyError) as error:
             problem = f"its registered policy needs a newer release: {error}"
     fits = problem is None and takes_part(definition, here)
-    fits = fits and (here.has_jobs or definition.queue is None)  # until then its events wait
+    # events wait until jobs are supported
+    fits = fits and (here.has_jobs or definition.queue is None)
     return Place(
         definition=definition,
         group=definition.group_of(here.name),
@@ -94,7 +96,7 @@ def place(handler: HandlerDefinition, in_force: InForce, here: Here) -> Place:
 
 
 def takes_part(definition: HandlerDefinition, here: Here) -> bool:
-    """Whether a node that has the handler's code runs it, by its scope."""
+    """Return whether the handler's scope includes this node."""
     if definition.scope is Scope.LEADER:
         return here.leads
     if definition.scope is Scope.SELECTOR:
@@ -103,8 +105,11 @@ def takes_part(definition: HandlerDefinition, here: Here) -> bool:
 
 
 def others_to_put_out(members: Iterable[str], own: str, predecessor: str | None) -> dict[str, bool]:
-    """The members of a group of scope leader that the new leader's member makes leave, and whether
-    at once: what ran on this very node is dead, others may know by themselves in a moment."""
+    """Return the members that a new leader evicts from a leader-scoped group.
+
+    The value is True for an immediate eviction. An earlier member on this same node is dead, while
+    members on other nodes may soon leave on their own.
+    """
     node = f"{own.partition('/')[0]}/"
     return {
         member: member.startswith(node) for member in members if member not in (own, predecessor)
@@ -114,7 +119,7 @@ def others_to_put_out(members: Iterable[str], own: str, predecessor: str | None)
 def missing_types(
     handlers: Iterable[HandlerDefinition], types: Iterable[HandlerType]
 ) -> dict[str, str]:
-    """Handlers that a node cannot run whatever is registered, and why."""
+    """Return the reason for each handler whose type this node has no runner for."""
     known = dict.fromkeys(types)
     return {
         handler.name: f'this node runs no handlers of type "{handler.type.value}"'

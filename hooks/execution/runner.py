@@ -1,4 +1,4 @@
-"""What makes the attempts of one type of handler, and the tasks of attempts that need one."""
+"""The interface that runs attempts for one handler type, and the tasks that they run in."""
 
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -9,29 +9,31 @@ import trio
 from hooks.execution.attempt import Attempt, Outcome
 
 OnEnd = Callable[[Outcome | None], None]
-"""Called once with how an attempt ended, or with None when it was stopped."""
+"""Called once with an attempt's outcome, or with None if the attempt was stopped."""
 Stop = Callable[[], None]
-"""Stops an attempt as far as its kind can be stopped; once it has ended, does nothing."""
+"""Stops an attempt, as far as its handler type allows. Does nothing after the attempt has ended."""
 _Execute = Callable[[Attempt], Awaitable[Outcome]]
 
 
 class Tasks:
-    """The tasks of attempts that are begun together. Trio starts tasks in no order, but priority is
-    one: whichever task comes first makes the first attempt."""
+    """Starts a set of attempts in priority order.
+
+    Trio schedules new tasks in arbitrary order, so each task takes the oldest waiting attempt.
+    """
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
         self._waiting: deque[tuple[_Execute, Attempt, trio.CancelScope, OnEnd]] = deque()
 
     def start(self, execute: _Execute, attempt: Attempt, on_end: OnEnd) -> Stop:
-        """Make an attempt in a task of its own."""
+        """Run an attempt in its own task."""
         scope = trio.CancelScope()
         self._waiting.append((execute, attempt, scope, on_end))
         self._nursery.start_soon(self._make_next)
         return scope.cancel
 
     async def _make_next(self) -> None:
-        await trio.lowlevel.checkpoint()  # an attempt that was stopped for this one ends first
+        await trio.lowlevel.checkpoint()  # let an attempt stopped in favour of this one end first
         execute, attempt, scope, on_end = self._waiting.popleft()
         outcome: Outcome | None = None
         with scope:
@@ -40,13 +42,16 @@ class Tasks:
 
 
 class Runner(Protocol):
-    """Something that makes attempts. What other attempts do to one (a killed host) is repeated
-    inside, never reported."""
+    """Runs attempts.
+
+    If another attempt disrupts one (by killing the host), the runner retries it internally and
+    reports no failure.
+    """
 
     async def execute(self, attempt: Attempt) -> Outcome:
-        """Make an attempt. Cancelling this stops it."""
+        """Run an attempt. Cancelling the call stops it."""
         ...
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
-        """Begin an attempt after those that were begun before it; never calls `on_end` at once."""
+        """Start an attempt after all earlier ones. Never calls `on_end` synchronously."""
         return tasks.start(self.execute, attempt, on_end)

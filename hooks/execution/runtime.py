@@ -1,15 +1,15 @@
-"""The hooks of one node as a whole: what its configuration says, running.
+"""The entry point that runs all of a node's configured hooks.
 
     runtime = HookRuntime(Surroundings(port=port, environment=os.environ), config, boot_id=...)
-    await nursery.start(runtime.run)      # refuses here what is wrong with modules and handlers
-    await runtime.serve()                 # only this needs the cluster
+    await nursery.start(runtime.run)      # raises if modules or handlers are invalid
+    await runtime.serve()                 # only this step needs the cluster
     ...
-    await runtime.reload(config)          # refuses what is wrong, and goes on as before
+    await runtime.reload(config)          # if invalid, raises and keeps the old configuration
     ...
     await runtime.stop()
 
-A reload builds everything anew beside what runs, with a handler host of its own, and only what has
-come up takes the place of the old (`take_over`).
+A reload builds a new generation, with its own handler host, next to the running one. It replaces
+the old generation only once it has started (see `take_over`).
 """
 
 from collections.abc import Mapping
@@ -29,7 +29,7 @@ __all__ = ["HookRuntime", "HooksRefused"]
 
 
 class HookRuntime:
-    """Everything about hooks that runs on one node."""
+    """Runs the hooks of one node."""
 
     def __init__(
         self,
@@ -39,14 +39,16 @@ class HookRuntime:
         boot_id: str,
         registry: Registry | None = None,
     ) -> None:
-        """With `registry`, Python handlers are called in this process (simulation, embedding), and
-        `config.modules` must already be collected in it; without, they run in a handler host."""
+        """With a `registry`, Python handlers run in this process instead of a handler host.
+
+        This is for simulation and embedding. The registry must already contain `config.modules`.
+        """
         self.on = on
         self._boot_id = boot_id
         self._boots = 0
         self._registry = registry
         self._current = self._make(config, None)
-        self._generations = [self._current]  # that run; the newest is the current one
+        self._generations = [self._current]  # all that are running; the last is current
         self._turn = trio.Lock()
         self._reloading: trio.CancelScope | None = None
         self._nursery: trio.Nursery | None = None
@@ -54,17 +56,17 @@ class HookRuntime:
 
     @property
     def config(self) -> HooksConfig:
-        """The configuration that runs."""
+        """The active configuration."""
         return self._current.config
 
     @property
     def service(self) -> HookService | None:
-        """The service that speaks for this node; there once it serves."""
+        """The service that represents this node, or None before `serve`."""
         return self._current.service
 
     @property
     def runners(self) -> Mapping[HandlerType, Runner]:
-        """What makes attempts, by type; there once it serves."""
+        """The runners by handler type. Empty before `serve`."""
         return self._current.runners
 
     @property
@@ -73,30 +75,32 @@ class HookRuntime:
 
     @property
     def problems(self) -> tuple[LoadProblem, ...]:
-        """What this node could not load and runs without."""
+        """The load errors of items that this node is running without."""
         return self._current.problems
 
     @property
     def schedules(self) -> tuple[DeclaredSchedule, ...]:
-        """Those that the files of this node declare."""
+        """The schedules declared in this node's files."""
         return self._current.schedules
 
     @property
     def is_inline(self) -> bool:
-        """Whether Python handlers run in this very process, from no files."""
+        """Whether Python handlers come from a registry and run in this process."""
         return self._registry is not None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Load and report that; serve from `serve` on, until `stop` or until cancelled. Raises
-        HostNotStarted or HooksRefused, instead of the report, when the configuration cannot be run
-        as it is."""
+        """Load the handlers and report started, then serve from `serve` until `stop`.
+
+        Raises HostNotStarted or HooksRefused, instead of reporting started, if the configuration
+        cannot be run.
+        """
         refusal: HostNotStarted | HooksRefused | None = None
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
                 await nursery.start(self._current.run)
             except (HostNotStarted, HooksRefused) as error:
-                refusal = error  # raised below, where no nursery wraps it
+                refusal = error  # raised below, so that the nursery does not wrap it
             else:
                 task_status.started()
                 await self._stopped.wait()
@@ -105,13 +109,14 @@ class HookRuntime:
             raise refusal
 
     async def serve(self) -> None:
-        """Take part in the cluster with what `run` has loaded; returns once it does."""
+        """Start serving the handlers that `run` loaded. Return once the service runs."""
         await self._current.serve()
 
     async def reload(self, config: HooksConfig) -> None:
-        """Run `config` in the place of what runs; returns when the old one has ended, which takes
-        as long as its longest attempt. Raises HostNotStarted or HooksRefused when it cannot be
-        loaded, and then nothing has changed."""
+        """Switch to `config`, and wait for the old generation's longest attempt to finish.
+
+        Raises HostNotStarted or HooksRefused, and changes nothing, if `config` cannot be loaded.
+        """
         with trio.CancelScope() as scope:
             async with self._turn:
                 if self._stopped.is_set() or self._nursery is None:
@@ -129,7 +134,7 @@ class HookRuntime:
                 self._generations.remove(old)
 
     async def stop(self, drain_ms: int | None = None) -> None:
-        """Stop so that nothing runs again (see `HookService.stop`)."""
+        """Stop gracefully, so that no event is handled twice (see `HookService.stop`)."""
         if self._reloading is not None:
             self._reloading.cancel()
         async with trio.open_nursery() as nursery:
@@ -146,14 +151,16 @@ class HookRuntime:
 
 
 async def take_over(new: HookService, old: HookService) -> None:
-    """Let `new`, which runs, take the place of `old`, which was told to `retire` before `new` was
-    started, and end that one; cancelled, both run on.
+    """Hand over from `old` to the running service `new`, then stop `old`.
 
-    The new one joins each group as the successor of the old one, which finishes what it has begun,
-    partition by partition, writes that down and releases the partition; only then the new one has
-    it. So nothing runs twice, and a handler that is slow holds up its own partition and no other.
+    `old.retire()` must have been called before `new` started. If this call is cancelled, both
+    services keep running.
+
+    The new service joins each group as the old one's successor. For each partition, the old service
+    finishes its attempts, checkpoints them and releases the partition, and only then does the new
+    one get it. So nothing runs twice, and a slow handler delays only its own partition.
     """
     while not new.is_settled:
         await new.changed.wait()
-    await old.stop()  # what is released meanwhile moves meanwhile
+    await old.stop()  # each partition moves as soon as it is released
     new.history.forget_all_but({handler.name for handler in new.handlers})

@@ -1,14 +1,14 @@
-"""The hook service of one node: reads its partitions' events, runs handlers, writes progress down.
+"""A node's hook service, which reads events, runs handlers and checkpoints their progress.
 
-Doing code around deciding parts: `roster` (which handlers this node runs, by what the cluster
-has registered), `work` (what to read and start), `progress` (checkpoints) and the groups in Raft
-(who owns what). Promises, and where they are kept:
+The service does the I/O. The decisions are made by `roster` (which registered handlers this node
+runs), `work` (what to read and start), `progress` (checkpoints) and the replicated consumer groups
+(who owns each partition). It guarantees the following:
 
-- A handler runs on one node at a time, at least once per event, in order per key: ownership of a
-  partition is a lease (`session`) with a fencing token; `work` keeps the order.
-- Nothing is dropped: when a bound is reached reading stops, and the log waits on disk.
-- After a crash, at most `unsettled_events_max` events per handler and node run again, and those
-  that were running; after `stop`, a reload or a hand-over, nothing does.
+- A partition's events are handled on one node at a time, at least once, and in order per key.
+  Ownership is a lease (`session`) with a fencing token, and `work` keeps the order.
+- No event is dropped. At any limit, reading stops and events wait in the log on disk.
+- After a crash, the events that were running run again, plus at most `unsettled_events_max` per
+  handler and node. After `stop`, a reload or a handover, nothing runs again.
 """
 
 from collections.abc import Mapping, Sequence
@@ -55,15 +55,18 @@ class HookService:
         limits: HookLimits = DEFAULT_LIMITS,
         has_endpoints: bool = False,
     ) -> None:
-        """`boot_id` must differ between any two services of the node. `publish_topics` is
-        what its file says of that setting of the cluster. `load_problems`: what it could not load,
-        by handler, module or file, and why. `predecessor`: the service whose place this one takes
-        (`runtime.take_over`). `has_endpoints`: it runs the webhooks of the cluster as well."""
+        """`boot_id` must be unique among the node's services.
+
+        `publish_topics` is that cluster setting as given in the node's configuration file.
+        `load_problems` has the load errors by handler, module or file. `predecessor` is the service
+        that this one replaces (see `runtime.take_over`). With `has_endpoints`, it also runs the
+        cluster's webhooks.
+        """
         self._own, self._endpoints = tuple(handlers), Endpoints(port, limits, is_on=has_endpoints)
         self.handlers = self._all_handlers()
         self.member = f"{port.node}/{boot_id}"
         self.port = port
-        self.runners = runners  # `hooks.test` makes dry runs through them
+        self.runners = runners  # `hooks.test` uses them for dry runs
         self.limits = limits
         self.history: History = History(limits) if predecessor is None else predecessor.history
         problems = {**missing_types(self.handlers, runners), **(load_problems or {})}
@@ -98,17 +101,17 @@ class HookService:
         self._predecessors = Predecessors(port.node, self._filters.decide_and_keep)
         self._noted: dict[str, str] = {}  # see `note_problem`
         self._blocked: dict[str, Blocked] = {}
-        self._seen: tuple[object, ...] | None = None  # when the lanes were placed
+        self._seen: tuple[object, ...] | None = None  # the cluster state at the last placement
         self._look_due_ms = 0
-        self._is_unread = True  # something was applied since the last look
+        self._is_unread = True  # an entry was applied since the last `_look`
         self._stopping = self._flushing = False
-        self._idle = trio.Event()  # it stops, and no attempt runs
-        self._settled = trio.Event()  # and everything is written down
-        self.free_to_follow = trio.Event()  # it stops, and no handler of the leader runs
+        self._idle = trio.Event()  # stopping, and no attempt is running
+        self._settled = trio.Event()  # idle, and everything is checkpointed
+        self.free_to_follow = trio.Event()  # stopping, and no leader-scoped handler runs
         self._wakeup = trio.Event()
-        self.changed = trio.Event()  # set and made anew whenever a lane has changed
+        self.changed = trio.Event()  # set and replaced whenever a lane may have changed
         self._nursery: trio.Nursery | None = None
-        self._place(InForce(registered={}, publish_topics=()))  # until the cluster has said more
+        self._place(InForce(registered={}, publish_topics=()))  # until the cluster state is read
 
     def _make_session(self, predecessor: "HookService | None") -> MemberSession:
         return MemberSession(
@@ -123,40 +126,40 @@ class HookService:
 
     @property
     def works(self) -> list[HandlerWork]:
-        """The work of each handler, in the order of starts for one event."""
+        """The work of each handler, in the order in which handlers start for an event."""
         return self._lanes.works
 
     @property
     def lanes(self) -> list[Lane]:
-        """Each handler with its place in its group, in the same order."""
+        """The lane of each handler, in the same order as `works`."""
         return self._lanes.all
 
     @property
     def is_settled(self) -> bool:
-        """Whether each handler is where the cluster wants it, or cannot get there."""
+        """Whether every handler has joined its group, need not join it, or was rejected."""
         return self._lanes.may_join and all(lane.is_settled for lane in self.lanes)
 
     @property
     def in_flight(self) -> int:
-        """Attempts that are being made."""
+        """The number of running attempts."""
         return self._attempts.under_way + self._workers.under_way
 
     @property
     def problems(self) -> dict[str, str]:
-        """Why handlers do not run here, or run by another policy than this node's; of modules and
-        files that could not be loaded, why."""
+        """Why handlers do not run here or use a different policy, and why files or modules failed
+        to load."""
         return {**self.registering.kept, **self.registering.problems}
 
     def running(self) -> dict[str, int]:
-        """How many attempts each handler that works here is making, at events or at jobs."""
+        """Return the number of running attempts per handler, for events and jobs together."""
         found = self._workers.running()
         for work in self.works:
             found[work.definition.name] += work.running
         return found
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until `stop` or until cancelled."""
-        # without a handler nothing that is applied concerns this service
+        """Serve until stopped or cancelled."""
+        # A service without handlers can ignore applied entries.
         is_concerned = self.handlers or self._endpoints.is_on
         unwatch = self.port.watch_applied(self._on_applied) if is_concerned else lambda: None
         try:
@@ -169,27 +172,29 @@ class HookService:
                 try:
                     await self._serve(nursery)
                 finally:
-                    self._stop_attempts()  # those without a task would outlive the nursery
+                    self._stop_attempts()  # attempts without a task would outlive the nursery
         finally:
             self._nursery = None
             unwatch()
 
     def note_problem(self, name: str, problem: str | None) -> None:
-        """Why a handler that takes part does not do what it is for on this node, or why a file was
-        not read again; None: that is over."""
+        """Report why a running handler does not work on this node, or why a file was not reread.
+
+        None clears the problem.
+        """
         self._noted.pop(name, None)
         if problem is not None:
             self._noted[name] = problem
         self._look_again()
 
     def retire(self) -> None:
-        """Another service takes this one's place: join nothing more, speak for nobody."""
+        """Stop joining groups and registering, because another service is replacing this one."""
         self.registering.retire()
         self._lanes.is_retired = True
         self._workers.retire()
 
     async def stop(self, drain_ms: int | None = None) -> None:
-        """Stop so that nothing runs again: finish what runs, write it down, leave the groups.
+        """Finish running attempts, checkpoint them and leave the groups, so none runs twice.
 
         An attempt that takes longer than `drain_ms` is stopped and left to the next owner.
         """
@@ -204,7 +209,7 @@ class HookService:
         self._stop_attempts()
         self._workers.stop()
         left = False
-        # without a majority nothing can be written down any more: that must not take long
+        # Checkpoints cannot commit without a quorum, so limit the wait.
         with trio.move_on_after(self.limits.settle_ms_max / 1000):
             await self._settled.wait()
             await self._workers.wait_ended()
@@ -228,7 +233,7 @@ class HookService:
             due_ms.append(self._start_attempts(nursery))
             due_ms.append(self._send_checkpoints(nursery))
             if has_more:
-                await trio.lowlevel.checkpoint()  # Raft has its turn between two slices
+                await trio.lowlevel.checkpoint()  # let Raft run between slices
                 continue
             if self._is_unread:
                 due_ms.append(self._look_due_ms)
@@ -240,11 +245,13 @@ class HookService:
                 await self._wakeup.wait()
             self._wakeup = trio.Event()
 
-    # What the cluster says
+    # Cluster state
 
     def _look(self) -> bool:
-        """Follow registrations, the leader and the assignments, some times a second at most;
-        whether it was time to."""
+        """Apply changes to registrations, leadership and assignments, a few times a second.
+
+        Return False if it is too early to check again.
+        """
         now_ms = self.port.monotonic_ms()
         if now_ms < self._look_due_ms:
             return False
@@ -274,14 +281,14 @@ class HookService:
         return (*self._own, *self._endpoints.handlers([handler.name for handler in self._own]))
 
     def _follow_endpoints(self) -> None:
-        """Have a handler for each webhook that the cluster knows now."""
+        """Keep one handler for each webhook stored in the cluster."""
         handlers = self._all_handlers()
         if handlers != self.handlers:
             self.handlers = self._lanes.handlers = handlers
             self.registering.take(handlers)
 
     def _place(self, in_force: InForce) -> None:
-        """Give every handler its place by what is in force now."""
+        """Place every handler according to the active registrations."""
         port = self.port
         here = Here(name=port.node, labels=port.labels, leads=port.leads, has_jobs=port.has_jobs)
         self._lanes.place(in_force, here)
@@ -314,7 +321,7 @@ class HookService:
     # Attempts and checkpoints
 
     def _start_attempts(self, nursery: trio.Nursery) -> int | None:
-        """Start what may start; returns when more may."""
+        """Start the attempts that may start. Return when more will be due."""
         now_ms = self.port.monotonic_ms()
         works = self.works
         for work in works:
@@ -325,7 +332,7 @@ class HookService:
         return min(due, default=None)
 
     def _send_checkpoints(self, nursery: trio.Nursery) -> int | None:
-        """Send the checkpoints that are due; returns when the next one will be."""
+        """Send the checkpoints that are due. Return when the next one is due."""
         due_ms = self._checkpoints.send(self.lanes, nursery, flush=self._flushing)
         if self._stopping and not any(
             lane.running() for lane in self.lanes if lane.definition.scope is Scope.LEADER
@@ -344,9 +351,9 @@ class HookService:
         self._attempts.stop_all()
 
     def _on_applied(self) -> None:
-        """HOT."""
+        """Wake the service after a log entry is applied. Hot path."""
         if self._is_unread and not self.handlers:
-            return  # whether there is one now is looked at soon; nothing else concerns the service
+            return  # a check for new handlers is already pending, and nothing else matters
         self._is_unread = True
         self._wake()
 

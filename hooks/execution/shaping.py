@@ -1,12 +1,14 @@
-"""What holds a handler's events back on one node, put together: only for handlers that ask for it.
+"""Traffic shaping: combine the policies that delay a handler's events on one node.
 
-An event is asked about when it is the first of its key and a place is free:
+Only handlers that need one of these policies have shaping. An event is checked when it is the first
+of its key and a slot is free:
 
-    the handler   breaker, then its share of rate_limit       nothing of it starts
-    the event     debounce, throttle, rate_limit_per_key      it is held, others go by
-    the batch     batch_max, batch_wait_ms                    it waits for more
+    level     checks                                   result
+    handler   breaker, then its share of rate_limit    none of its events start
+    event     debounce, throttle, rate_limit_per_key   it is held, and other keys pass it
+    batch     batch_max, batch_wait_ms                 it waits for more events
 
-Deciding code; `work` keeps the events and does what is said here.
+This module does no I/O. `work` keeps the events and acts on these decisions.
 """
 
 from typing import Final
@@ -22,13 +24,13 @@ _NEVER: Final = 1 << 62
 
 
 class Shaping:
-    """The shaping of one handler, and what has to be remembered for it."""
+    """The shaping policies of one handler and their state."""
 
     def __init__(self, definition: HandlerDefinition, limits: HookLimits, partitions: int) -> None:
         self.definition = definition
         self.coalesces = bool(definition.debounce_ms or definition.throttle_ms)
         self.batch_max = definition.batch_max
-        is_webhook = definition.type is HandlerType.WEBHOOK  # its receiver may want a pause
+        is_webhook = definition.type is HandlerType.WEBHOOK  # its receiver may request a pause
         self.breaker = Breaker() if definition.breaker_failures or is_webhook else None
         self.rate: SharedRate | None = None
         if definition.rate_limit is not None:
@@ -41,7 +43,7 @@ class Shaping:
             self.throttle = Throttle(limits.shaping_keys_max)
 
     def inherit(self, older: "Shaping") -> None:
-        """Go on where another policy of the same handler was; what has changed begins anew."""
+        """Take over the state from the handler's previous policy. A changed rate starts fresh."""
         if self.breaker is not None and older.breaker is not None:
             self.breaker = older.breaker
         if self.rate is not None and older.rate is not None:
@@ -53,12 +55,12 @@ class Shaping:
             self.throttle = older.throttle
 
     def own(self, partitions: int) -> None:
-        """So many partitions are this node's now."""
+        """Set the number of partitions that this node owns."""
         if self.rate is not None:
             self.rate.own(partitions)
 
     def closed(self, now_ms: int) -> tuple[Held, int | None] | None:
-        """Why nothing of the handler may start, and until when as far as time decides; or None."""
+        """Return why the whole handler is held and until when (if known), or None if it is not."""
         if self.breaker is not None and not self.breaker.admits(now_ms):
             is_open = self.breaker.state is BreakerState.OPEN
             return Held.BREAKER, self.breaker.until_ms if is_open else None
@@ -67,7 +69,7 @@ class Shaping:
         return None
 
     def hold(self, item: Item, now_ms: int) -> tuple[Held, int] | None:
-        """Why one event may not start, and until when; or None."""
+        """Return why an event is held and until when, or None if it may start."""
         definition, until_ms = self.definition, None
         if not item.started and item.attempt == 1:
             if definition.debounce_ms:
@@ -84,7 +86,7 @@ class Shaping:
         return None
 
     def start(self, items: list[Item], now_ms: int) -> None:
-        """An attempt starts, that nothing holds back."""
+        """Record the start of an attempt that passed all checks."""
         if self.rate is not None:
             self.rate.start()
         if self.key_rate is not None:
@@ -97,8 +99,11 @@ class Shaping:
             item.started, item.epoch = True, epoch
 
     def end(self, item: Item, failed: bool, now_ms: int, holds_ms: int | None = None) -> bool:
-        """The attempt at `item` ended; True when that has opened the breaker: after many failures,
-        or at once for `holds_ms` (0: as long as ever)."""
+        """Record the outcome of the attempt for `item`. Return True if it opened the breaker.
+
+        The breaker opens after repeated failures, or immediately for `holds_ms` if that is given. A
+        `holds_ms` of 0 means the configured `breaker_open_ms`.
+        """
         if self.breaker is None or not item.started:
             return False
         return self.breaker.end(
@@ -110,7 +115,7 @@ class Shaping:
         )
 
     def cancel(self, item: Item) -> None:
-        """The attempt at `item` was stopped through no fault of its own."""
+        """Record that the attempt for `item` was stopped, which is not a failure."""
         if self.breaker is not None and item.started:
             self.breaker.cancel(item.epoch)
 
@@ -118,8 +123,8 @@ class Shaping:
 def shaping(
     definition: HandlerDefinition, limits: HookLimits, partitions: int, older: Shaping | None = None
 ) -> Shaping | None:
-    """The shaping that a definition asks for; None when it asks for none."""
-    asks = (
+    """Return the shaping for a handler, or None if it needs none."""
+    is_needed = (
         definition.debounce_ms
         or definition.throttle_ms
         or definition.batch_max > 1
@@ -128,9 +133,9 @@ def shaping(
         or definition.rate_limit is not None
         or definition.rate_limit_per_key is not None
     )
-    if not asks:
+    if not is_needed:
         return None
-    made = Shaping(definition, limits, partitions)
+    result = Shaping(definition, limits, partitions)
     if older is not None:
-        made.inherit(older)
-    return made
+        result.inherit(older)
+    return result

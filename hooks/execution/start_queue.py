@@ -1,7 +1,7 @@
-"""What of a handler may start on one node, and when: who waits, for what, and whose turn it is.
+"""Decide when each event of a handler may start on this node, and in which order.
 
-Deciding code, the half of `work` that knows time. An event is in one place only: among the ready,
-in the heap of those that wait until some time, or among those that wait for another handler.
+This is the time-dependent half of `work`, and it does no I/O. An event is in only one of three
+collections: the ready queue, the timer heap, or the queue of events waiting for another handler.
 """
 
 from collections import deque
@@ -22,51 +22,51 @@ class Starts:
     """The events of one handler that may start now or later."""
 
     def __init__(self, definition: HandlerDefinition, limits: HookLimits) -> None:
-        """The number of partitions is that of the group, for good."""
+        """The partition count is that of the group and never changes."""
         self.definition = definition
         self.metrics = HandlerMetrics()
         self.shaping: Shaping | None = shaping(definition, limits, definition.partitions)
         self.ready: deque[Item] = deque()
-        self.is_full = False  # nothing more is read before something is finished
+        self.is_full = False  # reading has stopped until an event finishes
         self._limits = limits
         self._partitions = definition.partitions
-        self._waiting: list[tuple[int, int, Item]] = []  # heap: due, ticket
+        self._waiting: list[tuple[int, int, Item]] = []  # heap of (due time, ticket, event)
         self._tickets = 0
-        self._behind: deque[Item] = deque()  # another handler must be done with them first
-        self._arrived: list[Item] = []  # whose time of arrival is to be noted
-        self._rate_told_ms: int | None = None  # the wait for the rate that was counted last
+        self._behind: deque[Item] = deque()  # waiting for another handler
+        self._arrived: list[Item] = []  # their arrival time is not recorded yet
+        self._rate_told_ms: int | None = None  # the last rate-limit wait counted in the metrics
 
     def update(self, definition: HandlerDefinition, owned: int) -> None:
-        """Go on under another policy, with so many partitions."""
+        """Switch to a new policy. `owned` is the number of partitions that this node owns."""
         self.definition = definition
         self.shaping = shaping(definition, self._limits, self._partitions, self.shaping)
         self.own(owned)
         for _, _, item in sorted(self._waiting, key=lambda entry: entry[:2]):
-            if item.state is State.HELD:  # perhaps nothing holds it any more
+            if item.state is State.HELD:  # the new policy may not hold it
                 item.ticket = 0
                 self.make_ready(item)
         self.sweep()
 
     def own(self, partitions: int) -> None:
-        """So many partitions are this node's now."""
+        """Set the number of partitions that this node owns."""
         if self.shaping is not None:
             self.shaping.own(partitions)
 
     def came(self, item: Item) -> None:
-        """An event is in hand, or has the place of one that was: when, `wake` will tell."""
+        """Note a new event, or one that replaced another. `wake` records its arrival time."""
         self._arrived.append(item)
-        if item.partition.unfinished >= self.definition.batch_max:  # if none of them is running
+        if item.partition.unfinished >= self.definition.batch_max:  # full, unless some are running
             self.hurry(item.partition)
 
     def hurry(self, partition: PartitionWork) -> None:
-        """The batch of a partition may be full, or nothing more can come."""
+        """Recheck a partition's waiting batch, because it may be full or cannot grow any more."""
         head = partition.batch_head
         if head is not None and batches.waits(head):
             head.ticket = 0
             self.make_ready(head)
 
     def make_ready(self, item: Item, first: bool = False) -> None:
-        """It may start as soon as there is a place. HOT."""
+        """Queue an event to start as soon as a slot is free. Hot path."""
         item.state = State.READY
         if first:
             self.ready.appendleft(item)
@@ -74,7 +74,7 @@ class Starts:
             self.ready.append(item)
 
     def put_aside(self, item: Item, state: State, due_ms: int) -> None:
-        """It may not start before `due_ms`."""
+        """Delay an event until `due_ms`."""
         self._tickets += 1
         item.state, item.due_ms, item.ticket = state, due_ms, self._tickets
         heappush(self._waiting, (due_ms, self._tickets, item))
@@ -82,7 +82,7 @@ class Starts:
             self.sweep()
 
     def wake(self, now_ms: int) -> list[Item]:
-        """Make ready whose time has come; returns those whose condition is to be asked again."""
+        """Make due events ready. Return those whose filter must be evaluated again."""
         self._note_arrivals(now_ms)
         woken: list[Item] = []
         while self._waiting and self._waiting[0][0] <= now_ms:
@@ -99,7 +99,7 @@ class Starts:
         return [item for item in woken if item.failure is not None]
 
     def due_ms(self, now_ms: int) -> int | None:
-        """When something may start that may not now, as far as it is only a matter of time."""
+        """Return when the next timer expires that may let an event start, or None."""
         while self._waiting and not _waits(self._waiting[0]):
             heappop(self._waiting)
         due_ms = self._waiting[0][0] if self._waiting else None
@@ -107,18 +107,18 @@ class Starts:
             closed = self.shaping.closed(now_ms)
             if closed is not None and closed[1] is not None:
                 due_ms = closed[1] if due_ms is None else min(due_ms, closed[1])
-        if len(self._behind) > self._limits.after_checks_max:  # one turn asks about some only
+        if len(self._behind) > self._limits.after_checks_max:  # one turn checks only some of them
             turn_ms = now_ms + self._limits.after_turn_ms
             due_ms = turn_ms if due_ms is None else min(due_ms, turn_ms)
         return due_ms
 
     def closed(self, now_ms: int) -> Held | None:
-        """Why nothing of the handler may start here now, whatever the event."""
+        """Return why the whole handler is held on this node, or None."""
         closed = None if self.shaping is None else self.shaping.closed(now_ms)
         return None if closed is None else closed[0]
 
     def take(self, now_ms: int, blocked: Blocked | None) -> Sequence[Item]:
-        """The events of the next attempt, started. HOT."""
+        """Return the events for the next attempt, marked as running. Hot path."""
         if self.shaping is not None or blocked is not None:
             return self._take_shaped(now_ms, blocked)
         ready = self.ready
@@ -129,13 +129,13 @@ class Starts:
         return ()
 
     def sweep(self) -> None:
-        """Forget where those waited that are gone: their time may be far away."""
+        """Remove stale entries now, because their timers may be far in the future."""
         self._waiting = [entry for entry in self._waiting if _waits(entry)]
         heapify(self._waiting)
-        for line, state in ((self.ready, State.READY), (self._behind, State.HELD)):
-            left = [item for item in line if item.state is state]
-            line.clear()
-            line.extend(left)
+        for queue, state in ((self.ready, State.READY), (self._behind, State.HELD)):
+            left = [item for item in queue if item.state is state]
+            queue.clear()
+            queue.extend(left)
         self._arrived = [item for item in self._arrived if item.state is not State.GONE]
 
     def _note_arrivals(self, now_ms: int) -> None:
@@ -153,7 +153,7 @@ class Starts:
             if item.state is not State.READY:
                 ready.popleft()
                 continue
-            if item.failure is not None:  # it is not to run: nothing has to be spared it
+            if item.failure is not None:  # the handler will not run, so shaping does not apply
                 ready.popleft()
                 return self._start([item])
             if shaped is not None and (closed := shaped.closed(now_ms)) is not None:
@@ -190,7 +190,7 @@ class Starts:
         return True
 
     def _gather(self, head: Item, now_ms: int, blocked: Blocked | None) -> list[Item]:
-        """The batch of the partition of `head` that may start; none while it waits for more."""
+        """Return the next batch of `head`'s partition, or [] while it waits for more events."""
         shaped, partition = self.shaping, head.partition
         assert shaped is not None
 
@@ -207,7 +207,7 @@ class Starts:
                 self.put_aside(head, State.HELD, due_ms)
                 partition.batch_head = head
                 return []
-        if head not in batch:  # older ones have filled it
+        if head not in batch:  # older events filled the batch
             self.ready.append(head)
         self.metrics.batches += 1
         self.metrics.batched += len(batch)
@@ -228,6 +228,6 @@ class Starts:
 
 
 def _waits(entry: tuple[int, int, Item]) -> bool:
-    """Whether an event still waits where it was put: meanwhile it may have gone or started."""
+    """Return whether a heap entry is still valid. Its event may have started or been dropped."""
     _, ticket, item = entry
     return item.ticket == ticket and item.state in (State.WAITING, State.HELD)
