@@ -1,1 +1,1 @@
-"""The kinds of handlers: Python functions and commands."""
+"""Runners for the handler types: Python functions, shell commands and rendered files."""

@@ -1,4 +1,4 @@
-"""Asking an attempt to end, before somebody makes it."""
+"""Ask an attempt to stop before it is stopped by force."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -10,15 +10,17 @@ from hooks.execution.attempt import Attempt
 
 @asynccontextmanager
 async def asking(attempt: Attempt, ask: Callable[[], object]) -> AsyncIterator[None]:
-    """While an attempt is made: `ask` it to end when somebody wants that. It may take its time; who
-    has no more of that cancels `execute`."""
-    asked = attempt.asked_to_end
-    if asked is None:
+    """Call `ask` if the attempt's job is cancelled while the block runs.
+
+    The attempt may take its time to stop. A caller that cannot wait cancels `execute`.
+    """
+    cancelled = attempt.asked_to_end
+    if cancelled is None:
         yield
         return
 
     async def wait() -> None:
-        await asked.wait()
+        await cancelled.wait()
         ask()
 
     async with trio.open_nursery() as nursery:

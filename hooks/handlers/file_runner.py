@@ -1,8 +1,8 @@
-"""File handlers: a file of this node, rendered from the state that this node has applied.
+"""File handlers, which render a local file from the state that this node has applied.
 
-It is rendered when the node starts and for each of the handler's events; the event only says that
-something changed, the content is that of the newest state. Whether it may be written, and how, is
-decided in `kept_file`; content that did not change is not written.
+The file is rendered at startup and for each of the handler's events. An event only signals a
+change: the content always comes from the latest state. `managed_file` decides whether and how the
+file may be written. Unchanged content is not written.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -22,19 +22,19 @@ from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import ClusterPort
 from pubsub import groups
 
-Aside = Callable[..., Awaitable[Any]]  # runs function(*arguments) where it may wait for a disk
+Aside = Callable[..., Awaitable[Any]]  # runs function(*arguments) where it may block on disk I/O
 
-Note = Callable[[str, str | None], None]  # a handler, and why it does not work here; None: it does
+Note = Callable[[str, str | None], None]  # reports a handler's problem on this node; None clears it
 
 _LEFT_OUT_SHOWN: Final = 10
 
 
 class TooMuch(Exception):
-    """There is more than a file may be rendered from."""
+    """The source data exceeds the limits for a rendered file."""
 
 
 class FileRunner(Runner):
-    """Makes the attempts of file handlers; a `Runner`."""
+    """Runs the attempts of file handlers."""
 
     def __init__(
         self,
@@ -46,18 +46,21 @@ class FileRunner(Runner):
         self._port = port
         self._limits = limits
         self._aside = aside
-        self._turns: dict[str, trio.Lock] = {}  # by path: one writer at a time
-        self._failing: dict[str, None] = {}  # handlers whose rendering at the start failed
+        self._turns: dict[str, trio.Lock] = {}  # one writer per path
+        self._failing: dict[str, None] = {}  # handlers whose initial render failed
         self._note: Note = lambda handler, problem: None
-        self._told: dict[str, tuple[tuple[str, str], ...]] = {}  # by handler: what was left out
+        # the last omissions logged, by handler
+        self._told: dict[str, tuple[tuple[str, str], ...]] = {}
 
     async def start(self, handlers: Iterable[HandlerDefinition], note: Note) -> None:
-        """Render the files of those handlers that are of this type: now, and of a handler that the
-        cluster does not know yet once more when its place in the log begins. What changed before
-        that is no event of it, what changes after is one.
+        """Render the files of the file handlers among `handlers`.
 
-        What fails has no event that would be tried again: it is a problem of its handler, and is
-        rendered again after a while, until that or an event's attempt succeeds."""
+        A handler that is new to the cluster is rendered again once its group exists, because it
+        gets events only for changes after that point.
+
+        A failure here has no event to retry. It is reported as a problem of the handler, and the
+        file is rendered again periodically until that or an event's attempt succeeds.
+        """
         self._note = note
         files = [handler for handler in handlers if handler.type is HandlerType.FILE]
         new = [handler for handler in files if not self._has_place(handler)]
@@ -127,9 +130,9 @@ class FileRunner(Runner):
             self._note(handler.name, None)
         self._tell(handler, rendering.left_out)
         done = f"{len(content)} bytes written" if written else "unchanged"
-        said = [f"{done}, {rendering.entries} entries"]
-        said += [f"left out: {name}: {reason}" for name, reason in rendering.left_out]
-        return Succeeded(output=bounded("\n".join(said), self._limits.output_shown_bytes_max))
+        lines = [f"{done}, {rendering.entries} entries"]
+        lines += [f"left out: {name}: {reason}" for name, reason in rendering.left_out]
+        return Succeeded(output=bounded("\n".join(lines), self._limits.output_shown_bytes_max))
 
     def _target(self, handler: str, settings: FileSettings) -> Target:
         return Target(
@@ -157,14 +160,14 @@ class FileRunner(Runner):
         return [Entry(key[skipped:], value) for key, value in found]
 
     def _tell(self, handler: HandlerDefinition, left_out: tuple[tuple[str, str], ...]) -> None:
-        """Name what does not fit, once as long as it stays the same."""
+        """Log the omitted entries, unless they are the same as last time."""
         if left_out and self._told.get(handler.name) != left_out:
-            shown = [f"{name}: {reason}" for name, reason in left_out[:_LEFT_OUT_SHOWN]]
+            descriptions = [f"{name}: {reason}" for name, reason in left_out[:_LEFT_OUT_SHOWN]]
             self._port.log.warning(
                 "left out of a rendered file",
                 handler=handler.name,
                 count=len(left_out),
-                entries="; ".join(shown),
+                entries="; ".join(descriptions),
             )
         self._told[handler.name] = left_out
 

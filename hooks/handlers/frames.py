@@ -1,27 +1,31 @@
-"""The messages between a node and its handler host: msgpack arrays, one after the other, on pipes.
+"""The protocol between a node and its handler host: a stream of msgpack arrays over pipes.
 
-    node -> host   [START, version, settings]                              once, first
-                   [RUN, id, handler_id, handler name, [delivery, ...], attempt, token, cluster_id,
-                    timeout_ms, coalesced, [type, settings] or nil, whether it is at a job]
-                   [CANCEL, id]
-    host -> node   [LOADING, name]   a module, file or entry point, before it is imported
-                   [READY, [[handler_id, where, pattern, options], ...],
-                    [[name, text, suggestion], ...], files]                or
-                   [REFUSED, text]                                         the modules do not load
-                   [DONE, id, effects, result, exchange]
-                   [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange, did_not_run]
-                   [STUCK, id]     a sync handler is past its timeout: only a kill stops it
-                   [NOT_YET, id, delay_ms]
-                   [LOG, level, message, fields, id]
-                   [NOTE, id, text, per cent or nil]   how far a job is
+From the node to the host:
 
-settings is a map: `sources` (the fields of `hooks.configuration.sections.CodeSources`), `paths`,
-`limits`, `built_in`, and `client`, nil or [function, arguments] (see `hooks.ports.ClientFactory`).
-`built_in` has the same for each type of handler whose function the host brings itself; such
-handlers come with their settings. Each side writes what it has at once, many messages in one
-piece.
+    [START, version, settings]      sent once, first
+    [RUN, id, handler_id, handler name, [delivery, ...], attempt, token, cluster_id,
+     timeout_ms, coalesced, [type, settings] or nil, whether it runs a job]
+    [CANCEL, id]
 
-Both ends are of one release, started by one another; the version only guards against a mixed
+From the host to the node:
+
+    [LOADING, name]                 a module, file or entry point is about to be imported
+    [READY, [[handler_id, where, pattern, options], ...], [[name, text, suggestion], ...], files]
+    [REFUSED, text]                 instead of READY: the modules failed to load
+    [DONE, id, effects, result, exchange]
+    [FAILED, id, kind, text, final, pause_ms, holds_ms, exchange, did_not_run]
+    [STUCK, id]                     a sync handler is past its timeout; only a kill stops it
+    [NOT_YET, id, delay_ms]
+    [LOG, level, message, fields, id]
+    [NOTE, id, text, percent or nil]    a job's progress
+
+`settings` is a map with `sources` (the fields of `hooks.configuration.sections.CodeSources`),
+`paths`, `limits`, `built_in` and `client`. `client` is nil or [function, arguments] (see
+`hooks.ports.ClientFactory`). `built_in` has such a pair for each handler type that the host
+implements itself, and RUN carries the settings of those handlers. Each side writes all of its
+pending messages at once.
+
+The node starts the host from its own release, so the version only guards against a mixed
 installation.
 """
 
@@ -47,7 +51,7 @@ NOTE: Final = 18
 
 
 class FrameReader:
-    """Cuts a stream of bytes into messages; raises ValueError on anything else."""
+    """Splits a byte stream into messages. Raises ValueError on invalid data."""
 
     def __init__(self, frame_bytes_max: int) -> None:
         self._unpacker = msgpack.Unpacker(
@@ -66,6 +70,6 @@ class FrameReader:
 
 
 def pack(*message: object) -> bytes:
-    """One message; raises ValueError, TypeError or OverflowError on what msgpack cannot carry."""
+    """Encode a message. Raise ValueError, TypeError or OverflowError if msgpack cannot."""
     packed: bytes = msgpack.packb(message)
     return packed

@@ -1,19 +1,20 @@
-"""The handler host as its node sees it: a supervised process, and a second one for suspects.
+"""The node's side of the handler host: a supervised process, and a second one for isolation.
 
-Python handlers run in a process of their own, so that none can delay Raft. When an attempt hangs or
-takes the process down, the process is killed and started again; whose fault it was decides what the
-attempts in it come to:
+Python handlers run in a separate process so that they cannot delay Raft. If an attempt hangs or
+crashes the process, the process is killed and restarted. The outcome of each attempt depends on
+which one was at fault:
 
-    what happened                                   its own attempt   the others in the process
-    an async handler is cancelled at its timeout    failed, timeout   nothing happens to them
-    a sync handler is past its timeout (reported)   failed, timeout   made again
-    an attempt that was given up does not end       nobody waits      made again
-    the process died or answers nothing, one in it  failed            -
-    the same, several in it                         suspects: made again, one at a time, in the
-                                                    isolation process, where blame is exact
+    what happened                                    that attempt     the others in the process
+    an async handler is cancelled at its timeout     fails, timeout   unaffected
+    a sync handler is reported past its timeout      fails, timeout   rerun
+    an abandoned attempt does not end                not awaited      rerun
+    the process dies or hangs with one attempt       fails            -
 
-A handler that was found guilty stays in isolation until an attempt of it ends by itself, so that it
-cannot go on interrupting the others. An interrupted attempt never counts as a failure.
+If the process dies or hangs with several attempts, all are suspects. They are rerun one at a time
+in the isolation process, where the culprit can be identified.
+
+A handler that was at fault stays in isolation until one of its attempts ends normally, so that it
+cannot keep interrupting the others. An interrupted attempt never counts as a failure.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,7 +32,7 @@ from hooks.ports import ClientFactory, Log, Spawn
 
 
 class HostNotStarted(Exception):
-    """The modules of the configuration do not load, or the interpreter does not start."""
+    """The configured modules failed to load, or the interpreter failed to start."""
 
 
 NO_MORE: Final[Mapping[str, ClientFactory]] = {}
@@ -54,8 +55,10 @@ class Host(Runner):
         client: ClientFactory | None = None,
         built_in: Mapping[str, ClientFactory] = NO_MORE,
     ) -> None:
-        """`paths` is where modules are looked for after the interpreter's own places; `client` is
-        how the host comes to the `context.client` of its handlers."""
+        """`paths` are searched for modules after the interpreter's own path.
+
+        `client` tells the host how to create `context.client` for its handlers.
+        """
         settings = {
             "sources": [list(modules), list(files), entry_points],
             "paths": list(paths),
@@ -63,21 +66,23 @@ class Host(Runner):
             "client": None if client is None else list(client),
             "built_in": {kind: list(factory) for kind, factory in built_in.items()},
         }
-        facts = settings, environment, log, limits, spawn, self._isolate
-        self.main = HostProcess("main", *facts)
-        self._isolation = HostProcess("isolation", *facts)
+        arguments = settings, environment, log, limits, spawn, self._isolate
+        self.main = HostProcess("main", *arguments)
+        self._isolation = HostProcess("isolation", *arguments)
         self._isolation_wanted = trio.Event()
         self._isolation_turn = trio.StrictFIFOLock()
-        self._isolated: dict[str, int] = {}  # handler id -> how many processes ended by its doing
+        self._isolated: dict[str, int] = {}  # handler id -> how many processes it brought down
 
     @property
     def restarts(self) -> int:
-        """How often a host was started again after it died or was killed."""
+        """How many times a host process was restarted after it died or was killed."""
         return self.main.restarts + self._isolation.restarts
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the processes alive until cancelled; raises HostNotStarted if the first start fails,
-        since then it is the configuration that is wrong."""
+        """Keep the processes running until cancelled.
+
+        Raises HostNotStarted if the first start fails, because that indicates a bad configuration.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.main.run)
             problem = await self.main.wait_first_start()
@@ -89,7 +94,7 @@ class Host(Runner):
         raise HostNotStarted(problem)
 
     async def keep_alive(self) -> None:
-        """The same for a host that can start whatever the configuration says: it tries again."""
+        """Like `run`, but retry a failed first start. For a host that loads no user code."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.main.run)
             nursery.start_soon(self._run_isolation)
@@ -99,17 +104,17 @@ class Host(Runner):
         await self._isolation.run()
 
     async def execute(self, attempt: Attempt) -> Outcome:
-        """Make one attempt; what other attempts do to the process is made good here."""
+        """Run an attempt, and rerun it if another attempt brings down the process."""
         return await self.make_again(Interrupted(suspect=False), attempt)
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
-        """An attempt needs no task as long as nothing happens to its process. HOT."""
+        """Start an attempt. It needs a task only if its process fails. Hot path."""
         if not self.main.is_ready or handler_id_of(attempt) in self._isolated:
             return super().begin(attempt, tasks, on_end)
         return _Begun(self, attempt, tasks, on_end).stop
 
     async def make_again(self, last: Interrupted, attempt: Attempt) -> Outcome:
-        """Make an attempt that was interrupted until it has an outcome."""
+        """Rerun an interrupted attempt until it has an outcome."""
         handler_id = handler_id_of(attempt)
         while not last.suspect and handler_id not in self._isolated:
             outcome = await self.main.execute(attempt)
@@ -119,7 +124,7 @@ class Host(Runner):
         return await self._execute_alone(handler_id, attempt)
 
     def _isolate(self, handler_id: str) -> None:
-        """Who took a process down is alone in the other one from now on."""
+        """Run a handler that brought down a process in the isolation process from now on."""
         self._isolated[handler_id] = self._isolated.get(handler_id, 0) + 1
 
     async def _execute_alone(self, handler_id: str, attempt: Attempt) -> Outcome:
@@ -127,14 +132,14 @@ class Host(Runner):
         async with self._isolation_turn:
             before = self._isolated.get(handler_id)
             while isinstance(outcome := await self._isolation.execute(attempt), Interrupted):
-                pass  # killed from outside before it began
+                pass  # killed externally before the attempt began
             if self._isolated.get(handler_id) == before:
                 self._isolated.pop(handler_id, None)
         return outcome
 
 
 class _Begun:
-    """An attempt that was begun without a task, and has one when its process ends under it."""
+    """An attempt started without a task. It gets one if its process dies."""
 
     __slots__ = ("_attempt", "_flight", "_host", "_on_end", "_stop", "_tasks")
 
@@ -143,7 +148,7 @@ class _Begun:
         self._attempt = attempt
         self._tasks = tasks
         self._on_end = on_end
-        self._stop: Stop | None = None  # of its task
+        self._stop: Stop | None = None  # stops its task, if it has one
         self._flight = host.main.launch(attempt, self._land)
 
     def stop(self) -> None:

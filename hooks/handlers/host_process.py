@@ -1,7 +1,7 @@
-"""One handler-host process: started, watched, killed when it hangs, started again when it died.
+"""Start and watch one handler host process. Kill it if it hangs, and restart it if it dies.
 
-`host` decides what becomes of attempts that were interrupted; here it is only noticed which
-ones were. A flight is an attempt that is in the process now, also one whose caller has given up.
+This module only detects which attempts were interrupted; `host` decides what happens to them. A
+flight is an attempt that is currently in the process, even if its caller has abandoned it.
 """
 
 import os
@@ -36,21 +36,21 @@ from hooks.ports import Log, Spawn
 
 _READ_BYTES: Final = 64 * 1024
 _WORDLESS: Final = "it ended without a word"
-_LAST_WORDS_SECONDS: Final = 0.5  # to read what a dead process had printed
+_LAST_WORDS_SECONDS: Final = 0.5  # time to read the remaining output of a dead process
 
 
 class Interrupted(NamedTuple):
-    """The process ended under the attempt."""
+    """The process ended while the attempt was running."""
 
-    suspect: bool  # it may have been this attempt's doing
+    suspect: bool  # this attempt may have been the cause
 
 
 Land = Callable[[Outcome | Interrupted], None]
-"""Called with what became of an attempt, unless it was abandoned."""
+"""Called with an attempt's result, unless the attempt was abandoned."""
 
 
 class Flight:
-    """An attempt in the process."""
+    """An attempt that is running in the host process."""
 
     __slots__ = (
         "_land", "handler_id", "identifier", "is_abandoned", "note", "output", "overdue_at",
@@ -60,19 +60,19 @@ class Flight:
         self.identifier = identifier
         self.handler_id = handler_id
         self.overdue_at = overdue_at
-        self.is_abandoned = False  # nobody waits for it any more
+        self.is_abandoned = False  # its caller is no longer waiting
         self._land = land
-        self.note: Note | None = None  # of a job
-        self.output = ""  # the end of what it logged
+        self.note: Note | None = None  # jobs only
+        self.output = ""  # the tail of its log
 
     def land(self, result: Outcome | Interrupted) -> None:
-        """It has left the process. HOT."""
+        """Deliver the result, unless the attempt was abandoned. Hot path."""
         if not self.is_abandoned:
             self._land(result)
 
 
 class HostProcess:
-    """A process that makes attempts, one life after the other."""
+    """A process that runs attempts and is restarted whenever it ends."""
 
     def __init__(
         self,
@@ -84,25 +84,25 @@ class HostProcess:
         spawn: Spawn,
         on_guilty: Callable[[str], None],
     ) -> None:
-        """`on_guilty` hears by the doing of which handler a process has ended."""
-        # Known after the first start:
+        """`on_guilty` is called with the id of a handler that brought down the process."""
+        # Set after the first start:
         self.functions: list[RegisteredFunction] = []
-        self.problems: list[LoadProblem] = []  # code that did not load; the rest serves without it
-        self.files: list[str] = []  # whose change may change what is found
+        self.problems: list[LoadProblem] = []  # code that failed to load; the rest still runs
+        self.files: list[str] = []  # files whose changes may affect the loaded handlers
         self.restarts = 0
         self.pid: int | None = None
         self._name = name
         self._settings = settings
-        # The child finds the modules that this interpreter finds, none by its working directory.
+        # The child imports from this interpreter's path, never from its working directory.
         self._environment = {**environment, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         self._log = log
         self._printed = Printed(log, name, limits)
         self._limits = limits
         self._spawn = spawn
         self._on_guilty = on_guilty
-        self._verdict = trio.Event()  # on the first start
+        self._verdict = trio.Event()  # set when the first start succeeds or fails
         self._problem: str | None = None
-        self._loading = ""  # what it imports at the moment
+        self._loading = ""  # what it is currently importing
         self._ready = trio.Event()
         self._flights: dict[int, Flight] = {}
         self._identifier = 0
@@ -114,7 +114,7 @@ class HostProcess:
         self._watched_until = inf
 
     async def wait_first_start(self) -> str | None:
-        """Wait until the process is ready for the first time; returns why it will not be."""
+        """Wait for the first start. Return the reason if it failed, or None."""
         await self._verdict.wait()
         return self._problem
 
@@ -141,7 +141,7 @@ class HostProcess:
         return self._ready.is_set()
 
     async def execute(self, attempt: Attempt) -> Outcome | Interrupted:
-        """Make one attempt, as soon as the process is ready."""
+        """Run an attempt as soon as the process is ready."""
         while not self.is_ready:
             await self._ready.wait()
         results: list[Outcome | Interrupted] = []
@@ -160,7 +160,7 @@ class HostProcess:
         return results[0]
 
     def launch(self, attempt: Attempt, land: Land) -> Flight:
-        """Send an attempt to the process, which is ready. HOT."""
+        """Send an attempt to the process, which must be ready. Hot path."""
         self._identifier = identifier = self._identifier + 1
         handler_id = handler_id_of(attempt)
         grace = self._limits.host_grace_ms / 1000
@@ -187,10 +187,10 @@ class HostProcess:
         return flight
 
     def abandon(self, flight: Flight) -> bool:
-        """Stop an attempt, unless it has landed; whether it was still in the process.
+        """Stop an attempt. Return False if it has already ended or been abandoned.
 
-        Somebody else may be about to run it, so a sync handler, which cannot be cancelled, is
-        killed if it does not end by itself within the grace.
+        Another node may be about to run it. A sync handler cannot be cancelled, so its process is
+        killed if it does not finish within the grace period.
         """
         if flight.is_abandoned or flight.identifier not in self._flights:
             return False
@@ -201,7 +201,7 @@ class HostProcess:
         return True
 
     async def _live(self) -> None:
-        """One life of the process, from its start to its burial."""
+        """Run the process once, from spawning it to reaping it."""
         self._problem = _WORDLESS
         self._loading = ""
         self._blamed, self._overdue = None, False
@@ -233,7 +233,7 @@ class HostProcess:
                 ended_by_itself = True
                 nursery.cancel_scope.cancel()
         finally:
-            self._ready = trio.Event()  # no new flights into a dead process
+            self._ready = trio.Event()  # send no new attempts to a dead process
             signal_group(process)
             with trio.CancelScope(shield=True):
                 await process.wait()
@@ -243,7 +243,7 @@ class HostProcess:
             self._land_all(process.returncode, ended_by_itself)
 
     def _land_all(self, status: int | None, ended_by_itself: bool) -> None:
-        """Tell every flight what the end of the process means for it."""
+        """Resolve every flight after the process has ended."""
         flights, self._flights = self._flights, {}
         alone = len(flights) == 1 and ended_by_itself
         for identifier, flight in flights.items():
@@ -330,7 +330,7 @@ class HostProcess:
             flight.note(text, percent)
 
     async def _watch(self, process: trio.Process) -> None:
-        """Kill a process that does not start, or in which an attempt does not end when it must."""
+        """Kill the process if it does not start in time or an attempt is overdue."""
         with trio.move_on_after(self._limits.host_start_ms_max / 1000):
             await self._ready.wait()
         if not self._ready.is_set():
@@ -341,13 +341,13 @@ class HostProcess:
             return
         while True:
             overdue_at = min((f.overdue_at for f in self._flights.values()), default=inf)
-            # Flights mostly end before this, and a later one is due later: then nobody is woken.
+            # Most flights end before this and newer ones are due later, so wakeups are rare.
             self._watched_until = overdue_at
             self._wake_watcher = trio.Event()
             with trio.move_on_at(overdue_at):
                 await self._wake_watcher.wait()
                 continue
-            # This node itself may have been stopped: an answer that is in the pipe is read now.
+            # The node itself may have been suspended, so let it read results from the pipe.
             await trio.sleep(self._limits.host_grace_ms / 1000)
             overdue = {
                 identifier: flight
@@ -375,11 +375,11 @@ class HostProcess:
                 data, self._outbox = b"".join(self._outbox), []
                 await stream.send_all(data)
         except trio.BrokenResourceError:
-            return  # it is dead, or as good as dead: the reader notices
+            return  # the process is dead or dying, which the reader will notice
 
 
 def handler_id_of(attempt: Attempt) -> str:
-    """By which the process knows the handler. HOT."""
+    """Return the id under which the host process knows the handler. Hot path."""
     handler = attempt.handler
     if isinstance(handler.settings, PythonSettings) and handler.type not in BUILT_IN:
         return str(handler.settings.handler_id)
@@ -387,14 +387,14 @@ def handler_id_of(attempt: Attempt) -> str:
 
 
 def _built_in(attempt: Attempt) -> list[object] | None:
-    """What the process is told with each attempt at a handler whose function is its own."""
+    """Return the type and settings to send with an attempt of a built-in handler, or None."""
     if attempt.handler.type not in BUILT_IN or attempt.handler.settings is None:
         return None
     return [attempt.handler.type.value, attempt.settings()]
 
 
 def signal_group(process: trio.Process, number: signal.Signals = signal.SIGKILL) -> None:
-    """Tell the process and what it started, as far as that has stayed in its group."""
+    """Send a signal to the process and to the descendants that are still in its group."""
     try:
         os.killpg(process.pid, number)
     except ProcessLookupError:
@@ -402,7 +402,7 @@ def signal_group(process: trio.Process, number: signal.Signals = signal.SIGKILL)
 
 
 def describe_status(status: int | None) -> str:
-    """An exit status in words."""
+    """Describe an exit status in words."""
     if status is None:
         return "still running"
     if status >= 0:

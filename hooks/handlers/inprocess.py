@@ -1,8 +1,8 @@
-"""Calling a Python handler: the timeout of an async one, and what becomes of what it returns.
+"""Call a Python handler, enforce an async handler's timeout, and convert the result.
 
-`InlineRunner` calls handlers in the caller's own loop, for the simulator and for programs that
-embed a node and ask for it. A node runs the same calls in its handler host (`host_main`), because a
-sync handler blocks the loop that it is called in.
+`InlineRunner` calls handlers on the caller's event loop. It is for the simulator, and for programs
+that embed a node and opt in. A regular node makes the same calls in its handler host (`host_main`),
+because a sync handler blocks the loop that calls it.
 """
 
 import inspect
@@ -41,14 +41,14 @@ from hooks.ports import Clients, Log
 from hooks.registry import GiveUp, HookContext, Refused, Registry, Snooze, TryAgain, Veto
 from pubsub.limits import RESULT_BYTES_MAX
 
-_CTRL_C: Final = (KeyboardInterrupt,)  # where handlers run in the process that a person started
+_CTRL_C: Final = (KeyboardInterrupt,)  # propagated when handlers run in the user's own process
 _FRAMES_SHOWN: Final = 3
 _OWN_FILES: Final = (__file__, callables.__file__)  # left out of a handler's traceback
-_ERRORS_SHOWN: Final = 5  # of a group
+_ERRORS_SHOWN: Final = 5  # per exception group
 
 
 class InlineRunner(Runner):
-    """Calls the handlers of a registry right here; a sync one blocks until it returns."""
+    """Calls a registry's handlers in this process. A sync handler blocks the event loop."""
 
     def __init__(
         self,
@@ -94,10 +94,10 @@ class InlineRunner(Runner):
         if not awaited:
             outcome = call_sync(function, context, self._limits, _CTRL_C)
             if isinstance(outcome, Outcome):
-                await trio.lowlevel.cancel_shielded_checkpoint()  # what was done must be reported
+                await trio.lowlevel.cancel_shielded_checkpoint()  # finished work must be reported
                 return outcome
             function = resumed(outcome, context, trio.CancelScope(deadline=due))
-        # the scope that the handler is given is its own to move; this one is not
+        # The handler may move the deadline of its own scope, but not of this one.
         with trio.move_on_at(due):
             async with asking(attempt, context.cancel_scope.cancel):
                 ended = await call_async(function, context, timeout_ms, self._limits, _CTRL_C)
@@ -108,7 +108,7 @@ class InlineRunner(Runner):
 
 
 class _Line:
-    """Implements `JobLine` where node and function are in one process."""
+    """Implements `JobLine` for a handler that runs in the node's process."""
 
     def __init__(self, note: Note, asked: Asked | None) -> None:
         self._note = note
@@ -129,8 +129,10 @@ async def call_async(
     limits: HookLimits,
     for_process: tuple[type[BaseException], ...] = (),
 ) -> Outcome:
-    """Await an async handler in its scope, by whose deadline it is cancelled. What it raises ends
-    this attempt and nothing else, but for what is meant `for_process`. HOT."""
+    """Await an async handler in its cancel scope, which enforces the timeout. Hot path.
+
+    An exception fails only this attempt, except that the types in `for_process` propagate.
+    """
     scope = context.cancel_scope
     due = scope.deadline  # the handler may move it
     with scope:
@@ -150,8 +152,10 @@ async def call_async(
 
 @coroutine
 def _in_own_context(handler: Coroutine[Any, Any, object]) -> Generator[Any, Any, object]:
-    """Await a handler so that the context variables that it sets are gone with it: the next attempt
-    may be made in the same task. HOT."""
+    """Await a handler in a copy of the current `contextvars` context. Hot path.
+
+    The next attempt may run in the same task and must not see this handler's variables.
+    """
     run = copy_context().run
     step: Callable[[Any], Any] = handler.send
     value: Any = None
@@ -173,8 +177,10 @@ def call_sync(
     limits: HookLimits,
     for_process: tuple[type[BaseException], ...] = (),
 ) -> Outcome | Awaitable[object]:
-    """Call a sync handler in this thread; what it raises is as with `call_async`. If it returns an
-    awaitable, the attempt is not over: see `resumed`. HOT."""
+    """Call a sync handler in this thread, treating exceptions as `call_async` does. Hot path.
+
+    If the handler returns an awaitable, the attempt continues: see `resumed`.
+    """
     try:
         returned = call_blocking(function, context)
         if returned is not None and inspect.isawaitable(returned):
@@ -198,12 +204,12 @@ def resumed(
 
 
 def timed_out(timeout_ms: int) -> Failed:
-    """The failure of an async handler that was cancelled."""
+    """Return the failure for an async handler that was cancelled at its timeout."""
     return Failed(FailureKind.TIMEOUT, f"cancelled at its timeout of {timeout_ms} ms")
 
 
 def no_function(handler_id: str) -> Failed:
-    """The failure when the modules changed on disk since the node read them."""
+    """Return the failure for a handler that was removed from its module after loading."""
     error = f'no function "{handler_id}" in the modules as they are now'
     return Failed(FailureKind.ERROR, error)
 
@@ -217,8 +223,10 @@ def _raised(error: BaseException, context: HookContext, limits: HookLimits) -> O
 
 
 def failed(error: BaseException, limits: HookLimits) -> Failed:
-    """The failure of a handler that raised: the error, and where; of a group each error in it. It
-    is final if the handler gave up and nothing else went wrong."""
+    """Convert a handler's exception to a failure that has each error and its location.
+
+    The failure is final if the handler gave up and nothing else went wrong.
+    """
     errors = list(_leaves(error))
     if isinstance(errors[0], TryAgain):
         reason = bounded(str(errors[0]), limits.error_bytes_max)
@@ -236,7 +244,7 @@ def failed(error: BaseException, limits: HookLimits) -> Failed:
 
 
 def _result(returned: object) -> str | bytes:
-    """The result of a job; a TypeError or a ValueError says why it can be none."""
+    """Encode a job's result. Raise TypeError or ValueError if it is not a valid result."""
     result = returned if isinstance(returned, bytes) else as_json(returned)
     size = len(result if isinstance(result, bytes) else result.encode())
     if size > RESULT_BYTES_MAX:
@@ -247,7 +255,7 @@ def _result(returned: object) -> str | bytes:
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:
-    """The errors that a nursery of the handler may have wrapped."""
+    """Yield the exceptions inside any groups, such as those from a handler's nursery."""
     if isinstance(error, BaseExceptionGroup):
         for each in error.exceptions:
             yield from _leaves(each)
@@ -257,7 +265,7 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 def _described(error: BaseException) -> str:
     if isinstance(error, Refused | GiveUp) and str(error):
-        return str(error)  # a sentence of the handler's own, for people
+        return str(error)  # the handler's own human-readable message
     frames = [f for f in traceback.extract_tb(error.__traceback__) if f.filename not in _OWN_FILES]
     shown = frames[-_FRAMES_SHOWN:][::-1]
     where = " < ".join(f"{frame.filename}:{frame.lineno} {frame.name}" for frame in shown)

@@ -1,5 +1,4 @@
-"""A handler host that starts when somebody needs it: for the webhooks of the cluster, on a node
-that has no other use for one."""
+"""A handler host that starts on first use, for nodes that need one only for webhooks."""
 
 from __future__ import annotations
 
@@ -11,23 +10,23 @@ from hooks.handlers.host import Host
 
 
 class LateHost(Runner):
-    """Makes attempts in a host that has no modules, and so starts whenever it is asked to."""
+    """Runs attempts in a host that loads no modules and can therefore start at any time."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._is_wanted = trio.Event()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Wait for the first attempt, then keep the host running until cancelled."""
         await self._is_wanted.wait()
         await self._host.keep_alive()
 
     async def execute(self, attempt: Attempt) -> Outcome:
-        """See `Runner`."""
+        """Start the host if necessary, and run the attempt."""
         self._is_wanted.set()
         return await self._host.execute(attempt)
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
-        """See `Runner`."""
+        """Start the host if necessary, and begin the attempt."""
         self._is_wanted.set()
         return self._host.begin(attempt, tasks, on_end)

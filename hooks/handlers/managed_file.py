@@ -1,18 +1,19 @@
-"""A file that a handler keeps up to date: whether it may write it, and how it does.
+"""Decide whether a file handler may write its file, and write it safely.
 
-A typo in a path must not cost anybody a file. So what is found at the path decides:
+A typo in a path must not destroy a file, so the decision depends on what is already there:
 
-    nothing, only blanks, or an empty list     written
-    a handler's mark in its first line         replaced
-    a note beside it, and it is still a list   replaced: JSON has no place for a mark
-    exactly what would be written              from now on it has the note
-    anything else                              refused, unless the handler says `overwrite`
+    nothing, only whitespace, or an empty list   written
+    a handler's marker in the first line         replaced
+    a list with a marker file next to it         replaced (JSON cannot hold a marker)
+    exactly what would be written                adopted: it gets the marker file
+    anything else                                refused, unless the handler sets `overwrite`
 
-Of a file with a block (`block`) only the handler's own lines are written; the others stay.
+With `block`, only the handler's own lines are written and the others are kept.
 
-It is written to another file beside it, synced, and renamed into its place: whoever reads it finds
-the old or the new content, whole, also after a power failure. Where that cannot be, since the file
-is a mount, its folder takes no file, or its owner could not be kept, it is written in place.
+The content is written to a temporary file in the same directory, synced, and renamed. Readers see
+either the complete old or the complete new content, even after a power failure. The file is written
+in place instead if it is a mount point, its directory is not writable, or its owner could not be
+preserved.
 """
 
 import errno
@@ -24,26 +25,27 @@ from typing import Final, NamedTuple
 from hooks.handlers.renderers import MARK, is_bare_file_sd, with_block
 
 MODE_DEFAULT: Final = 0o644
-_ONE_LIST: Final = re.compile(rb"\s*\[\s*[{\]]")  # also of one that a crash left half written
+# also matches a list that a crash left half written
+_ONE_LIST: Final = re.compile(rb"\s*\[\s*[{\]]")
 _IN_PLACE: Final = (errno.EBUSY, errno.EACCES, errno.EPERM, errno.EROFS)
-_ATTEMPTS: Final = 5  # when others write the same file at the same time
+_ATTEMPTS: Final = 5  # in case other processes write the file at the same time
 
 
 class Target(NamedTuple):
-    """Where a handler writes, and what it may do there."""
+    """The file that a handler writes, and what the handler may do to it."""
 
     path: str
-    writer: str  # tells apart those who may write to one folder at a time
-    mode: int | None = None  # None: that of the file that is there
-    has_mark: bool = True  # the content says itself who made it
-    is_block: bool = False  # the content is a block in a file of others
-    overwrites: bool = False  # whoever made what is there
-    was_bare: bool = False  # an older release may have made it, and left no note
-    bytes_max: int = 1 << 22  # of what is there
+    writer: str  # distinguishes concurrent writers in one directory
+    mode: int | None = None  # None keeps the existing file's mode
+    has_mark: bool = True  # the content has a marker that names its handler
+    is_block: bool = False  # the content is a block inside a shared file
+    overwrites: bool = False  # replace the file regardless of who wrote it
+    was_bare: bool = False  # an older release may have written it without a marker file
+    bytes_max: int = 1 << 22  # the size limit for the existing file
 
 
 class _Found(NamedTuple):
-    """The file as it was when it was read."""
+    """The file's content and metadata when it was read."""
 
     content: bytes
     status: os.stat_result
@@ -54,12 +56,14 @@ class _Found(NamedTuple):
 
 
 class _Changed(Exception):
-    """Somebody else wrote the file after it was read."""
+    """Another process wrote the file after it was read."""
 
 
 def keep(target: Target, content: bytes) -> bool:
-    """Bring the file up to date; returns False when it was. Raises OSError, also for a file that is
-    not the handler's to write."""
+    """Bring the file up to date. Return False if it already was.
+
+    Raises OSError on failure, including when the handler may not write this file.
+    """
     for _ in range(_ATTEMPTS):
         found = _find(target)
         wanted = content
@@ -69,10 +73,10 @@ def keep(target: Target, content: bytes) -> bool:
             except ValueError as error:
                 raise OSError(str(error)) from None
         elif found is not None and not _is_ours(target, found.content, content):
-            ways = "remove it, or set `overwrite = true`"
+            remedies = "remove it, or set `overwrite = true`"
             if target.has_mark:
-                ways += ", or `block = true` to keep only the handler's lines in it"
-            raise OSError(f"no handler made what is there: {ways}")
+                remedies += ", or `block = true` to keep only the handler's lines in it"
+            raise OSError(f"no handler made what is there: {remedies}")
         if not (target.has_mark or target.is_block or target.overwrites):
             _leave_note(target)
         mode = target.mode or (MODE_DEFAULT if found is None else found.mode)
@@ -102,7 +106,7 @@ def _note_of(path: str) -> str:
 
 
 def _leave_note(target: Target) -> None:
-    """Say beside the file that a handler makes it; that the note is there is what counts."""
+    """Create the marker file that shows a handler owns the file. Only its existence matters."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
         descriptor = os.open(_note_of(target.path), flags, MODE_DEFAULT)
@@ -116,7 +120,7 @@ def _leave_note(target: Target) -> None:
 
 
 def _find(target: Target) -> _Found | None:
-    """Read what is there; raises OSError for anything but a file that could be written."""
+    """Read the existing file, if any. Raise OSError if it is a link, special or too large."""
     try:
         status = os.lstat(target.path)
     except FileNotFoundError:
@@ -145,13 +149,13 @@ def _write(target: Target, content: bytes, mode: int, found: _Found | None) -> N
 
 def _replace(target: Target, content: bytes, mode: int, found: _Found | None) -> None:
     folder, name = os.path.split(target.path)
-    beside = os.path.join(folder, f".{name}.{target.writer.replace('/', '_')}.new")
+    temporary = os.path.join(folder, f".{name}.{target.writer.replace('/', '_')}.new")
     try:
-        os.unlink(beside)  # of a writer that died
+        os.unlink(temporary)  # left by a writer that crashed
     except FileNotFoundError:
         pass
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    descriptor = os.open(beside, flags, 0o600)
+    descriptor = os.open(temporary, flags, 0o600)
     try:
         with open(descriptor, "wb") as file:
             file.write(content)
@@ -162,16 +166,19 @@ def _replace(target: Target, content: bytes, mode: int, found: _Found | None) ->
             os.fsync(descriptor)
         if found is not None:
             _refuse_changed(target.path, found)
-        os.rename(beside, target.path)
+        os.rename(temporary, target.path)
     except BaseException:
-        os.unlink(beside)
+        os.unlink(temporary)
         raise
     _sync_folder(folder or ".")
 
 
 def _keep_owner(descriptor: int, path: str, found: _Found) -> None:
-    """Give the new file to whom the old one belongs. Where that is not allowed, a file that can be
-    written in place keeps its owner that way; any other becomes the node's own."""
+    """Give the new file the old file's owner.
+
+    If that is not permitted and the old file is writable, raise so that it is written in place.
+    Otherwise the new file belongs to the node's user.
+    """
     made, owner = os.fstat(descriptor), (found.status.st_uid, found.status.st_gid)
     if (made.st_uid, made.st_gid) == owner:
         return
@@ -183,7 +190,7 @@ def _keep_owner(descriptor: int, path: str, found: _Found) -> None:
 
 
 def _refuse_changed(path: str, found: _Found) -> None:
-    """Raise _Changed if others wrote since the file was read: that must not be lost."""
+    """Raise _Changed if the file changed since it was read, so that the change is not lost."""
     try:
         now, before = os.lstat(path), found.status
     except FileNotFoundError:
@@ -197,7 +204,7 @@ def _refuse_changed(path: str, found: _Found) -> None:
 
 
 def _write_in_place(path: str, content: bytes, mode: int, found: _Found) -> None:
-    """A reader may see a part of it meanwhile. What was there comes back if the disk is full."""
+    """Overwrite the file, and restore it if the disk is full. Readers may see partial content."""
     descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     with open(descriptor, "wb", buffering=0) as file:
         if found.mode != mode:
@@ -218,7 +225,7 @@ def _write_all(descriptor: int, content: bytes) -> None:
 
 
 def _sync_folder(folder: str) -> None:
-    """Let the renaming itself survive a power failure."""
+    """Sync the directory so that the rename survives a power failure."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

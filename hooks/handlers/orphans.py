@@ -1,22 +1,21 @@
-"""Processes that handlers left behind outside of their group, found and ended. Linux.
+"""Find and kill processes that handlers left running outside their process group. Linux only.
 
-A command that ends takes its process group along (`shell`). A daemon left the group before that: it
-made a session of its own, and whoever had started it ended. Such an orphan is handed to the nearest
-"child subreaper" above it. `Strays.adopt` makes this process one, so that each of them becomes its
-child. A stray is killed once every command has ended that ran when it was first seen: until then it
-may be a helper that a command still needs.
+When a command ends, its process group is killed (see `shell`). A daemon escapes that by starting
+its own session. Once its parent exits, it is reparented to the nearest "child subreaper" ancestor.
+`Strays.adopt` makes this process a subreaper, so such *strays* become its children. A stray is
+killed once all commands that were running when it was first seen have ended. Until then, it may be
+a helper that one of them needs.
 
-Other orphans come here too: what an entrypoint started before it became the node, and where the
-node is the first process of a container, whatever anybody leaves there. Those are not killed, only
-buried when they have ended, as the first process has to. What tells them from strays:
+Other orphans are reparented here too: those that an entrypoint started before it became the node
+and, if the node is PID 1 of a container, all orphans in the container. They are never killed, only
+reaped, as PID 1 must do. Strays are recognized as follows:
 
-    the node had no child when it began, and is  each orphan descends from what was started here:
-    not the first process                        all are strays, also with an emptied environment
-    otherwise                                    strays carry the mark of this process in their
-                                                 environment, which children inherit
+- If the node had no children at startup and is not PID 1, every orphan descends from a process
+  started here. All are strays, even those with a cleared environment.
+- Otherwise, strays have this process's marker in their environment, which children inherit.
 
-Only the process of a real node adopts. The property is not inherited: handler hosts, and nodes that
-another process starts, are as they were.
+Only a real node process adopts orphans. The subreaper property is not inherited, so handler hosts
+and nodes that another process starts are unaffected.
 """
 
 import ctypes
@@ -33,11 +32,11 @@ import trio
 from hooks.handlers.shell import ATTEMPT_VARIABLE, HANDLER_VARIABLE
 from hooks.ports import Log
 
-MARK_VARIABLE: Final = "TREMULA_HOOK_MARK"  # in the environment of everything that is started here
-_SET_CHILD_SUBREAPER: Final = 36  # of prctl
-_LOOK_SECONDS: Final = 5.0  # between two looks when nothing happens
-_BUSY_SECONDS: Final = 0.5  # while a command runs or a stray is known
-_PAUSE_SECONDS: Final = 0.1  # at the least
+MARK_VARIABLE: Final = "TREMULA_HOOK_MARK"  # set for every process started here
+_SET_CHILD_SUBREAPER: Final = 36  # a prctl option
+_LOOK_SECONDS: Final = 5.0  # the scan interval when idle
+_BUSY_SECONDS: Final = 0.5  # the interval while a command runs or a stray is known
+_PAUSE_SECONDS: Final = 0.1  # the minimum time between scans
 _STAT_BYTES_MAX: Final = 4096
 
 
@@ -51,14 +50,14 @@ class _Started:
 
     @property
     def is_underway(self) -> bool:
-        """Whether what is seen now may still belong to it."""
+        """Whether an orphan that is seen now may still be in use by this process."""
         if self.process is None:
             return True
         return self.is_command and self.process.returncode is None
 
 
 class _Child(NamedTuple):
-    """A child of this process; its start time tells it from a later one with its number."""
+    """A child of this process. The start time distinguishes it from a later one with its pid."""
 
     pid: int
     born: bytes
@@ -68,14 +67,14 @@ class _Child(NamedTuple):
 class _Orphan:
     """A child that was not started here."""
 
-    serial: int  # of what was started last when it was first seen
+    serial: int  # the serial of the last process started before it was first seen
     is_stray: bool = False
     is_told: bool = False
-    is_out_of_reach: bool = False  # it belongs to another user now
+    is_out_of_reach: bool = False  # it now belongs to another user
 
 
 class Strays:
-    """Starts processes, knows them, and ends what they leave behind."""
+    """Starts and tracks processes, and kills the ones that they leave behind."""
 
     def __init__(self, log: Log) -> None:
         self.killed = 0
@@ -88,10 +87,12 @@ class Strays:
         self._wanted = trio.Event()
 
     def adopt(self) -> bool:
-        """Let what our descendants leave behind become children of this process; False where the
-        system has no such thing. Call it before anything is started."""
+        """Become the subreaper for all descendants. Return False if the system cannot do that.
+
+        Call this before starting any process.
+        """
         try:
-            # who has no child has no other descendants either
+            # A process without children has no descendants at all.
             self._has_strangers = os.getpid() == 1 or bool(_children())
             return bool(ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)
         except (AttributeError, OSError):
@@ -99,11 +100,11 @@ class Strays:
 
     @property
     def known(self) -> int:
-        """Strays that were seen and are not buried yet."""
+        """The number of strays that were seen and not yet reaped."""
         return sum(orphan.is_stray for orphan in self._orphans.values())
 
     async def spawn(self, command: Any, *, env: Mapping[str, str], **options: Any) -> trio.Process:
-        """As trio.lowlevel.open_process, with an environment that is marked here."""
+        """Call `trio.lowlevel.open_process` with this process's marker in the environment."""
         self._serial += 1
         environment = {**env, MARK_VARIABLE: self._mark}
         is_command = ATTEMPT_VARIABLE in env
@@ -117,7 +118,7 @@ class Strays:
         return started.process
 
     async def run(self) -> None:
-        """Look for strays while commands run and after, until cancelled."""
+        """Scan for strays until cancelled."""
         try:
             while True:
                 with trio.move_on_after(_BUSY_SECONDS if self._is_busy else _LOOK_SECONDS):
@@ -126,18 +127,18 @@ class Strays:
                 self._look(await trio.to_thread.run_sync(_children_if_any))
                 await trio.sleep(_PAUSE_SECONDS)
         finally:
-            self._started = {}  # the hooks have stopped: what they started has no use any more
+            self._started = {}  # the hooks have stopped, so no stray is needed any more
             self._look(_children_if_any())
 
     @property
     def _is_busy(self) -> bool:
-        """Whether a command runs or a stray is to be ended: then something may be due soon."""
+        """Whether a command is running or a stray is waiting to be killed."""
         return any(each.is_underway for each in self._started.values()) or any(
             orphan.is_stray and not orphan.is_out_of_reach for orphan in self._orphans.values()
         )
 
     def _look(self, children: set[_Child]) -> None:
-        """Kill the strays whose time has come, and bury the dead; `children` may have changed."""
+        """Kill the strays that are due, and reap dead orphans. `children` may be out of date."""
         running = {n: s for n, s in self._started.items() if not _is_over(s.process)}
         before, self._started = self._started, running
         known = {each.process.pid for each in before.values() if each.process is not None}
@@ -146,19 +147,19 @@ class Strays:
             for child in sorted(children)
             if child.pid not in known
         }
-        # What was started or has begun after an orphan was seen cannot have brought it here. One
-        # that is being started may be the "orphan" itself, and is not ours to bury.
+        # A process that started after an orphan was seen cannot be its origin. A process that is
+        # still starting may itself be the "orphan", and must not be reaped here.
         starting = min((n for n, s in running.items() if s.process is None), default=inf)
         underway = min((n for n, s in running.items() if s.is_underway), default=inf)
         for child, orphan in self._orphans.items():
-            facts = _facts(child.pid)
-            if facts is None or not _is_child(facts) or facts[19] != child.born:
+            fields = _facts(child.pid)
+            if fields is None or not _is_child(fields) or fields[19] != child.born:
                 continue
-            if facts[0] == b"Z":
+            if fields[0] == b"Z":
                 if starting > orphan.serial:
                     _bury(child.pid)
                 continue
-            # once is enough: its next program may have been given an empty environment
+            # Remember a match, because a later exec may clear the environment.
             orphan.is_stray = orphan.is_stray or self._is_stray(child.pid)
             if orphan.is_stray and underway > orphan.serial:
                 self._end(child.pid, orphan)
@@ -167,7 +168,7 @@ class Strays:
         return not self._has_strangers or _variable(pid, MARK_VARIABLE) == self._mark
 
     def _end(self, pid: int, orphan: _Orphan) -> None:
-        facts = {"pid": pid, "command": _command(pid), "handler": _variable(pid, HANDLER_VARIABLE)}
+        fields = {"pid": pid, "command": _command(pid), "handler": _variable(pid, HANDLER_VARIABLE)}
         try:
             if os.getpgid(pid) == pid:
                 os.killpg(pid, signal.SIGKILL)
@@ -180,16 +181,16 @@ class Strays:
         if not orphan.is_told:
             orphan.is_told = True
             if orphan.is_out_of_reach:
-                what = "a process that a handler left behind belongs to another user: it runs on"
+                message = "a process that a handler left behind belongs to another user: it runs on"
             else:
-                what = "a process that a handler left behind is killed"
+                message = "a process that a handler left behind is killed"
                 self.killed += 1
-            self._log.warning(what, **facts)
-        _bury(pid)  # what has not ended yet is buried by the next look
+            self._log.warning(message, **fields)
+        _bury(pid)  # if it has not exited yet, the next scan reaps it
 
 
 def _is_over(process: trio.Process | None) -> bool:
-    """Whether it has ended and was buried, so that its pid may be another's."""
+    """Return whether the process has been reaped, so that its pid may have been reused."""
     return process is not None and process.returncode is not None
 
 
@@ -197,11 +198,11 @@ def _bury(pid: int) -> None:
     try:
         os.waitpid(pid, os.WNOHANG)
     except ChildProcessError:
-        pass  # somebody was faster
+        pass  # already reaped
 
 
 def _children_if_any() -> set[_Child]:
-    """None also when it cannot look now, for want of a descriptor: the next look will."""
+    """Return the children, or an empty set if no descriptor is free. The next scan retries."""
     try:
         return _children()
     except OSError:
@@ -209,20 +210,20 @@ def _children_if_any() -> set[_Child]:
 
 
 def _children() -> set[_Child]:
-    """The children of this process. Only some kernels list them, so it looks at all there are."""
+    """Return this process's children. Only some kernels list them, so scan all processes."""
     found = set()
     for name in os.listdir("/proc"):
-        if name.isdigit() and (facts := _facts(int(name))) and _is_child(facts):
-            found.add(_Child(int(name), facts[19]))
+        if name.isdigit() and (fields := _facts(int(name))) and _is_child(fields):
+            found.add(_Child(int(name), fields[19]))
     return found
 
 
-def _is_child(facts: list[bytes]) -> bool:
-    return int(facts[1]) == os.getpid()
+def _is_child(fields: list[bytes]) -> bool:
+    return int(fields[1]) == os.getpid()
 
 
 def _facts(pid: int) -> list[bytes] | None:
-    """The fields of /proc/PID/stat behind the name: state, parent, ... start time at 19. HOT."""
+    """Read /proc/PID/stat after the name: state, parent, ..., start time at 19. Hot path."""
     try:
         descriptor = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -238,7 +239,7 @@ def _command(pid: int) -> str:
 
 
 def _variable(pid: int, name: str) -> str | None:
-    """A variable of the environment that its program was given, as far as it may be read."""
+    """Return a variable from a process's initial environment, or None if it is unavailable."""
     start = f"{name}=".encode()
     for each in _read(pid, "environ").split(b"\0"):
         if each.startswith(start):
@@ -247,7 +248,7 @@ def _variable(pid: int, name: str) -> str | None:
 
 
 def _read(pid: int, name: str) -> bytes:
-    """A file of /proc/PID; empty if the process has gone or belongs to another user."""
+    """Read a file in /proc/PID. Return b"" if the process is gone or belongs to another user."""
     try:
         with open(f"/proc/{pid}/{name}", "rb") as file:
             return file.read()

@@ -1,7 +1,7 @@
-"""What the handlers of one host process print and log, on its way into the log of the node.
+"""Forward the output and log lines of a handler host to the node's log.
 
-It takes so many bytes a second; how many lines were left out is said when the second is over. The
-process never waits for its lines to be read.
+Output is limited to a number of bytes per second, and the count of dropped lines is logged at the
+end of each second. The host process never blocks on its output.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,11 +16,11 @@ from hooks.ports import Log
 from pubsub.encoding import shorten
 
 _READ_BYTES: Final = 64 * 1024
-_HEAD_BYTES: Final = 100  # of each line of a log: time, level, node, term and message
+_HEAD_BYTES: Final = 100  # overhead per log line: time, level, node, term and message
 
 
 class Printed:
-    """The lines of one host process."""
+    """The rate-limited output of one host process."""
 
     def __init__(self, log: Log, host: str, limits: HookLimits, what: str = "handler") -> None:
         self._log = log
@@ -29,19 +29,19 @@ class Printed:
         self._line_bytes_max = limits.host_log_line_bytes_max
         self._second_bytes_max = limits.host_log_bytes_per_second_max
         self._second_ends = -inf
-        self._bytes = 0  # in this second
-        self._left_out = 0  # lines
+        self._bytes = 0  # in the current second
+        self._left_out = 0  # dropped lines
         self._reading = trio.CancelScope()
 
     def write(self, level: str, message: str, fields: dict[str, object]) -> None:
-        """A line that a handler wants in the log, unless there were too many."""
+        """Log a handler's line, unless the rate limit is exceeded."""
         size = len(message) + sum(len(str(value)) for value in fields.values())
         if self._has_room(size):
             write = {"debug": self._log.debug, "info": self._log.info, "error": self._log.error}
             write.get(level, self._log.warning)(message, **fields)
 
     async def follow(self, stream: trio.abc.ReceiveStream, ended: trio.Event) -> None:
-        """Log what is printed, line by line; of a longer line the beginning."""
+        """Log the printed output line by line, truncating long lines."""
         longest = self._line_bytes_max + 1  # the extra byte shows that the line was cut
         line = b""
         while (data := await self._read(stream)) != b"":
@@ -55,7 +55,7 @@ class Printed:
         ended.set()
 
     async def _read(self, stream: trio.abc.ReceiveStream) -> bytes:
-        """What comes next; meanwhile it is told what was left out."""
+        """Read the next chunk. While waiting, report dropped lines when the second ends."""
         while True:
             with trio.CancelScope() as self._reading:
                 self._reading.deadline = self._second_ends if self._left_out else inf
@@ -87,13 +87,13 @@ class Printed:
 
 
 def line_of(message: str, fields: Mapping[str, object]) -> str:
-    """What a handler logs, as the log of its job has it."""
-    facts = [f" {name}={value}" for name, value in fields.items() if name != "handler"]
-    return f"{message}{''.join(facts)}\n"
+    """Format a handler's log line for its job's log."""
+    pairs = [f" {name}={value}" for name, value in fields.items() if name != "handler"]
+    return f"{message}{''.join(pairs)}\n"
 
 
 class JobLog:
-    """The log of a handler that runs in the process of its node, and of its job."""
+    """A logger for an in-process handler that writes to both the node's log and the job's."""
 
     def __init__(self, log: Log, note: Note) -> None:
         self._log = log

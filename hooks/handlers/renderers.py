@@ -1,8 +1,7 @@
-"""The content of a rendered file: a pure function of the cluster's members, or of the keys below a
-prefix.
+"""Render a file's content as a pure function of the cluster's members or a key prefix.
 
-The same facts give the same bytes on every node, so that a file is written only when it changes.
-A value that does not fit is left out and named: one bad key must not cost all the others.
+The same input gives the same bytes on every node, so a file is written only when it changes. An
+invalid value is omitted and reported, so that one bad key does not affect the others.
 """
 
 import json
@@ -15,42 +14,42 @@ from typing import Any, Final, NamedTuple, TypeVar
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.file_settings import MEMBERS, FileSettings, Renderer
 
-NODE_LABEL: Final = "node"  # of a target that is a member
-MARK: Final = b"# Made by the handler "  # at the beginning of a file that a handler made
+NODE_LABEL: Final = "node"  # the label that names a member's target
+MARK: Final = b"# Made by the handler "  # starts a file that a handler wrote
 _HOST_LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?", re.ASCII)
-_ZONE: Final = re.compile(r"[A-Za-z0-9._-]{1,15}", re.ASCII)  # of an IPv6 address: an interface
+_ZONE: Final = re.compile(r"[A-Za-z0-9._-]{1,15}", re.ASCII)  # the interface in an IPv6 address
 _METRIC_LABEL: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
-_HOST_BYTES_MAX: Final = 253  # of a whole name, as DNS has it
+_HOST_BYTES_MAX: Final = 253  # the DNS limit for a full name
 _PORT_MAX: Final = 65_535
-_NAMES_MAX: Final = 32  # of one address, on its line
+_NAMES_MAX: Final = 32  # per address
 _LABELS_MAX: Final = 32
 _LABEL_BYTES_MAX: Final = 1_024
-_SHOWN: Final = 60  # characters of a value in a message
+_SHOWN: Final = 60  # how many characters of a value an error message shows
 
 T = TypeVar("T")
 
 
 class Entry(NamedTuple):
-    """A member or a key: its name (of a key what follows the prefix) and what it says."""
+    """A member or a key, with its value. A key's name is the part after the prefix."""
 
     name: str
-    value: bytes  # of a member its address, HOST:PORT
+    value: bytes  # for a member, its address as HOST:PORT
 
 
 class Rendering(NamedTuple):
-    """The file, and what is not in it."""
+    """A file's content and the entries that were omitted from it."""
 
     content: bytes
     left_out: tuple[tuple[str, str], ...]  # name and reason
-    entries: int  # that are in it
+    entries: int  # how many were included
 
 
 class _Unfit(ValueError):
-    """Why an entry does not fit."""
+    """An entry is invalid. The message has the reason."""
 
 
 def render(handler: HandlerDefinition, entries: Iterable[Entry]) -> Rendering:
-    """The file of a handler of type file, from its entries."""
+    """Render a file handler's content from its entries."""
     settings = FileSettings.of(handler.settings)
     if settings.renderer is Renderer.HOSTS:
         return _hosts(handler.name, settings, sorted(entries))
@@ -60,7 +59,7 @@ def render(handler: HandlerDefinition, entries: Iterable[Entry]) -> Rendering:
 def _sorted_out(
     entries: Sequence[Entry], read: Callable[[Entry], T]
 ) -> tuple[list[T], tuple[tuple[str, str], ...]]:
-    """The entries as `read` has them, and the names of those that are left out, with the reason."""
+    """Return the entries that `read` accepts, and the name and reason for each of the others."""
     fit: list[T] = []
     left_out: list[tuple[str, str]] = []
     for entry in entries:
@@ -72,7 +71,7 @@ def _sorted_out(
 
 
 def _hosts(handler: str, settings: FileSettings, entries: Sequence[Entry]) -> Rendering:
-    """Lines `ADDRESS NAME...`, by name, as in /etc/hosts; a block has a last line of its own."""
+    """Render `ADDRESS NAME...` lines as in /etc/hosts, by name. A block gets an end marker."""
     name = _one_line(handler)
     lines = [f"{MARK.decode()}{name}: changes are overwritten."]
     if settings.block:
@@ -86,8 +85,10 @@ def _hosts(handler: str, settings: FileSettings, entries: Sequence[Entry]) -> Re
 
 
 def with_block(text: bytes, block: bytes) -> bytes:
-    """The text with the block in it: in the place of the one with the same first and last line, or
-    at the end. Raises ValueError when only one of the two lines is there."""
+    """Replace the block in `text` that has the same first and last line, or append `block`.
+
+    Raises ValueError if only one of those two lines is present.
+    """
     lines, marks = text.splitlines(keepends=True), block.splitlines()
     first, last = (
         [number for number, line in enumerate(lines) if line.strip() == mark]
@@ -130,7 +131,7 @@ def _host_name(name: object, suffix: str) -> str:
 
 
 def _file_sd(settings: FileSettings, entries: Sequence[Entry]) -> Rendering:
-    """Prometheus's targets in JSON: a group for each set of labels, in their order."""
+    """Render Prometheus targets as JSON, with one group per label set, sorted by labels."""
     groups: dict[tuple[tuple[str, str], ...], list[str]] = {}
     fit, left_out = _sorted_out(entries, partial(_targets, settings))
     for targets, labels in fit:
@@ -147,7 +148,7 @@ def _document(groups: Mapping[tuple[tuple[str, str], ...], list[str]]) -> bytes:
 
 
 def is_bare_file_sd(content: bytes) -> bool:
-    """Whether this is, byte for byte, how a handler writes the targets that stand in it."""
+    """Return whether `content` is exactly what a handler would write for its targets."""
     try:
         groups = {
             tuple(sorted(group["labels"].items())): group["targets"]
@@ -162,7 +163,7 @@ def _targets(settings: FileSettings, entry: Entry) -> tuple[list[str], tuple[tup
     targets: object
     labels: object = {}
     if settings.source == MEMBERS:
-        # the port in a member's address is for its peers: what is scraped is another
+        # A member's port is for its peers. Metrics are scraped on a different one.
         targets, labels = [split_address(_text(entry))[0]], {NODE_LABEL: entry.name}
     elif (found := _json(entry, ("targets", "labels"))) is not None:
         targets, labels = found.get("targets"), found.get("labels", labels)
@@ -197,7 +198,7 @@ def _target(settings: FileSettings, target: object) -> str:
 
 
 def split_address(address: str) -> tuple[str, int | None]:
-    """The host and the port of HOST:PORT, HOST, [IPV6]:PORT or IPV6."""
+    """Split HOST:PORT, HOST, [IPV6]:PORT or IPV6 into host and port."""
     host, colon, port = address.rpartition(":")
     if not colon or (":" in host and not host.endswith("]")):
         return address.removeprefix("[").removesuffix("]"), None
@@ -208,7 +209,7 @@ def split_address(address: str) -> tuple[str, int | None]:
 
 
 def _plain_address(text: str) -> str | None:
-    """An IP address in its usual form; what `ip_address` takes for a zone may hold a line end."""
+    """Normalize an IP address, or return None. `ip_address` would allow a newline in a zone."""
     try:
         found = ip_address(text)
     except ValueError:
@@ -225,7 +226,7 @@ def _text(entry: Entry) -> str:
 
 
 def _json(entry: Entry, keys: tuple[str, ...]) -> dict[str, Any] | None:
-    """The JSON object that a value holds; None when it is a plain text."""
+    """Parse a value as a JSON object, or return None if it is plain text."""
     if not entry.value.lstrip().startswith(b"{"):
         return None
     try:

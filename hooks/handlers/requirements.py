@@ -1,5 +1,8 @@
-"""What handlers need and this machine does not have, as far as one can see. They are registered all
-the same: a node warns of it, and the thing may come later."""
+"""Check for files and programs that a handler needs but this machine lacks.
+
+The check is best effort. The node only logs a warning and still registers the handler, because the
+missing item may appear later.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from pubsub.encoding import decode_secret
 
 
 def missing(handler: HandlerDefinition, available: Mapping[str, str]) -> str | None:
-    """The first such thing, or None; `available` is the node's environment."""
+    """Describe the first missing item, or return None. `available` is the node's environment."""
     settings = handler.settings
     if handler.type not in BUILT_IN or settings is None:
         return shell.missing(handler, available)

@@ -1,11 +1,12 @@
-"""Shell handlers: one command per attempt.
+"""Shell handlers, which run one command per attempt.
 
-The command gets each event as a CloudEvent in JSON on a line of stdin and small facts in the
-environment, which is otherwise built from an allow list. It runs in a session of its own. Exit code
-0 is success; at its timeout its process group gets TERM, and KILL after a grace. Nothing that it
-started in its group outlives the attempt, and what left the group is found by `strays`. What it
-prints is read to the end and kept up to a bound, for the log, the history and the error. A command
-has no effects: those need code that returns them.
+The command reads each event from stdin as one line of CloudEvents JSON. Its environment has a few
+details of the event and is otherwise built from an allow list. It runs in its own session, and exit
+code 0 means success. At the timeout its process group gets SIGTERM, and SIGKILL after a grace
+period. No process in the group outlives the attempt, and `orphans` finds those that left it.
+
+All output is read, and a limited amount is kept for the log, the history and the error message. A
+command has no effects, because only Python code can return them.
 """
 
 import os
@@ -42,14 +43,14 @@ from hooks.ports import Log, OnCommand, Spawn
 from pubsub import exact_json
 
 BASE_ENVIRONMENT: Final = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
-ATTEMPT_VARIABLE: Final = "TREMULA_HOOK_ATTEMPT"  # in the environment of every command
+ATTEMPT_VARIABLE: Final = "TREMULA_HOOK_ATTEMPT"  # set for every command
 HANDLER_VARIABLE: Final = "TREMULA_HOOK_HANDLER"
 _READ_BYTES: Final = 64 * 1024
-_LEFTOVER_SECONDS: Final = 0.1  # for output that is still in the pipes when the command has ended
+_LEFTOVER_SECONDS: Final = 0.1  # time to read output left in the pipes after the command exits
 
 
 class ShellRunner(Runner):
-    """Makes the attempts of shell handlers; a `Runner`."""
+    """Runs the attempts of shell handlers."""
 
     def __init__(
         self,
@@ -61,8 +62,10 @@ class ShellRunner(Runner):
         spawn: Spawn = trio.lowlevel.open_process,
         on_end: OnCommand | None = None,
     ) -> None:
-        """`environment` is the node's: what a handler's allow list takes its values from. `on_end`
-        hears of each command that ended."""
+        """`environment` is the node's, and supplies the values for a handler's allow list.
+
+        `on_end` is called after each command.
+        """
         self._on_end = on_end
         self._environment = environment
         self._log = log
@@ -94,7 +97,7 @@ class ShellRunner(Runner):
         try:
             stopped = await self._attend(process, documents(attempt), printed, errors, attempt)
         finally:
-            if stopped is None:  # cancelled: somebody else may be about to run it
+            if stopped is None:  # cancelled: another node may be about to run it
                 signal_group(process)
             with trio.CancelScope(shield=True):
                 await process.wait()
@@ -132,7 +135,7 @@ class ShellRunner(Runner):
         errors: "_Output",
         attempt: Attempt,
     ) -> bool:
-        """Feed and drain the command until it ends; returns whether it had to be stopped."""
+        """Write the command's input and read its output. Return whether it timed out."""
         assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
@@ -150,7 +153,7 @@ class ShellRunner(Runner):
                 signal_group(process, signal.SIGTERM)
                 with trio.move_on_after(self._limits.shell_grace_ms / 1000):
                     await process.wait()
-            signal_group(process)  # what it left behind in its group
+            signal_group(process)  # kill what is left in its group
             await process.wait()
             with trio.move_on_after(_LEFTOVER_SECONDS):
                 for event in drained:
@@ -167,8 +170,8 @@ class ShellRunner(Runner):
         printed: "_Output",
         errors: "_Output",
     ) -> None:
-        """Say what was run and how it ended; what it printed only at the debug level."""
-        facts: dict[str, object] = {
+        """Log the command and how it ended. Its output is logged only at debug level."""
+        fields: dict[str, object] = {
             "handler": attempt.handler.name,
             "revision": attempt.delivery.revision,
             "attempt": attempt.number,
@@ -176,7 +179,7 @@ class ShellRunner(Runner):
         }
         self._log.info(
             "command ended",
-            **facts,
+            **fields,
             command=command_line(ShellSettings.of(attempt.handler.settings)),
             events=len(attempt.deliveries),
             status=describe_status(process.returncode),
@@ -189,7 +192,9 @@ class ShellRunner(Runner):
             event, failed = attempt.delivery.event, process.returncode != 0
             self._on_end(attempt.handler.name, attempt.delivery.topic, event.hops, failed=failed)
         if printed.total or errors.total:
-            self._log.debug("command printed", **facts, stdout=printed.text(), stderr=errors.text())
+            self._log.debug(
+                "command printed", **fields, stdout=printed.text(), stderr=errors.text()
+            )
 
     def _failed(
         self,
@@ -199,19 +204,21 @@ class ShellRunner(Runner):
         output: str = "",
         final: bool = False,
     ) -> Failed:
-        said = errors.text().strip() if errors else ""
-        text = f"{what}: {said}" if said else what
+        stderr = errors.text().strip() if errors else ""
+        text = f"{what}: {stderr}" if stderr else what
         return Failed(kind, bounded(text, self._limits.error_bytes_max), final, output)
 
 
 def command_line(settings: ShellSettings) -> list[str]:
-    """The argument vector: the command's own, or that of the shell it is given to."""
+    """Return the argument vector, which runs the command directly or through `/bin/sh`."""
     return ["/bin/sh", "-c", settings.command[0]] if settings.shell else list(settings.command)
 
 
 def missing(handler: HandlerDefinition, available: Mapping[str, str]) -> str | None:
-    """The thing that a shell handler needs and this machine does not have, as far as one can see;
-    `available` is the node's environment."""
+    """Describe a missing program or working directory of a shell handler, or return None.
+
+    The check is best effort. `available` is the node's environment.
+    """
     settings = handler.settings
     if not isinstance(settings, ShellSettings):
         return None
@@ -222,18 +229,19 @@ def missing(handler: HandlerDefinition, available: Mapping[str, str]) -> str | N
     path = available.get("PATH") if "PATH" in settings.env else BASE_ENVIRONMENT["PATH"]
     if shutil.which(os.path.join(folder or "", program) if "/" in program else program, path=path):
         return None
-    looked = "" if "/" in program else f" in PATH={path}"
-    return f"command {program} is not there or not executable{looked}"
+    searched = "" if "/" in program else f" in PATH={path}"
+    return f"command {program} is not there or not executable{searched}"
 
 
 def limiting(settings: ShellSettings) -> list[str]:
-    """The words before the command by which the system limits it: a shell that sets the limits on
-    itself and then becomes the command. Its text holds numbers only, nothing of the event. (A
-    limit that is set between fork and exec would run Python code in a copy of a process with
-    threads, which can hang.)"""
+    """Return the prefix that applies resource limits: a shell that runs `ulimit` and `exec`.
+
+    The script contains only numbers, nothing from the event. Setting the limits between fork and
+    exec instead would run Python in a fork of a threaded process, which can hang.
+    """
     limits: list[str] = []
     if (seconds := settings.cpu_seconds_max) is not None:
-        # first the signal that can be told from a kill, and a second later the kill
+        # The soft limit sends a recognizable signal, and the hard limit kills a second later.
         limits += [f"ulimit -S -t {seconds:d}", f"ulimit -H -t {seconds + 1:d}"]
     if (size := settings.memory_bytes_max) is not None:
         limits.append(f"ulimit -v {max(1, size // 1024):d}")  # in KiB
@@ -247,16 +255,18 @@ def limiting(settings: ShellSettings) -> list[str]:
 
 
 def documents(attempt: Attempt) -> bytes:
-    """The input of the command: a CloudEvent per line, one for each event of the batch."""
+    """Return the command's input: one CloudEvent per line for each event of the batch."""
     lines = [exact_json.dumps(each.cloud_event(attempt.cluster_id)) for each in attempt.deliveries]
     return "".join(f"{line}\n" for line in lines).encode()
 
 
 def environment(attempt: Attempt, available: Mapping[str, str]) -> dict[str, str]:
-    """The command's environment: a fixed base, what the handler lists, and the event's facts; of a
-    batch those of the newest event."""
+    """Return the command's environment: a fixed base, the allow list and the event's details.
+
+    For a batch, the details are those of the newest event.
+    """
     event = attempt.delivery.event
-    facts = {
+    fields = {
         HANDLER_VARIABLE: attempt.handler.name,
         "TREMULA_HOOK_TOPIC": attempt.delivery.topic,
         "TREMULA_HOOK_EVENT_ID": event_id(attempt.cluster_id, event.revision),
@@ -264,21 +274,21 @@ def environment(attempt: Attempt, available: Mapping[str, str]) -> dict[str, str
         ATTEMPT_VARIABLE: str(attempt.number),
         "TREMULA_HOOK_FENCING_TOKEN": str(attempt.token),
     }
-    if event.key is not None and "\0" not in event.key:  # no variable can hold a NUL; stdin can
-        facts["TREMULA_HOOK_KEY"] = event.key
+    if event.key is not None and "\0" not in event.key:  # a NUL can only be passed on stdin
+        fields["TREMULA_HOOK_KEY"] = event.key
     if attempt.delivery.triggered:
-        facts["TREMULA_HOOK_TRIGGERED"] = "1"
+        fields["TREMULA_HOOK_TRIGGERED"] = "1"
     if attempt.handler.batch_max > 1:
-        facts["TREMULA_HOOK_EVENTS"] = str(len(attempt.deliveries))
+        fields["TREMULA_HOOK_EVENTS"] = str(len(attempt.deliveries))
     if attempt.coalesced:
-        facts["TREMULA_HOOK_COALESCED"] = str(attempt.coalesced)
+        fields["TREMULA_HOOK_COALESCED"] = str(attempt.coalesced)
     names = ShellSettings.of(attempt.handler.settings).env
     listed = {name: available[name] for name in names if name in available}
-    return {**BASE_ENVIRONMENT, **listed, **facts}
+    return {**BASE_ENVIRONMENT, **listed, **fields}
 
 
 class _Output:
-    """The end of what a command printed; the rest was read and let go."""
+    """The tail of a command's output. The rest is read and discarded."""
 
     def __init__(self, bytes_max: int) -> None:
         self.total = 0
@@ -291,7 +301,7 @@ class _Output:
         ended: trio.Event,
         note: Note | None,
     ) -> None:
-        """Read to the end; `note` gets everything as it comes."""
+        """Read until EOF, and pass all output to `note` as it arrives."""
         decoder = getincrementaldecoder("utf-8")("replace")
         progress = commands.Progress()
         while data := await stream.receive_some(_READ_BYTES):
@@ -309,16 +319,16 @@ class _Output:
 
 
 def _joined(printed: _Output, errors: _Output) -> str:
-    """Both outputs as one text, each with a heading where there are two."""
+    """Join stdout and stderr, with headings if both have content."""
     texts = [("stdout", printed.text().rstrip()), ("stderr", errors.text().rstrip())]
-    said = [(name, text) for name, text in texts if text]
-    if len(said) == 1:
-        return said[0][1]
-    return "\n".join(f"--- {name}\n{text}" for name, text in said)
+    nonempty = [(name, text) for name, text in texts if text]
+    if len(nonempty) == 1:
+        return nonempty[0][1]
+    return "\n".join(f"--- {name}\n{text}" for name, text in nonempty)
 
 
 async def _feed(stream: trio.abc.SendStream, document: bytes) -> None:
-    """Write the events; a command need not read them."""
+    """Write the events to stdin. The command does not have to read them."""
     try:
         await stream.send_all(document)
         await stream.aclose()

@@ -1,8 +1,8 @@
-"""The threads of a handler host in which sync handlers run, and the watch over their time.
+"""The threads that run sync handlers in a handler host, and the watchdog for their timeouts.
 
-A sync handler cannot be cancelled. So none waits for another: whatever is submitted has a thread at
-once, a free one or a new one; and one that is past its time is told of, so that the process can be
-killed. Neither needs the loop of the host, which an async handler may be blocking.
+A sync handler cannot be cancelled, so no handler ever waits for another: each one immediately gets
+an idle or a new thread. A handler that exceeds its timeout is reported, so that the process can be
+killed. Neither step needs the host's event loop, which an async handler may be blocking.
 """
 
 import threading
@@ -11,25 +11,25 @@ from collections.abc import Callable
 from math import inf
 from queue import SimpleQueue
 
-Job = tuple[int, float, Callable[[], object]]  # identifier, seconds, what to do
+Job = tuple[int, float, Callable[[], object]]  # identifier, timeout in seconds, function
 
 
 class Threads:
-    """Daemon threads; they end with the process."""
+    """A pool of daemon threads, which exit with the process."""
 
     def __init__(self, on_overdue: Callable[[int], None]) -> None:
-        """`on_overdue(identifier)` is called once for a job that is past its time, in a thread."""
+        """`on_overdue(identifier)` is called once, from a thread, for a job that times out."""
         self._on_overdue = on_overdue
         self._jobs: SimpleQueue[Job] = SimpleQueue()
         self._lock = threading.Lock()
-        self._free = 0  # threads that no job is meant for
+        self._free = 0  # idle threads that no queued job has claimed
         self._due: dict[int, float] = {}
         self._watched_until = inf
         self._earlier = threading.Event()
         self._is_watching = False
 
     def submit(self, identifier: int, seconds: float, function: Callable[[], object]) -> None:
-        """Call `function` in a thread. HOT."""
+        """Call `function` in a thread. Hot path."""
         self._jobs.put((identifier, seconds, function))
         with self._lock:
             if self._free:
@@ -41,7 +41,7 @@ class Threads:
             threading.Thread(target=self._watch, name="hook-watch", daemon=True).start()
 
     def end(self, identifier: int) -> bool:
-        """The job has ended; False when it was told of as overdue."""
+        """Mark a job as finished. Return False if it was already reported as overdue."""
         return self._due.pop(identifier, None) is not None
 
     def _work(self) -> None:
@@ -53,7 +53,7 @@ class Threads:
                 self._watched_until = due
                 self._earlier.set()
             function()
-            del function  # what it holds may be large, and the next job may be long in coming
+            del function  # it may hold large objects, and the next job may be far off
             with self._lock:
                 self._free += 1
 
@@ -61,12 +61,12 @@ class Threads:
         while True:
             self._earlier.clear()
             now = time.monotonic()
-            # a copy first: handlers come and go meanwhile
+            # Iterate over a copy, because other threads change the dictionary.
             overdue = [identifier for identifier, due in list(self._due.items()) if due <= now]
             for identifier in overdue:
                 if self.end(identifier):
                     self._on_overdue(identifier)
-            # First: a job that begins while the others are looked through then says that it did.
+            # Reset first, so that a job that starts during the scan wakes this thread.
             self._watched_until = inf
             self._watched_until = min(list(self._due.values()), default=inf)
             wait_s = self._watched_until - time.monotonic()
