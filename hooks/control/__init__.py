@@ -1,1 +1,1 @@
-"""What people and programs ask about handlers and tell them."""
+"""Queries and commands that operators and programs use to inspect and control handlers."""

@@ -1,10 +1,11 @@
-"""A handler tried on what really happened: routing and conditions over a part of the log, and, if
-asked for, the handler itself, with its effects shown and thrown away.
+"""Back-test a handler against past events in the log.
 
-One call looks at a bounded part and says where to go on. It works in slices of a few milliseconds,
-because the node has other things to do. An attempt made here is a dry run: it carries the fencing
-token 0, which no owner of a partition ever has, and nothing of it is written down. What a handler
-does outside of its effects it does for real.
+A back-test evaluates routing and filters. On request it also runs the handler, and shows and then
+discards its effects. One call covers a limited range and returns where to continue. It works in
+slices of a few milliseconds so that it does not block the node.
+
+Attempts are dry runs: nothing is checkpointed, and their fencing token is 0, which no partition
+owner ever has. Anything that a handler does other than return effects still happens for real.
 """
 
 from collections import Counter
@@ -35,7 +36,7 @@ from pubsub.rejection import Rejection
 from pubsub.topics import Pattern, validate_pattern
 
 OPTIONS: Final = ("run", "policy", "limit")
-READ_EVENTS: Final = 64  # at a time, of at most so many bytes: reading is a part of a slice
+READ_EVENTS: Final = 64  # per read, with READ_BYTES, because reading counts toward the time slice
 READ_BYTES: Final = 256 * 1024
 
 
@@ -46,12 +47,12 @@ async def test(
     last: int | None,
     asked: Mapping[str, Any],
 ) -> dict[str, Any] | Rejection:
-    """Try the handler on the events from `first` to `last` (default: the newest).
+    """Back-test the handler on the events from `first` to `last` (default: the newest).
 
-    `asked` may have `run` (make attempts), `policy` (try this one instead of the one in force) and
-    `limit` (matches and errors to name, and attempts to make). The answer has `next_revision`,
-    which is nil once everything was looked at, and `replayed`: how many events were passed over
-    because they hand out an earlier one to this handler again.
+    `asked` may contain `run` (run attempts), `policy` (use this instead of the active policy) and
+    `limit` (the maximum number of matches, errors and attempts). In the result, `next_revision` is
+    nil once the whole range is covered, and `replayed` counts the events that were skipped because
+    they redeliver an earlier event to this handler.
     """
     if unknown := [key for key in asked if key not in OPTIONS]:
         return Rejection("malformed", f'test knows no "{unknown[0]}"; one of {", ".join(OPTIONS)}')
@@ -73,16 +74,16 @@ async def test(
         runner = found
     limits = service.limits
     limit = asked.get("limit")
-    shown = limits.answers_shown_max if type(limit) is not int else limit
+    shown_max = limits.answers_shown_max if type(limit) is not int else limit
     newest = service.port.revision
     own_groups = () if known is None else known.groups
-    shown = min(max(0, shown), limits.answers_shown_max)
-    trial = Trial(service, definition, own_groups, runner, limits, shown)
+    shown_max = min(max(0, shown_max), limits.answers_shown_max)
+    trial = Trial(service, definition, own_groups, runner, limits, shown_max)
     return await trial.run(max(1, first), newest if last is None else min(last, newest))
 
 
 class Trial:
-    """One call's worth of a back-test."""
+    """The state of one back-test call."""
 
     def __init__(
         self,
@@ -108,14 +109,14 @@ class Trial:
         self._runs: list[dict[str, Any]] = []
 
     async def run(self, first: int, last: int) -> dict[str, Any]:
-        """Look at the events in order until they, the time or the number that is allowed end."""
+        """Examine events in order until the range ends or a time or count limit is reached."""
         began_ms = slice_ms = self._now_ms()
         following = first
         for event in self._events(first, last):
             following = event.revision + 1
             self._examined += 1
             if recipient(event) in self._own_groups:
-                # The event that it hands out again has its own turn. To others it is a plain fact.
+                # The original event is examined separately. Other handlers see a plain event.
                 self._replayed += 1
             elif await self._look_at(delivery := deliver(event)):
                 await self._attempt(delivery)
@@ -144,7 +145,7 @@ class Trial:
         return self._service.port.monotonic_ms()
 
     def _is_enough(self, began_ms: int) -> bool:
-        """Whether the rest is for the next call."""
+        """Return whether a limit was reached, which leaves the rest for the next call."""
         return (
             self._examined >= self._limits.backtest_events_max
             or self._now_ms() - began_ms >= self._limits.backtest_ms_max
@@ -163,7 +164,7 @@ class Trial:
             first = found[-1].revision + 1
 
     async def _look_at(self, delivery: Delivery) -> bool:
-        """Route one event; whether the handler would run."""
+        """Route one event. Return whether the handler would run."""
         topics = () if delivery.triggered else self._topics
         decision = await self._service.router.decide(self._definition, delivery, topics)
         self._counts[decision.kind] += 1
@@ -175,24 +176,24 @@ class Trial:
         return decision.matches
 
     async def _attempt(self, delivery: Delivery) -> None:
-        """Make one attempt whose effects go nowhere."""
+        """Run one attempt if `run` was requested, and add it to the results."""
         if self._runner is None:
             return
         began_ms = self._now_ms()
         outcome = await attempt(self._service, self._runner, self._definition, delivery)
-        shown = {
+        fields = {
             "revision": delivery.revision,
             "topic": delivery.topic,
             "key": delivery.event.key,
             "duration_ms": self._now_ms() - began_ms,
         }
-        self._runs.append({**shown, **_ended(outcome)})
+        self._runs.append({**fields, **_ended(outcome)})
 
 
 async def attempt(
     service: HookService, runner: Runner, definition: HandlerDefinition, delivery: Delivery
 ) -> Outcome:
-    """Make one attempt of which nothing is written down."""
+    """Run a dry-run attempt, whose outcome is not recorded."""
     dry_run = Attempt(
         handler=definition,
         deliveries=(delivery,),
@@ -201,10 +202,10 @@ async def attempt(
         cluster_id=service.port.cluster_id,
     )
     outcome: Outcome = Failed(FailureKind.TIMEOUT, "not made: the node gives its handlers up")
-    # A runner keeps to the timeout itself, as long as nobody takes its place meanwhile.
+    # A runner enforces the timeout itself, unless it is replaced in the meantime.
     limits = service.limits
-    patience_ms = definition.timeout_ms + limits.shell_grace_ms + limits.host_start_ms_max
-    with trio.move_on_after(patience_ms / 1000):
+    timeout_ms = definition.timeout_ms + limits.shell_grace_ms + limits.host_start_ms_max
+    with trio.move_on_after(timeout_ms / 1000):
         outcome = await runner.execute(dry_run)
     return outcome
 
@@ -225,7 +226,7 @@ def _ended(outcome: Outcome) -> dict[str, Any]:
 def _definition(
     known: HandlerDefinition | None, policy: object, limits: HookLimits
 ) -> HandlerDefinition | Rejection:
-    """The handler with the policy that is to be tried."""
+    """Return the handler's definition with the policy under test."""
     if policy is None:
         assert known is not None, "without a policy there is a handler"
         return known
@@ -248,7 +249,7 @@ def _definition(
 
 
 def _is_like(value: object, example: object) -> bool:
-    """Whether a value of a policy has the type of one that is right; most texts may be missing."""
+    """Return whether a policy value has the same type as `example`. Most strings may be None."""
     if example is None or isinstance(example, str):
         return value is None or isinstance(value, str) or type(value) is int
     if isinstance(example, list | dict):
@@ -259,7 +260,7 @@ def _is_like(value: object, example: object) -> bool:
 def _runner(
     service: HookService, definition: HandlerDefinition, local: HandlerDefinition | None
 ) -> Runner | Rejection:
-    """The runner of this handler on this node; `local` has the node's code, if any."""
+    """Return the handler's runner on this node. `local` is the node's own definition, if any."""
     if definition.type is HandlerType.FILE:
         return Rejection("malformed", "a handler that renders a file has no dry run")
     runner = service.runners.get(definition.type)

@@ -1,4 +1,4 @@
-"""The answer of one node to `explain`: every handler, an event of the log or a made-up one."""
+"""One node's response to `explain`: how each handler treats a logged or synthetic event."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -45,7 +45,7 @@ from pubsub.rejection import Rejection
 from pubsub.topics import is_reserved
 
 Published = Callable[[str, int], Awaitable[Sequence[Event]]]
-"""The events of a topic, from a revision on."""
+"""Returns the events of a topic, starting at a revision."""
 
 REGISTERED: Final = SYSTEM_TOPICS[HOOK_REGISTERED]
 SETTINGS_CHANGED: Final = SYSTEM_TOPICS[SYSTEM_SETTINGS_CHANGED]
@@ -55,15 +55,16 @@ NOBODY: Final = "no node has taken the handler up yet"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Past:
-    """The changes since an event, by handler."""
+    """What has changed since an event, by handler."""
 
     given_up: Failures = field(default_factory=dict)
-    began: Mapping[str, int] = field(default_factory=dict)  # the first revision it was there for
-    changed: Mapping[str, int] = field(default_factory=dict)  # where its policy became another
-    published: int | None = None  # where publish_topics became another
+    began: Mapping[str, int] = field(default_factory=dict)  # the handler's first revision
+    # the revision of its last policy change
+    changed: Mapping[str, int] = field(default_factory=dict)
+    published: int | None = None  # the revision of the last change to publish_topics
 
     def changed_of(self, name: str, delivery: Delivery) -> int | None:
-        """Since when an event of before has been for the handler by what is in force now."""
+        """Return the last revision since the event at which its routing changed, or None."""
         published = self.published if is_reserved(delivery.topic) else None
         return max(filter(None, (self.changed.get(name), published)), default=None)
 
@@ -71,8 +72,11 @@ class Past:
 async def explain(
     service: HookService, asked: Mapping[str, Any], published: Published
 ) -> dict[str, Any] | Rejection:
-    """For every handler (or the one that `asked` names) what it makes of an event, and where that
-    is: the event of a `revision`, or one of a `topic` with a `payload` and a `key`."""
+    """Explain how each handler, or the one that `asked` names, treats an event.
+
+    `asked` identifies a logged event by `revision`, or describes one by `topic`, `payload` and
+    `key`.
+    """
     if unknown := [name for name in asked if name not in ASKED]:
         return Rejection("malformed", f'explain knows no "{unknown[0]}"; one of {", ".join(ASKED)}')
     handlers = known_handlers(service)
@@ -114,8 +118,10 @@ async def _rows(
     event: Event,
     past: Past,
 ) -> list[Row]:
-    """The rows of a handler for an event of the log: one for each group that the event is for, or
-    one that says why it is for none."""
+    """Return one row for each of the handler's groups that gets a logged event.
+
+    If none does, return a single row with the reason.
+    """
     found: list[Row] = []
     given = deliveries(service, handler, event)
     for delivery, own_groups in given:
@@ -148,7 +154,7 @@ async def _place_row(
 ) -> Row:
     node, definition = service.port.node, handler.definition
     memory = Memory()
-    if place.group == definition.group_of(node):  # with scope node each node has another
+    if place.group == definition.group_of(node):  # with node scope, each node has its own group
         memory = Memory(
             attempts=attempts(service, handler.name, delivery.revision),
             stood_for_by=service.history.stood_for_by(handler.name, delivery.revision),
@@ -167,7 +173,7 @@ async def _place_row(
 
 
 def switches(handler: KnownHandler) -> Switches:
-    """The switches of a handler, as the cluster has them."""
+    """Return a handler's enabled and removed state in the cluster."""
     registration = handler.registration
     return Switches(
         is_enabled=handler.is_enabled,
@@ -177,7 +183,7 @@ def switches(handler: KnownHandler) -> Switches:
 
 
 def attempts(service: HookService, name: str, revision: int) -> list[dict[str, Any]]:
-    """The attempts at an event that this node remembers."""
+    """Return the attempts for an event in this node's history."""
     return [
         past.as_dict() | {"node": service.port.node}
         for past in reversed(service.history.of(name))
@@ -206,7 +212,7 @@ async def _awaited(
     definition: HandlerDefinition,
     delivery: Delivery,
 ) -> str | None:
-    """The first handler of `after` that has still something to do with an event."""
+    """Return the first handler in `after` that has not finished the event, or None."""
     for other in (handlers[name] for name in definition.after if name in handlers):
         topics = publish_topics(service, delivery)
         if (
@@ -220,10 +226,10 @@ async def _awaited(
 
 
 async def _past(handlers: Sequence[KnownHandler], revision: int, published: Published) -> Past:
-    """The log's own record since an event: the state keeps no list of what is over."""
-    given_up: Failures = {}
+    """Read the changes since an event from the log, because the state keeps no history."""
+    failures: Failures = {}
     if any(may_be_skipped(handler.definition) for handler in handlers):
-        given_up = failures_of(await published(FAILED, revision), revision)
+        failures = failures_of(await published(FAILED, revision), revision)
     starts = {handler.name: handler.definition.start for handler in handlers}
     began: dict[str, int] = {}
     changed: dict[str, int] = {}
@@ -237,7 +243,7 @@ async def _past(handlers: Sequence[KnownHandler], revision: int, published: Publ
     settings = await published(SETTINGS_CHANGED, revision)
     topics = [event.revision for event in settings if event.data[0] == PUBLISH_TOPICS]
     last = topics[-1] if topics else None
-    return Past(given_up=given_up, began=began, changed=changed, published=last)
+    return Past(given_up=failures, began=began, changed=changed, published=last)
 
 
 def _facts(delivery: Delivery, revision: int | None) -> dict[str, Any]:

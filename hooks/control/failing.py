@@ -1,6 +1,6 @@
-"""Events at which a handler of this node fails again and again.
+"""Find events on which a handler on this node keeps failing.
 
-Deciding code.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 from hooks.execution.service import HookService
 
 FAILURES_TOLD: Final = 5
-"""What goes by itself is over by then: the default are three more attempts after the first."""
+"""With the default of three retries, an ordinary failure is over before this many attempts."""
 
 
 class Failing(NamedTuple):
-    """A handler, and the event that it has failed at most often."""
+    """A handler and the event on which it has failed most often."""
 
     handler: str
     revision: int
@@ -24,9 +24,9 @@ class Failing(NamedTuple):
 
 
 def failing(service: HookService) -> Iterator[Failing]:
-    """One for each handler that has such an event in hand."""
+    """Yield an entry for each handler with an in-flight event that keeps failing."""
     for work in service.works:
-        items = [item for place in work.partitions.values() for item in place.open.values()]
+        items = [item for partition in work.partitions.values() for item in partition.open.values()]
         worst = max(items, key=lambda item: item.attempt, default=None)
         if worst is None or worst.attempt <= FAILURES_TOLD:
             continue

@@ -1,4 +1,4 @@
-"""Where an event is in the replicated state of a handler's groups: for `explain` and `wait`."""
+"""Look up an event in the replicated state of a handler's groups, for `explain` and `wait`."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -17,18 +17,18 @@ from pubsub.limits import READ_BYTES_MAX
 from pubsub.rejection import Rejection
 
 FAILED: Final = SYSTEM_TOPICS[HOOK_FAILED]
-SKIPPED: Final = "skipped"  # the verdict of such an event about one that was given up so
-Failures = Mapping[tuple[str, str | None], Mapping[str, Any]]  # by handler and node, or none
+SKIPPED: Final = "skipped"  # the verdict in a FAILED event for a skipped event
+Failures = Mapping[tuple[str, str | None], Mapping[str, Any]]  # by handler and node (or None)
 
 
 def read_event(service: HookService, revision: int) -> Event | None:
-    """The event of a revision; None if it is not there, yet or any more."""
+    """Return the event at `revision`, or None if it does not exist yet or was deleted."""
     found = service.port.read_events(revision, 1, READ_BYTES_MAX)
     return found[0] if found and found[0].revision == revision else None
 
 
 def event_at(service: HookService, revision: int) -> Event | Rejection:
-    """The event of a revision that somebody asks about."""
+    """Return the event at `revision`, or a rejection that says why it is missing."""
     event = read_event(service, revision)
     if event is None:
         state = "not there yet" if revision > service.port.revision else "gone: retention took it"
@@ -37,7 +37,7 @@ def event_at(service: HookService, revision: int) -> Event | Rejection:
 
 
 def again_or_plain(service: HookService, event: Event) -> Delivery:
-    """The event as handlers get it: the original of one that is handed out again, if kept."""
+    """Return the event as handlers get it. For a redelivery, that is the original if retained."""
     if recipient(event) is None:
         return deliver(event)
     return deliver_again(event, partial(read_event, service)) or deliver(event)
@@ -46,17 +46,19 @@ def again_or_plain(service: HookService, event: Event) -> Delivery:
 def deliveries(
     service: HookService, handler: KnownHandler, event: Event
 ) -> list[tuple[Delivery, list[str]]]:
-    """The deliveries of an event to a handler, with the groups that get them. An event that is
-    handed out again to one group is a plain fact to all others. That group gets nothing once the
-    original is gone."""
+    """Return the deliveries of an event to a handler, each with the groups that get it.
+
+    A redelivery to one group is a plain event for all other groups. The addressed group gets
+    nothing if the original has been deleted.
+    """
     own = handler.groups_in_use
-    meant = [group for group in own if group == recipient(event)]
-    others = [group for group in own if group not in meant]
+    addressed = [group for group in own if group == recipient(event)]
+    others = [group for group in own if group not in addressed]
     found: list[tuple[Delivery, list[str]]] = []
-    again = deliver_again(event, partial(read_event, service)) if meant else None
+    again = deliver_again(event, partial(read_event, service)) if addressed else None
     if again is not None:
-        found.append((again, meant))
-    if others or not meant:
+        found.append((again, addressed))
+    if others or not addressed:
         found.append((deliver(event), others))
     return found
 
@@ -68,7 +70,7 @@ def places(
     own_groups: Sequence[str],
     failures: Failures | None = None,
 ) -> list[InGroup]:
-    """An event in some groups of a handler. `failures`: what was published about its giving up."""
+    """Return an event's state in each of `own_groups`. `failures` comes from `failures_of`."""
     definition, connection = handler.definition, service.port.connection
     number = definition.partition_of(delivery.order_key)
     found: list[InGroup] = []
@@ -77,9 +79,9 @@ def places(
         if described is None or number >= len(described["partitions"]):
             continue
         partition = described["partitions"][number]
-        letters = groups.dead_letters(connection, group, delivery.revision - 1, 1)
-        has_letter = bool(letters) and letters[0]["revision"] == delivery.revision
-        # With scope node each node gives up for itself.
+        dead_letters = groups.dead_letters(connection, group, delivery.revision - 1, 1)
+        has_letter = bool(dead_letters) and dead_letters[0]["revision"] == delivery.revision
+        # With node scope, each node reports its own failures.
         node = group.partition(NODE_MARK)[2] or None
         found.append(
             InGroup(
@@ -90,7 +92,7 @@ def places(
                     groups.is_completed(connection, group, number, delivery.revision)
                 ),
                 is_paused=described["paused"],
-                letter=letters[0] if has_letter else None,
+                letter=dead_letters[0] if has_letter else None,
                 failure=(failures or {}).get((handler.name, node)),
             )
         )
@@ -98,13 +100,15 @@ def places(
 
 
 def may_be_skipped(definition: HandlerDefinition) -> bool:
-    """Whether an event that is done may have been given up without a trace in the state."""
+    """Return whether a completed event may have failed without leaving a trace in the state."""
     return definition.on_failure is OnFailure.SKIP
 
 
 def failures_of(events: Sequence[Event], revision: int) -> Failures:
-    """The reports that one event was skipped: by handler and node, and the newest of each handler
-    under no node."""
+    """Return the reports that the event at `revision` was skipped, by handler and node.
+
+    Each handler's newest report is also stored under the node None.
+    """
     found: dict[tuple[str, str | None], Mapping[str, Any]] = {}
     for event in events:
         handler, about, _, _, attempts, error, node, verdict = (*event.data, *[None] * 8)[:8]

@@ -1,6 +1,6 @@
-"""Where an event is in the hands of this node: read off the handler's work, asking nothing of it.
+"""Describe the state of an in-flight event on this node by inspecting the handler's work.
 
-Deciding code.
+This module does no I/O.
 """
 
 from collections.abc import Iterable
@@ -27,9 +27,9 @@ def in_hand(
     now_ms: int,
     predecessor: str | None = None,
 ) -> InHand | None:
-    """How far an event is that this node has read; None when it has not, or let go of it.
+    """Return the state of an event, or None if this node has not read it or has dropped it.
 
-    `predecessor` names a handler that must be done with an event first, if there is one (`after`).
+    `predecessor` names a handler in `after` that must finish the event first, if there is one.
     """
     partition = work.partitions.get(work.definition.partition_of(delivery.order_key))
     item = None if partition is None else partition.open.get(delivery.revision)
@@ -52,13 +52,13 @@ def _stage(
     now_ms: int,
     predecessor: str | None,
 ) -> tuple[Stage, str | None, int | None]:
-    """The stage, why, and when something happens next."""
+    """Return the stage, the reason for it, and when the next step is due."""
     match item.state:
         case State.RUNNING:
             return Stage.RUNNING, _under_way(partition, item), None
         case State.FINISHED if item.newer is not None:
-            stands = f"event {item.newer} of its key stands for it"
-            return Stage.ENDED, f"it is not run: {stands}, which is not written down yet", None
+            replaced = f"event {item.newer} of its key stands for it"
+            return Stage.ENDED, f"it is not run: {replaced}, which is not written down yet", None
         case State.FINISHED:
             ended = "it was given up" if item.error or item.skipped else "it was dealt with"
             return Stage.ENDED, f"{ended}, which is not written down yet", None
@@ -73,7 +73,7 @@ def _stage(
 def _held(
     work: HandlerWork, item: Item, now_ms: int, predecessor: str | None
 ) -> tuple[str, int | None]:
-    """Why an event does not start that is the first of its key."""
+    """Return why the first event of a key is not starting, and until when."""
     if item.state is State.HELD and item.held is Held.AFTER:
         if predecessor:
             return f'after: handler "{predecessor}" is not done with it', None
@@ -88,12 +88,12 @@ def _held(
 
 
 def _under_way(partition: PartitionWork, item: Item) -> str:
-    """The events of a batch share one attempt, and so what stops it."""
-    told = f"attempt {item.attempt} is under way"
+    """Describe a running attempt. The events of a batch are recognized by their shared `stop`."""
+    description = f"attempt {item.attempt} is under way"
     batch = [other.revision for other in partition.open.values() if other.stop is item.stop]
     if item.stop is None or len(batch) == 1:
-        return told
-    return f"{told}, at a batch of {len(batch)} events, of which {max(batch)} is the newest"
+        return description
+    return f"{description}, at a batch of {len(batch)} events, of which {max(batch)} is the newest"
 
 
 def _behind(queue: Iterable[Item], item: Item) -> str:

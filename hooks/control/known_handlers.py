@@ -1,8 +1,8 @@
-"""The handlers of a cluster as this node knows them: what is registered, and what it has code for.
+"""The handlers that this node knows: those that are registered and those it has code for.
 
-The registered policy is in force for every node. Where nothing is registered (entries of an older
-release, or a node that has only just started), a node goes by its own definition, and of another
-node's handler it knows no more than its group says.
+The registered policy applies on every node. A handler may be unregistered if its log entries come
+from an older release or its node has only just started. A node then uses its own definition, or,
+for another node's handler, only what the consumer group reveals.
 """
 
 from collections.abc import Iterable
@@ -26,14 +26,14 @@ class KnownHandler:
     """One handler of the cluster."""
 
     name: str
-    definition: HandlerDefinition  # the policy in force, with this node's code if it has it
-    local: HandlerDefinition | None  # as this node's own files have it
+    definition: HandlerDefinition  # the active policy, with this node's code if it has any
+    local: HandlerDefinition | None  # as defined in this node's own files
     registration: Registration | None
-    groups: tuple[str, ...]  # that hold its place: one, or with scope node one for each node
+    groups: tuple[str, ...]  # one consumer group, or one per node with node scope
 
     @property
     def is_enabled(self) -> bool:
-        """Whether the cluster lets it run."""
+        """Whether the cluster allows it to run."""
         if self.registration is not None:
             return self.registration.enabled
         return self.local is None or self.local.enabled
@@ -45,8 +45,10 @@ class KnownHandler:
 
     @property
     def groups_in_use(self) -> list[str]:
-        """Its groups of the scope that it has: an earlier one may have left others. A handler that
-        gets no events has that of its queue, together with others."""
+        """Its groups for the current scope, without those left by an earlier scope.
+
+        A handler that gets no events shares the group of its job queue with other handlers.
+        """
         if not self.definition.gets_events:
             return [f"{QUEUE_PREFIX}{self.definition.queue}"]
         scope = self.definition.scope.value
@@ -54,38 +56,42 @@ class KnownHandler:
 
 
 def known_handlers(service: HookService) -> dict[str, KnownHandler]:
-    """Every handler that this node defines or that any node has registered, by name."""
+    """Return every handler that this node defines or that any node has registered, by name."""
     connection = service.port.connection
     registered = registrations.load(connection)
     local = {handler.name: handler for handler in service.handlers}
-    places = handler_groups.by_handler(connection)
+    groups_by_handler = handler_groups.by_handler(connection)
     return {
         name: KnownHandler(
             name=name,
-            definition=_in_force(service, name, registered.get(name), local.get(name), places),
+            definition=_in_force(
+                service, name, registered.get(name), local.get(name), groups_by_handler
+            ),
             local=local.get(name),
             registration=registered.get(name),
-            groups=tuple(places.get(name, ())),
+            groups=tuple(groups_by_handler.get(name, ())),
         )
-        for name in sorted({*registered, *local, *places})
+        for name in sorted({*registered, *local, *groups_by_handler})
     }
 
 
 def find_handler(service: HookService, name: str) -> KnownHandler | Rejection:
-    """The handler of that name, or its refusal with the nearest one there is."""
+    """Return the named handler, or a rejection that suggests the closest name."""
     handlers = known_handlers(service)
     return handlers.get(name) or unknown_handler(name, handlers)
 
 
 def unknown_handler(name: str, names: Iterable[str]) -> Rejection:
-    """The refusal of a name that no handler has."""
+    """Return the rejection for an unknown handler name."""
     detail = f'there is no handler "{name}"{did_you_mean(name, names)}'
     return Rejection("unknown_handler", detail)
 
 
 def publish_topics(service: HookService, delivery: Delivery | None = None) -> tuple[str, ...]:
-    """The patterns of what reaches handlers at all; none: everything does, as does what somebody
-    triggers by hand."""
+    """Return the patterns of the topics that reach handlers. Empty means all topics.
+
+    The result is always empty for a manually triggered `delivery`.
+    """
     if delivery is not None and delivery.triggered:
         return ()
     return settings.publish_topics(service.port.connection)
@@ -96,17 +102,17 @@ def _in_force(
     name: str,
     registration: Registration | None,
     local: HandlerDefinition | None,
-    places: dict[str, list[str]],
+    groups_by_handler: dict[str, list[str]],
 ) -> HandlerDefinition:
     if registration is not None:
         policy: dict[str, Any] = {**registration.policy, "name": name}
         try:
             return HandlerDefinition.of_policy(policy, local)
         except (ValueError, TypeError, KeyError):
-            pass  # of a newer release: what the group says must do
+            pass  # registered by a newer release, so use the fallbacks below
     if local is not None:
         return local
-    own_groups = places.get(name, [])
+    own_groups = groups_by_handler.get(name, [])
     described = groups.describe(service.port.connection, own_groups[0]) if own_groups else None
     return HandlerDefinition(
         name=name,

@@ -1,4 +1,4 @@
-"""Topics for events that are made up to try a handler out."""
+"""Topics for synthetic events that are used to test a handler."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _WORD: Final = "test"
 
 
 def sample_topic(pattern: Pattern) -> str:
-    """A topic that a pattern matches; of the cluster's own topics one that there is."""
+    """Return a topic that matches `pattern`. For system topics, pick one that exists."""
     if is_reserved(pattern.text):
         return next(filter(pattern.matches, SYSTEM_TOPICS.values()), pattern.text)
     return ".".join(_WORD if each in ("*", ">") else each for each in pattern.text.split("."))

@@ -1,11 +1,11 @@
-"""Where one event stands with one handler, decided from what is known of both.
+"""Determine the stage that an event has reached in a handler.
 
-Routing is a pure function of the registered policy and the event (`hooks.routing`); what became of
-an event that matches stands in the replicated state of the handler's group, and while it is in hand
-only the node that owns its partition knows more. Each node explains what it knows, and `merge`
-takes of several answers the best one.
+Routing is a pure function of the registered policy and the event (`hooks.routing`). The final
+outcome of a matching event is in the replicated state of the handler's group. While the event is in
+flight, only the node that owns its partition knows more. Each node reports what it knows, and
+`merge` picks the best response.
 
-Deciding code: values in, values out.
+This module is pure code.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,28 +22,28 @@ Row = dict[str, Any]
 
 
 class Stage(StrEnum):
-    """How far an event is on its way through a handler."""
+    """How far an event has progressed in a handler."""
 
-    NO_MATCH = "no_match"  # it is not for this handler; `because` says why
-    BEFORE = "before_start"  # it is older than where the handler began
+    NO_MATCH = "no_match"  # it does not match this handler; `because` has the reason
+    BEFORE = "before_start"  # it is older than the handler's start position
     DONE = "done"
-    COALESCED = "coalesced"  # not run: a newer event of its key stands for it
-    SKIPPED = "skipped"  # given up, as on_failure = "skip" wants it
-    DEAD_LETTER = "dead_letter"  # given up into the dead letters
-    ENDED = "ended"  # its last attempt is over, which is not written down yet
+    COALESCED = "coalesced"  # not run: a newer event of its key replaced it
+    SKIPPED = "skipped"  # failed and skipped, because on_failure = "skip"
+    DEAD_LETTER = "dead_letter"  # failed and dead-lettered
+    ENDED = "ended"  # its last attempt has ended but is not checkpointed yet
     RUNNING = "running"
-    RETRYING = "retrying"  # an attempt failed, the next one is due later
-    HELD = "held"  # nothing of its key is before it, but it may not start yet; `because` says why
+    RETRYING = "retrying"  # an attempt failed, and the next one is due later
+    HELD = "held"  # first of its key, but may not start yet; `because` has the reason
     QUEUED = "queued"  # an earlier event of its key is not finished
-    UNREAD = "unread"  # its node has not come to it yet
-    PAUSED = "paused"  # its group hands out nothing
-    DISABLED = "disabled"  # the cluster lets the handler start nothing
+    UNREAD = "unread"  # its node has not read it yet
+    PAUSED = "paused"  # its group is paused
+    DISABLED = "disabled"  # the handler is disabled
     REMOVED = "removed"  # no node has the handler any more
-    UNOWNED = "unowned"  # no node works on its partition now
-    ELSEWHERE = "elsewhere"  # another node has it; ask that one
-    WOULD_RUN = "would_run"  # a made-up event that the handler would get
-    WOULD_FAIL = "would_fail"  # the same, and the condition could not be evaluated for it
-    DEPENDS = "depends"  # what was not said of a made-up event decides
+    UNOWNED = "unowned"  # no node currently owns its partition
+    ELSEWHERE = "elsewhere"  # another node owns it, so ask that node
+    WOULD_RUN = "would_run"  # a synthetic event that the handler would get
+    WOULD_FAIL = "would_fail"  # a synthetic event for which the filter fails
+    DEPENDS = "depends"  # the result depends on unspecified parts of a synthetic event
 
 
 SETTLED: Final = frozenset(
@@ -54,39 +54,39 @@ VERDICTS: Final = frozenset((*SETTLED, Stage.NO_MATCH))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InGroup:
-    """An event in the group of a handler, as the replicated state has it."""
+    """An event's replicated state in a handler's group."""
 
     group: str
     partition: int
-    owner: str | None  # the member that works on the partition
-    is_completed: bool  # below the floor or above it
+    owner: str | None  # the member that owns the partition
+    is_completed: bool  # by the floor, or individually above it
     is_paused: bool
-    letter: Mapping[str, Any] | None = None  # the dead letter that it became
-    failure: Mapping[str, Any] | None = None  # of an event that was skipped: what was published
+    letter: Mapping[str, Any] | None = None  # its dead letter, if any
+    failure: Mapping[str, Any] | None = None  # the published failure of a skipped event
 
     @property
     def owner_node(self) -> str | None:
-        """The node of the owner: a member is named `node/boot`."""
+        """The owner's node. A member is named `node/boot`."""
         return None if self.owner is None else self.owner.rpartition("/")[0]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InHand:
-    """An event that the node has taken in hand."""
+    """The state of an in-flight event on this node."""
 
     stage: Stage
     because: str | None = None
-    attempt: int = 1  # that is being made, or is next
+    attempt: int = 1  # the number of the running or next attempt
     due_in_ms: int | None = None
-    coalesced: int = 0  # earlier events that it stands for
+    coalesced: int = 0  # how many earlier events it replaced
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Memory:
-    """The attempts at an event that a node remembers, for its own group."""
+    """A node's history of an event in its own group."""
 
-    attempts: Sequence[Row] = ()  # the oldest first
-    stood_for_by: int | None = None  # the newer event in whose favour it was not run
+    attempts: Sequence[Row] = ()  # oldest first
+    stood_for_by: int | None = None  # the newer event that replaced it
 
     @property
     def was_done(self) -> bool:
@@ -94,13 +94,13 @@ class Memory:
 
     @property
     def batch(self) -> Row | None:
-        """The last attempt, if that was at several events."""
+        """The last attempt, if it was a batch."""
         return self.attempts[-1] if self.attempts and self.attempts[-1]["events"] > 1 else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Switches:
-    """The switches of a handler, as the cluster has them."""
+    """A handler's enabled and removed state in the cluster."""
 
     is_enabled: bool = True
     disabled_reason: str | None = None
@@ -111,7 +111,7 @@ _NOTHING: Final = Memory()
 
 
 def why(decision: Decision, topic: str, clauses: Sequence[Sequence[Any]] = ()) -> str | None:
-    """A sentence about a decision; None when there is nothing to explain."""
+    """Explain a routing decision in a sentence, or return None for a match."""
     if decision.kind is Verdict.PATTERN:
         return f'the topic {topic} does not match "{decision.detail}"'
     if decision.kind is Verdict.NOT_PUBLISHED:
@@ -125,8 +125,7 @@ def why(decision: Decision, topic: str, clauses: Sequence[Sequence[Any]] = ()) -
 
 
 def reaches(decision: Decision) -> bool:
-    """Whether the handler has anything to do with the event: a condition that fails to be evaluated
-    is a failed attempt."""
+    """Return whether the handler gets the event. A filter error counts, as a failed attempt."""
     return decision.kind in (Verdict.MATCH, Verdict.ERROR)
 
 
@@ -137,12 +136,12 @@ def routed(
     clauses: Sequence[Sequence[Any]],
     node: str,
 ) -> Row:
-    """The verdict of routing alone about an event and a handler."""
+    """Return the row for an event and a handler, based on routing alone."""
     return {
         "handler": definition.name,
         "group": None,
         "decision": decision.kind.value,
-        "clauses": [[clause, said] for clause, said in clauses],
+        "clauses": [[clause, result] for clause, result in clauses],
         "because": why(decision, delivery.topic, clauses),
         "attempts": [],
         "node": node,
@@ -151,12 +150,12 @@ def routed(
 
 
 def is_settled(place: InGroup) -> bool:
-    """Whether the group is done with the event, however that ended."""
+    """Return whether the group has finished the event, with any outcome."""
     return place.letter is not None or place.is_completed
 
 
 def settled(place: InGroup, revision: int, began: int) -> tuple[Stage, str | None]:
-    """How the group is done with it. `began`: the first revision that the handler was there for."""
+    """Return how the group finished the event. `began` is the handler's first revision."""
     if place.letter is not None:
         attempts = place.letter["attempts"]
         return Stage.DEAD_LETTER, f"given up after {_attempts(attempts)}: {place.letter['error']}"
@@ -172,7 +171,7 @@ def settled(place: InGroup, revision: int, began: int) -> tuple[Stage, str | Non
 def unsettled(
     place: InGroup, switches: Switches, in_hand: InHand | None, node: str
 ) -> tuple[Stage, str | None]:
-    """Where an event is that the group is not done with, as far as `node` knows."""
+    """Return the stage of an unfinished event, as far as `node` knows."""
     if in_hand is not None:
         return in_hand.stage, in_hand.because
     if switches.is_removed:
@@ -202,25 +201,27 @@ def explain(
     coalesces: bool = False,
     changed: int | None = None,
 ) -> Row:
-    """The stage of an event that matches, with what there is to say about it. `coalesces`: of the
-    handler's events some are not run, because a newer one stands for them. `changed`: up to this
-    revision something else was in force, for which the event need not have matched."""
+    """Return the stage and details of a matching event.
+
+    `coalesces` means that the handler may replace events with newer ones. `changed` is the revision
+    up to which another policy was active, which the event may not have matched.
+    """
     if is_settled(place):
         stage, because = settled(place, revision, began)
         stage, because = _remembered(stage, because, memory, _doubts(coalesces, changed))
         in_hand = None
     else:
         stage, because = unsettled(place, switches, in_hand, node)
-    made = memory.attempts[-1]["attempt"] if memory.attempts else None
-    if stage in (Stage.DEAD_LETTER, Stage.SKIPPED):  # the cluster keeps how often it was tried
-        made = (place.letter or place.failure or {})["attempts"]
+    attempt_count = memory.attempts[-1]["attempt"] if memory.attempts else None
+    if stage in (Stage.DEAD_LETTER, Stage.SKIPPED):  # the cluster stores the attempt count
+        attempt_count = (place.letter or place.failure or {})["attempts"]
     return {
         "group": place.group,
         "partition": place.partition,
         "owner": place.owner_node,
         "stage": stage.value,
         "because": because,
-        "attempt": in_hand.attempt if in_hand else made,
+        "attempt": in_hand.attempt if in_hand else attempt_count,
         "due_in_ms": in_hand.due_in_ms if in_hand else None,
         "coalesced": in_hand.coalesced if in_hand else 0,
         "stood_for_by": memory.stood_for_by if stage is Stage.COALESCED else None,
@@ -231,21 +232,19 @@ def explain(
 
 
 def merge(answers: Iterable[Sequence[Row]]) -> list[Row]:
-    """The best answer for each handler and group, with the attempts of all nodes."""
+    """Return the best row for each handler and group, with the attempts from all nodes."""
     best: dict[tuple[str, str], Row] = {}
     attempts: dict[tuple[str, str], list[Any]] = {}
-    for row in (row for answer in answers for row in answer):
-        place = (row["handler"], row.get("group") or "")
-        attempts.setdefault(place, []).extend(row.get("attempts") or ())
-        if place not in best or _rank(row) < _rank(best[place]):
-            best[place] = row
-    return [
-        {**best[place], "attempts": sorted(attempts[place], key=_started)} for place in sorted(best)
-    ]
+    for row in (row for rows in answers for row in rows):
+        key = (row["handler"], row.get("group") or "")
+        attempts.setdefault(key, []).extend(row.get("attempts") or ())
+        if key not in best or _rank(row) < _rank(best[key]):
+            best[key] = row
+    return [{**best[key], "attempts": sorted(attempts[key], key=_started)} for key in sorted(best)]
 
 
 def _doubts(coalesces: bool, changed: int | None) -> list[str]:
-    """Other ends that an event may have had, when nobody remembers an attempt."""
+    """List the other possible outcomes of an event that has no attempt in the history."""
     stood_for = ["a newer event of its key stood for it"] if coalesces else []
     passed_over = f"what was in force until revision {changed} passed it over"
     return stood_for if changed is None else [*stood_for, passed_over]
@@ -254,7 +253,7 @@ def _doubts(coalesces: bool, changed: int | None) -> list[str]:
 def _remembered(
     stage: Stage, because: str | None, memory: Memory, doubts: Sequence[str]
 ) -> tuple[Stage, str | None]:
-    """The end of an event with what a node remembers of it: the state has only that it is over."""
+    """Refine an outcome with the node's history. The state only shows that the event is done."""
     if stage not in (Stage.DONE, Stage.BEFORE):
         return stage, because
     if memory.was_done:
@@ -272,10 +271,13 @@ def _remembered(
 
 
 def _rank(row: Row) -> int:
-    """Lower knows more: what is settled is so everywhere, and who handled it remembers how; else
-    the owner has it in hand."""
+    """Rank a row by how much its node knows; lower is better.
+
+    All nodes agree on a finished event, but the one that handled it knows how. For an unfinished
+    event, the owner knows most.
+    """
     if row["stage"] == Stage.COALESCED:
-        return 1  # unless somebody sent it back, and it was run after all
+        return 1  # unless the group was rewound and the event ran after all
     if row["stage"] in VERDICTS:
         is_known = row["stage"] not in (Stage.DONE, Stage.BEFORE)
         return 0 if is_known or Memory(attempts=row["attempts"]).was_done else 2

@@ -1,7 +1,7 @@
-"""What handlers would make of an event that is in no log, as far as it is described.
+"""Predict how handlers would treat a synthetic event, which may be only partly specified.
 
-A condition may ask for what nobody has said of the event: its payload, its key, who published it.
-Then it is not known whether the handler would run, and the answer says what that depends on.
+A filter may read something that the caller left out, such as the payload, the key or the publisher.
+It is then unknown whether the handler would run, and the response says what that depends on.
 """
 
 from collections.abc import Collection, Mapping
@@ -26,12 +26,11 @@ from pubsub.events import SYSTEM_TOPICS, Event
 from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean, is_reserved, validate_topic
 
-CERTAIN: Final = frozenset(("topic", "replayed"))  # of any event that is made up
+CERTAIN: Final = frozenset(("topic", "replayed"))  # known for every synthetic event
 
 
 def made_up(service: HookService, asked: Mapping[str, Any]) -> Delivery | Rejection:
-    """An event that is in no log; one of the cluster's own topics carries its payload as a trigger
-    does."""
+    """Build a synthetic event. For a system topic, it carries its payload as a trigger does."""
     topic, key, payload = asked.get("topic"), asked.get("key"), asked.get("payload")
     if problem := validate_topic(topic):
         return Rejection("malformed", problem)
@@ -70,13 +69,13 @@ def made_up(service: HookService, asked: Mapping[str, Any]) -> Delivery | Reject
 async def made_up_row(
     service: HookService, handler: KnownHandler, delivery: Delivery, given: Collection[str]
 ) -> Row:
-    """What a handler would do with an event of which, besides the topic, `given` is said."""
+    """Return what a handler would do with an event. `given` names the specified fields."""
     topics = publish_topics(service)
     decision = await service.router.decide(handler.definition, delivery, topics)
-    kept_back = decision.kind is not Verdict.PATTERN and not routing.is_published(
+    is_unpublished = decision.kind is not Verdict.PATTERN and not routing.is_published(
         delivery.topic, topics
     )
-    if kept_back:  # it is made up in the form of a triggered event, which nothing holds back
+    if is_unpublished:  # its trigger form would otherwise bypass publish_topics
         decision = Decision(Verdict.NOT_PUBLISHED, ", ".join(topics))
     clauses = await service.router.clauses(handler.definition, delivery, decision)
     row = routed(handler.definition, delivery, decision, clauses, service.port.node)
@@ -84,10 +83,10 @@ async def made_up_row(
         return {**row, "stage": Stage.NO_MATCH.value}
     missing = _missing(handler.definition.filter, delivery, given)
     row["clauses"] = [
-        [text, None if names else said]
-        for (text, said), names in zip(row["clauses"], missing, strict=False)
+        [text, None if names else result]
+        for (text, result), names in zip(row["clauses"], missing, strict=False)
     ]
-    if any(said is False for _, said in row["clauses"]):
+    if any(result is False for _, result in row["clauses"]):
         because = why(
             Decision(Verdict.FILTER, handler.definition.filter), delivery.topic, row["clauses"]
         )
@@ -95,7 +94,7 @@ async def made_up_row(
         return {**row, **no_match, "because": because}
     if any(missing):
         names = dict.fromkeys(name for each in missing for name in each)
-        open_clauses = [text for text, said in row["clauses"] if said is None]
+        open_clauses = [text for text, result in row["clauses"] if result is None]
         because = f"not said of the event: {', '.join(names)}; {' and '.join(open_clauses)} decides"
         depends = Stage.DEPENDS.value
         return {**row, "stage": depends, "decision": depends, "because": because}
@@ -104,7 +103,7 @@ async def made_up_row(
 
 
 def _missing(text: str | None, delivery: Delivery, given: Collection[str]) -> list[list[str]]:
-    """For each part of a condition what it asks for and nobody has said."""
+    """Return, for each clause of a filter, the unspecified fields that it reads."""
     known = None if text is None else condition(text)
     if not isinstance(known, Condition):
         return []
@@ -116,11 +115,11 @@ def _missing(text: str | None, delivery: Delivery, given: Collection[str]) -> li
 
 
 def _said_by(read: Read, delivery: Delivery) -> str | None:
-    """What has to be said of an event for this to be known; None when it is, in any case."""
+    """Return the field that must be specified for `read` to be known, or None if it always is."""
     if read.variable != "event":
-        is_key = read == ("data", "key") and not delivery.triggered  # of a user's topic
+        is_key = read == ("data", "key") and not delivery.triggered  # on a user topic
         return "key" if is_key else "payload"
-    # That one of the cluster's own topics is triggered is the form alone in which it is made up.
+    # For a system topic, `triggered` only reflects how the synthetic event was built.
     if read.field in CERTAIN or (read.field == "triggered" and not delivery.triggered):
         return None
     return "key" if read.field == "key" else f"event.{read.field}"

@@ -1,7 +1,7 @@
-"""Tasks that wait until a group is done with an event, found by what was applied.
+"""Wake tasks that are waiting for a group to finish an event.
 
-A waiter stands in the line of one partition. When something was applied, one look at each line
-finds those that it concerns. The others cost nothing, however many they are.
+Waiters are queued by partition. After entries are applied, one check per queue finds those to wake.
+The other waiters cost nothing, however many there are.
 """
 
 from heapq import heappop, heappush
@@ -13,9 +13,9 @@ from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from pubsub import groups
 
-LOOK_EVERY_S: Final = 0.005  # many entries are applied within it: they are looked at together
-WOKEN_MAX: Final = 16  # at a time: each has something to work out, and Raft has its turn between
-LOG: Final = "@log"  # in the place of a group: its floor is what this node has applied
+LOOK_EVERY_S: Final = 0.005  # all entries applied within this time share one check
+WOKEN_MAX: Final = 16  # per step: each woken task has work to do, and Raft must run in between
+LOG: Final = "@log"  # a pseudo-group whose floor is this node's applied revision
 
 
 class _Line:
@@ -23,7 +23,7 @@ class _Line:
 
     def __init__(self) -> None:
         self.waiting: dict[int, dict[trio.Event, None]] = {}  # by revision
-        self._revisions: list[int] = []  # a heap, also of those that nobody waits for any more
+        self._revisions: list[int] = []  # a heap; may include revisions without waiters
 
     def join(self, revision: int, event: trio.Event) -> None:
         if revision not in self.waiting:
@@ -37,7 +37,7 @@ class _Line:
                 del self.waiting[revision]
 
     def passed(self, floor: int, completed: list[int]) -> list[trio.Event]:
-        """Those whose event is done. They leave the line."""
+        """Remove and return the waiters whose event is done."""
         while self._revisions and self._revisions[0] <= floor:
             completed.append(heappop(self._revisions))
         return [event for each in completed for event in self.waiting.pop(each, ())]
@@ -49,11 +49,11 @@ class Waiters:
     def __init__(self, port: ClusterPort) -> None:
         self._port = port
         self._lines: dict[tuple[str, int], _Line] = {}
-        self._version = (0, 0)  # at the last look
+        self._version = (0, 0)  # at the last check
         self._applied = trio.Event()
 
     def version(self) -> tuple[int, int]:
-        """Two numbers of which one rises when handlers, settings, groups or owners change."""
+        """Return a pair that changes whenever handlers, settings, groups or owners change."""
         connection = self._port.connection
         return registrations.changes(connection), groups.assignments_version(connection)
 
@@ -62,17 +62,17 @@ class Waiters:
         if not self._lines:
             self._version = self.version()
         event = trio.Event()
-        line = self._lines.setdefault((group, partition), _Line())
-        line.join(revision, event)
+        queue = self._lines.setdefault((group, partition), _Line())
+        queue.join(revision, event)
         try:
             await event.wait()
         finally:
-            line.leave(revision, event)
-            if not line.waiting:
+            queue.leave(revision, event)
+            if not queue.waiting:
                 self._lines.pop((group, partition), None)
 
     async def run(self) -> None:
-        """Wake them, until cancelled."""
+        """Wake waiters as entries are applied, until cancelled."""
         unwatch = self._port.watch_applied(self._note)
         try:
             while True:
@@ -91,16 +91,16 @@ class Waiters:
             self._applied.set()
 
     def _find(self) -> list[trio.Event]:
-        """The events to set after something was applied."""
+        """Return the events to set after entries were applied."""
         version = self.version()
         if version != self._version:
             self._version = version
-            waiting = [each for line in self._lines.values() for each in line.waiting.values()]
+            waiting = [each for queue in self._lines.values() for each in queue.waiting.values()]
             return [event for events in waiting for event in events]
         found: list[trio.Event] = []
-        for (group, partition), line in self._lines.items():
+        for (group, partition), queue in self._lines.items():
             floor, completed = self._port.revision, list[int]()
             if group != LOG:
                 floor, completed = groups.progress(self._port.connection, group, partition)
-            found += line.passed(floor, completed)
+            found += queue.passed(floor, completed)
         return found

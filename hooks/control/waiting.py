@@ -1,8 +1,7 @@
-""" "Wait until handler H is done with event R": from the replicated state, on any node.
+"""Wait on any node until a handler has finished an event, using the replicated state.
 
-A handler is done with an event when its group is, which the cluster knows with its next checkpoint
-(a fraction of a second). A node that has not applied so far yet waits longer, and never says more
-than is true.
+A handler has finished an event when its group has, which the cluster learns from the next
+checkpoint, within a fraction of a second. A lagging node waits longer but never reports too early.
 """
 
 from collections.abc import Sequence
@@ -29,7 +28,7 @@ from hooks.execution.service import HookService
 from pubsub.rejection import Rejection
 
 PENDING: Final = "pending"
-# The worst end of a handler's groups decides.
+# The worst outcome among a handler's groups is reported.
 _WORST: Final = (Stage.DEAD_LETTER, Stage.SKIPPED, Stage.BEFORE, Stage.DONE)
 
 
@@ -41,29 +40,31 @@ async def wait(
     timeout_ms: int,
     published: Published,
 ) -> dict[str, Any] | Rejection:
-    """How a handler dealt with an event: `done`, `dead_letter`, `skipped`, `no_match`, or, when
-    that is not known within the time, `pending`."""
+    """Return a handler's outcome for an event: `done`, `dead_letter`, `skipped` or `no_match`.
+
+    The state is `pending` if the outcome is not known within the timeout.
+    """
     if revision < 1:
         return Rejection("malformed", "revision: an integer from 1 is needed")
-    answer: dict[str, Any] | Rejection | None = None
+    result: dict[str, Any] | Rejection | None = None
     with trio.move_on_after(timeout_ms / 1000):
         while service.port.revision < revision:
             await waiters.wait(LOG, 0, revision)
-        answer = await _wait(service, waiters, name, revision, published)
-    if answer is not None:
-        return answer
+        result = await _wait(service, waiters, name, revision, published)
+    if result is not None:
+        return result
     handler = find_handler(service, name)
     if isinstance(handler, Rejection):
         return handler
     if revision <= service.port.revision:
-        event = event_at(service, revision)  # retention may have taken it meanwhile
+        event = event_at(service, revision)  # retention may have deleted it by now
         if isinstance(event, Rejection):
             return event
     return _answer(name, revision, PENDING, why_not_yet(handler))
 
 
 def why_not_yet(handler: KnownHandler) -> str | None:
-    """The reason why a handler is done with nothing, if there is one."""
+    """Return why a handler is not processing any events, or None."""
     if handler.is_removed:
         return "no node has this handler any more"
     if not handler.is_enabled:
@@ -99,10 +100,10 @@ async def _wait(
             waits_for = next((place for place in found if not is_settled(place)), None)
             if found and waits_for is None:
                 if may_be_skipped(handler.definition):
-                    given_up = failures_of(await published(FAILED, revision), revision)
-                    found = _places(service, handler, concerned, given_up)
+                    failures = failures_of(await published(FAILED, revision), revision)
+                    found = _places(service, handler, concerned, failures)
                 return _verdict(name, revision, found)
-            if waits_for is None:  # only a change of groups concerns it
+            if waits_for is None:  # only a change to the groups can matter
                 await waiters.wait("", 0, revision)
             else:
                 await waiters.wait(waits_for.group, waits_for.partition, revision)
@@ -120,20 +121,20 @@ def _places(
     service: HookService,
     handler: KnownHandler,
     concerned: Sequence[tuple[Delivery, Sequence[str]]],
-    given_up: Failures | None = None,
+    failures: Failures | None = None,
 ) -> list[InGroup]:
-    """The event in every group of the handler that it is for."""
+    """Return the event's state in each of the handler's groups that gets it."""
     return [
         place
         for delivery, own_groups in concerned
-        for place in places(service, handler, delivery, own_groups, given_up)
+        for place in places(service, handler, delivery, own_groups, failures)
     ]
 
 
 def _verdict(name: str, revision: int, found: list[InGroup]) -> dict[str, Any]:
-    """The worst end in any of the handler's groups, of which there may be one for each node."""
-    ends = [settled(place, revision, 0) for place in found]
-    stage, because = min(ends, key=lambda end: _WORST.index(end[0]))
+    """Return the worst outcome among the handler's groups. There may be one group per node."""
+    outcomes = [settled(place, revision, 0) for place in found]
+    stage, because = min(outcomes, key=lambda outcome: _WORST.index(outcome[0]))
     return _answer(name, revision, stage.value, because)
 
 
