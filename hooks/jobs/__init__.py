@@ -1,1 +1,1 @@
-"""Handlers and jobs: events that become jobs, and the jobs that this node does."""
+"""Jobs for handlers: turn events into jobs, and run jobs on this node."""

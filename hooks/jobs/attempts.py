@@ -1,11 +1,11 @@
-"""One attempt at a job: its handler runs, and the cluster is told how that ended.
+"""Run one attempt of a job, and report its outcome to the cluster.
 
-the handler returns            the job is completed, with its effects and its result
-it fails                       the attempt counts, and the queue says when the next one comes
-it gives up                    the job is dead
-it says "not yet"              the job comes again later, and the attempt does not count
-it is stopped, or nobody       the job goes back, and the attempt does not count
-here has code for it
+the handler                 the job
+returns                     is completed with its effects and result
+fails                       is retried as the queue specifies; the attempt counts
+gives up                    is dead-lettered
+postpones the job           is retried later; the attempt does not count
+is stopped, or is missing   is returned to the queue; the attempt does not count
 """
 
 import json
@@ -25,11 +25,11 @@ from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, JobInHand, JobLost, JobRefused
 
 NOBODY_MS: Final = 10_000
-"""A job that no handler of this node is for is offered again after that: another may have one."""
+"""The redelivery delay for a job with no handler on this node. Another node may have one."""
 
 
 class JobAttempts:
-    """Makes attempts at the jobs that one node has taken."""
+    """Runs the jobs that one node has taken."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class JobAttempts:
         free: Mapping[str, trio.CapacityLimiter],
         scope: trio.CancelScope,
     ) -> None:
-        """Make one, as soon as a place of its handler is `free`; cancelling `scope` stops it."""
+        """Run an attempt once its handler has a slot in `free`. Cancelling `scope` stops it."""
         outcome: Outcome | None = None
         notes = Notes(job.note)
         with scope:
@@ -63,7 +63,7 @@ class JobAttempts:
         with trio.CancelScope(deadline=trio.current_time() + patience_s, shield=True):
             await notes.flush()
         try:
-            # It is said at once. Waiting for the answer only tells what became of it.
+            # The outcome is sent immediately. The wait only shows whether it was accepted.
             with trio.CancelScope(deadline=trio.current_time() + patience_s, shield=True):
                 await self._tell(job, handler, outcome)
         except JobLost:

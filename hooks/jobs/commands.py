@@ -1,8 +1,7 @@
-"""What a command says about its job by what it writes and how it ends, on a node and under
-`cluster job work`.
+"""Interpret a job command's output and exit code, on a node and in `cluster job work`.
 
-    echo '50% of the files' >&2     how far it is
-    echo 10m >&2; exit 75           not yet: it comes again in ten minutes
+echo '50% of the files' >&2     report progress
+echo 10m >&2; exit 75           postpone the job by ten minutes
 """
 
 import re
@@ -12,22 +11,21 @@ from pubsub.durations import parse_duration
 from pubsub.limits import REDELIVERY_DELAY_MS_MAX
 
 NOT_YET: Final = 75
-"""EX_TEMPFAIL of sysexits.h, by which mail programs say "try again later"."""
+"""EX_TEMPFAIL from sysexits.h, which mail programs use for "try again later"."""
 NOT_YET_MS: Final = 60_000
-"""When a command does not say how much later."""
+"""The delay if the command does not specify one."""
 _PER_CENT: Final = re.compile(r"\s*(100|[0-9]{1,2})\s?%")
-_LINE_CHARS_MAX: Final = 100  # of a line that is not over yet: what it begins with decides
+_LINE_CHARS_MAX: Final = 100  # kept of an incomplete line; only its start matters
 
 
 class Progress:
-    """Finds in a stream of text how far a command is. Bars that draw themselves anew on one line
-    count as well."""
+    """Finds a command's progress in its output, including bars that redraw a single line."""
 
     def __init__(self) -> None:
         self._line = ""
 
     def of(self, text: str) -> int | None:
-        """The per cent in what came last, if that says any."""
+        """Consume more output, and return the latest percentage in it, or None."""
         *lines, last = re.split(r"[\r\n]", self._line + text)
         self._line = last[:_LINE_CHARS_MAX]
         found = [match for line in (*lines, last) if (match := _PER_CENT.match(line))]
@@ -35,11 +33,13 @@ class Progress:
 
 
 def delay_ms(*written: str) -> int:
-    """How much later a job is to come again whose command said "not yet": by the last line of one
-    of its outputs, if that is a duration."""
+    """Return the delay for a job that its command postponed.
+
+    It is the last line of one of the outputs, if that is a duration, and otherwise the default.
+    """
     for text in written:
         try:
             return min(parse_duration(text.strip().rpartition("\n")[2]), REDELIVERY_DELAY_MS_MAX)
         except ValueError:
-            pass  # Some other text.
+            pass  # not a duration
     return NOT_YET_MS

@@ -1,8 +1,8 @@
-"""The jobs of one queue on one node: taken while there are places, and each given to its handler.
+"""Take the jobs of one queue on one node, and pass each to its handler.
 
-A pool has as many places as its handlers may make attempts at a time, up to a bound. It takes a job
-only for a free place, so what waits can go to another node. What becomes of a job (the next
-attempt, its pauses, the dead letters) is decided in the cluster, as for every worker.
+A pool has as many slots as the total concurrency of its handlers, up to a limit. It takes a job
+only when a slot is free, so waiting jobs can go to other nodes. As for any worker, the cluster
+decides on retries, backoff and dead letters.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,16 +16,18 @@ from hooks.ports import ClusterPort, JobInHand, JobLost, JobsOfQueue
 from pubsub.jobs import tables
 
 AGAIN_S: Final = 5.0
-"""After so long a queue is tried again that was removed, or that an older release does not know."""
+"""The retry interval for a queue that was removed, or that an older release does not know."""
 LOOK_S: Final = 0.5
-"""So often does a pool look whether its jobs are still to be done here."""
+"""How often a pool checks that its jobs should still run on this node."""
 LOST_S: Final = 0.1
-"""A job that is this node's for no longer than that is given up. The shortest lease is 0.5 s, and
-more time is asked for when half of it is over."""
+"""A job is stopped when its lease has only this much time left.
+
+The shortest lease is 0.5 s, and a lease is extended when half of it has passed.
+"""
 
 
 class Pool:
-    """This node as a worker of one queue."""
+    """This node's worker for one queue."""
 
     def __init__(
         self,
@@ -36,7 +38,7 @@ class Pool:
         places_max: int,
         free: Mapping[str, trio.CapacityLimiter],
     ) -> None:
-        """`free` limits the attempts of each handler, in this pool and in those that drain."""
+        """`free` limits each handler's attempts across this pool and any draining pools."""
         self.queue = queue
         self.handlers = tuple(handlers)
         self.in_hand: dict[JobInHand, trio.CancelScope] = {}
@@ -50,35 +52,35 @@ class Pool:
         self._changed = trio.Event()
 
     async def run(self) -> None:
-        """Work until `retire`; returns when what was taken has ended and is written down."""
-        told = None
+        """Work until `retire`. Return once all taken jobs have ended and been reported."""
+        logged = None
         try:
             while not self._retired.is_set():
                 problem = await self._work()
-                if problem not in (None, told):
+                if problem not in (None, logged):
                     self._port.log.warning("no jobs for now", queue=self.queue, reason=problem)
-                    told = problem
+                    logged = problem
                 with trio.move_on_after(AGAIN_S):
                     await self._retired.wait()
         finally:
             self.ended.set()
 
     def running(self) -> dict[str, int]:
-        """How many jobs each handler is at, in any pool."""
-        return {name: places.borrowed_tokens for name, places in self._free.items()}
+        """Return the number of running jobs per handler, across all pools."""
+        return {name: limiter.borrowed_tokens for name, limiter in self._free.items()}
 
     def retire(self) -> None:
-        """Take no more jobs."""
+        """Stop taking jobs."""
         self._retired.set()
         self._taking.cancel()
 
     def stop(self) -> None:
-        """Give back what still runs."""
+        """Stop the running jobs and return them to the queue."""
         for scope in self.in_hand.values():
             scope.cancel()
 
     async def _work(self) -> str | None:
-        """Be a worker of the queue; returns why that cannot go on."""
+        """Work on the queue. Return the error that ended the work, or None if retired."""
         problem = None
         self._taking = trio.CancelScope()
         jobs = self._port.jobs(self.queue, self._places)
@@ -117,8 +119,7 @@ class Pool:
             await self._changed.wait()
 
     async def _watch(self) -> None:
-        """Ask jobs to end that somebody has cancelled, and end those that this node is about to
-        lose, before another one may have them."""
+        """Signal cancelled jobs, and stop expiring ones before another node can take them."""
         while True:
             now = trio.current_time()
             next_end = min((job.until for job in self.in_hand), default=now + LOOK_S)

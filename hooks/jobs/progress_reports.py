@@ -1,4 +1,4 @@
-"""What a running job prints and how far it is, on the way into what the cluster knows of it."""
+"""Send a running job's output and progress to the cluster."""
 
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -8,26 +8,26 @@ import trio
 from pubsub.limits import JOB_LOG_BYTES_MAX
 
 TELL_S: Final = 1.0
-"""Of a job that goes on printing the log grows so often: each time is an entry of Raft."""
+"""How often new output is appended to a job's log. Each append is a Raft entry."""
 
 
 class Notes:
-    """The end of what was printed and is not in the log yet."""
+    """Buffers the tail of the output that is not in the job's log yet."""
 
     def __init__(self, tell: Callable[[str, int | None], Awaitable[object]]) -> None:
-        """`tell` gets whole lines, and the per cent if that has changed."""
+        """`tell` receives complete lines, and the percentage if a new one was reported."""
         self._tell = tell
         self._text = ""
         self._percent: int | None = None
 
     def add(self, text: str, percent: int | None = None, /) -> None:
-        """It has printed more, or has come further."""
+        """Add output, progress or both."""
         self._text = (self._text + text)[-JOB_LOG_BYTES_MAX:]
         if percent is not None:
             self._percent = percent
 
     async def run(self) -> None:
-        """Tell while the job runs, until cancelled."""
+        """Send complete lines and progress periodically, until cancelled."""
         while True:
             await trio.sleep(TELL_S)
             lines, end, rest = self._text.rpartition("\n")
@@ -35,7 +35,7 @@ class Notes:
             await self._say(lines + end)
 
     async def flush(self) -> None:
-        """Tell what there is: nothing more will come."""
+        """Send everything that is buffered, after the job has ended."""
         text, self._text = self._text, ""
         await self._say(text)
 

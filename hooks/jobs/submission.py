@@ -1,8 +1,8 @@
-"""An event as a job, for handlers with `execution_mode = "job"`.
+"""Turn an event into a job, for handlers with `execution_mode = "job"`.
 
-The job is an effect of the event: it is submitted by the same command that records the event as
-done, so there is exactly one. It carries the event as handlers get it, since retention may take the
-event from the log before the job runs.
+The job is an effect of the event. The command that marks the event as done also submits the job, so
+there is exactly one. The job carries a copy of the delivery, because retention may delete the event
+before the job runs.
 """
 
 from hashlib import sha256
@@ -22,7 +22,7 @@ EVENT_TYPE: Final = "application/vnd.tremula.event"
 
 
 def submission(attempt: Attempt) -> Effect:
-    """The job in which the handler will run for the event of this attempt."""
+    """Return the effect that submits the job for this attempt's event."""
     handler, delivery = attempt.handler, attempt.delivery
     options = {
         "priority": handler.job_priority,
@@ -35,30 +35,33 @@ def submission(attempt: Attempt) -> Effect:
 
 
 def delivery_of(job: Event) -> tuple[Delivery, int]:
-    """What a handler gets of a job: the event that became one, and how many earlier ones it stands
-    for; or the job itself. What a newer release knows beyond that is left out. ValueError: somebody
-    made the event up."""
+    """Return a job's delivery and the number of earlier events that it replaced.
+
+    The delivery is the original event if the job was created from one, and otherwise the job
+    itself. Fields from newer releases are ignored. Raises ValueError if the embedded event is
+    invalid.
+    """
     if job.content_type != EVENT_TYPE:
         return Delivery(job, job.topic, False, is_job=True), 0
     try:
         delivery, coalesced = _unpacked(job.payload)
-        delivery.cloud_event("")  # whatever a handler may look at is there
-    except Exception as error:  # of which kind depends on what was made up
+        delivery.cloud_event("")  # check that every field a handler may read is present
+    except Exception as error:  # a forged payload can cause any kind of error
         raise ValueError(f"the payload is no event of the cluster: {error!r}") from None
     return delivery, coalesced
 
 
 def _unpacked(payload: bytes) -> tuple[Delivery, int]:
-    (event, *facts), coalesced, *_ = msgpack.unpackb(payload, use_list=False, strict_map_key=False)
+    (event, *fields), coalesced, *_ = msgpack.unpackb(payload, use_list=False, strict_map_key=False)
     known = Event(*event[: len(Event._fields)])
     kinds = (known.revision, int), (known.topic, str), (known.key or "", str), (known.data, tuple)
     if not all(isinstance(value, kind) for value, kind in kinds):
         raise ValueError("its fields are of other types")
-    return Delivery(known, *facts[: len(Delivery._fields) - 1]), coalesced
+    return Delivery(known, *fields[: len(Delivery._fields) - 1]), coalesced
 
 
 def _key(handler: HandlerDefinition, delivery: Delivery) -> str:
-    """Jobs of one key run in order, as events do; those of other handlers are not in the way."""
+    """Return a job key that preserves event order without blocking other handlers' jobs."""
     key = handler.name
     if handler.order_by is not OrderBy.HANDLER:
         key += f":{delivery.order_key}"

@@ -1,4 +1,4 @@
-"""The queues that a node works on, by the handlers that it has for their jobs."""
+"""Run a worker pool for each queue that this node has handlers for."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hooks.ports import ClusterPort
 
 
 class Workers:
-    """A pool for each queue."""
+    """Keeps one pool per queue."""
 
     def __init__(
         self,
@@ -38,19 +38,21 @@ class Workers:
 
     @property
     def under_way(self) -> int:
-        """Jobs that are in hand."""
+        """The number of jobs in flight."""
         return sum(len(pool.in_hand) for pool in self._pools)
 
     def running(self) -> Counter[str]:
-        """How many jobs each handler is at, those that are at none among them."""
-        found = Counter({each.name: 0 for some in self._wanted.values() for each in some})
+        """Return the number of running jobs per handler, including idle handlers."""
+        found = Counter(
+            {each.name: 0 for queue_handlers in self._wanted.values() for each in queue_handlers}
+        )
         for pool in self._pools:
             for name, count in pool.running().items():
                 found[name] = count
         return found
 
     def follow(self, handlers: Iterable[HandlerDefinition], nursery: trio.Nursery) -> None:
-        """Work with these handlers from now on; what has begun ends as it was."""
+        """Switch to these handlers. Running jobs finish with their old definition."""
         if self._is_retired:
             return
         wanted: dict[str, tuple[HandlerDefinition, ...]] = {}
@@ -62,29 +64,31 @@ class Workers:
         for pool in self._pools:
             if wanted.get(pool.queue) != pool.handlers:
                 pool.retire()
-        for queue, some in wanted.items():
-            if self._wanted.get(queue) != some:
-                for each in some:
+        for queue, queue_handlers in wanted.items():
+            if self._wanted.get(queue) != queue_handlers:
+                for each in queue_handlers:
                     free = self._free.setdefault(each.name, trio.CapacityLimiter(each.concurrency))
                     free.total_tokens = each.concurrency
-                pool = Pool(self._port, self._attempts, queue, some, self._places_max, self._free)
+                pool = Pool(
+                    self._port, self._attempts, queue, queue_handlers, self._places_max, self._free
+                )
                 self._pools.append(pool)
                 nursery.start_soon(self._run, pool)
         self._wanted = wanted
 
     def retire(self) -> None:
-        """Take no more jobs."""
+        """Stop taking jobs."""
         self._is_retired = True
         for pool in self._pools:
             pool.retire()
 
     def stop(self) -> None:
-        """Give back what still runs."""
+        """Stop the running jobs and return them to their queues."""
         for pool in self._pools:
             pool.stop()
 
     async def wait_ended(self) -> None:
-        """Wait until all is written down that was taken."""
+        """Wait until all taken jobs have ended and been reported."""
         for pool in list(self._pools):
             await pool.ended.wait()
 
