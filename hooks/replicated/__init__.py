@@ -1,1 +1,1 @@
-"""What the cluster knows about hooks: operations of the state machine, and reads of its tables."""
+"""The replicated state of hooks: state machine operations and queries on its tables."""

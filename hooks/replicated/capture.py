@@ -1,9 +1,9 @@
-"""What the log keeps of the values that are put: rules per key prefix, the same on every node.
+"""Replicated rules, per key prefix, for how much of a written value the event log keeps.
 
-A value always stands in the key-value store; a rule says what its `hooks.kv.write_committed` says
-of it: `full` (as without any rule), the first bytes (`truncated`), a SHA-256 (`hash`), or its size
-alone (`none`). The longest prefix wins. What an entry left out of the log is in no backup of it and
-cannot be had again later. Deciding code: never raises for bad input.
+The key-value store always has the whole value. A rule decides what its `hooks.kv.write_committed`
+event contains: the value (`full`, the default), its first bytes (`truncated`), its SHA-256 (`hash`)
+or only its size (`none`). The longest prefix wins. What is omitted from the log is in no backup of
+the log and cannot be recovered later. Operations are deterministic and never raise on bad input.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ CREATE TABLE IF NOT EXISTS capture_origin(
 
 
 class Rule(NamedTuple):
-    """What is kept of the values of all keys that begin with `prefix`."""
+    """The capture mode for all keys that start with `prefix`."""
 
     prefix: str
     mode: str
-    bytes: int | None = None  # truncated: so many at most
+    bytes: int | None = None  # the size limit in truncated mode
 
 
 class Rules:
-    """The rules in force, so that a put finds its own in a few lookups."""
+    """The active rules, indexed so that a put finds its rule in a few lookups."""
 
     __slots__ = ("_by_prefix", "_lengths")
 
@@ -65,7 +65,7 @@ class Rules:
         self._lengths = sorted(lengths, reverse=True)  # the longest prefix wins
 
     def of(self, key: str) -> Rule | None:
-        """The rule of a key."""
+        """Return the rule with the longest prefix of `key`, or None."""
         for length in self._lengths:
             rule = self._by_prefix.get(key[:length])
             if rule is not None:
@@ -73,7 +73,7 @@ class Rules:
         return None
 
     def applied(self, key: str, data: tuple[Any, ...]) -> tuple[Any, ...]:
-        """The data of a write event, value first, as the rule of its key has it. HOT."""
+        """Apply the key's rule to a write event's data, which starts with the value. Hot path."""
         rule = self.of(key)
         if rule is None or rule.mode == FULL:
             return data
@@ -89,7 +89,7 @@ class Rules:
 
 
 class Capturing(Protocol):
-    """What the operations need of the entry that is applied: its puts go by `capture`."""
+    """The part of the apply context that these operations use. Puts follow its `capture`."""
 
     connection: apsw.Connection
     meta: Meta | None
@@ -99,13 +99,13 @@ class Capturing(Protocol):
 
 
 def load(connection: apsw.Connection) -> Rules | None:
-    """The rules in force; None when there are none, so that a put need not look."""
+    """Return the active rules, or None if there are none, so that puts can skip the lookup."""
     rules = listing(connection)
     return Rules(rules) if rules else None
 
 
 def listing(connection: apsw.Connection) -> list[Rule]:
-    """The rules by prefix."""
+    """Return the rules, sorted by prefix."""
     rows: Iterable[Any] = connection.execute(
         "SELECT prefix, mode, bytes FROM capture_rules ORDER BY prefix"
     )
@@ -113,12 +113,12 @@ def listing(connection: apsw.Connection) -> list[Rule]:
 
 
 def is_told(connection: apsw.Connection) -> bool:
-    """Whether somebody has said what the rules are: from then on only operations change them."""
+    """Return whether rules were ever set. After that, configuration files cannot change them."""
     return connection.execute("SELECT told FROM capture_origin").get is not None
 
 
 def differing(connection: apsw.Connection, rules: Sequence[Rule]) -> list[str]:
-    """The prefixes for which a file says something else than what is in force."""
+    """Return the prefixes for which a configuration file's `rules` differ from the active ones."""
     known = {rule.prefix: rule for rule in listing(connection)}
     wanted = {rule.prefix: rule for rule in rules}
     prefixes = sorted(known | wanted)
@@ -126,7 +126,7 @@ def differing(connection: apsw.Connection, rules: Sequence[Rule]) -> list[str]:
 
 
 def cut(value: bytes, bytes_max: int) -> bytes:
-    """The beginning of a value: of text whole characters, so that what is left is text."""
+    """Truncate a value. Text is cut at a character boundary, so that it stays valid UTF-8."""
     beginning = value[:bytes_max]
     try:
         _, whole = codecs.utf_8_decode(beginning, "strict", False)
@@ -139,8 +139,10 @@ def cut(value: bytes, bytes_max: int) -> bytes:
 
 
 def set_rule(apply: Capturing, prefix: Any, mode: Any, bytes_kept: Any = None) -> bool | Rejection:
-    """`capture.set [prefix, mode, bytes | nil]`: the rule of a prefix; returns whether that is
-    news. `bytes` is for `truncated` alone. What the log has already stays as it is."""
+    """`capture.set [prefix, mode, bytes | nil]`: set a prefix's rule. Return whether it changed.
+
+    `bytes` applies only to `truncated`. Events already in the log are not affected.
+    """
     problem = rule_problem(prefix, mode, bytes_kept)
     if problem is not None:
         return malformed(problem)
@@ -158,7 +160,7 @@ def set_rule(apply: Capturing, prefix: Any, mode: Any, bytes_kept: Any = None) -
 
 
 def delete_rule(apply: Capturing, prefix: Any) -> bool | Rejection:
-    """`capture.delete [prefix]`: the keys go by the rule of a shorter prefix, if there is one."""
+    """`capture.delete [prefix]`: delete a rule. Its keys fall back to any shorter prefix's rule."""
     known = [rule.prefix for rule in listing(apply.connection)]
     if prefix not in known:
         if not isinstance(prefix, str):
@@ -172,8 +174,10 @@ def delete_rule(apply: Capturing, prefix: Any) -> bool | Rejection:
 
 
 def seed(apply: Capturing, rules: Any) -> list[str] | Rejection:
-    """`capture.seed [[[prefix, mode, bytes | nil], ...]]`: what a node's file says holds if nobody
-    has said anything yet. Returns the prefixes for which something else is in force."""
+    """`capture.seed [[[prefix, mode, bytes | nil], ...]]`: propose a node's configured rules.
+
+    They apply only if no rules were ever set. Returns the prefixes whose active rule differs.
+    """
     if not isinstance(rules, list | tuple) or len(rules) > CAPTURE_RULES_MAX:
         return malformed(f"at most {CAPTURE_RULES_MAX} rules are expected")
     wanted: list[Rule] = []
@@ -192,7 +196,7 @@ def seed(apply: Capturing, rules: Any) -> list[str] | Rejection:
 
 
 def rule_problem(prefix: Any, mode: Any, bytes_kept: Any) -> str | None:
-    """What is wrong with a rule, or None."""
+    """Return why a rule is invalid, or None."""
     if not isinstance(prefix, str) or len(prefix.encode()) > CAPTURE_PREFIX_BYTES_MAX:
         return f"prefix: a text of at most {CAPTURE_PREFIX_BYTES_MAX} bytes is expected"
     if mode not in MODES:
@@ -207,7 +211,7 @@ def rule_problem(prefix: Any, mode: Any, bytes_kept: Any) -> str | None:
 
 
 def complete(prefix: str, mode: str, bytes_kept: int | None) -> Rule:
-    """The rule, with the default where it says no number of bytes."""
+    """Build a rule, with the default size if `truncated` has none."""
     if mode == TRUNCATED and bytes_kept is None:
         bytes_kept = CAPTURE_BYTES_DEFAULT
     return Rule(prefix, mode, bytes_kept)
@@ -219,7 +223,7 @@ def _store(apply: Capturing, rule: Rule) -> None:
 
 
 def _changed(apply: Capturing, rule: Rule) -> None:
-    """Puts of this very entry go by it already, and an event says so."""
+    """Activate a changed rule, also for later puts in this entry, and emit an event."""
     apply.capture = load(apply.connection)
     actor = apply.meta[0] if apply.meta else None
     value = {"prefix": rule.prefix, "mode": rule.mode, "bytes": rule.bytes}

@@ -1,14 +1,14 @@
-"""Checkpoints of handlers: that of any group, and an event for each event that a handler gave up;
-of handlers that want it so (`report_executions`) also for each that was handled.
+"""Apply checkpoints, and emit events about the outcomes of handlers.
 
-    group.checkpoint [group, member, partitions, effects]   as pubsub's, for every group
+    group.checkpoint [group, member, partitions, effects]   as in pubsub, for every group
 
-From webhooks it has what became of their requests (`deliveries`).
+An event is emitted for each event that a handler failed for good and, with `report_executions`, for
+each that it handled. A webhook's checkpoint also carries its request outcomes (`deliveries`).
 
-Of an event that is itself about hooks nothing is said (the guard against a handler of
-`hooks.hook.failed` that fails, and of `hooks.hook.executed` that feeds itself), and nothing of one
-that retention took before the handler was done with it: nobody could tell any more what it was
-about. Deciding code: never raises for bad input.
+Nothing is emitted for an event that is itself about hooks. This prevents loops through a failing
+handler of `hooks.hook.failed` or through a handler of `hooks.hook.executed`. Nothing is emitted
+either for an event that retention has already deleted, because its details are gone. Operations are
+deterministic and never raise on bad input.
 """
 
 from typing import Any, Final
@@ -31,7 +31,7 @@ SKIPPED: Final = "skipped"
 def checkpoint(
     apply: Apply, group: Any, member: Any, partitions: Any, effects: Any
 ) -> list[list[Any]] | Rejection:
-    """Record progress as in any group, and say what a handler gave up, and what it handled."""
+    """Record a group's progress, and emit events for a handler's failures and executions."""
     handler = handler_of(group) if isinstance(group, str) else None
     noted: list[attempt_log.AttemptRecord] = []
     if handler is not None:
@@ -43,30 +43,32 @@ def checkpoint(
         if noted:
             attempt_log.note(apply, handler, noted)
         node = member.rpartition("/")[0] or None
-        given_up = [(letter, DEAD_LETTER) for letter in outcome.letters]
-        given_up += [(letter, SKIPPED) for letter in outcome.skipped]
-        for letter, verdict in sorted(given_up):
-            became = (letter.attempts, cut_error(letter.error), node, verdict)
-            _tell(apply, HOOK_FAILED, group, letter.revision, became)
+        failed = [(dead_letter, DEAD_LETTER) for dead_letter in outcome.letters]
+        failed += [(dead_letter, SKIPPED) for dead_letter in outcome.skipped]
+        for dead_letter, verdict in sorted(failed):
+            failure = (dead_letter.attempts, cut_error(dead_letter.error), node, verdict)
+            _tell(apply, HOOK_FAILED, group, dead_letter.revision, failure)
         for revision, attempts, duration_ms, events in sorted(outcome.executed):
-            was = (attempts, events, node, duration_ms)
-            _tell(apply, HOOK_EXECUTED, group, revision, was)
+            execution = (attempts, events, node, duration_ms)
+            _tell(apply, HOOK_EXECUTED, group, revision, execution)
     return outcome.refused
 
 
-def _tell(apply: Apply, topic: int, group: str, revision: int, facts: tuple[Any, ...]) -> None:
-    """Say what became of an event, unless it is about hooks."""
+def _tell(apply: Apply, topic: int, group: str, revision: int, details: tuple[Any, ...]) -> None:
+    """Emit an event about the outcome of another event, unless that one is about hooks."""
     delivery = _delivery(apply, group, revision)
     if delivery is None or delivery.topic.startswith(ABOUT_HOOKS):
         return
-    data = (handler_of(group), revision, delivery.topic, delivery.event.key, *facts)
-    # Caused by the event: a chain of such news and of effects that lead to more comes to an end.
+    data = (handler_of(group), revision, delivery.topic, delivery.event.key, *details)
+    # Record the event as the cause, so that a chain of such events and effects is bounded.
     apply.emit(topic, None, data, meta_of_fact(apply.meta, delivery.event))
 
 
 def _delivery(apply: Apply, group: str, revision: int) -> Delivery | None:
-    """What the handler was given; None when retention has taken it. What is handed out again to
-    another one is for this one the plain fact."""
+    """Return the delivery that the handler got, or None if retention has deleted the event.
+
+    A redelivery to another group is a plain event for this one.
+    """
     event = apply.event_at(revision)
     if event is None:
         return None

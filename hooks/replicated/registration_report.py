@@ -1,7 +1,7 @@
-"""What a node says of its handlers, read: the arguments of `hook.register`.
+"""Parse the arguments of `hook.register`, which list a node's handlers.
 
-Of a policy only that is looked at which the state machine itself needs. Everything else is for the
-nodes, so that a release can add to policies without a new version of the operation.
+Only the policy fields that the state machine needs are validated. The rest are for the nodes, so a
+release can add policy fields without a new version of the operation.
 """
 
 from collections.abc import Mapping
@@ -19,15 +19,15 @@ from pubsub.topics import validate_name, validate_pattern
 class Reported(NamedTuple):
     """One item of a node's list."""
 
-    name: str  # of a handler, or of what the node could not read
-    policy: dict[str, Any] | None  # keys in order; None: the node does not know it
-    packed: bytes | None  # the policy
-    enabled: bool  # what a new handler begins with
+    name: str  # the handler, or the item that the node could not load
+    policy: dict[str, Any] | None  # with sorted keys; None if the node does not know it
+    packed: bytes | None  # the policy as msgpack
+    enabled: bool  # the initial state of a new handler
     problem: str | None  # why it does not run on the node
 
 
 def parse(handlers: Any) -> list[Reported] | Rejection:
-    """The items of a node's list (`registrations.register`)."""
+    """Parse a node's list of handlers (see `registrations.register`)."""
     if not isinstance(handlers, list | tuple) or len(handlers) > HOOKS_MAX:
         return Rejection("malformed", f"handlers: a list of at most {HOOKS_MAX} is needed")
     reported: dict[str, Reported] = {}
@@ -50,7 +50,7 @@ def _parse_item(item: Any) -> Reported | Rejection:
     if isinstance(problem, str):
         problem = problem.encode("utf-8", "replace")[:PROBLEM_BYTES_MAX].decode("utf-8", "ignore")
     if isinstance(policy, str):
-        # Of a handler, or the path of a file, which may have blanks in it.
+        # The name of a handler, or a file path, which may contain spaces.
         if not problem or not 0 < len(policy.encode("utf-8", "replace")) <= PROBLEM_BYTES_MAX:
             return Rejection(
                 "malformed", f"a name of at most {PROBLEM_BYTES_MAX} bytes and a problem are needed"
@@ -62,18 +62,18 @@ def _parse_item(item: Any) -> Reported | Rejection:
     packed = msgpack.packb(ordered)
     if len(packed) > POLICY_BYTES_MAX:
         return Rejection("limit_exceeded", f"policy: at most {POLICY_BYTES_MAX} bytes")
-    wrong = _wrong_policy(ordered)
-    if wrong:
-        return Rejection("malformed", wrong)
+    error = _wrong_policy(ordered)
+    if error:
+        return Rejection("malformed", error)
     return Reported(ordered["name"], ordered, packed, enabled, problem)
 
 
 def _wrong_policy(policy: Mapping[str, Any]) -> str | None:
-    """What is wrong with what the state machine itself looks at; the rest is for the nodes."""
+    """Return what is wrong with the fields that the state machine uses, or None."""
     name, partitions = policy.get("name"), policy.get("partitions")
-    wrong = _wrong_name(name) or validate_pattern(policy.get("pattern"))
-    if wrong:
-        return wrong
+    error = _wrong_name(name) or validate_pattern(policy.get("pattern"))
+    if error:
+        return error
     version = policy.get("version")
     if type(version) is not int or not 0 <= version <= INTEGER_MAX:
         return f'handler "{name}": version: an integer from 0 is needed'
@@ -85,14 +85,14 @@ def _wrong_policy(policy: Mapping[str, Any]) -> str | None:
 
 
 def _wrong_name(name: Any) -> str | None:
-    wrong = validate_name(name, "handler")
-    if wrong is None and (NODE_MARK in name or validate_name(group_name(name), "handler")):
+    error = validate_name(name, "handler")
+    if error is None and (NODE_MARK in name or validate_name(group_name(name), "handler")):
         return f'handler: shorter, and without "{NODE_MARK}", is needed'
-    return wrong
+    return error
 
 
 def is_plain(value: Any, depth: int) -> bool:
-    """Whether it is a value that a policy may have, not too deeply nested to be packed again."""
+    """Return whether a policy may contain `value`, and it is shallow enough to pack again."""
     if isinstance(value, list | tuple):
         return depth > 0 and all(is_plain(item, depth - 1) for item in value)
     if isinstance(value, dict):
@@ -103,7 +103,7 @@ def is_plain(value: Any, depth: int) -> bool:
 
 
 def _ordered(value: Any) -> Any:
-    """The value with the keys of its maps in order: equal policies are equal bytes."""
+    """Sort the keys of all maps in `value`, so that equal policies pack to equal bytes."""
     if isinstance(value, dict):
         return {key: _ordered(value[key]) for key in sorted(value)}
     if isinstance(value, list | tuple):

@@ -1,14 +1,14 @@
-"""Which handlers the cluster has, and by which policy every node routes and handles.
+"""The cluster's registered handlers, and the policy that every node applies to each.
 
-    hook.register [node, [[policy, enabled, problem], ...]]   what one node has, all of it
+    hook.register [node, [[policy, enabled, problem], ...]]   one node's complete list
 
-The policy in force is the newest one that was registered with the highest version; an older version
-is kept out, and the node that came with it is shown as one that differs. A handler that no node
-reports any more is *removed*: retention no longer waits for its groups, whose place and dead
-letters stay until it is back, or is forgotten (`switches.forget`).
+The active policy is the most recently registered one with the highest version. An older version is
+ignored, and its node is shown as differing. A handler that no node reports any more is *removed*.
+Retention no longer waits for its groups, but their positions and dead letters remain until the
+handler returns or is forgotten (`switches.forget`).
 
-Deciding code: the operations (first argument `apply`) never raise for bad input; the reads (first
-argument `connection`) are for anybody.
+Operations (first argument `apply`) are deterministic and never raise on bad input. Queries (first
+argument `connection`) can be called from anywhere.
 """
 
 from collections.abc import Iterable, Mapping
@@ -58,51 +58,51 @@ CREATE TABLE IF NOT EXISTS hook_members(
 """
 
 FORGOTTEN_SINCE: Final = 4
-"""The version of a change of members from which on the cluster forgets what a removed node had."""
+"""The first version of a membership change that deletes a removed node's registrations."""
 
 ENDPOINTS_SINCE: Final = 9
-"""The entry version from which on the cluster has handlers of its own (`endpoints`)."""
+"""The first entry version in which the cluster defines handlers itself (`endpoints`)."""
 ENDPOINT_POLICY_SINCE: Final = 10
-"""The entry version from which on a node's report never changes the policy of such a handler."""
+"""The first entry version in which a node's report cannot change such a handler's policy."""
 ENDPOINT: Final = HandlerType.WEBHOOK.value
-"""As what a handler is registered that the cluster itself defines; others have never been this."""
+"""The registered type of cluster-defined handlers. No other handler has ever used it."""
 
-REGISTERED: Final = "registered"  # new, changed, or back: this node's policy is in force
+REGISTERED: Final = "registered"  # new, changed or restored: this node's policy is active
 SAME: Final = "same"
-KEPT: Final = "kept"  # another policy stays in force
+KEPT: Final = "kept"  # a different policy stays active
 
 
 class NodeReport(NamedTuple):
-    """What one node says of a handler."""
+    """One node's report about a handler."""
 
-    same: bool  # it has the policy in force
+    same: bool  # the node has the active policy
     problem: str | None  # why it does not run there
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Registration:
-    """A handler as the cluster knows it."""
+    """A registered handler."""
 
     name: str
     version: int
-    policy: Mapping[str, Any]  # in force on every node (`HandlerDefinition.with_policy`)
+    policy: Mapping[str, Any]  # active on every node (`HandlerDefinition.with_policy`)
     enabled: bool
     disabled_reason: str | None
     removed: bool  # no node has it any more
-    revision: int  # of the event since which the policy is in force
-    nodes: Mapping[str, NodeReport]  # by name: those that have it
+    revision: int  # the event that activated the policy
+    nodes: Mapping[str, NodeReport]  # the nodes that have it, by name
 
 
 class LoadProblem(NamedTuple):
-    """Something that a node could not load and that is no registered handler."""
+    """An item that a node could not load and that is not a registered handler."""
 
     node: str
-    name: str  # of the handler, module or file
+    name: str  # the handler, module or file
     problem: str
 
 
 class Stored(NamedTuple):
-    """One row of hooks."""
+    """A row of the `hooks` table."""
 
     name: str
     version: int
@@ -115,12 +115,12 @@ class Stored(NamedTuple):
 
 
 def changes(connection: apsw.Connection) -> int:
-    """A number that rises with every change of registrations and settings: a cheap "look again"."""
+    """Return a counter that increases with each registration or setting change, for polling."""
     return int(connection.execute("SELECT changes FROM hook_state").get)
 
 
 def load(connection: apsw.Connection) -> dict[str, Registration]:
-    """Every registered handler by name, the removed ones too."""
+    """Return every registered handler by name, including removed ones."""
     reports: dict[str, list[Any]] = {}
     for node, name, policy, problem in connection.execute(
         "SELECT node, name, policy, problem FROM hook_nodes ORDER BY node, name"
@@ -146,7 +146,7 @@ def load(connection: apsw.Connection) -> dict[str, Registration]:
 
 
 def load_problems(connection: apsw.Connection) -> list[LoadProblem]:
-    """What nodes could not load and whose handlers nobody knows: modules, files."""
+    """Return the load errors of modules and files whose handlers are unknown."""
     rows = connection.execute(
         "SELECT node, name, problem FROM hook_nodes AS n WHERE problem IS NOT NULL"
         " AND NOT EXISTS (SELECT 1 FROM hooks AS h WHERE h.name = n.name) ORDER BY node, name"
@@ -155,13 +155,13 @@ def load_problems(connection: apsw.Connection) -> list[LoadProblem]:
 
 
 def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Rejection:
-    """Take what a node has, all of it: what it said before is over.
+    """Replace a node's previous registration with its complete new list.
 
-    An item is `[policy, enabled, problem or nil]`: `enabled` is what a new handler begins with,
-    `problem` why the handler does not run on this node. In the place of the policy stands the name
-    alone of something that the node could not even read.
+    An item is `[policy, enabled, problem or nil]`. `enabled` is the initial state of a new handler,
+    and `problem` is why the handler does not run on this node. For an item that the node could not
+    even read, its name replaces the policy.
 
-    Returns `[[name, version in force, "registered" | "same" | "kept", reason | nil], ...]`.
+    Returns `[[name, active version, "registered" | "same" | "kept", reason | nil], ...]`.
     """
     problem = validate_name(node, "node")
     if problem:
@@ -186,10 +186,10 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
         [(node, item.name, item.packed, item.problem) for item in reported],
     )
     first_revision = apply.revision
-    answers: list[list[Any]] = []
+    results: list[list[Any]] = []
     for item in reported:
         taken = item._replace(policy=None) if _is_outdated(apply, item) else item
-        answers.append(take(apply, node, taken, own_groups.get(item.name, [])))
+        results.append(take(apply, node, taken, own_groups.get(item.name, [])))
         if item.problem is not None and item.problem != problems_before.get(item.name):
             data = (item.name, node, item.problem)
             apply.emit(HOOK_LOAD_FAILED, None, data, apply.meta)
@@ -200,11 +200,11 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
     after = sorted((item.name, item.packed, item.problem) for item in reported)
     if apply.revision != first_revision or after != before:
         note_change(connection)
-    return answers
+    return results
 
 
 def remove_node(apply: Apply, node: str) -> None:
-    """A member of the cluster is gone: what it had, and the groups that were its own."""
+    """Delete the registrations and node-scoped groups of a node that left the cluster."""
     if apply.version < FORGOTTEN_SINCE:
         return
     connection = apply.connection
@@ -222,12 +222,12 @@ def remove_node(apply: Apply, node: str) -> None:
 
 
 def note_change(connection: apsw.Connection) -> None:
-    """Tell those who watch `changes` to look again."""
+    """Increment the `changes` counter, so that its pollers reload."""
     connection.execute("UPDATE hook_state SET changes = changes + 1")
 
 
 def take(apply: Apply, node: str, item: Reported, own_groups: list[str]) -> list[Any]:
-    """Register one handler of a node's list; returns its answer."""
+    """Register one handler from a node's list, and return its row of the result."""
     connection = apply.connection
     row = find(connection, item.name)
     if item.policy is None:
@@ -267,7 +267,7 @@ def take(apply: Apply, node: str, item: Reported, own_groups: list[str]) -> list
 def _why_kept(
     connection: apsw.Connection, row: Stored, policy: dict[str, Any], own_groups: list[str]
 ) -> str | None:
-    """Why another policy does not take the place of the one in force; None: it does."""
+    """Return why `policy` cannot replace the active one, or None if it can."""
     if policy["version"] < row.version:
         return f"version {row.version} is in force; this node has version {policy['version']}"
     for group in own_groups:
@@ -280,13 +280,13 @@ def _why_kept(
 
 
 def _bring_back(apply: Apply, node: str, row: Stored) -> None:
-    """A removed handler is reported again."""
+    """Restore a removed handler that a node has reported again."""
     _tell(apply, row.name, row.version, node, "back")
     apply.connection.execute("UPDATE hooks SET removed = 0 WHERE name = ?", (row.name,))
 
 
 def _remove_unreported(apply: Apply, node: str, names: Iterable[str]) -> None:
-    """Those of `names` that no node has any more are removed."""
+    """Mark the handlers in `names` as removed if no node has them any more."""
     for name in names:
         row = find(apply.connection, name)
         if row is None or row.removed or _is_endpoint(apply.connection, name):
@@ -298,7 +298,7 @@ def _remove_unreported(apply: Apply, node: str, names: Iterable[str]) -> None:
 
 
 def _is_endpoint(connection: apsw.Connection, name: str) -> bool:
-    """Whether the cluster itself defines a handler (`endpoints`): it needs no node that has it."""
+    """Return whether the cluster defines the handler (`endpoints`), so that it needs no node."""
     return connection.execute("SELECT 1 FROM endpoints WHERE id = ?", (name,)).get is not None
 
 
@@ -312,7 +312,7 @@ def _is_outdated(apply: Apply, item: Reported) -> bool:
 
 
 def _is_deleted(connection: apsw.Connection, item: Reported) -> bool:
-    """Whether a node speaks of an endpoint of which it has not heard yet that it is gone."""
+    """Return whether a node reports a webhook whose deletion it has not applied yet."""
     of_cluster = item.policy is not None and item.policy["type"] == ENDPOINT
     return of_cluster and not _is_endpoint(connection, item.name)
 
@@ -322,19 +322,19 @@ def _tell(apply: Apply, name: str, version: int, node: str, change: str) -> int:
 
 
 def find(connection: apsw.Connection, name: str) -> Stored | None:
-    """A registered handler as it is stored."""
+    """Return the stored row of a registered handler, or None."""
     row = connection.execute("SELECT * FROM hooks WHERE name = ?", (name,)).fetchone()
     return None if row is None else Stored(*row)
 
 
-def _agrees(packed: bytes, in_force: Mapping[str, Any]) -> bool:
-    """Whether a policy says nothing else than the one in force.
+def _agrees(packed: bytes, active: Mapping[str, Any]) -> bool:
+    """Return whether every key of a packed policy has the same value in the active one.
 
-    It may say less: a node of an older release does not know every key, and must not take away
-    what newer ones have registered.
+    It may have fewer keys. A node of an older release does not know all of them, and must not erase
+    what newer nodes have registered.
     """
     policy: dict[str, Any] = msgpack.unpackb(packed)
     return all(
-        key in in_force and msgpack.packb(in_force[key]) == msgpack.packb(value)
+        key in active and msgpack.packb(active[key]) == msgpack.packb(value)
         for key, value in policy.items()
     )

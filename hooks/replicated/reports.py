@@ -1,8 +1,8 @@
-"""What nodes say of themselves and the leader of others, as events of the log.
+"""Turn nodes' reports about themselves, and the leader's about their health, into events.
 
-A node repeats a report until it knows that it was applied, so each carries a number: per start of
-the node, a report that is not newer than the last one says nothing again. Health is a state: only
-its change is an event. Deciding code: never raises for bad input.
+A node retries a report until it knows that it was applied, so reports are numbered. Within one run
+of a node, a report that is not newer than the last one is ignored. Health is a state, and only a
+change emits an event. Operations are deterministic and never raise on bad input.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -37,10 +37,10 @@ UNREACHABLE: Final = "unreachable"
 STATES: Final = (HEALTHY, UNREACHABLE)
 
 AUDITED_SINCE: Final = 8
-"""The entry version from which on the log tells who did what."""
+"""The first entry version with audit events."""
 
 VETOED_SINCE: Final = 9
-"""That from which on there are veto rules."""
+"""The first entry version with veto rules."""
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS node_reports(
@@ -60,8 +60,8 @@ def report(
 ) -> int | Rejection:
     """`system.report [code, node, start, number, data]` -> the event's revision, 0 for a repeat.
 
-    `data` are the items after the node's name in the table at `pubsub.events.SYSTEM_TOPICS`, or all
-    where the event does not name the node.
+    `data` has the items that follow the node's name in the table at `pubsub.events.SYSTEM_TOPICS`,
+    or all items if the event does not name the node.
     """
     shape = _SHAPES.get(code) if code.__class__ is int else None
     if shape is None or apply.version < _SINCE.get(code, 0):
@@ -70,7 +70,7 @@ def report(
         return malformed("system.report: a node, a start and a number from 1 are needed")
     if not isinstance(data, list | tuple) or len(data) != len(shape):
         return malformed(f"system.report: {len(shape)} items of data are needed")
-    if not all(is_right(item) for is_right, item in zip(shape, data, strict=True)):
+    if not all(is_valid(item) for is_valid, item in zip(shape, data, strict=True)):
         return malformed("system.report: an item of data has a wrong type or is too large")
     connection = apply.connection
     known = connection.execute("SELECT start, number FROM node_reports WHERE node = ?", (node,)).get
@@ -79,8 +79,8 @@ def report(
     if known is not None and known[0] == start and number <= known[1]:
         return 0
     connection.execute("INSERT OR REPLACE INTO node_reports VALUES(?, ?, ?)", (node, start, number))
-    told = tuple(data) if code == VETO_OVERRIDDEN else (node, *data)
-    return apply.emit(code, None, told, apply.meta)
+    event_data = tuple(data) if code == VETO_OVERRIDDEN else (node, *data)
+    return apply.emit(code, None, event_data, apply.meta)
 
 
 def health(apply: Apply, node: Any, state: Any, reason: Any = None) -> int | Rejection:
@@ -101,19 +101,19 @@ def health(apply: Apply, node: Any, state: Any, reason: Any = None) -> int | Rej
 
 
 def unhealthy(connection: apsw.Connection) -> dict[str, str]:
-    """The nodes that are not healthy, with their state."""
+    """Return the state of each node that is not healthy."""
     rows: Iterable[Any] = connection.execute("SELECT node, state FROM node_health ORDER BY node")
     return dict(rows)
 
 
 def state_of(connection: apsw.Connection, node: str) -> str:
-    """How a node is, by what was reported last."""
+    """Return a node's last reported health state."""
     state = connection.execute("SELECT state FROM node_health WHERE node = ?", (node,)).get
     return HEALTHY if state is None else str(state)
 
 
 def forget(connection: apsw.Connection, node: str) -> None:
-    """The node is no member any more; how it is concerns nobody."""
+    """Delete the report number and health state of a node that left the cluster."""
     connection.execute("DELETE FROM node_reports WHERE node = ?", (node,))
     connection.execute("DELETE FROM node_health WHERE node = ?", (node,))
 
@@ -163,4 +163,4 @@ _SINCE: Final[Mapping[int, int]] = {
     AUDIT_COMMANDS_RAN: AUDITED_SINCE,
     VETO_OVERRIDDEN: VETOED_SINCE,
 }
-"""The entry version from which on nodes report an event, where that is not the first."""
+"""The first entry version for each event that nodes did not report from the beginning."""

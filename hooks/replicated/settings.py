@@ -1,11 +1,11 @@
-"""What holds for the hooks of the whole cluster, whatever the file of one node says.
+"""Cluster-wide hook settings, which take precedence over any node's configuration file.
 
     hook.settings [values]          an operator sets them
-    hook.settings [values, node]    a node says what its file has: all that it says
+    hook.settings [values, node]    a node reports all values in its configuration file
 
-The first node that says something decides, until an operator does. A node whose file says
-otherwise is reported (`differing`) and follows the cluster. Deciding code: never raises for bad
-input.
+The first node to report a setting decides its value, until an operator sets it. A node with a
+different value is listed by `differing` and uses the cluster's. Operations are deterministic and
+never raise on bad input.
 """
 
 from collections.abc import Callable, Mapping
@@ -37,11 +37,11 @@ PUBLISH_TOPICS: Final = "publish_topics"
 
 SET: Final = "set"
 SAME: Final = "same"
-KEPT: Final = "kept"  # a node's file says otherwise
+KEPT: Final = "kept"  # the node's configuration has a different value
 
 
 class Differing(NamedTuple):
-    """A setting that the file of a node has otherwise."""
+    """A setting for which a node's configuration file has a different value."""
 
     node: str
     name: str
@@ -49,31 +49,31 @@ class Differing(NamedTuple):
 
 
 def publish_topics(connection: apsw.Connection) -> tuple[str, ...]:
-    """The patterns of the topics whose events reach handlers at all; empty: every topic."""
+    """Return the patterns of the topics that reach handlers. Empty means all topics."""
     return tuple(load(connection)[PUBLISH_TOPICS])
 
 
 def load(connection: apsw.Connection) -> dict[str, Any]:
-    """Every setting with the value in force."""
+    """Return the active value of every setting."""
     rows = connection.execute("SELECT name, value FROM hook_settings ORDER BY name")
     known = {name: msgpack.unpackb(value) for name, value in rows}
     return {name: known.get(name, setting.default()) for name, setting in _SETTINGS.items()}
 
 
 def differing(connection: apsw.Connection) -> list[Differing]:
-    """What files of nodes have otherwise than the cluster, by node and name."""
-    in_force = load(connection)
+    """Return the nodes' configured values that differ from the cluster's, by node and name."""
+    active = load(connection)
     rows = connection.execute(
         "SELECT node, name, value FROM hook_node_settings ORDER BY node, name"
     )
-    said = [Differing(node, name, msgpack.unpackb(value)) for node, name, value in rows]
-    return [item for item in said if in_force.get(item.name) != item.value]
+    configured = [Differing(node, name, msgpack.unpackb(value)) for node, name, value in rows]
+    return [item for item in configured if active.get(item.name) != item.value]
 
 
 def change(apply: Apply, values: Any, node: Any = None) -> list[list[Any]] | Rejection:
-    """Set what `values` names, or note what the file of `node` says.
+    """Set `values`, or record them as the configuration of `node`.
 
-    Returns `[[name, value in force, "set" | "same" | "kept"], ...]` by name.
+    Returns `[[name, active value, "set" | "same" | "kept"], ...]`, by name.
     """
     parsed = _parse(values)
     if isinstance(parsed, Rejection):
@@ -90,30 +90,30 @@ def change(apply: Apply, values: Any, node: Any = None) -> list[list[Any]] | Rej
         )
     before = load(connection)
     decided = {name for (name,) in connection.execute("SELECT name FROM hook_settings")}
-    answers: list[list[Any]] = []
+    results: list[list[Any]] = []
     for name, value in parsed.items():
         if node is not None and name in decided:
-            answers.append([name, before[name], SAME if before[name] == value else KEPT])
+            results.append([name, before[name], SAME if before[name] == value else KEPT])
             continue
         connection.execute(
             "INSERT OR REPLACE INTO hook_settings VALUES(?, ?)", (name, msgpack.packb(value))
         )
-        answers.append([name, value, SAME if before[name] == value else SET])
+        results.append([name, value, SAME if before[name] == value else SET])
         if before[name] != value:
             data = (name, value, expand(apply.meta)[0])
             apply.emit(SYSTEM_SETTINGS_CHANGED, None, data, apply.meta)
     connection.execute("UPDATE hook_state SET changes = changes + 1")
-    return answers
+    return results
 
 
 def forget_node(connection: apsw.Connection, node: str) -> None:
-    """What the file of a node said is over."""
+    """Delete the values recorded from a node's configuration file."""
     connection.execute("DELETE FROM hook_node_settings WHERE node = ?", (node,))
 
 
 class _Setting(NamedTuple):
     default: Callable[[], Any]
-    read: Callable[[Any], Any]  # the value in its one form, or what is wrong with it, as a text
+    read: Callable[[Any], Any]  # returns the canonical value, or an error message
 
 
 def _read_topics(value: Any) -> list[str] | str:
@@ -132,7 +132,7 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {PUBLISH_TOPICS: _Setting(list, _read
 
 
 def _parse(values: Any) -> dict[str, Any] | Rejection:
-    """The settings by name, in order."""
+    """Validate the settings, and return them by name in a fixed order."""
     if not isinstance(values, dict):
         return Rejection("malformed", "settings: a map is needed")
     parsed: dict[str, Any] = {}

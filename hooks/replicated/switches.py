@@ -1,11 +1,11 @@
-"""What an operator does to a registered handler: enabling, disabling and forgetting it.
+"""Operator commands that enable, disable and forget a registered handler.
 
     hook.enable [handler, start | nil]     -> whether it was disabled
     hook.disable [handler, reason | nil]   -> whether it was enabled
     hook.forget [handler]                  -> true
 
-A disabled handler keeps its place: its events wait in the log. Deciding code: never raises for bad
-input.
+A disabled handler keeps its position, and its events wait in the log. Operations are deterministic
+and never raise on bad input.
 """
 
 from typing import Any
@@ -20,10 +20,10 @@ from pubsub.rejection import Rejection
 
 
 def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:
-    """Let a disabled handler go on where it stands, or at `start` (as in `group.seek`). A group
-    that somebody paused stays paused.
+    """Resume a disabled handler at its current position, or at `start` (as in `group.seek`).
 
-    Of one that is enabled nothing changes, its place neither: False.
+    A paused group stays paused. If the handler is already enabled, return False and change nothing,
+    not even its position.
     """
     known = _find(apply, handler)
     if known is None:
@@ -55,7 +55,7 @@ def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:
 
 
 def disable(apply: Apply, handler: Any, reason: Any = None) -> bool | Rejection:
-    """Start nothing of a handler on any node; what runs may finish. False: that was so."""
+    """Disable a handler on all nodes, letting running attempts finish. False if it already was."""
     if reason is not None and not (
         isinstance(reason, str) and len(reason.encode("utf-8", "replace")) <= REASON_BYTES_MAX
     ):
@@ -76,7 +76,7 @@ def disable(apply: Apply, handler: Any, reason: Any = None) -> bool | Rejection:
 
 
 def forget(apply: Apply, handler: Any) -> bool | Rejection:
-    """Forget a removed handler with its groups, their place and their dead letters, for good."""
+    """Permanently delete a removed handler with its groups, positions and dead letters."""
     if _find(apply, handler) is None:
         return _unknown(handler)
     connection = apply.connection

@@ -1,8 +1,9 @@
-"""Triggering handlers by hand: one replicated operation, registered by the state machine.
+"""The replicated operation that triggers handlers manually.
 
 `hook.trigger [topic, key, payload, content_type]` appends one event that imitates an event of
-`topic`. Handlers get it through their groups like any other, so that it runs once per cluster and
-handler, with the same retries, dead letters and effects. Deciding code: never raises for bad input.
+`topic`. Handlers get it through their groups like any other event, so each runs once per cluster,
+with the usual retries, dead letters and effects. The operation is deterministic and never raises on
+bad input.
 """
 
 from typing import Any
@@ -18,18 +19,18 @@ from pubsub.events import SYSTEM_TOPICS
 from pubsub.rejection import Rejection
 from pubsub.topics import compiled, did_you_mean, is_reserved, validate_topic
 
-KEY_BYTES_MAX = 1024  # as of any key
-PAYLOAD_BYTES_MAX = 1024 * 1024  # as of any event
-CONTENT_TYPE_BYTES_MAX = 256  # as of any event
+KEY_BYTES_MAX = 1024  # the same as for any key
+PAYLOAD_BYTES_MAX = 1024 * 1024  # the same as for any event
+CONTENT_TYPE_BYTES_MAX = 256  # the same as for any event
 
 
 def trigger(
     apply: Apply, topic: Any, key: Any, payload: Any, content_type: Any = JSON_TYPE
 ) -> list[Any] | Rejection:
-    """Append the event; returns `[revision, names of the handlers that it is for]`.
+    """Append the event, and return `[revision, names of the matching handlers]`.
 
-    `payload` is what would be published; for a topic of the cluster's own JSON in UTF-8. It is not
-    looked at here. Refused when no handler would get it.
+    `payload` is as for a publish, and is UTF-8 JSON for a system topic. It is not parsed here. The
+    operation is rejected if no handler would get the event.
     """
     problem = validate_topic(topic)
     if problem:
@@ -55,10 +56,10 @@ def trigger(
 
 
 def matching_handlers(connection: apsw.Connection, topic: str) -> list[str]:
-    """The names of the handlers, of any node, whose registered pattern matches.
+    """Return the names of all handlers, on any node, whose registered pattern matches.
 
-    A disabled one is among them: the event waits for it. A group that was there before handlers
-    were registered counts by its own pattern.
+    Disabled handlers are included, because the event waits for them. A group that predates handler
+    registration is matched by its own pattern.
     """
     known = registrations.load(connection)
     matching = {
@@ -74,7 +75,7 @@ def matching_handlers(connection: apsw.Connection, topic: str) -> list[str]:
 
 
 def _of_groups(connection: apsw.Connection, topic: str) -> list[str]:
-    """The handlers' groups whose pattern matches, without their prefix."""
+    """Return the handler groups whose pattern matches, without their prefix."""
     return [
         name.removeprefix(GROUP_PREFIX)
         for name, pattern in groups.patterns(connection).items()
