@@ -1,9 +1,8 @@
-"""What `cluster hook list | info | metrics | trigger | history` show and do, as functions of a
-service.
+"""The implementation of `cluster hook list | info | metrics | trigger | history`.
 
-Any node can answer: what concerns the cluster (registrations, members, floors, completed events,
-dead letters) comes from replicated state; what only a node knows (its code, its attempts) is marked
-as its own. Answers are plain values.
+Any node can respond. Cluster-wide data (registrations, members, floors, completed events, dead
+letters) comes from the replicated state. Data that only this node has (its code and its attempts)
+is marked as local. Results are plain values.
 """
 
 from collections.abc import Iterator
@@ -27,18 +26,18 @@ DEAD_LETTERS_SHOWN: Final = 100
 
 
 def list_handlers(service: HookService) -> Iterator[dict[str, Any]]:
-    """One row per handler that this node defines or that any node has registered."""
+    """Yield one row per handler that this node defines or that any node has registered."""
     return (_row(service, handler) for handler in known_handlers(service).values())
 
 
 def handler_info(service: HookService, name: str) -> dict[str, Any] | Rejection:
-    """Everything about one handler: policy, nodes, place of every partition, dead letters."""
+    """Return a handler's policy, nodes, partition positions and dead letters."""
     handler = find_handler(service, name)
     if isinstance(handler, Rejection):
         return handler
     partitions: list[dict[str, Any]] = []
     members: dict[str, None] = {}
-    letters: list[dict[str, Any]] = []
+    dead_letters: list[dict[str, Any]] = []
     for group in handler.groups_in_use:
         described = groups.describe(service.port.connection, group)
         if described is None:
@@ -48,7 +47,7 @@ def handler_info(service: HookService, name: str) -> dict[str, Any] | Rejection:
             partitions += [{**extra, **partition} for partition in described["partitions"]]
         members |= dict.fromkeys(member["member"] for member in described["members"])
         found = groups.dead_letters(service.port.connection, group, limit=DEAD_LETTERS_SHOWN)
-        letters += [{**extra, **letter} for letter in found]
+        dead_letters += [{**extra, **dead_letter} for dead_letter in found]
     registration = handler.registration
     reports = [] if registration is None else registration.nodes.items()
     return {
@@ -62,8 +61,8 @@ def handler_info(service: HookService, name: str) -> dict[str, Any] | Rejection:
         "groups": handler.groups_in_use,
         "partitions": partitions,
         "member_names": sorted(members),
-        "dead_letters": letters[:DEAD_LETTERS_SHOWN],  # as in earlier releases
-        "letters": letters[:DEAD_LETTERS_SHOWN],
+        "dead_letters": dead_letters[:DEAD_LETTERS_SHOWN],  # as in earlier releases
+        "letters": dead_letters[:DEAD_LETTERS_SHOWN],
         "node_metrics": _node_metrics(service, name),
     }
 
@@ -71,7 +70,7 @@ def handler_info(service: HookService, name: str) -> dict[str, Any] | Rejection:
 def handler_metrics(
     service: HookService, name: str | None = None
 ) -> Iterator[dict[str, Any]] | Rejection:
-    """Counters of one handler or of all: those of the cluster, and those of this node."""
+    """Return the cluster-wide and local counters of one handler, or of all."""
     handlers = known_handlers(service)
     if name is not None and name not in handlers:
         return unknown_handler(name, handlers)
@@ -91,17 +90,17 @@ def _metrics_row(service: HookService, handler: KnownHandler) -> dict[str, Any]:
 def handler_history(
     service: HookService, name: str, limit: int | None = None
 ) -> dict[str, Any] | Rejection:
-    """The attempts at events that this node made last, the newest first."""
+    """Return this node's most recent attempts for a handler, newest first."""
     handler = find_handler(service, name)
     if isinstance(handler, Rejection):
         return handler
-    shown = service.limits.answers_shown_max if limit is None else limit
-    found = [past.as_dict() for past in service.history.of(name)[:shown]]
+    shown_max = service.limits.answers_shown_max if limit is None else limit
+    found = [past.as_dict() for past in service.history.of(name)[:shown_max]]
     return {"handler": name, "node": service.port.node, "attempts": found}
 
 
 def cluster_settings(service: HookService) -> dict[str, Any]:
-    """What holds for the hooks of the whole cluster, and whose file says otherwise."""
+    """Return the cluster's hook settings, the nodes that differ from them, and load errors."""
     connection = service.port.connection
     return {
         **settings.load(connection),
@@ -119,10 +118,10 @@ async def trigger(
     *,
     actor: str | None = None,
 ) -> dict[str, Any] | Rejection:
-    """Run the handlers that match `topic`, once per cluster, on an event made by hand.
+    """Run the handlers that match `topic` on a synthetic event, once per cluster.
 
-    `payload` is what would be published: text, bytes, or data that becomes JSON; for a topic of the
-    cluster's own always the latter. Raises Unavailable like any submit.
+    `payload` is text, bytes, or data to encode as JSON, as when publishing. For a system topic it
+    is always JSON. Raises Unavailable, like any submit.
     """
     if topic == TRIGGER_TOPIC:
         return Rejection("malformed", "topic: a triggered event has the topic that it imitates")
@@ -151,14 +150,14 @@ def _row(service: HookService, handler: KnownHandler) -> dict[str, Any]:
         for group in handler.groups_in_use
         if (found := groups.describe(service.port.connection, group)) is not None
     ]
-    places = [partition for group in described for partition in group["partitions"]]
+    partitions = [partition for group in described for partition in group["partitions"]]
     nodes = {member["member"].rpartition("/")[0] for g in described for member in g["members"]}
     return {
         "handler": handler.name,
         "pattern": definition.wants,
         "queue": None
         if definition.gets_events
-        else definition.queue,  # whose lag and counts follow
+        else definition.queue,  # the lag and counts below are this queue's
         "type": definition.type.value,
         "scope": definition.scope.value,
         "version": definition.version,
@@ -172,7 +171,7 @@ def _row(service: HookService, handler: KnownHandler) -> dict[str, Any]:
         "members": sum(len(group["members"]) for group in described),
         "nodes": sorted(nodes),  # as in earlier releases
         "node_names": sorted(nodes),
-        "partitions_here": sum(place["owner"] == service.member for place in places),
+        "partitions_here": sum(each["owner"] == service.member for each in partitions),
         "lag": max(map(service.port.lag, described), default=0),
         "completed": sum(group["completed"] for group in described),
         "dead_letters": sum(group["dead"] for group in described),  # as in earlier releases
@@ -183,7 +182,7 @@ def _row(service: HookService, handler: KnownHandler) -> dict[str, Any]:
 
 
 def _state(handler: KnownHandler, described: list[dict[str, Any]]) -> str:
-    """What the cluster lets it do: one word, or two where it stands still for two reasons."""
+    """Return the handler's state: one word, or two if it is both disabled and paused."""
     if handler.is_removed:
         return "removed"
     paused = bool(described) and all(group["paused"] for group in described)
@@ -195,16 +194,20 @@ def _state(handler: KnownHandler, described: list[dict[str, Any]]) -> str:
 def _problems(
     service: HookService, handler: KnownHandler, described: list[dict[str, Any]]
 ) -> list[str]:
-    """What is wrong with a handler, as far as the cluster and this node know."""
+    """Return the handler's problems that are known to the cluster or to this node."""
     found: dict[str, None] = {}
     if handler.registration is not None:
-        having: dict[str, list[str]] = {}  # a problem that several nodes have is told once
+        nodes_by_problem: dict[
+            str, list[str]
+        ] = {}  # report a problem that several nodes share only once
         for node, report in handler.registration.nodes.items():
             if report.problem is not None:
-                having.setdefault(report.problem, []).append(node)
+                nodes_by_problem.setdefault(report.problem, []).append(node)
             elif not report.same:
                 found[f"{node} has another definition"] = None
-        found |= {f"{', '.join(nodes)}: {problem}": None for problem, nodes in having.items()}
+        found |= {
+            f"{', '.join(nodes)}: {problem}": None for problem, nodes in nodes_by_problem.items()
+        }
     problem = service.problems.get(handler.name) or next(
         (lane.problem for lane in service.lanes if lane.name == handler.name), None
     )

@@ -1,4 +1,4 @@
-"""One attempt of a handler at an event: what it is given, and how it ended."""
+"""The input and the outcome of one attempt to handle an event."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -13,44 +13,44 @@ from hooks.effects import Effect
 class FailureKind(StrEnum):
     """How an attempt failed."""
 
-    ERROR = "error"  # it raised, or said so by its exit code
-    TIMEOUT = "timeout"  # it was stopped at its timeout
-    CRASH = "crash"  # it took its process down
-    FILTER = "filter"  # its condition could not be evaluated
+    ERROR = "error"  # it raised an exception or exited with an error code
+    TIMEOUT = "timeout"  # it exceeded its timeout
+    CRASH = "crash"  # it crashed its process
+    FILTER = "filter"  # its filter could not be evaluated
 
 
 Exchange = tuple[dict[str, Any], bytes | None]
-"""What a webhook sent and was answered, as plain values, and the beginning of the answer's body."""
+"""A webhook's request and response as plain values, and the start of the response body."""
 
 
 @dataclass(frozen=True, slots=True)
 class Succeeded:
-    """The attempt returned; its effects are not committed yet."""
+    """The handler returned. Its effects are not committed yet."""
 
     effects: tuple[Effect, ...] = ()
     output: str = ""
-    result: str | bytes | None = None  # of a job: JSON, or bytes
-    exchange: Exchange | None = None  # of a webhook
+    result: str | bytes | None = None  # jobs only: JSON or bytes
+    exchange: Exchange | None = None  # webhooks only
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The attempt failed, by its own doing."""
+    """The attempt failed through its own fault."""
 
     kind: FailureKind
-    error: str  # for people; bounded by limits.error_bytes_max
-    final: bool = False  # trying again cannot mend it
-    output: str = ""  # the end of what a command printed, for the history
-    pause_ms: int | None = None  # at least so long before the next attempt
-    holds_ms: int | None = None  # so long nothing of the handler starts; 0: as its breaker says
-    exchange: Exchange | None = None  # of a webhook
+    error: str  # human-readable; limited to limits.error_bytes_max
+    final: bool = False  # a retry cannot succeed
+    output: str = ""  # the tail of a command's output, for the history
+    pause_ms: int | None = None  # the minimum delay before the next attempt
+    holds_ms: int | None = None  # pause the whole handler this long; 0 means breaker_open_ms
+    exchange: Exchange | None = None  # webhooks only
     did_not_run: bool = False  # the function returned its work instead of doing it
     never_blocks: bool = False  # no change can make it succeed, so `block` dead-letters it too
 
 
 @dataclass(frozen=True, slots=True)
 class NotYet:
-    """The attempt was at a job that is to come again later; it does not count."""
+    """The handler postponed its job. The attempt does not count."""
 
     delay_ms: int
     output: str = ""
@@ -59,51 +59,51 @@ class NotYet:
 Outcome = Succeeded | Failed | NotYet
 
 
-DRY_RUN_TOKEN: Final = 0  # of an attempt whose effects go nowhere; owners have tokens from 1 on
+DRY_RUN_TOKEN: Final = 0  # a dry run's effects are discarded; real tokens start at 1
 
 
 class Asked(Protocol):
-    """Something that may happen."""
+    """A signal that can be checked or awaited, like `trio.Event`."""
 
     async def wait(self) -> None:
-        """Return once it has."""
+        """Wait until the signal is set."""
 
     def is_set(self) -> bool:
-        """Whether it has."""
+        """Return whether the signal is set."""
 
 
 class Note(Protocol):
-    """Takes what an attempt at a job says while it is made."""
+    """Receives the log output and progress of a running job."""
 
     def __call__(self, text: str, percent: int | None = None, /) -> None:
-        """More text for the job's log, and how far the job is."""
+        """Append `text` to the job's log and report its progress."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
-    """What a runner needs to make one attempt."""
+    """The input that a runner needs for one attempt."""
 
     handler: HandlerDefinition
-    deliveries: tuple[Delivery, ...]  # several only where batch_max allows it; of one partition
-    number: int  # from 1
-    token: int  # fencing token of the partition that the event is in
+    deliveries: tuple[Delivery, ...]  # from one partition; several only if batch_max allows it
+    number: int  # starts at 1
+    token: int  # the fencing token of the event's partition
     cluster_id: str
-    coalesced: int = 0  # earlier events of its key that the newest stands for
-    asked_to_end: Asked | None = None  # of a job: somebody has cancelled it
-    note: Note | None = None  # of a job
+    coalesced: int = 0  # how many earlier events of the same key the newest one replaced
+    asked_to_end: Asked | None = None  # jobs only: set when the job is cancelled
+    note: Note | None = None  # jobs only
 
     @property
     def is_at_job(self) -> bool:
-        """Whether there is a job: it can be put off, and people see how far it is."""
+        """Whether the attempt runs a job, which can be postponed and can report progress."""
         return self.note is not None
 
     @property
     def delivery(self) -> Delivery:
-        """The event that this attempt is about; of a batch, the newest."""
+        """The attempt's event, or the newest event of its batch."""
         return self.deliveries[-1]
 
     def settings(self) -> dict[str, Any]:
-        """What a function of ours is told of its handler."""
+        """Return the handler's settings as they are passed to a built-in handler function."""
         own = self.handler.settings
         return {**(own.for_host() if own else {}), "batch_max": self.handler.batch_max}
 
@@ -116,7 +116,7 @@ Function = Callable[..., object] | Callable[..., Awaitable[object]]
 
 
 def bounded(text: str, bytes_max: int) -> str:
-    """`text` with its end kept, since that is where the reason of a failure stands."""
+    """Truncate `text` to `bytes_max`. Keep the end, which usually has the cause of a failure."""
     encoded = text.encode(errors="replace")
     if len(encoded) <= bytes_max:
         return encoded.decode()

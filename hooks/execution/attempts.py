@@ -1,4 +1,4 @@
-"""The attempts that a node is making: started in order, bounded, stopped when they must be."""
+"""Start, limit and stop the attempts that run on a node."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -28,12 +28,12 @@ from hooks.webhooks.stored_settings import EndpointSettings
 from pubsub.consumer_groups.failures import Failure, joined
 
 Blocked = Callable[[Item], bool]
-_NOTE_BYTES: Final = 64  # of the numbers
-_ERROR_BYTES: Final = 512  # of a failure, in the history of a webhook
+_NOTE_BYTES: Final = 64  # the size allowed for a record's numeric fields
+_ERROR_BYTES: Final = 512  # the limit on an error in a webhook's delivery history
 
 
 class Attempts:
-    """Makes attempts for the works of one service."""
+    """Runs the attempts for all handlers of one hook service."""
 
     def __init__(
         self,
@@ -43,18 +43,18 @@ class Attempts:
         history: History,
         on_end: Callable[[], None],
     ) -> None:
-        """`on_end`: an attempt has ended, and something else may start."""
+        """`on_end` is called after each attempt, because another one may then be able to start."""
         self._port = port
         self._runners = runners
         self._limits = limits
         self._history = history
         self._on_end = on_end
         self.failing = FailureReporter(port)
-        self._newest: dict[Item, None] = {}  # of each attempt
+        self._newest: dict[Item, None] = {}  # the newest event of each running attempt
 
     @property
     def under_way(self) -> int:
-        """How many attempts are being made."""
+        """The number of running attempts."""
         return len(self._newest)
 
     def start(
@@ -63,15 +63,18 @@ class Attempts:
         blocked: Mapping[str, Blocked],
         nursery: trio.Nursery,
     ) -> None:
-        """Start what may start, one attempt per handler and round; `blocked` tells for handlers,
-        by name, which events must wait for another handler."""
+        """Start all attempts that may start, one per handler in each round.
+
+        `blocked` maps a handler's name to a function that returns whether an event must wait for
+        another handler.
+        """
         now_ms, wall_ms = self._port.monotonic_ms(), self._port.wall_ms()
         tasks = Tasks(nursery)
         started = True
         while started:
             started = False
             for work in works:
-                # A place for each handler, whatever the others do.
+                # Every handler may run one attempt, even if the others have used up the limit.
                 if len(self._newest) >= self._limits.attempts_in_flight_max and work.running:
                     continue
                 items = work.take(now_ms, blocked.get(work.definition.name))
@@ -80,19 +83,18 @@ class Attempts:
                     started = True
 
     def stop(self, items: Iterable[Item]) -> None:
-        """End the attempts at these events, which is not their failure."""
+        """Stop the attempts for these events. This does not count as a failure."""
         for item in items:
             if item.stop is not None:
                 item.stop()
 
     def stop_all(self) -> None:
-        """End every attempt."""
         self.stop(list(self._newest))
 
     def _begin(
         self, work: HandlerWork, items: Sequence[Item], tasks: Tasks, now_ms: int, wall_ms: int
     ) -> None:
-        """Begin an attempt. HOT."""
+        """Start an attempt. Hot path."""
         newest = items[-1]
         attempt = Attempt(
             handler=work.definition,
@@ -104,7 +106,7 @@ class Attempts:
         )
         self._newest[newest] = None
         on_end = partial(self._end, work, items, attempt, now_ms, wall_ms)
-        outcome: Outcome | None = newest.failure  # its condition has failed already
+        outcome: Outcome | None = newest.failure  # set if its filter has already failed
         if outcome is None and isinstance(attempt.handler.settings, EndpointSettings):
             outcome = _outside_pattern(attempt)
         if outcome is None and attempt.handler.submits_jobs:
@@ -125,14 +127,14 @@ class Attempts:
         wall_ms: int,
         outcome: Outcome | None,
     ) -> None:
-        """What becomes of an attempt that has ended. HOT."""
+        """Record an attempt's outcome and pass it to the handler's work. Hot path."""
         port = self._port
         now_ms = port.monotonic_ms()
         took_ms = now_ms - started_ms
         del self._newest[items[-1]]
         for item in items:
             item.stop = None
-        # The handler has yet to run in the job of the event, and that is its attempt.
+        # Submitting a job is not recorded as an attempt: the handler runs later, in the job.
         is_submission = attempt.handler.submits_jobs and isinstance(outcome, Succeeded)
         if not is_submission:
             self._history.note(attempt, outcome, wall_ms, took_ms)
@@ -166,7 +168,7 @@ class Attempts:
         started_ms: int,
         now_ms: int,
     ) -> None:
-        """Keep a failure for the dead letter that may come of it."""
+        """Save the failure in case the event becomes a dead letter."""
         bytes_max = self._limits.error_bytes_max
         failure = Failure(
             attempt.number, started_ms, now_ms,
@@ -190,13 +192,13 @@ def _outside_pattern(attempt: Attempt) -> Failed | None:
 def _note_delivery(
     item: Item, attempt: Attempt, outcome: Outcome, wall_ms: int, took_ms: int
 ) -> None:
-    """Have the cluster remember what became of a request."""
+    """Queue a record of a webhook request, for a checkpoint to store in the cluster."""
     noted = item.partition.noted
     if isinstance(outcome, NotYet) or len(noted) >= DELIVERIES_KEPT_MAX:
         return
-    facts, answer = outcome.exchange or ({}, None)
+    details, response_body = outcome.exchange or ({}, None)
     if isinstance(outcome, Failed):
-        facts = {**facts, "error": bounded(outcome.error, _ERROR_BYTES)}
+        details = {**details, "error": bounded(outcome.error, _ERROR_BYTES)}
     revision = attempt.delivery.event.revision
-    size = _NOTE_BYTES + len(repr(facts)) + len(answer or b"")
-    noted.append((size, [revision, attempt.number, wall_ms, took_ms, facts, answer]))
+    size = _NOTE_BYTES + len(repr(details)) + len(response_body or b"")
+    noted.append((size, [revision, attempt.number, wall_ms, took_ms, details, response_body]))

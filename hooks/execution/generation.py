@@ -1,7 +1,7 @@
-"""One reading of the configuration, running: the handler host, the runners and the service.
+"""A generation: the handler host, runners and service for one loaded configuration.
 
-A node has one at a time, and during a reload the new one beside the old (`runtime`). Composes;
-decides nothing itself.
+A node runs one generation at a time, except that the old and the new one overlap during a reload
+(see `runtime`). This module only wires the components together.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -33,7 +33,7 @@ _IN_HOST: Final = (HandlerType.IN_PROCESS, *BUILT_IN)
 
 
 class HooksRefused(Exception):
-    """The configuration and the modules that it names do not fit together."""
+    """The configuration is inconsistent with the modules that it names."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         super().__init__("; ".join(map(str, problems)))
@@ -42,7 +42,7 @@ class HooksRefused(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Surroundings:
-    """What all generations of a node's hooks share."""
+    """The dependencies that all generations on a node share."""
 
     port: ClusterPort
     environment: Mapping[str, str]
@@ -51,12 +51,12 @@ class Surroundings:
     spawn: Spawn = trio.lowlevel.open_process
     client: ClientFactory | None = None  # for handlers in a handler host
     clients: Callable[[trio.Nursery], Clients] | None = None  # for handlers in this process
-    built_in: Mapping[str, ClientFactory] = field(default_factory=dict)  # more of a host's own
-    aside: Aside = trio.to_thread.run_sync  # where files are written
+    built_in: Mapping[str, ClientFactory] = field(default_factory=dict)  # extra ones for a host
+    aside: Aside = trio.to_thread.run_sync  # runs blocking file writes
 
 
 class Generation:
-    """The handlers of one reading of the configuration, and all that runs them."""
+    """The handlers of one loaded configuration and the components that run them."""
 
     def __init__(
         self,
@@ -67,14 +67,16 @@ class Generation:
         registry: Registry | None = None,
         predecessor: "Generation | None" = None,
     ) -> None:
-        """With `registry`, Python handlers are called in this process; without, in a handler host.
-        With a `predecessor`, what that one could load must load again."""
+        """With a `registry`, Python handlers run in this process instead of a handler host.
+
+        With a `predecessor`, everything that it could load must load again.
+        """
         self.config = config
-        self.service: HookService | None = None  # there once it serves
+        self.service: HookService | None = None  # set by `serve`
         self.host: Host | None = None
-        self.runners: Mapping[HandlerType, Runner] = {}  # there once it serves
-        self.problems: tuple[LoadProblem, ...] = ()  # what this node runs without
-        self.schedules: tuple[DeclaredSchedule, ...] = ()  # that its files declare
+        self.runners: Mapping[HandlerType, Runner] = {}  # set by `serve`
+        self.problems: tuple[LoadProblem, ...] = ()  # what this node could not load
+        self.schedules: tuple[DeclaredSchedule, ...] = ()  # declared in this node's files
         self._may_serve, self._serves = trio.Event(), trio.Event()
         self._on = on
         self._boot_id = boot_id
@@ -93,7 +95,7 @@ class Generation:
         self._directory = Directory()
         if config.enabled:
             self._directory = read_directory(config.directory, limits)
-        self._late: LateHost | None = None  # for webhooks that the cluster may come to know
+        self._late: LateHost | None = None  # for webhooks that are added to the cluster later
         if registry is None and config.enabled:
             if self._needs_host():
                 self.host = self._make_host(
@@ -126,9 +128,11 @@ class Generation:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Load and report that; serve from `serve` on, until `stop` or until cancelled. Raises
-        HostNotStarted or HooksRefused, instead of the report, when the configuration cannot be run
-        as it is. Loading asks nothing of the cluster."""
+        """Load the handlers and report started, then serve from `serve` until `stop`.
+
+        Raises HostNotStarted or HooksRefused, instead of reporting started, if the configuration
+        cannot be run. Loading does not contact the cluster.
+        """
         refusal: HostNotStarted | HooksRefused | None = None
         async with trio.open_nursery() as nursery:
             try:
@@ -136,7 +140,7 @@ class Generation:
                     await nursery.start(self.host.run)
                 handlers = self._load()
             except (HostNotStarted, HooksRefused) as error:
-                refusal = error  # raised below, where no nursery wraps it
+                refusal = error  # raised below, so that the nursery does not wrap it
             else:
                 task_status.started()
                 await self._may_serve.wait()
@@ -146,17 +150,17 @@ class Generation:
             raise refusal
 
     async def serve(self) -> None:
-        """Take part in the cluster with what was loaded; returns once it does."""
+        """Start serving the loaded handlers in the cluster. Return once the service runs."""
         self._may_serve.set()
         await self._serves.wait()
 
     async def stop(self, drain_ms: int | None = None) -> None:
-        """Stop so that nothing runs again (see `HookService.stop`)."""
+        """Stop gracefully, so that no event is handled twice (see `HookService.stop`)."""
         if self.service is not None:
             await self.service.stop(drain_ms)
 
     def _load(self) -> tuple[HandlerDefinition, ...]:
-        """The handlers that this node can run."""
+        """Return the handlers that this node can run."""
         handlers: tuple[HandlerDefinition, ...] = ()
         if self.config.enabled:
             source = self._registry.found if self._registry else []
@@ -205,8 +209,10 @@ class Generation:
         )
 
     def _news(self, problems: Iterable[LoadProblem]) -> list[LoadProblem]:
-        """The problems that a reload has and its predecessor had not. Somebody has just made such a
-        mistake, and it must not take away what runs."""
+        """Return the problems that this reload introduced.
+
+        Such a mistake was only just made, and must not take down handlers that are running.
+        """
         if self._predecessor is None:
             return []
         known = {(problem.name, problem.text) for problem in self._predecessor.problems}
@@ -246,8 +252,11 @@ class Generation:
 
 
 def by_name(problems: Iterable[LoadProblem], loaded: Sequence[str]) -> dict[str, str]:
-    """Why something could not be loaded, by the name of the handler if that is known. A problem
-    beside a handler of that name that did load is no reason not to run it."""
+    """Return the load errors, keyed by handler name where it is known.
+
+    A problem that only shares its name with a loaded handler gets another key, so that the handler
+    still runs.
+    """
     found: dict[str, str] = {}
     for problem in problems:
         is_other = problem.handler is None and problem.name in loaded

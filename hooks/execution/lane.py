@@ -1,13 +1,13 @@
-"""One handler on one node: its work, what is written down of it, and whether the node takes part.
+"""A lane: one handler on one node, with its work, checkpoint progress and group membership.
 
-    state      the member                                     becomes
-    OUT        is not in the group                            JOINING
-    JOINING    has asked to be, and starts nothing            MEMBER, OUT (refused)
-    MEMBER     works on the partitions that it is given       DRAINING, OUT (session over)
-    DRAINING   starts nothing, writes down what has run       LEAVING, MEMBER, OUT (session over)
-    LEAVING    has asked to be taken out                      OUT
+    state      the member                               next state
+    OUT        is not in the group                      JOINING
+    JOINING    has requested to join, starts nothing    MEMBER, OUT (rejected)
+    MEMBER     works on its assigned partitions         DRAINING, OUT (session expired)
+    DRAINING   starts nothing, checkpoints what ran     LEAVING, MEMBER, OUT (session expired)
+    LEAVING    has requested to leave                   OUT
 
-Deciding code.
+This module does no I/O.
 """
 
 from collections.abc import Iterable
@@ -22,7 +22,7 @@ from pubsub.groups import Assignment
 
 
 class Membership(Enum):
-    """What a member is to a group."""
+    """The state of a lane's membership in its consumer group."""
 
     OUT = "out"
     JOINING = "joining"
@@ -40,10 +40,10 @@ class Lane:
         self.progress = progress
         self.membership = Membership.OUT
         self.refusal: str | None = None  # why it could not join
-        self.is_dropped = False  # it is to go; another lane may take its place
-        self.is_flushed = False  # while draining: everything is written down
+        self.is_dropped = False  # being removed; another lane may replace it
+        self.is_flushed = False  # while draining: everything is checkpointed
         self.draining_since_ms = 0
-        self.rivals_since_ms: int | None = None  # scope leader: since when others are members
+        self.rivals_since_ms: int | None = None  # leader scope: when other members were first seen
 
     @property
     def definition(self) -> HandlerDefinition:
@@ -55,7 +55,7 @@ class Lane:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether the node should take part."""
+        """Whether this node should be a member of the group."""
         return self.place.is_member and not self.is_dropped
 
     @property
@@ -64,23 +64,23 @@ class Lane:
 
     @property
     def is_gone(self) -> bool:
-        """Dropped, and nothing is left of it."""
+        """Whether the lane was dropped and has left its group."""
         return self.is_dropped and self.membership is Membership.OUT
 
     @property
     def is_settled(self) -> bool:
-        """Whether it is where it should be, or cannot get there."""
+        """Whether the lane has joined its group, need not join it, or was rejected."""
         if not self.is_wanted or self.refusal is not None:
             return True
         return self.membership is Membership.MEMBER
 
     @property
     def problem(self) -> str | None:
-        """Why the handler does not run here."""
+        """The reason why the handler does not run on this node, if any."""
         return self.place.problem or self.refusal
 
     def running(self) -> list[Item]:
-        """The events that attempts are being made at."""
+        """Return the events that have a running attempt."""
         return [
             item
             for partition in self.work.partitions.values()
@@ -89,7 +89,7 @@ class Lane:
         ]
 
     def owned(self, assignments: Iterable[Assignment]) -> list[Assignment]:
-        """What of its assignments the lane may work on."""
+        """Return the assignments that the lane holds, marked as paused if it is on its way out."""
         if self.membership is Membership.MEMBER and self.is_wanted:
             return list(assignments)
         if self.membership in (Membership.MEMBER, Membership.DRAINING, Membership.LEAVING):
@@ -97,7 +97,7 @@ class Lane:
         return []
 
     def drain(self, now_ms: int) -> None:
-        """Start nothing any more."""
+        """Stop starting new attempts."""
         self.membership = Membership.DRAINING
         self.is_flushed = False
         self.draining_since_ms = now_ms

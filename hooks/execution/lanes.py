@@ -1,4 +1,4 @@
-"""The handlers of one service: which of them take part in their groups, and how they get there."""
+"""Join and leave the consumer groups for the handlers of one hook service."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
@@ -25,7 +25,7 @@ the lane joins again with the current definition."""
 
 
 class Lanes:
-    """A lane for each handler that this node has code for."""
+    """Keeps a lane for each handler that this node has code for."""
 
     def __init__(
         self,
@@ -38,12 +38,14 @@ class Lanes:
         on_change: Callable[[], None],
         decide_filter: DecideFilter,
     ) -> None:
-        """`problems`: why a handler cannot run here whatever the cluster says. `on_change`: a lane
-        may work on other partitions than before."""
-        self.all: list[Lane] = []  # in the order of starts for one event
+        """`problems` has the reason for each handler that can never run on this node.
+
+        `on_change` is called when the partitions that a lane may work on can have changed.
+        """
+        self.all: list[Lane] = []  # in the order in which handlers start for an event
         self.works: list[HandlerWork] = []
-        self.may_join = False  # once it is known what the cluster says
-        self.is_retired = False  # another service takes this one's place: join nothing more
+        self.may_join = False  # set once the cluster's registrations are known
+        self.is_retired = False  # another service is replacing this one, so join no more groups
         self._port = port
         self._session = session
         self.handlers = handlers
@@ -53,10 +55,10 @@ class Lanes:
         self._on_change = on_change
         self._decide_filter = decide_filter
         self._leads = False
-        self._renew: list[HandlerDefinition] = []  # patterns that the groups do not have yet
+        self._renew: list[HandlerDefinition] = []  # their groups still have an old pattern
 
     def place(self, in_force: InForce, here: Here) -> None:
-        """Let every handler be where the cluster wants it, or on its way there."""
+        """Create, update and drop lanes to match the cluster's registrations."""
         self._leads = here.leads
         self.all = [lane for lane in self.all if not lane.is_gone]
         lanes = {lane.name: lane for lane in self.all}
@@ -74,19 +76,18 @@ class Lanes:
                 self.all.append(self._open(placed))
             elif placed.continues(lane.place):
                 self._update(lane, placed)
-            else:  # what was in hand there is another group's; a new lane follows when it is gone
+            else:  # its in-flight events belong to the old group; a new lane opens once it has left
                 lane.is_dropped = True
         for name in lanes.keys() - {handler.name for handler in self.handlers}:
             lanes[name].is_dropped = True
         self._sort()
 
     def has_gone(self) -> bool:
-        """Whether a lane has gone whose handler may now begin anew."""
+        """Return whether a dropped lane has left its group, so that a new one can replace it."""
         return any(lane.is_gone for lane in self.all)
 
     def lose(self, groups: Sequence[str]) -> list[Item]:
-        """This node is no member of these groups any more; returns the events whose attempts must
-        be stopped."""
+        """Handle lost membership in `groups`. Return the events whose attempts must be stopped."""
         stopped: list[Item] = []
         for lane in self.all:
             if lane.place.group not in groups:
@@ -104,8 +105,10 @@ class Lanes:
         *,
         has_looked: bool,
     ) -> int | None:
-        """Take the steps that are due, each in a task of its own; returns when more may be.
-        `has_looked`: what the cluster says may have changed since the last time."""
+        """Start each due join or leave in its own task. Return when to call again.
+
+        `has_looked` means that the cluster state may have changed since the last call.
+        """
         if not self.may_join:
             return None
         now_ms = self._port.monotonic_ms()
@@ -130,7 +133,7 @@ class Lanes:
                 case Membership.DRAINING:
                     due.append(self._drain(lane, now_ms, nursery, stop))
                 case _:
-                    pass  # the answer decides
+                    pass  # waiting for the response
         return min((ms for ms in due if ms is not None), default=None)
 
     def _open(self, placed: Place) -> Lane:
@@ -140,7 +143,7 @@ class Lanes:
         return Lane(placed, work, Progress(work, self._limits, self._port.monotonic_ms()))
 
     def _update(self, lane: Lane, placed: Place) -> None:
-        """The policy in force, or where the node stands, has changed."""
+        """Apply a change to the active policy or to the handler's placement on this node."""
         before = lane.definition
         if placed == lane.place:
             return
@@ -157,7 +160,7 @@ class Lanes:
         self.works = [lane.work for lane in self.all]
 
     async def _define(self, definition: HandlerDefinition) -> None:
-        """Have the group say the pattern that is in force; whoever joins next does it as well."""
+        """Update the group's pattern. If this fails, the next member that joins updates it."""
         try:
             await self._session.define(definition)
         except Unavailable:
@@ -169,7 +172,7 @@ class Lanes:
         if refusal is None:
             lane.membership = Membership.MEMBER
             lane.rivals_since_ms = None
-            if lane.definition.pattern != definition.pattern:  # in force only since then
+            if lane.definition.pattern != definition.pattern:  # it changed during the join
                 self._renew.append(lane.definition)
         elif refusal.code in _OUTDATED:
             await trio.sleep(self._limits.rejected_pause_ms / 1000)
@@ -202,7 +205,7 @@ class Lanes:
             lane.membership = Membership.LEAVING
             nursery.start_soon(self._leave, lane)
         elif lane.definition.scope is Scope.LEADER and not lane.is_dropped:
-            # whoever leads now waits no longer than this
+            # The new leader waits no longer than this.
             until_ms = lane.draining_since_ms + self._limits.leader_drain_ms
             if now_ms < until_ms:
                 return until_ms
@@ -210,8 +213,11 @@ class Lanes:
         return None
 
     def _put_out_rivals(self, lane: Lane, now_ms: int, nursery: trio.Nursery) -> int | None:
-        """A handler of the leader belongs to the leader's node alone: who does not leave by itself
-        in time is made to, and what it writes down later is refused by token."""
+        """Evict other members from a leader-scoped group if they do not leave in time.
+
+        Only the leader's node may run such a handler. The fencing token rejects any later
+        checkpoint from an evicted member.
+        """
         if not self._leads or self.is_retired:
             return None
         session = self._session
@@ -223,8 +229,8 @@ class Lanes:
             return None
         if lane.rivals_since_ms is None:
             lane.rivals_since_ms = now_ms
-        patience_ms = self._limits.leader_drain_ms + self._limits.lease_margin_ms
-        due_ms = lane.rivals_since_ms + patience_ms
+        timeout_ms = self._limits.leader_drain_ms + self._limits.lease_margin_ms
+        due_ms = lane.rivals_since_ms + timeout_ms
         if any(rivals.values()) or now_ms >= due_ms:
             for rival, at_once in rivals.items():
                 if at_once or now_ms >= due_ms:

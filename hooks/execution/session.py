@@ -1,9 +1,9 @@
-"""This node as a member of its handlers' groups: joining, staying, noticing that it was cut off.
+"""Join the handlers' consumer groups, renew the membership, and detect its loss.
 
-The lease is counted from when a keepalive was sent, on this node's own clock, and ends before the
-cluster can give up on the member, whose time starts when it applied that keepalive. So a member
-that cannot renew has stopped its attempts before a successor starts. One that was paused cannot
-notice in time; its checkpoints are refused by token.
+The node measures its lease on its own clock, from when it sent a keepalive. The cluster measures
+from when it applied that keepalive, so the lease expires on the node first. A member that cannot
+renew therefore stops its attempts before a successor starts. A paused process cannot notice in
+time, but the fencing token rejects its checkpoints.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,9 +33,12 @@ class MemberSession:
         on_session_end: Callable[[Sequence[str]], None],
         on_change: Callable[[], None],
     ) -> None:
-        """`predecessor`: the member whose place this one takes. `on_lease_end`: stop what runs, it
-        may go on later. `on_session_end`: what this member owned in these groups belongs to others.
-        `on_change`: look at the assignments and the lease again."""
+        """`predecessor` is the member that this one replaces.
+
+        - `on_lease_end` must stop the running attempts, which may resume later.
+        - `on_session_end` receives the groups in which this member lost its partitions.
+        - `on_change` is called when the assignments or the lease should be rechecked.
+        """
         self.member = member
         self._port = port
         self._limits = limits
@@ -44,18 +47,18 @@ class MemberSession:
         self._on_session_end = on_session_end
         self._on_change = on_change
         self._groups: dict[str, None] = {}
-        self._memberships = 0  # counts the joins, so that a late refusal of a keepalive is known
-        self._has_asked = False  # to be a member of anything
+        self._memberships = 0  # counts joins, to recognize a stale keepalive rejection
+        self._has_asked = False  # whether a join was ever sent
         self._lease = Lease(limits.member_ttl_ms - limits.lease_margin_ms)
         self._renewed = trio.Event()
         self._scope = trio.CancelScope()
 
     def is_valid(self) -> bool:
-        """Whether this member may start attempts now."""
+        """Return whether the lease is valid, so that this member may start attempts."""
         return self._port.monotonic_ms() < self._lease.until
 
     async def run(self) -> None:
-        """Stay a member of what was joined, until cancelled."""
+        """Keep the memberships alive until cancelled."""
         async with trio.open_nursery() as nursery:
             self._scope = nursery.cancel_scope
             nursery.start_soon(self._watch_lease)
@@ -85,7 +88,7 @@ class MemberSession:
             return None
 
     async def define(self, definition: HandlerDefinition) -> object:
-        """Confirm the group's definition, or renew it when the pattern has changed since."""
+        """Confirm the group's definition, or update it if the pattern has changed."""
         group = definition.group_of(self._port.node)
         known = groups.describe(self._port.connection, group)
         pattern = definition.pattern.text
@@ -104,14 +107,14 @@ class MemberSession:
         )
 
     async def leave(self, group: str) -> None:
-        """Leave one group; what was owned there moves at once."""
-        self._groups.pop(group, None)  # first: who looks meanwhile does not miss it
+        """Leave one group. Its partitions are reassigned immediately."""
+        self._groups.pop(group, None)  # first, so that a keepalive does not report it as lost
         await self.put_out(group, self.member)
         if not self._groups:
             self._lease.end()
 
     async def put_out(self, group: str, member: str) -> None:
-        """Take a member out of a group; repeats until that is so."""
+        """Remove a member from a group. Retry until the cluster responds."""
         while True:
             try:
                 await self._port.submit("group.leave", [member, group])
@@ -120,11 +123,13 @@ class MemberSession:
                 await trio.sleep(self._limits.rejected_pause_ms / 1000)
 
     async def leave_all(self) -> bool:
-        """Stop being a member; what was owned moves without waiting for the session's end. False
-        when the cluster did not answer."""
+        """Leave all groups, so that partitions move without waiting for the session to expire.
+
+        Return False if the cluster did not respond.
+        """
         self._scope.cancel()
         self._lease.end()
-        if not self._has_asked:  # then nobody knows of this member
+        if not self._has_asked:  # the cluster has never heard of this member
             return True
         try:
             await self._port.submit("group.leave", [self.member])
@@ -139,7 +144,7 @@ class MemberSession:
         return arguments
 
     async def _keep_alive(self) -> None:
-        """Renew; or learn that the cluster no longer knows this member."""
+        """Renew the lease, or detect that the cluster no longer knows this member."""
         memberships = self._memberships
         sent_ms = self._port.monotonic_ms()
         try:
@@ -148,9 +153,9 @@ class MemberSession:
             return
         if not isinstance(result, Rejection):
             self._renew(sent_ms)
-            # a session that had ended began anew with whatever was joined last, and only there
-            there = groups.memberships(self._port.connection, self.member)
-            if lost := [group for group in self._groups if group not in there]:
+            # A join after the session expired starts a new session that has only that group.
+            current_groups = groups.memberships(self._port.connection, self.member)
+            if lost := [group for group in self._groups if group not in current_groups]:
                 self._port.log.warning("hook membership lost", member=self.member, groups=lost)
                 for group in lost:
                     del self._groups[group]
@@ -168,7 +173,7 @@ class MemberSession:
         self._on_change()
 
     async def _watch_lease(self) -> None:
-        """Stop attempts when the lease ends without a renewal."""
+        """Stop the attempts when the lease expires."""
         while True:
             self._renewed = trio.Event()
             if not self.is_valid():

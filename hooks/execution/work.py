@@ -1,19 +1,19 @@
-"""The work of one handler on one node, decided: what to read, what to start, what to write down.
+"""Decide what one handler on one node reads, starts and checkpoints.
 
-Deciding code: it is told about events, outcomes, assignments and the time, and answers. It holds
-the order per key, the bounds (reading stops, nothing is dropped), retries, and the place of every
-partition; whose turn it is, `starts` decides. `service` does what they say.
+This module does no I/O. It receives events, outcomes, assignments and the time, and `service` acts
+on its decisions. It maintains per-key order, limits (reading stops, nothing is dropped), retries,
+and each partition's read position. `start_queue` decides which event starts next.
 
-Reading is one pass over the log for all partitions of all handlers. `position` is how far this
-handler has got; every partition that reads has been offered everything up to there. A partition
-that stops reading (parked because it has too much unfinished, or released) remembers its own place
-(`scanned`); when it reads again the handler goes back to that place, and the other partitions pass
-over what they already had.
+One pass over the log serves all partitions of all handlers. `position` is how far this handler has
+read: every partition that is reading has been offered all events up to it. A partition stops
+reading when it is released, or parked because it has too many unfinished events. It then keeps its
+own position in `scanned`. When it resumes, the handler rewinds to that position, and the other
+partitions skip the events that they already have.
 
-Debounce and throttle coalesce: a newer event takes the place of one of its key that has not
-started, and that one is finished. The newer one is in hand then, in the same partition, and no
-floor passes what is in hand. So after a crash, a pause or a hand-over both are read again, or the
-newer alone: the newest is never lost, and an older one is never handled after it.
+Debounce and throttle coalesce events: a newer event replaces an unstarted one of the same key,
+which is marked finished. The newer event is then in flight in the same partition, and the floor
+never passes an in-flight event. So after a crash, a pause or a handover, either both are read again
+or only the newer one. The newest event is never lost, and an older one is never handled after it.
 """
 
 from collections import deque
@@ -35,11 +35,11 @@ from pubsub.groups import Assignment
 
 DecideFilter = Callable[[HandlerDefinition, Delivery], routing.Decision | None]
 """Evaluates a handler's filter. None means that there is no decision yet."""
-FILTER_POLL_MS: Final = 20  # until a blocked event checks again for the decision of its filter
+FILTER_POLL_MS: Final = 20  # how often a blocked event polls for its filter's decision
 
 
 class HandlerWork:
-    """One handler on one node."""
+    """The partitions and in-flight events of one handler on one node."""
 
     def __init__(
         self,
@@ -48,16 +48,18 @@ class HandlerWork:
         bytes_max: int,
         decide_filter: DecideFilter = routing.decide_filter,
     ) -> None:
-        """`bytes_max` is this handler's share of what the node keeps of unfinished events. The
-        number of partitions is that of the group, for good."""
+        """`bytes_max` is this handler's share of the node's buffer for unfinished events.
+
+        The partition count is that of the group and never changes.
+        """
         self.definition = definition
         self.partitions: dict[int, PartitionWork] = {}
         self.position = 0
         self.running = 0
-        self.finished: deque[Item] = deque()  # in the order in which they finished
+        self.finished: deque[Item] = deque()  # in order of completion
         self.finished_since_ms: int | None = None
-        self.effects_bytes = 0  # of the finished
-        self.is_awaited = False  # other handlers start when its effects are applied
+        self.effects_bytes = 0  # the size of the finished events' effects
+        self.is_awaited = False  # other handlers wait for its effects to be applied
         self._limits = limits
         self._decide_filter = decide_filter
         self._bytes_max = bytes_max
@@ -68,11 +70,11 @@ class HandlerWork:
         self._in_pass = False
         self._room = 0
         self._bytes_room = 0
-        self._stopped_at: int | None = None  # the first event of this pass that found no room
+        self._stopped_at: int | None = None  # the first event that this pass could not accept
 
     @property
     def metrics(self) -> HandlerMetrics:
-        """The handler's counters; they can be those of an earlier work."""
+        """The handler's counters, which may be inherited from an earlier `HandlerWork`."""
         return self._starts.metrics
 
     @metrics.setter
@@ -80,7 +82,7 @@ class HandlerWork:
         self._starts.metrics = metrics
 
     def update(self, definition: HandlerDefinition) -> None:
-        """Go on under another policy. What is in hand was chosen by the one before and stays."""
+        """Switch to a new policy. In-flight events that the old policy selected are kept."""
         self.definition = definition
         by_handler = definition.order_by is OrderBy.HANDLER
         if by_handler is not self._by_handler:
@@ -96,9 +98,9 @@ class HandlerWork:
     def assign(
         self, owned: Iterable[Assignment], completed: Callable[[int], Sequence[int]]
     ) -> list[Item]:
-        """Follow the assignment; returns the events whose attempts must be stopped.
+        """Apply the assignments. Return the events whose attempts must be stopped.
 
-        `completed` gives the completions above the floor of a partition that is taken over.
+        `completed` returns the completions above the floor of a newly assigned partition.
         """
         mine = {assignment.partition: assignment for assignment in owned}
         stopped: list[Item] = []
@@ -115,13 +117,13 @@ class HandlerWork:
             held.releasing, held.paused = assignment.releasing, assignment.paused
             if held.is_quiet and not was_quiet:
                 self._quiet(held)
-            elif was_quiet and not held.is_quiet:  # resumed, or who waited for it is gone
+            elif was_quiet and not held.is_quiet:  # resumed, or its next owner has left
                 self._read_on(held)
         self._starts.own(len(self.partitions))
         return stopped
 
     def lose_all(self) -> list[Item]:
-        """The session is over; returns the events whose attempts must be stopped."""
+        """Drop all partitions when the session ends. Return the events that must be stopped."""
         stopped: list[Item] = []
         for partition in list(self.partitions.values()):
             stopped += self._lose(partition)
@@ -131,8 +133,10 @@ class HandlerWork:
     # Reading
 
     def wants(self, last_revision: int, is_waiting: bool = False) -> bool:
-        """Whether to read on for this handler; to be asked before every pass. `is_waiting` means
-        that its filter is still being evaluated."""
+        """Return whether this handler can read more. Call this before every pass.
+
+        `is_waiting` means that its filter is still being evaluated.
+        """
         self._in_pass = False
         if self.position >= last_revision or is_waiting:
             return False
@@ -140,21 +144,21 @@ class HandlerWork:
         unfinished = sum(partition.unfinished for partition in reading)
         self._room = self._limits.handler_events_max - unfinished
         self._bytes_room = self._bytes_max - sum(partition.bytes for partition in reading)
-        # Only when half is free: what is read and finds no room is read again.
-        has_room = (
+        # Wait until half of the buffer is free: an event that does not fit must be reread.
+        has_capacity = (
             2 * self._room >= self._limits.handler_events_max
             and 2 * self._bytes_room >= self._bytes_max
-            and len(self.finished) < 2 * self._limits.unsettled_events_max  # some never start
+            and len(self.finished) < 2 * self._limits.unsettled_events_max  # some never run
         )
-        if not has_room and not self._starts.is_full:
+        if not has_capacity and not self._starts.is_full:
             for partition in reading:
                 self._starts.hurry(partition)
-        self._starts.is_full = not has_room
-        self._in_pass = bool(reading) and has_room
+        self._starts.is_full = not has_capacity
+        self._in_pass = bool(reading) and has_capacity
         return self._in_pass
 
     def offer(self, delivery: Delivery) -> None:
-        """An event that the handler's pattern matches, in the order of the log. HOT."""
+        """Offer an event that matches the handler's pattern, in log order. Hot path."""
         revision = delivery.revision
         if revision <= self.position or not self._in_pass:
             return
@@ -186,7 +190,7 @@ class HandlerWork:
             self._in_pass = False
 
     def advance(self, revision: int) -> None:
-        """The pass is over: everything up to `revision` was offered, as long as there was room."""
+        """End a pass that offered events up to `revision`, or up to the first one not accepted."""
         self._in_pass = False
         if self._stopped_at is not None:
             revision = self._stopped_at - 1
@@ -194,7 +198,7 @@ class HandlerWork:
         self.position = max(self.position, revision)
 
     def position_of(self, partition: PartitionWork) -> int:
-        """Up to where a partition's events have been taken in hand."""
+        """Return the revision up to which a partition's events have been read."""
         if partition.reading:
             return max(partition.scanned, self.position)
         return partition.scanned
@@ -202,7 +206,7 @@ class HandlerWork:
     # Attempts
 
     def wake(self, now_ms: int) -> int | None:
-        """Make ready what waited for its time or for another handler; returns `due_ms`."""
+        """Make ready the events that waited for a timer or another handler. Return `due_ms`."""
         for item in reversed(self._starts.wake(now_ms)):
             self._judge_again(item, now_ms)
         if self.finished and self.finished_since_ms is None:
@@ -210,18 +214,18 @@ class HandlerWork:
         return self.due_ms(now_ms)
 
     def due_ms(self, now_ms: int) -> int | None:
-        """When something may start that may not now, as far as it is only a matter of time."""
+        """Return when the next timer expires that may let an event start, or None."""
         return self._starts.due_ms(now_ms)
 
     def closed(self, now_ms: int) -> Held | None:
-        """Why nothing of the handler may start here now: its breaker, or its rate."""
+        """Return whether the breaker or the rate limit holds the whole handler, or None."""
         return self._starts.closed(now_ms)
 
     def take(self, now_ms: int, blocked: Blocked | None = None) -> Sequence[Item]:
-        """The next events to make one attempt at, if one may start now; several are a batch of one
-        partition, in the order of the log. HOT.
+        """Return the events for the next attempt, if one may start now. Hot path.
 
-        `blocked` tells of an event whether another handler must be done with it first.
+        Several events form a batch from one partition, in log order. `blocked` returns whether an
+        event must wait for another handler.
         """
         if (
             self.running >= self.definition.concurrency
@@ -242,7 +246,7 @@ class HandlerWork:
         random: float,
         took_ms: int = 0,
     ) -> None:
-        """An attempt ended; `random` in [0, 1) spreads the retries."""
+        """Apply an attempt's outcome. `random`, in [0, 1), is the jitter for the retry delay."""
         self.running -= 1
         newest = items[-1]
         shaped = self._starts.shaping
@@ -277,7 +281,7 @@ class HandlerWork:
         self._finish(items, now_ms)
 
     def cancel(self, items: Sequence[Item]) -> None:
-        """An attempt was stopped through no fault of its own."""
+        """Put back the events of a stopped attempt, which does not count as a failure."""
         self.running -= 1
         self.metrics.cancelled += 1
         if self._starts.shaping is not None:
@@ -293,33 +297,36 @@ class HandlerWork:
                 item.state = State.QUEUED
 
     def forget_settled(self) -> None:
-        """Let go of the finished events that are written down, or lost with their partition."""
+        """Drop the finished events that are checkpointed or were lost with their partition."""
         self.finished = deque(item for item in self.finished if item.state is State.FINISHED)
         self.effects_bytes = sum(item.effects_bytes for item in self.finished)
         if not self.finished:
             self.finished_since_ms = None
 
     def unpark(self) -> None:
-        """Let partitions read on that have worked off half of what stopped them."""
+        """Resume reading for parked partitions that are below half of their limits."""
         for partition in self.partitions.values():
-            if partition.is_reordering and not partition.queues:  # nothing runs any more
+            if partition.is_reordering and not partition.queues:  # nothing is running any more
                 partition.is_reordering = False
             stopped = not partition.reading and not partition.is_quiet
             if stopped and self._is_half_empty(partition):
                 self._read_on(partition)
 
-    # Questions
+    # Queries
 
     def is_done(self, delivery: Delivery) -> bool | None:
-        """Whether this handler has nothing to do with an event any more: it was handled, given up,
-        or is not for it, and its effects are applied. None: that is for another node to know."""
+        """Return whether this handler is done with an event, or None if another node owns it.
+
+        An event is done if it was handled, failed for good or does not match, and its effects are
+        applied.
+        """
         number = partition_of(delivery.order_key, self._partition_count)
         partition = self.partitions.get(number)
         if partition is None:
             return None
         revision = delivery.revision
         if (item := partition.open.get(revision)) is not None:
-            # The effects of a batch are with its newest event.
+            # A batch's effects are stored on its newest event.
             may_have_effects = item.effects or self.definition.batch_max > 1
             return item.state is State.FINISHED and not may_have_effects
         if revision <= partition.floor or revision in partition.above:
@@ -329,7 +336,7 @@ class HandlerWork:
     # Private
 
     def _judge(self, decision: routing.Decision) -> tuple[bool, Failed | None]:
-        """Whether an event is the handler's. One of which that cannot be told is, as a failure."""
+        """Return whether to accept an event, and its failure. A filter error is accepted as one."""
         if decision.kind is not routing.Verdict.ERROR:
             self.metrics.filtered += not decision.matches
             return decision.matches, None
@@ -338,8 +345,10 @@ class HandlerWork:
         return True, Failed(FailureKind.FILTER, error, final=True)
 
     def _judge_again(self, item: Item, now_ms: int) -> None:
-        """Ask the condition that is in force now about an event that blocks its key, because an
-        earlier one, or this one, could not tell."""
+        """Evaluate the current filter again for an event that blocks its key.
+
+        The event is blocked because this filter or an earlier one failed on it.
+        """
         assert item.delivery is not None
         decision = self._decide_filter(self.definition, item.delivery)
         if decision is None:
@@ -395,7 +404,7 @@ class HandlerWork:
 
     def _is_half_empty(self, partition: PartitionWork) -> bool:
         if not partition.unfinished:
-            return True  # what comes next may be what so much is completed above of
+            return True  # the next event may be the one that keeps the floor from advancing
         limits = self._limits
         return (
             partition.unfinished < max(1, limits.partition_events_max // 2)
@@ -427,7 +436,7 @@ class HandlerWork:
         return stopped
 
     def _try_again(self, items: Sequence[Item], due_ms: int) -> None:
-        """After a pause, here or with the next owner; those of a batch each by itself."""
+        """Retry after a delay, here or on the next owner. Split a batch into single events."""
         is_batch = len(items) > 1
         self.metrics.batches_split += is_batch
         for item in items:
@@ -435,7 +444,7 @@ class HandlerWork:
                 item.partition.forget_running(item)
                 continue
             if is_batch:
-                item.alone = True  # and its attempts are still before it
+                item.alone = True  # the failed batch does not count as one of its attempts
             else:
                 item.attempt += 1
             if item.is_first:
@@ -445,8 +454,8 @@ class HandlerWork:
 
     def _finish(self, items: Sequence[Item], now_ms: int) -> None:
         newest = items[-1]
-        # The newest of a batch has the effects of all, and comes first: a checkpoint that has no
-        # room for them leaves the whole batch out.
+        # The newest event of a batch carries all of its effects and goes first, so a checkpoint
+        # without space for them omits the whole batch.
         self.finished.append(newest)
         if len(items) > 1:
             self.finished.extend(items[:-1])

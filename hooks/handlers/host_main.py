@@ -1,10 +1,12 @@
-"""The handler host: the process in which Python handlers run. `python -m hooks.handlers.host_main`.
+"""The process that runs Python handlers: `python -m hooks.handlers.host_main`.
 
-It is started by `host`, talks msgpack over the pipes that were its stdin and stdout, and may
-be killed at any time. Handlers find /dev/null as stdin, and what they print goes to stderr, which
-the node logs. The host leaves with its node: a thread of its own waits for the end of the pipe, so
-that not even a handler that blocks the loop keeps the process alive. The same thread hands sync
-handlers to their threads, so that neither waits for the loop.
+`host` starts it and may kill it at any time. It exchanges msgpack with the node over its original
+stdin and stdout. Handlers get /dev/null as stdin, and their output goes to stderr, which the node
+logs.
+
+The host exits with its node. A dedicated thread waits for EOF on the pipe, so even a handler that
+blocks the event loop cannot keep the process alive. The same thread dispatches sync handlers to
+their threads, so they do not wait for the event loop either.
 """
 
 import importlib
@@ -40,7 +42,7 @@ _LATE_SECONDS = 0.1
 
 
 class _Pipes:
-    """The private ends of the pipes to the node."""
+    """The pipes to the node, moved to descriptors that handlers do not use."""
 
     def __init__(self) -> None:
         self._in = os.dup(0)
@@ -50,7 +52,7 @@ class _Pipes:
         os.close(nothing)
         os.dup2(2, 1)
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")  # type: ignore[union-attr]
-        self._lock = threading.Lock()  # handlers answer and log from their threads
+        self._lock = threading.Lock()  # handlers send results and logs from their threads
         self._collecting = threading.Lock()
         self._collected: list[bytes] = []
         self._is_writing = False
@@ -59,19 +61,21 @@ class _Pipes:
         return os.read(self._in, _READ_BYTES)
 
     def send(self, *message: object) -> None:
-        """Write one message; blocks while the node does not read."""
+        """Write one message. Blocks while the node is not reading."""
         self.write(frames.pack(*message))
 
     def write_together(self, packed: bytes) -> None:
-        """Write a packed message with those of other threads: each read costs the node as much as
-        the message itself. HOT."""
+        """Write a packed message in one batch with those of other threads. Hot path.
+
+        Each read costs the node as much as processing a message.
+        """
         with self._collecting:
             self._collected.append(packed)
             if self._is_writing:
                 return
             self._is_writing = True
         while True:
-            time.sleep(0)  # lets those add theirs that end at the same time
+            time.sleep(0)  # let threads that finish at the same time add theirs
             with self._collecting:
                 messages, self._collected = self._collected, []
                 if not messages:
@@ -80,7 +84,7 @@ class _Pipes:
             self.write(b"".join(messages))
 
     def write(self, packed: bytes) -> None:
-        """Write packed messages, in one piece."""
+        """Write packed messages without interleaving them with others."""
         with self._lock:
             try:
                 sent = os.write(self._out, packed)
@@ -91,8 +95,10 @@ class _Pipes:
 
 
 class _Answers:
-    """Answers of the loop's attempts on their way: what ends in one round of the loop leaves in one
-    piece, which halves what an attempt costs the node."""
+    """Buffers the results of async attempts, and sends those of one loop iteration together.
+
+    This halves the node's cost per attempt.
+    """
 
     def __init__(self, pipes: _Pipes) -> None:
         self._pipes = pipes
@@ -102,7 +108,7 @@ class _Answers:
         self._wait_begins = threading.Event()
 
     def add(self, packed: bytes) -> None:
-        """Only from the loop. HOT."""
+        """Queue a result. Call this only from the event loop. Hot path."""
         with self._lock:
             is_first = not self._collected
             self._collected.append(packed)
@@ -111,8 +117,10 @@ class _Answers:
             self._wait_begins.set()
 
     def begin(self, nursery: trio.Nursery) -> None:
-        """Send as long as the nursery lives. The thread runs from now on: the first handler of all
-        may block the loop before a task begins."""
+        """Start sending for as long as the nursery is open.
+
+        The thread starts now, because the first handler may block the loop before any task runs.
+        """
         threading.Thread(target=self._send_late, daemon=True).start()
         nursery.start_soon(self._send_all)
 
@@ -123,28 +131,30 @@ class _Answers:
             self._send()
 
     def _send_late(self) -> None:
-        """A handler that blocks the loop holds back nobody's answer: who answered has ended, and
-        would otherwise be run again when this process is killed for it."""
+        """Send results from a thread, in case a handler is blocking the event loop.
+
+        Otherwise finished attempts would run again when the process is killed for that handler.
+        """
         while True:
             self._wait_begins.wait()
             self._wait_begins.clear()
-            time.sleep(_LATE_SECONDS)  # what the loop itself needs to come round, amply
+            time.sleep(_LATE_SECONDS)  # ample time for the loop to send them itself
             self._send()
 
     def _send(self) -> None:
         with self._lock:
-            answers, self._collected = self._collected, []
-        if answers:
-            self._pipes.write(b"".join(answers))
+            results, self._collected = self._collected, []
+        if results:
+            self._pipes.write(b"".join(results))
 
 
 class _PipeLog:
-    """The log of a handler's context: its lines become lines of the node's log."""
+    """The logger in a handler's context, which forwards lines to the node's log."""
 
     __slots__ = ("_handler", "_identifier", "_pipes")
 
     def __init__(self, pipes: _Pipes, handler: str, identifier: int) -> None:
-        """`identifier`: of the attempt, whose output these lines are."""
+        """`identifier` is the attempt that these lines belong to."""
         self._pipes = pipes
         self._handler = handler
         self._identifier = identifier
@@ -183,7 +193,7 @@ class _JobLine:
 
 
 class _HostClients:
-    """The clients of the node's package, imported when the first handler wants one."""
+    """The node's clients for handlers, imported on first use."""
 
     def __init__(self, factory: str, arguments: dict[str, object], nursery: trio.Nursery) -> None:
         self._factory = factory
@@ -199,7 +209,7 @@ class _HostClients:
         return self._opened().of_sync(origin)
 
     def _opened(self) -> Clients:
-        with self._lock:  # several handlers may be the first
+        with self._lock:  # several handlers may get here at once
             if self._clients is None:
                 module, _, name = self._factory.partition(":")
                 make = getattr(importlib.import_module(module), name)
@@ -208,7 +218,7 @@ class _HostClients:
 
 
 class _BuiltIn:
-    """The functions that the host brings itself, imported when the first handler of a type runs."""
+    """The host's built-in handler functions, each imported when its type first runs."""
 
     def __init__(self, factories: Mapping[str, Any], nursery: trio.Nursery) -> None:
         self._factories = factories
@@ -216,7 +226,7 @@ class _BuiltIn:
         self._opened: dict[str, Any] = {}
 
     def function(self, kind: str, settings: Mapping[str, Any]) -> Function | None:
-        """What makes an attempt at a handler of this type, with these settings."""
+        """Return the function for a handler of this type with these settings, or None."""
         if kind not in self._factories:
             return None
         if kind not in self._opened:
@@ -226,7 +236,7 @@ class _BuiltIn:
 
 
 class _Server:
-    """Makes the attempts that the node asks for."""
+    """Runs the attempts that the node requests."""
 
     def __init__(
         self, pipes: _Pipes, registry: Registry, limits: HookLimits, settings: Mapping[str, Any]
@@ -242,10 +252,10 @@ class _Server:
             for handler_id, function in registry.functions.items()
         }
         self._answers = _Answers(pipes)
-        self._starting: deque[tuple[Function, tuple[Any, ...]]] = deque()  # of async attempts
-        self._task_comes = False  # for them, and has not begun
-        self._scopes: dict[int, trio.CancelScope] = {}  # of those that are being made
-        self._lines: dict[int, _JobLine] = {}  # of attempts at jobs
+        self._starting: deque[tuple[Function, tuple[Any, ...]]] = deque()  # async attempts
+        self._task_comes = False  # a task for `_starting` is scheduled but has not begun
+        self._scopes: dict[int, trio.CancelScope] = {}  # for running async attempts
+        self._lines: dict[int, _JobLine] = {}  # for attempts that run jobs
         self._threads = Threads(partial(pipes.send, frames.STUCK))
         self._start_task: Callable[[Callable[[], Awaitable[None]]], None]  # set by `serve`
 
@@ -270,11 +280,11 @@ class _Server:
             await trio.sleep_forever()
 
     def _is_for_thread(self, message: tuple[Any, ...]) -> bool:
-        """Start the attempt of a sync handler; whether it was one. HOT."""
+        """Start the attempt if the message runs a sync handler. Return whether it did. Hot path."""
         if message[0] != frames.RUN:
             return False
         function, awaited = self._functions.get(message[2], (None, True))
-        if message[-1]:  # it is at a job, and can be cancelled from now on
+        if message[-1]:  # it runs a job, which can be cancelled from now on
             self._lines[message[1]] = _JobLine(self._pipes, message[1])
         if function is None or awaited:
             return False
@@ -296,27 +306,30 @@ class _Server:
             elif message[0] == frames.CANCEL:
                 if line := self._lines.get(message[1]):
                     line.is_cancelled = True
-                # Only async: a sync handler cannot be stopped, it ends or is reported as stuck.
+                # Async only: a sync handler cannot be stopped. It ends or is reported as stuck.
                 if scope := self._scopes.get(message[1]):
                     scope.cancel()
         self._have_task(nursery)
 
     def _have_task(self, nursery: trio.Nursery) -> None:
-        """See to it that a task comes for the async attempts that wait, if there are any."""
+        """Make sure that a task is scheduled if any async attempts are waiting."""
         if self._starting and not self._task_comes:
             self._task_comes = True
             nursery.start_soon(self._run_waiting, nursery)
 
     async def _run_waiting(self, nursery: trio.Nursery) -> None:
-        """Make async attempts one after the other while any waits. When a handler waits for
-        something, the next task goes on: so those that wait for nothing share one. HOT."""
+        """Run waiting async attempts one after another. Hot path.
+
+        If a handler suspends, the next task takes over, so handlers that never suspend share a
+        task.
+        """
         self._task_comes = False
         while self._starting:
-            function, (_, identifier, _, name, *facts) = self._starting.popleft()
+            function, (_, identifier, _, name, *fields) = self._starting.popleft()
             self._have_task(nursery)
-            due = trio.current_time() + facts[4] / 1000
-            context = self._context(identifier, name, trio.CancelScope(deadline=due), facts)
-            await self._run_async(function, identifier, context, facts[4])
+            due = trio.current_time() + fields[4] / 1000
+            context = self._context(identifier, name, trio.CancelScope(deadline=due), fields)
+            await self._run_async(function, identifier, context, fields[4])
 
     async def _run_async(
         self, function: Function, identifier: int, context: HookContext, timeout_ms: int
@@ -328,9 +341,9 @@ class _Server:
         self._answers.add(self._packed(identifier, outcome, context.exchange))
 
     def _run_sync(
-        self, function: Function, identifier: int, handler_id: str, name: str, *facts: Any
+        self, function: Function, identifier: int, handler_id: str, name: str, *fields: Any
     ) -> None:
-        context, started = self._context(identifier, name, None, facts), time.monotonic()
+        context, started = self._context(identifier, name, None, fields), time.monotonic()
         outcome = call_sync(function, context, self._limits)
         if not self._threads.end(identifier):
             self._lines.pop(identifier, None)
@@ -338,7 +351,9 @@ class _Server:
             self._lines.pop(identifier, None)
             self._pipes.write_together(self._packed(identifier, outcome))
         else:
-            self._start_task(partial(self._resume, outcome, identifier, context, facts[4], started))
+            self._start_task(
+                partial(self._resume, outcome, identifier, context, fields[4], started)
+            )
 
     async def _resume(
         self,
@@ -356,9 +371,9 @@ class _Server:
         await self._run_async(resumed(awaitable, context, scope), identifier, context, timeout_ms)
 
     def _context(
-        self, identifier: int, name: str, scope: trio.CancelScope | None, facts: Sequence[Any]
+        self, identifier: int, name: str, scope: trio.CancelScope | None, fields: Sequence[Any]
     ) -> HookContext:
-        deliveries, attempt, token, cluster_id, _, coalesced, *_ = facts
+        deliveries, attempt, token, cluster_id, _, coalesced, *_ = fields
         return HookContext(
             deliveries=tuple(map(Delivery.from_wire, deliveries)),
             handler=name,
@@ -384,15 +399,16 @@ class _Server:
                 outcome = failed(error, self._limits)
         if isinstance(outcome, NotYet):
             return frames.pack(frames.NOT_YET, identifier, outcome.delay_ms)
-        facts = (outcome.kind.value, outcome.error, outcome.final)
+        fields = (outcome.kind.value, outcome.error, outcome.final)
         pauses = (outcome.pause_ms, outcome.holds_ms)
-        return frames.pack(frames.FAILED, identifier, *facts, *pauses, last, outcome.did_not_run)
+        return frames.pack(frames.FAILED, identifier, *fields, *pauses, last, outcome.did_not_run)
 
 
 def main() -> None:
-    """Load the modules that the first message names, then make attempts until the node is gone."""
-    # No Ctrl-C comes here, and the node kills. What comes is a handler's `interrupt_main`, which
-    # would end the attempts of all the others. (An ignored signal its children would inherit.)
+    """Load the modules that the first message names, then run attempts until the node exits."""
+    # Ctrl-C never reaches this process, and the node stops it with SIGKILL. A SIGINT can only come
+    # from a handler's `interrupt_main`, which would abort all other attempts. SIG_IGN is not used,
+    # because child processes would inherit it.
     signal.signal(signal.SIGINT, lambda number, frame: None)
     pipes = _Pipes()
     reader = frames.FrameReader(64 * 1024 * 1024)
@@ -417,7 +433,7 @@ def main() -> None:
         found = [[f.handler_id, f.where, f.pattern, _plain(f.options)] for f in registry.found]
         problems = [[each.name, each.text, each.suggestion] for each in code.problems]
         pipes.send(frames.READY, found, problems, code.files)
-    except BaseException:  # also what a module raises to leave: the node must hear of it
+    except BaseException:  # including SystemExit from a module: the node must be told
         pipes.send(frames.REFUSED, bounded(traceback.format_exc(), _READ_BYTES))
         return
     limits = HookLimits(**settings["limits"])
@@ -425,8 +441,10 @@ def main() -> None:
 
 
 def _plain(options: Mapping[str, object]) -> dict[str, object]:
-    """The options of a decorator without what no message can carry, and no key takes: None stands
-    in its place, and is refused where the options are checked."""
+    """Return a decorator's options with None for each value that msgpack cannot encode.
+
+    No option accepts such a value, and validation later rejects the None.
+    """
     plain: dict[str, object] = {}
     for key, value in options.items():
         try:
@@ -438,7 +456,7 @@ def _plain(options: Mapping[str, object]) -> dict[str, object]:
 
 
 def _read_forever(pipes: _Pipes, reader: frames.FrameReader, on_messages: Any) -> None:
-    """Hand on what arrives, all that one read completes together."""
+    """Pass on incoming messages, with one call for all that a read completes."""
     try:
         while data := pipes.read():
             if messages := list(reader.feed(data)):
@@ -448,10 +466,10 @@ def _read_forever(pipes: _Pipes, reader: frames.FrameReader, on_messages: Any) -
 
 
 def _leave() -> None:
-    """End this process and everything that its handlers started, without asking anybody."""
+    """Kill this process and all that its handlers started, without any cleanup."""
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)
-    os._exit(1)  # started by hand, in the group of a shell
+    os._exit(1)  # started manually, in a shell's process group
 
 
 if __name__ == "__main__":

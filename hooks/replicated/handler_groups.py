@@ -1,9 +1,9 @@
-"""The consumer groups of handlers, where what is known of a handler decides about them.
+"""Consumer group operations that depend on the state of the group's handler.
 
-A handler has one group, and with scope node one for each node. Whoever disables a handler holds
-them, whoever else pauses them. Groups that nobody uses any more, because no node has the handler,
-or this node has not, or the scope is another one now, keep their place and their dead letters, and
-retention does not wait for them.
+A handler has one group, or one per node with node scope. Disabling a handler *holds* its groups,
+which is separate from pausing them. A group becomes unused when no node has the handler, its own
+node does not have it, or the scope has changed. An unused group keeps its position and its dead
+letters, but retention does not wait for it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -24,7 +24,7 @@ _WEBHOOK_GROUPS_CHECKED_SINCE: Final = 10  # entry version
 
 
 def by_handler(connection: apsw.Connection) -> dict[str, list[str]]:
-    """The groups of each handler, by name."""
+    """Return the groups of each handler, by handler name."""
     found: dict[str, list[str]] = {}
     for group in groups.names(connection):
         handler = handler_of(group)
@@ -34,14 +34,14 @@ def by_handler(connection: apsw.Connection) -> dict[str, list[str]]:
 
 
 def fits(group: str, scope: str) -> bool:
-    """Whether it is a group that handlers of this scope have."""
+    """Return whether a group's name has the form that handlers of this scope use."""
     return (NODE_MARK in group) == (scope == _NODE)
 
 
 def used(connection: apsw.Connection, handler: str, own_groups: Iterable[str]) -> dict[str, bool]:
-    """Which of its groups a handler uses. Of one that nobody registered nothing else is known.
+    """Return whether each of a handler's groups is in use. All are, if it is not registered.
 
-    With scope node, the group of a node that has the handler, or that never said what it has.
+    With node scope, a group is in use if its node has the handler or has never registered.
     """
     row: Any = connection.execute(
         "SELECT removed, scope FROM hooks WHERE name = ?", (handler,)
@@ -63,7 +63,7 @@ def used_by_all(
     handlers: Iterable[str],
     node: str,
 ) -> dict[str, dict[str, bool]]:
-    """`used` of each of some handlers, and of those that have a group on a node."""
+    """Return `used` for each of `handlers` and for each handler with a group on `node`."""
     with_group = (name for name, own in own_groups.items() if group_name(name, node) in own)
     return {
         name: used(connection, name, own_groups.get(name, []))
@@ -72,8 +72,10 @@ def used_by_all(
 
 
 def settle(apply: Apply, used_before: Mapping[str, Mapping[str, bool]]) -> None:
-    """Retention waits for groups that are used from now on, and no longer for those that were
-    (`used_by_all`). What an operator said about the others stands."""
+    """Update retention protection for the groups whose use changed since `used_by_all`.
+
+    The other groups keep whatever an operator has set.
+    """
     for handler, before in used_before.items():
         now = used(apply.connection, handler, before)
         for group, was_used in before.items():
@@ -82,27 +84,29 @@ def settle(apply: Apply, used_before: Mapping[str, Mapping[str, bool]]) -> None:
 
 
 def hold(apply: Apply, own_groups: Iterable[str]) -> None:
-    """The groups of a handler hand out nothing: it is disabled."""
+    """Stop delivery in the groups of a disabled handler."""
     for group in own_groups:
         groups.hold(apply, group)
 
 
 def release(apply: Apply, own_groups: Iterable[str]) -> None:
-    """The groups of a handler go on, but for those that somebody paused."""
+    """Resume delivery in a handler's groups, except those that are also paused."""
     for group in own_groups:
         groups.release(apply, group)
 
 
 def remove_of_node(apply: Apply, node: str) -> None:
-    """Forget the groups of one node's own handlers."""
+    """Remove a node's groups for node-scoped handlers."""
     for group in groups.names(apply.connection):
         if group.startswith(GROUP_PREFIX) and group.partition(NODE_MARK)[2] == node:
             groups.remove(apply, group)
 
 
 def define(apply: Apply, group: Any, *arguments: Any) -> int | Rejection:
-    """`group.define`: as for any group; that of a disabled handler is held from the beginning, and
-    that of a removed one does not hold retention."""
+    """`group.define`: define a group, taking its handler's state into account.
+
+    A disabled handler's group starts out held. A removed handler's group does not block retention.
+    """
     if refusal := _check_webhook_group(apply, group, *arguments[:2]):
         return refusal
     floor = groups.define(apply, group, *arguments)
@@ -118,7 +122,7 @@ def define(apply: Apply, group: Any, *arguments: Any) -> int | Rejection:
 
 
 def resume(apply: Apply, group: Any) -> bool | Rejection:
-    """`group.resume`: as for any group; what a disabled handler holds goes on with the handler."""
+    """`group.resume`: resume a group. One that a disabled handler holds resumes with it."""
     handler = handler_of(group) if isinstance(group, str) else None
     if handler is not None and _is_disabled(apply.connection, handler):
         described = groups.describe(apply.connection, group)
