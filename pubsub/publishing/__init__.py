@@ -1,1 +1,1 @@
-"""What a publish may ask for beyond its place in the log: once, not after, later."""
+"""Publishing options: deduplication, expected revisions, delays and replies."""

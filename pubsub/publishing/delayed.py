@@ -1,9 +1,9 @@
-"""Delayed events: kept outside of the log until their time has come.
+"""Delayed events, which are stored outside the log until they are due.
 
-A delay ends by the steady clock, a named time by the wall clock, as it is right now. Each event
-comes out once, never early, in the order of (due, id), when the leader proposes it; its revision,
-time and place are those of that moment. Actor, correlation and the like are those of the request
-that left it here.
+A delay is measured on the steady clock, and an absolute time on the corrected wall clock. The
+leader proposes publishing due events. Each is published once, never early, in (due, id) order, and
+gets its revision, time and position at that moment. It keeps the actor, correlation id and other
+metadata of the original request.
 """
 
 from typing import Any, Final, NamedTuple
@@ -46,16 +46,16 @@ CREATE TABLE IF NOT EXISTS delayed_totals(
 INSERT OR IGNORE INTO delayed_totals VALUES(0, 1, 0, 0);
 """
 NAMED: Final = 2**63 - 1
-"""In place of a due time: the event has a named one."""
+"""The `due_ms` of an event that is scheduled for an absolute time."""
 NAMED_SINCE: Final = 4
-"""The entry version. What was kept before is due by the steady clock, whatever was asked for."""
+"""The entry version that introduced `NAMED`. Events from older entries use the steady clock."""
 
 
 class Delayed(NamedTuple):
-    """An event that waits, as a listing shows it."""
+    """A pending delayed event, as shown in listings."""
 
     id: int
-    due_ms: int  # on the wall clock, as far as it is known now
+    due_ms: int  # on the wall clock, using the current offset
     topic: str
     key: str | None
     size_bytes: int
@@ -69,8 +69,10 @@ def keep(
     key: str | None,
     data: tuple[Any, ...],
 ) -> int | Rejection:
-    """Let an event wait for so long, or until `at_ms` on the wall clock; returns its id. The
-    arguments are in order, and one of the two times is None."""
+    """Store an event until `delay_ms` passes or the wall clock reaches `at_ms`. Return its id.
+
+    The arguments must already be validated, and one of the two times must be None.
+    """
     execute = apply.connection.execute
     next_id, events, size = execute("SELECT next_id, events, bytes FROM delayed_totals").get
     if events >= DELAYED_EVENTS_MAX:
@@ -99,7 +101,7 @@ def keep(
 
 
 def cancel(apply: Apply, identity: Any) -> bool | Rejection:
-    """`delayed.cancel [id]` -> whether it was still waiting: if so it never comes out."""
+    """Apply `delayed.cancel`. Return True if the event was pending and is now cancelled."""
     if not is_count(identity):
         return malformed("delayed.cancel: an id is an integer from 0")
     execute = apply.connection.execute
@@ -111,10 +113,9 @@ def cancel(apply: Apply, identity: Any) -> bool | Rejection:
 
 
 def publish(apply: Apply, up_to_steady_ms: Any, events_max: Any) -> int | Rejection:
-    """`delayed.publish [up_to_steady_ms, events_max]` -> how many events came out.
+    """Apply `delayed.publish`, and return the number of events published.
 
-    Never beyond the cluster's clock, whatever the proposer says, and no more bytes than a request
-    could bring.
+    `up_to_steady_ms` is capped at the cluster's clock, and the total size at that of one request.
     """
     if not is_count(up_to_steady_ms) or not is_count(events_max):
         return malformed("delayed.publish: a time and a number of events are needed")
@@ -128,11 +129,11 @@ def publish(apply: Apply, up_to_steady_ms: Any, events_max: Any) -> int | Reject
     )
     out: list[tuple[int]] = []
     total = 0
-    for identity, topic, key, size, event in rows:
+    for event_id, topic, key, size, event in rows:
         if out and total + size > DELAYED_PUBLISHED_BYTES_MAX:
             break
         total += size
-        out.append((identity,))
+        out.append((event_id,))
         data, meta = msgpack.unpackb(event, use_list=False, strict_map_key=False)
         apply.published[topic] = apply.emit(topic, key, data, meta)
     rows.close()
@@ -143,7 +144,7 @@ def publish(apply: Apply, up_to_steady_ms: Any, events_max: Any) -> int | Reject
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """When the next event is due, on the steady clock; None when none waits."""
+    """Return the steady time at which the next event is due, or None if there is none."""
     due_ms = connection.execute("SELECT min(due_ms) FROM delayed_events").get
     at_ms = connection.execute("SELECT min(at_ms) FROM delayed_times").get
     if at_ms is not None:
@@ -152,7 +153,7 @@ def next_due(connection: apsw.Connection) -> int | None:
 
 
 def page(connection: apsw.Connection, after_id: int, limit: int) -> tuple[list[Delayed], bool]:
-    """Waiting events in the order of their ids after `after_id`, and whether there are more."""
+    """Return pending events after `after_id`, sorted by id, and whether there are more."""
     rows = connection.execute(
         f"SELECT id, coalesce(at_ms, due_ms + {OFFSET}), topic, key, size_bytes"
         " FROM delayed_events LEFT JOIN delayed_times USING(id) WHERE id > ? ORDER BY id LIMIT ?",
@@ -169,7 +170,7 @@ def _delete(connection: apsw.Connection, ids: list[tuple[int]], size: int) -> No
     )
 
 
-# Each branch takes its first rows from an index, however many are due.
+# Each branch reads only its first rows from an index, however many events are due.
 _DUE: Final = """
 SELECT id, topic, key, size_bytes, event FROM (
     SELECT * FROM (

@@ -1,9 +1,9 @@
-"""Message ids: an event that was published before, under the same id, is not published again.
+"""Deduplicate published events by message id.
 
-An id belongs to its topic and is remembered for `MESSAGE_ID_WINDOW_MS` of the elapsed clock. It is
-one row under a digest of both, so that a row is small however long they are. The key begins with a
-generation, one window long: a new id costs one insert into a part of the index that is young, and
-what is over lies together and goes in slices.
+An id is scoped to its topic and is remembered for `MESSAGE_ID_WINDOW_MS` on the elapsed clock. Its
+row is keyed by a digest of both, so rows stay small. The key starts with a generation that is one
+window long. New ids are therefore inserted into a recent part of the index, and expired ids are
+adjacent and can be deleted in slices.
 """
 
 from hashlib import blake2b
@@ -28,14 +28,16 @@ CREATE TABLE IF NOT EXISTS message_ids(
 
 PUBLISHED: Final = "p"
 DELAYED: Final = "d"
-"""Kinds: the result is a revision, or the id of a delayed event. An event that comes out later is
-no repetition of one that came out at once."""
+"""The kinds of publish, whose result is a revision or the id of a delayed event.
+
+A delayed event is never a duplicate of an immediate one.
+"""
 
 _DIGEST_BYTES: Final = 16
 
 
 def known(apply: Apply, kind: str, topic: str, message_id: str) -> int | None:
-    """What the first one was answered, or None."""
+    """Return the result of the first publish with this id, or None."""
     digest = _digest(kind, topic, message_id)
     generation = apply.elapsed_ms // MESSAGE_ID_WINDOW_MS
     found = _find(apply, generation - 1, digest)
@@ -43,11 +45,10 @@ def known(apply: Apply, kind: str, topic: str, message_id: str) -> int | None:
 
 
 def remember(apply: Apply, kind: str, topic: str, message_id: str, result: int) -> int | None:
-    """Remember what this one is answered, unless it is a repetition: then the first one's answer is
-    returned and nothing changed."""
+    """Record the result of a publish. For a duplicate, return the original result instead."""
     digest = _digest(kind, topic, message_id)
     generation = apply.elapsed_ms // MESSAGE_ID_WINDOW_MS
-    # Two statements, since one that does both takes longer than they do.
+    # Two statements are faster than a single one that does both.
     found = _find(apply, generation - 1, digest)
     if found is not None:
         return found
@@ -59,28 +60,31 @@ def remember(apply: Apply, kind: str, topic: str, message_id: str, result: int) 
 
 
 def forget(apply: Apply, up_to_elapsed_ms: object) -> int | Rejection:
-    """`message.forget [up_to_elapsed_ms]` -> how many ids went, never beyond the clock."""
+    """Apply `message.forget`, and return the number of ids deleted.
+
+    Never run ahead of the clock.
+    """
     if not is_count(up_to_elapsed_ms):
         return malformed("message.forget: an integer from 0 is needed")
     assert isinstance(up_to_elapsed_ms, int)
-    # The generation before the current one may still hold ids within the window.
-    over = min(up_to_elapsed_ms, apply.elapsed_ms) // MESSAGE_ID_WINDOW_MS - 1
+    # The previous generation may still hold ids within the window.
+    oldest_kept = min(up_to_elapsed_ms, apply.elapsed_ms) // MESSAGE_ID_WINDOW_MS - 1
     apply.connection.execute(
         "DELETE FROM message_ids WHERE (generation, digest) IN (SELECT generation, digest"
         " FROM message_ids WHERE generation < ? ORDER BY generation, digest LIMIT ?)",
-        (over, MESSAGE_IDS_FORGOTTEN_MAX),
+        (oldest_kept, MESSAGE_IDS_FORGOTTEN_MAX),
     )
     return apply.connection.changes()
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """When the oldest ids may go, on the elapsed clock; None while there are none."""
+    """Return the elapsed time at which the oldest ids can be deleted, or None if there are none."""
     oldest = connection.execute("SELECT min(generation) FROM message_ids").get
     return None if oldest is None else (int(oldest) + 2) * MESSAGE_ID_WINDOW_MS
 
 
 def _find(apply: Apply, generation: int, digest: bytes) -> int | None:
-    """An answer within its window; of the current generation that is every one."""
+    """Return a result that is within the window, as all in the current generation are."""
     result: int | None = apply.connection.execute(
         "SELECT result FROM message_ids WHERE generation = ? AND digest = ? AND elapsed_ms > ?",
         (generation, digest, apply.elapsed_ms - MESSAGE_ID_WINDOW_MS),
@@ -89,6 +93,6 @@ def _find(apply: Apply, generation: int, digest: bytes) -> int | None:
 
 
 def _digest(kind: str, topic: str, message_id: str) -> bytes:
-    # No topic has a space, so no two pairs are one text.
+    # Topics contain no spaces, so the string is unambiguous.
     text = f"{kind} {topic} {message_id}"
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).digest()

@@ -1,9 +1,9 @@
-"""Requests that wait for a reply: the first one counts.
+"""Requests that are waiting for a reply. The first reply wins.
 
-A request is an event of its topic, and its id is the event's revision. Beside it stands a row until
-its reply was fetched. A reply is accepted up to the due time, on the steady clock of the entry that
-brings it; one that nobody fetched goes `REPLY_KEPT_MS` later. What has no row has no reply any
-more, and never will.
+A request is an event on its topic, and its id is the event's revision. It also has a row until its
+reply is fetched. A reply is accepted until the due time, measured on the steady clock of the entry
+that carries the reply. An unfetched reply is deleted `REPLY_KEPT_MS` after the due time. A request
+without a row will never have a reply.
 """
 
 from typing import Any, Final, NamedTuple
@@ -46,7 +46,7 @@ INSERT OR IGNORE INTO reply_totals VALUES(0, 0, 0);
 
 
 class Wait(NamedTuple):
-    """A request as this node knows it."""
+    """The state of a request on this node."""
 
     asker: str | None
     due_ms: int
@@ -54,7 +54,7 @@ class Wait(NamedTuple):
 
 
 def room_problem(apply: Apply, timeout_ms: object) -> Rejection | None:
-    """Why no request can wait for so long now."""
+    """Return a rejection if the timeout is invalid or too many requests are waiting."""
     if not is_count(timeout_ms, 1) or timeout_ms > REPLY_MS_MAX:  # type: ignore[operator]
         return malformed(f"emit: the time for a reply is from 1 to {REPLY_MS_MAX} ms")
     waiting = apply.connection.execute("SELECT requests FROM reply_totals").get
@@ -66,20 +66,22 @@ def room_problem(apply: Apply, timeout_ms: object) -> Rejection | None:
 
 
 def expect(apply: Apply, identity: int, topic: str, timeout_ms: int) -> None:
-    """Let a request wait that was published in this entry."""
+    """Register a request that was published in this entry."""
     execute = apply.connection.execute
     due_ms = apply.steady_ms + timeout_ms
-    asker = apply.meta[0] if apply.meta else None
+    requester = apply.meta[0] if apply.meta else None
     execute(
         "INSERT INTO reply_waits VALUES(?, ?, ?, ?, ?, NULL, 0, NULL)",
-        (identity, topic, asker, due_ms, due_ms),
+        (identity, topic, requester, due_ms, due_ms),
     )
     execute("UPDATE reply_totals SET requests = requests + 1")
 
 
 def accept(apply: Apply, identity: Any, payload: bytes, *rest: Any) -> bool | Rejection:
-    """Store the reply if it is the first and in time; whether it was. `rest` is the content type
-    and the headers, all of them in order."""
+    """Store a reply if it is the first and in time, and return whether it was stored.
+
+    `rest` is the content type and the headers. They and the payload must already be validated.
+    """
     if not is_count(identity):
         return malformed("respond: the id of a request is an integer from 0")
     execute = apply.connection.execute
@@ -103,9 +105,11 @@ def accept(apply: Apply, identity: Any, payload: bytes, *rest: Any) -> bool | Re
 
 
 def forget(apply: Apply, identity: Any, later: Any = None) -> bool | Rejection:
-    """`reply.forget [id, later]` -> whether there was such a request of the caller's: it has its
-    reply, or wants none any more. With `later` true the reply stays for `REPLY_KEPT_MS`, for a
-    caller whose own answer may get lost."""
+    """Apply `reply.forget`, for a caller that has its reply or no longer wants one.
+
+    Return whether the caller had such a request. If `later` is true, keep the reply for up to
+    `REPLY_KEPT_MS`, in case the caller's own response is lost.
+    """
     if not is_count(identity):
         return malformed("reply.forget: the id of a request is an integer from 0")
     actor = apply.meta[0] if apply.meta else None
@@ -125,7 +129,7 @@ def forget(apply: Apply, identity: Any, later: Any = None) -> bool | Rejection:
 
 
 def expire(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
-    """`reply.expire [up_to_steady_ms]` -> how many requests went, never beyond the clock."""
+    """Apply `reply.expire`, and return the number deleted. Never run ahead of the clock."""
     if not is_count(up_to_steady_ms):
         return malformed("reply.expire: an integer from 0 is needed")
     rows = apply.connection.execute(
@@ -137,30 +141,30 @@ def expire(apply: Apply, up_to_steady_ms: Any) -> int | Rejection:
 
 
 def totals(connection: apsw.Connection) -> tuple[int, int]:
-    """How many requests have a row, and the bytes of the replies among them."""
+    """Return the number of stored requests and the total size of their replies."""
     found: tuple[int, int] = connection.execute("SELECT requests, bytes FROM reply_totals").get
     return found
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """When the next row may go, on the steady clock; None while there is none."""
+    """Return the steady time at which the next row can be deleted, or None if there is none."""
     end_ms = connection.execute("SELECT min(end_ms) FROM reply_waits").get
     return None if end_ms is None else int(end_ms) + 1
 
 
 def find(connection: apsw.Connection, identity: int) -> Wait | None:
-    """A request; None when it is over, or was none."""
+    """Return a request, or None if it has ended or never existed."""
     row = connection.execute(
         "SELECT asker, due_ms, reply FROM reply_waits WHERE id = ?", (identity,)
     ).fetchone()
     if row is None:
         return None
-    asker, due_ms, reply = row
-    return Wait(asker, due_ms, None if reply is None else msgpack.unpackb(reply))
+    requester, due_ms, reply = row
+    return Wait(requester, due_ms, None if reply is None else msgpack.unpackb(reply))
 
 
 def topic_of(connection: apsw.Connection, identity: int) -> str | None:
-    """The topic of a request that waits."""
+    """Return the topic of a stored request."""
     topic: str | None = connection.execute(
         "SELECT topic FROM reply_waits WHERE id = ?", (identity,)
     ).get
@@ -168,16 +172,16 @@ def topic_of(connection: apsw.Connection, identity: int) -> str | None:
 
 
 def answered_after(connection: apsw.Connection, log_index: int) -> list[int]:
-    """The requests whose reply came with a later entry."""
+    """Return the ids of the requests that got their reply after `log_index`."""
     rows = connection.execute("SELECT id FROM reply_waits WHERE answered > ?", (log_index,))
-    return [identity for (identity,) in rows]
+    return [request_id for (request_id,) in rows]
 
 
 def _delete(apply: Apply, rows: list[Any]) -> None:
     if rows:
         connection = apply.connection
         connection.executemany(
-            "DELETE FROM reply_waits WHERE id = ?", [(identity,) for identity, _ in rows]
+            "DELETE FROM reply_waits WHERE id = ?", [(request_id,) for request_id, _ in rows]
         )
         connection.execute(
             "UPDATE reply_totals SET requests = requests - ?, bytes = bytes - ?",

@@ -1,8 +1,8 @@
-"""The newest event of each topic of users: what `expected_last_revision` is compared with, and the
-catalogue of topics.
+"""The newest revision of each user topic, for `expected_last_revision` and the topic listing.
 
-One row for each topic, written once for many entries: until then `Apply.published` has the newer
-ones. A row stays when retention took its events: what was read must not seem new again.
+Each topic has one row, which is written once for many entries. Until then, `Apply.published` holds
+the newer revisions. A row stays after retention removes the topic's events, so that a used topic
+never looks new again.
 """
 
 from collections.abc import Mapping
@@ -27,7 +27,7 @@ ADOPTED_BYTES: Final = 16 * 1024 * 1024  # read at a time
 
 
 def last_revision(apply: Apply, topic: str) -> int:
-    """The revision of the topic's newest event, 0 if it has none."""
+    """Return the revision of the topic's newest event, or 0 if it has none."""
     for published in (apply.published, *apply.published_before):
         revision = published.get(topic)
         if revision is not None:
@@ -39,7 +39,7 @@ def last_revision(apply: Apply, topic: str) -> int:
 
 
 def store(connection: apsw.Connection, published: Mapping[str, int]) -> None:
-    """Write what was published since the last call."""
+    """Store the revisions published since the last call."""
     connection.executemany(
         "INSERT INTO topic_tails VALUES(?1, ?2)"
         " ON CONFLICT(topic) DO UPDATE SET last_revision = ?2",
@@ -48,7 +48,7 @@ def store(connection: apsw.Connection, published: Mapping[str, int]) -> None:
 
 
 def adopt(connection: apsw.Connection) -> None:
-    """Write what the log says, where entries were applied that left it at that."""
+    """Rebuild the rows from the log, for entries that were applied without updating them."""
     revision = 1
     while found := log.read(connection, revision, ADOPTED_EVENTS, ADOPTED_BYTES):
         store(connection, {event.topic: event.revision for event in found if not event.is_system})
@@ -58,18 +58,20 @@ def adopt(connection: apsw.Connection) -> None:
 def page(
     connection: apsw.Connection, published: Mapping[str, int], after: str, limit: int
 ) -> tuple[list[tuple[str, int]], bool]:
-    """Topics of users with the revision of their newest event, in the order of their names after
-    `after`, and whether there are more. `published` is what no row has yet."""
+    """Return (topic, newest revision) for user topics after `after`, and whether there are more.
+
+    Topics are sorted by name. `published` holds the revisions that are not stored yet.
+    """
     stored = connection.execute(
         "SELECT topic, last_revision FROM topic_tails WHERE topic > ? ORDER BY topic LIMIT ?",
         (after, limit + 1),
     )
     newer = sorted((item for item in published.items() if item[0] > after), key=_by_bytes)
-    # of two rows of one topic the second is the newer one
+    # If a topic appears twice, the second item is the newer one.
     found = dict(islice(merge(stored, newer, key=_by_bytes), limit + 1 + len(newer)))
     rows = list(found.items())
     return rows[:limit], len(rows) > limit
 
 
 def _by_bytes(item: tuple[str, int]) -> bytes:
-    return item[0].encode()  # the order of SQLite
+    return item[0].encode()  # SQLite's sort order
