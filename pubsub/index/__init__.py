@@ -1,1 +1,1 @@
-"""The index beside the log, and the questions that it answers."""
+"""The event index and the queries that use it."""

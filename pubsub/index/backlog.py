@@ -1,7 +1,8 @@
-"""How many events wait for a group: those of its pattern and those sent to it alone, and no others.
+"""Count a group's backlog: the events that match its pattern or are addressed to it.
 
-Counted when somebody asks, from the event index, so that nothing is counted on the write path. What
-the index does not cover is looked through, as far as that takes little; the rest counts as waiting.
+The count is computed on demand from the event index, so nothing is counted on the write path.
+Ranges that the index does not cover are scanned up to a limit, and all events beyond it count as
+pending.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from pubsub.topics import Pattern
 
 
 class Backlog(NamedTuple):
-    """What waits."""
+    """The events that a group has yet to process."""
 
     events: int
-    oldest: int | None  # the revision of the first
+    oldest: int | None  # the revision of the oldest one
 
 
 NOTHING: Final = Backlog(0, None)
@@ -34,8 +35,11 @@ NOTHING: Final = Backlog(0, None)
 def backlog(
     state: apsw.Connection, parts: Sequence[Source], group: str, pattern: str, floor: int
 ) -> Backlog:
-    """The events behind `floor` that are for the group. Exact up to `BACKLOG_COUNTED_MAX` of a
-    topic in each part of the index; of more it says about how many."""
+    """Count the group's events after `floor`.
+
+    The count is exact up to `BACKLOG_COUNTED_MAX` per topic and index part, and estimated above
+    that.
+    """
     newest = log.last_revision(state)
     if floor >= newest:
         return NOTHING
@@ -81,18 +85,18 @@ def _looked_up(
 def _looked_through(
     state: apsw.Connection, group: str, matches: Callable[[str], bool], first: int, last: int
 ) -> Backlog:
-    count, oldest, looked = 0, None, 0
+    count, oldest, examined = 0, None, 0
     for batch in log.batches(state, first):
         if batch.first_revision > last:
             break
-        if looked >= BACKLOG_COUNTED_MAX:
+        if examined >= BACKLOG_COUNTED_MAX:
             return Backlog(count + last + 1 - batch.first_revision, oldest or batch.first_revision)
         for revision, found in enumerate(outline(batch.blob), batch.first_revision):
-            looked += 1
+            examined += 1
             if found is None or not first <= revision <= last:
                 continue
-            topic, _, named, _ = found
-            if named == group if topic in ADDRESSED else matches(topic):
+            topic, _, addressee, _ = found
+            if addressee == group if topic in ADDRESSED else matches(topic):
                 count += 1
                 oldest = oldest or revision
     return Backlog(count, oldest)

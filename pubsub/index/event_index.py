@@ -1,19 +1,17 @@
 """An index of the event log by term: topic, key, actor, correlation id and causation id.
 
-It belongs to one node and is derived from the log alone: it may be lost, be behind or be built
-anew, and every query still answers the same. So it is made for cheap writing. A posting is one
-integer, the hash of a term and the revision of an event that has it. The newest events' postings
-are in memory (`Recent`); when there are enough, they become a *run*: a sorted, immutable list of
-postings in blocks, written in one go. A term that all events of a run have, as an actor or a topic
-often is one, has no postings there: the run names it. Sixteen neighbouring runs are merged into one
-of the next level, a bounded step at a time. Every run covers a range of revisions of its own, so
-that a query takes run after run, from the newest or from the oldest end, and stops when its page is
-full.
+The index is local to a node and derived from the log alone. Queries return the same results if it
+is lost, lagging or being rebuilt, so it is optimized for cheap writes.
 
-A hash is no proof: whoever reads events by the index looks at the events themselves.
+A *posting* is one integer that combines the hash of a term with the revision of an event that has
+it. The postings of the newest events are in memory (`Recent`). When there are enough, they are
+written as a *run*: a sorted, immutable list of postings in blocks. A term that all events of a run
+share, as an actor or topic often is, has no postings and is listed in the run's row instead.
+Sixteen adjacent runs are merged into one of the next level, in bounded steps. Runs cover disjoint
+revision ranges, so a query reads them one by one from either end and stops when its page is full.
 
-Terms that leave the log leave the index with the last event of their run; until then a revision
-that is gone is found here and not in the log.
+Hashes can collide, so readers must check the events themselves. A run is dropped only when its last
+event leaves the log. Until then, the index may return revisions that the log no longer has.
 """
 
 from array import array
@@ -28,11 +26,11 @@ from pubsub.index.event_terms import LOW, Recent
 from pubsub.limits import INDEX_RUN_TOPICS_BYTES_MAX, INDEX_RUN_TOPICS_MAX
 
 FORMAT: Final = 3
-"""One of another format is built anew. Those of 2 may lack events beside what retention took."""
+"""An index in another format is rebuilt. Format 2 may lack events next to retention gaps."""
 
-BLOCK_POSTINGS: Final = 500  # 4000 bytes: one page of the file, what a lookup reads
+BLOCK_POSTINGS: Final = 500  # 4000 bytes: one file page, the unit that a lookup reads
 
-_DENSE: Final = 16  # postings to read for each that is asked for
+_DENSE: Final = 16  # postings worth reading in bulk per candidate
 
 LIVE, GROWING, DEAD = range(3)
 
@@ -70,7 +68,7 @@ RUN: Final = "SELECT id, level, first_revision, last_revision, blocks, stretches
 
 
 class Stretch(NamedTuple):
-    """Revisions that all have a term, and no postings of it."""
+    """A range of revisions that all have a term, stored instead of postings."""
 
     hash: int
     first_revision: int
@@ -89,13 +87,13 @@ class Run(NamedTuple):
 
     @classmethod
     def of(cls, row: Sequence[Any]) -> "Run":
-        """From a row of `RUN`."""
+        """Build a run from a row of the `RUN` query."""
         number, level, first, last, blocks, stretches = row
         unpacked = tuple(Stretch(*each) for each in msgpack.unpackb(stretches))
         return cls(number, level, first, last, blocks, unpacked)
 
     def known(self, number: int, low: int, high: int) -> list[range]:
-        """Revisions from `low` to `high` that have the term without a posting."""
+        """Return the ranges within `low` to `high` in which a stretch covers the term."""
         clipped = [
             range(max(first, low), min(last, high) + 1)
             for hash_, first, last in self.stretches
@@ -105,7 +103,7 @@ class Run(NamedTuple):
 
 
 class Position(NamedTuple):
-    """How far the runs reach, and the proof of the event there."""
+    """The last revision in the runs, with data that identifies the event there."""
 
     cluster_id: str
     revision: int
@@ -113,11 +111,11 @@ class Position(NamedTuple):
     wall_ms: int
 
 
-# --- what is on disk ---
+# --- on-disk index ---
 
 
 def create(connection: apsw.Connection, cluster_id: str) -> None:
-    """The tables, in an empty database."""
+    """Create the tables in an empty database."""
     with connection:
         connection.execute(SCHEMA)
         connection.pragma("user_version", FORMAT)
@@ -125,7 +123,7 @@ def create(connection: apsw.Connection, cluster_id: str) -> None:
 
 
 def position(connection: apsw.Connection) -> Position | None:
-    """How far it is; None when these are not our tables."""
+    """Return the position of the index, or None if the database has another format."""
     if connection.pragma("user_version") != FORMAT:
         return None
     row = connection.execute("SELECT cluster_id, revision, log_index, wall_ms FROM position")
@@ -133,7 +131,7 @@ def position(connection: apsw.Connection) -> Position | None:
 
 
 def runs(connection: apsw.Connection, first: int = 0, last: int = 1 << 62) -> list[Run]:
-    """The runs that have revisions from `first` to `last`, the oldest first."""
+    """Return the live runs that overlap revisions `first` to `last`, oldest first."""
     rows = connection.execute(
         f"{RUN} WHERE state = ? AND first_revision <= ? AND last_revision >= ?"
         " ORDER BY first_revision",
@@ -143,7 +141,7 @@ def runs(connection: apsw.Connection, first: int = 0, last: int = 1 << 62) -> li
 
 
 def topics(connection: apsw.Connection, run: Run) -> list[str] | None:
-    """The topics of a run's events, sorted; None if they are too many to list."""
+    """Return the sorted topics of a run's events, or None if there are too many to list."""
     packed = connection.execute("SELECT topics FROM runs WHERE id = ?", (run.id,)).get
     return None if packed is None else list(msgpack.unpackb(packed))
 
@@ -158,10 +156,10 @@ def revisions(
     *,
     descending: bool = False,
 ) -> list[int]:
-    """Revisions from `low` to `high` of events that may have a term of hash `number`.
+    """Return the revisions from `low` to `high` that may have the term with hash `number`.
 
-    In the order asked for; at least `limit` of them where there are as many, and at most a block
-    more than that.
+    The result is in the requested order. It has at least `limit` items if that many exist, and at
+    most one block more.
     """
     low, high = max(low, run.first_revision), min(high, run.last_revision)
     if low > high:
@@ -183,7 +181,7 @@ def revisions(
     base = run.first_revision & ~LOW
     found = [base | posting & LOW for posting in found]
     known = run.known(number, low, high)
-    if known:  # of each of them as many as are asked for: the first of all are among these
+    if known:  # the first `limit` revisions of each stretch include the first `limit` overall
         few = slice(-limit, None) if descending else slice(limit)
         found += [revision for each in known for revision in each[few]]
         found.sort(reverse=descending)
@@ -194,12 +192,12 @@ def revisions(
 def among(
     connection: apsw.Connection, run: Run, number: int, candidates: Sequence[int]
 ) -> list[int]:
-    """Those of some revisions of the run, in ascending order, that may have the term."""
+    """Return the candidates that may have the term. They must be ascending and within the run."""
     low, high = candidates[0], candidates[-1]
     every = estimate(connection, run, number, low, high)
-    if every <= _DENSE * len(candidates):  # all in one go cost less than each by itself
-        having = frozenset(revisions(connection, run, number, low, high, every + BLOCK_POSTINGS))
-        return [revision for revision in candidates if revision in having]
+    if every <= _DENSE * len(candidates):  # one range read is cheaper than single lookups
+        matching = frozenset(revisions(connection, run, number, low, high, every + BLOCK_POSTINGS))
+        return [revision for revision in candidates if revision in matching]
     known = run.known(number, run.first_revision, run.last_revision)
     prefix = number << 32
     block = array("q")
@@ -220,7 +218,7 @@ def among(
 
 
 def estimate(connection: apsw.Connection, run: Run, number: int, low: int, high: int) -> int:
-    """About how many revisions `revisions` would find, without reading them."""
+    """Estimate how many revisions `revisions` would find, without reading them."""
     low, high = max(low, run.first_revision), min(high, run.last_revision)
     if low > high:
         return 0
@@ -232,7 +230,7 @@ def estimate(connection: apsw.Connection, run: Run, number: int, low: int, high:
 
 
 def flush(connection: apsw.Connection, recent: Recent) -> int:
-    """Make a run of the newest events, and that it is one, in one transaction; its size."""
+    """Write `recent` as a run and advance the position, atomically. Return the posting count."""
     newest = recent.newest
     assert newest is not None, "there is something to write"
     found, everywhere = recent.postings()
@@ -268,7 +266,7 @@ def new_run(
 
 
 def append(connection: apsw.Connection, run: Run, postings: list[int]) -> Run:
-    """Add sorted postings behind those of the run, in blocks of about the same size."""
+    """Append sorted postings to a run, in blocks of about equal size."""
     blocks = -(-len(postings) // BLOCK_POSTINGS)
     size = -(-len(postings) // blocks)
     cut = [postings[at : at + size] for at in range(0, len(postings), size)]
@@ -292,7 +290,7 @@ def bury(connection: apsw.Connection, ids: Iterable[int]) -> None:
 
 
 def block_of(connection: apsw.Connection, run: Run, posting: int) -> int:
-    """The block in which a posting would stand."""
+    """Return the number of the block that would contain a posting."""
     found = connection.execute(
         "SELECT block FROM fences WHERE run = ? AND posting <= ? ORDER BY posting DESC LIMIT 1",
         (run.id, posting),
@@ -309,7 +307,7 @@ def read_block(connection: apsw.Connection, run_id: int, number: int) -> "array[
 
 
 def listed_topics(names: Iterable[str]) -> bytes | None:
-    """The topics of a run, unless they are so many that a query had better not go by them."""
+    """Pack the topics of a run, or return None if there are too many to help a query."""
     every = sorted(names)
     if len(every) > INDEX_RUN_TOPICS_MAX:
         return None

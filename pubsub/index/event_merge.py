@@ -1,6 +1,6 @@
-"""Keeping the runs of the event index few: merges of neighbours, and deleting what was merged.
+"""Merge adjacent runs of the event index, and delete the merged ones.
 
-Everything goes in steps of about a millisecond, each a transaction of its own.
+All work is done in steps of about a millisecond, each in its own transaction.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from pubsub.index.event_index import (
 )
 from pubsub.index.event_terms import LOW
 
-# Sixteen runs make one of the next level, twice: of 1,024 events, of 16,384, of 262,144.
+# Sixteen runs merge into one of the next level, so runs have 1,024, 16,384 or 262,144 events.
 FAN_IN: Final = 16
 LEVEL_MAX: Final = 2
-MERGE_POSTINGS: Final = 8 * event_index.BLOCK_POSTINGS  # of one step, or some more
-STRETCHES_MAX: Final = 64  # of one run; each costs a query as much as a posting does
-DROP_BLOCKS: Final = 128  # deleted by one step
+MERGE_POSTINGS: Final = 8 * event_index.BLOCK_POSTINGS  # per step; may be slightly exceeded
+STRETCHES_MAX: Final = 64  # per run; each costs a query as much as a posting
+DROP_BLOCKS: Final = 128  # deleted per step
 
 
 class Merger:
-    """Keeps the runs few and rids the file of what is no longer needed, a bounded step at a time.
+    """Merges runs and deletes obsolete ones, in bounded steps.
 
-    A merge that a crash interrupts goes on behind the last posting that it wrote.
+    A merge that was interrupted by a crash resumes after the last posting that it wrote.
     """
 
     def __init__(self, connection: apsw.Connection) -> None:
@@ -53,7 +53,7 @@ class Merger:
                 "SELECT id FROM runs WHERE state = ? ORDER BY id", (DEAD,)
             )
         ]
-        self._look = True  # something changed since the last look for merges
+        self._look = True  # the runs changed since the last check for merges
 
     @property
     def has_work(self) -> bool:
@@ -61,11 +61,11 @@ class Merger:
         return bool(self._look or self._merges or self._dead)
 
     def flushed(self) -> None:
-        """There is a run more."""
+        """Note that a new run was written."""
         self._look = True
 
     def trimmed(self, first_revision: int) -> None:
-        """The log begins there now: runs that end before it are dropped."""
+        """Drop the runs that end before `first_revision`, the new start of the log."""
         gone = [
             run.id
             for run in event_index.runs(self._connection, last=first_revision - 1)
@@ -77,9 +77,9 @@ class Merger:
             self._dead += gone
 
     def step(self, first_revision: int) -> int:
-        """Merge a few thousand postings, or delete a few blocks; how many postings were written.
+        """Merge a few thousand postings or delete a few blocks. Return the postings written.
 
-        Postings below `first_revision` are left out: their events are gone.
+        Postings below `first_revision` are dropped, because their events were removed.
         """
         if self._look:
             self._start_merges()
@@ -101,7 +101,7 @@ class Merger:
         return written
 
     def _start_merges(self) -> None:
-        """A merge for each level that has enough neighbours, if it has none under way."""
+        """Start a merge for each level that has enough adjacent runs and no running merge."""
         every = event_index.runs(self._connection)
         for level in range(LEVEL_MAX):
             if level + 1 in self._merges:
@@ -147,7 +147,7 @@ class Merger:
 
 
 class _Merge:
-    """Neighbouring runs on their way into one."""
+    """A running merge of adjacent runs."""
 
     def __init__(self, connection: apsw.Connection, target: Run) -> None:
         self._connection = connection
@@ -171,22 +171,22 @@ class _Merge:
         return first <= run.first_revision and run.last_revision <= last
 
     def step(self, first_revision: int) -> tuple[int, list[int]]:
-        """How many postings were written; and the inputs, once all of them are."""
+        """Return the number of postings written and, once the merge is complete, the input ids."""
         found: list[int] = []
         readers = self._readers
-        looked = 0
-        while looked < MERGE_POSTINGS:
+        examined = 0
+        while examined < MERGE_POSTINGS:
             readers = self._readers = [reader for reader in readers if reader.fill()]
             if not readers:
                 break
-            # up to here every reader has all that it will ever have
+            # No reader has unloaded postings at or below this bound.
             bound = min(reader.last for reader in readers)
             parts = [part for reader in readers if (part := reader.take(bound))]
             merged = parts[0] if len(parts) == 1 else [p for part in parts for p in part]
             if len(parts) > 1:
-                merged.sort()  # of a few sorted pieces: one pass
+                merged.sort()  # one pass, because it consists of a few sorted parts
             found += merged
-            looked += len(merged)
+            examined += len(merged)
         target = self._target
         if first_revision > target.first_revision:
             base = target.first_revision & ~LOW
@@ -200,7 +200,7 @@ class _Merge:
 
 
 class _Reader:
-    """One input of a merge, a block at a time."""
+    """Reads one input of a merge, a block at a time."""
 
     __slots__ = ("_at", "_connection", "_next", "_postings", "_run", "last")
 
@@ -215,7 +215,7 @@ class _Reader:
             self.take(written)
 
     def fill(self) -> bool:
-        """Have something to take, if there is anything left."""
+        """Load the next block if necessary. Return whether any postings are left."""
         while self._at == len(self._postings):
             if self._next >= self._run.blocks:
                 return False
@@ -226,14 +226,14 @@ class _Reader:
         return True
 
     def take(self, bound: int) -> list[int]:
-        """What is there up to `bound`."""
+        """Consume the loaded postings up to `bound`."""
         postings, at = self._postings, self._at
         self._at = len(postings) if bound >= self.last else bisect_right(postings, bound, at)
         return postings[at : self._at]
 
 
 def _joined(runs: Sequence[Run]) -> list[Stretch]:
-    """The stretches of neighbours, those that go on in the next one joined; the longest first."""
+    """Return the stretches of adjacent runs, joining contiguous ones, longest first."""
     joined: list[Stretch] = []
     for number, first, last in sorted(stretch for run in runs for stretch in run.stretches):
         if joined and (joined[-1].hash, joined[-1].last_revision) == (number, first - 1):
@@ -244,7 +244,7 @@ def _joined(runs: Sequence[Run]) -> list[Stretch]:
 
 
 class _Posted:
-    """A stretch that is one too many for the new run: its revisions get postings."""
+    """Generates postings for a stretch that exceeds the new run's limit of stretches."""
 
     __slots__ = ("_end", "_next", "last")
 
@@ -255,11 +255,11 @@ class _Posted:
         self.last = -1
 
     def fill(self) -> bool:
-        """As `_Reader.fill`."""
+        """See `_Reader.fill`."""
         self.last = min(self._next + event_index.BLOCK_POSTINGS - 1, self._end)
         return self._next <= self._end
 
     def take(self, bound: int) -> list[int]:
-        """As `_Reader.take`."""
+        """See `_Reader.take`."""
         begin, self._next = self._next, max(self._next, min(bound, self.last) + 1)
         return list(range(begin, self._next))

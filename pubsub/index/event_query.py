@@ -1,13 +1,13 @@
-"""Pages of events by topic, key, actor, correlation, causation, revision: in either direction.
+"""Paged event queries by topic, key, actor, correlation, causation and revision, in either order.
 
-A query walks over the revisions from one end. Where the index reaches, the candidates come from the
-postings of its rarest term, narrowed by those of other terms where that is cheaper than looking;
-where it does not (the newest events, a gap, no term at all), every event is one. Each candidate's
-event is read from the log and looked at, so that an index that is behind, has collisions or has
-events that retention took costs time and never an answer.
+A query walks the revisions from one end. Where the index covers them, candidates come from the
+postings of the rarest term. Other terms narrow them if that is cheaper than reading the events.
+Elsewhere (the newest events, a gap, a query without terms), every event is a candidate. Each
+candidate is read from the log and checked, so index lag, hash collisions and stale postings cost
+time but never change the result.
 
-The work of a page is proportional to what it finds, and bounded: a page that reached the bound says
-where to go on, and may hold few events or none.
+The work for a page is proportional to what it finds, and is bounded. A page that reaches the bound
+says where to continue, and may hold few events or none.
 """
 
 from bisect import bisect_left
@@ -25,16 +25,17 @@ from pubsub.limits import QUERY_TOPICS_MAX, READ_BYTES_MAX
 from pubsub.topics import Pattern
 
 _BATCH_MIN, _BATCH_MAX = 16, 1_024  # candidates taken from the index at a time
-_NEAR: Final = 8  # events between two candidates that are read along rather than left out
-_CHUNK_MIN, _CHUNK_MAX = 16, 256  # candidates read at a time; fewer where events are large
+_NEAR: Final = 8  # candidates at most this far apart are fetched in one read
+_CHUNK_MIN, _CHUNK_MAX = 16, 256  # candidates read at a time; fewer if events are large
 _CHUNK_BYTES: Final = 256 * 1024
 
-# Events in order, each with how many were looked at since the one before; None: to no avail.
+# Events in order, each with the number examined since the previous one. None means that the
+# examined events yielded nothing.
 Looked = Iterator[tuple[Event | None, int]]
 
 
 class Filter(NamedTuple):
-    """What an event must have; None asks for nothing."""
+    """The conditions that an event must meet. None matches anything."""
 
     pattern: Pattern | None = None
     key: str | None = None
@@ -52,7 +53,7 @@ class Filter(NamedTuple):
         )
 
     def terms(self) -> list[Term]:
-        """What each matching event has; a pattern's topics are found where the index is."""
+        """Return the exact terms. A pattern is expanded to topics later, for each index part."""
         values = (
             (KEY, self.key),
             (ACTOR, self.actor),
@@ -63,10 +64,10 @@ class Filter(NamedTuple):
 
 
 class Page(NamedTuple):
-    """Some of the events that match, in the order asked for."""
+    """A page of matching events, in the requested order."""
 
     events: list[Event]
-    next_revision: int | None  # go on from there, itself included; None: that was all
+    next_revision: int | None  # where to continue (inclusive), or None at the end
     newest_revision: int  # of the log that was read
 
 
@@ -77,18 +78,18 @@ class Source(Protocol):
     last_revision: int
 
     def topics(self) -> list[str] | None:
-        """All topics, or None if they are too many."""
+        """Return all topics, or None if there are too many."""
 
     def revisions(
         self, term: Term, low: int, high: int, limit: int, *, descending: bool
     ) -> list[int]:
-        """As `event_index.revisions`."""
+        """See `event_index.revisions`."""
 
     def among(self, term: Term, candidates: Sequence[int]) -> list[int]:
-        """As `event_index.among`."""
+        """See `event_index.among`."""
 
     def estimate(self, term: Term, low: int, high: int) -> int:
-        """As `event_index.estimate`."""
+        """See `event_index.estimate`."""
 
 
 class RunSource:
@@ -122,11 +123,11 @@ class RecentSource:
 
     def __init__(self, recent: Recent) -> None:
         self.first_revision = recent.first_revision
-        self.last_revision = recent.last_revision  # more may come while we read
+        self.last_revision = recent.last_revision  # more events may be added during the query
         self._recent = recent
 
     def topics(self) -> list[str] | None:
-        return sorted(self._recent.topics)  # in one go: a writer may add to it
+        return sorted(self._recent.topics)  # a single call, because the writer may add topics
 
     def revisions(
         self, term: Term, low: int, high: int, limit: int, *, descending: bool
@@ -143,14 +144,14 @@ class RecentSource:
 
 
 def sources(connection: apsw.Connection | None, recent: Recent | None) -> list[Source]:
-    """The parts of an index, the oldest first; what no part covers is scanned."""
+    """Return the parts of the index, oldest first. Queries scan what no part covers."""
     found: list[Source] = []
     reached = 0
     if connection is not None:
         for run in event_index.runs(connection):
             found.append(RunSource(connection, run))
             reached = run.last_revision
-    # what was in memory when the query began may have become a run before the runs were read
+    # `recent` may have been flushed to a run between the start of the query and reading the runs.
     if recent is not None and recent.first_revision > reached:
         found.append(RecentSource(recent))
     return found
@@ -168,9 +169,10 @@ def query(
     examined_max: int,
     descending: bool = False,
 ) -> Page:
-    """The events from revision `low` to `high`, both included, that match: one page of them.
+    """Return one page of matching events from revision `low` to `high`, inclusive.
 
-    At most `limit` events, and at most `bytes_max` of stored size unless the first alone is larger.
+    The page has at most `limit` events, and at most `bytes_max` of stored size unless the first
+    event alone is larger.
     """
     newest = log.last_revision(state)
     low, high = max(low, log.first_revision(state)), min(high, newest)
@@ -178,8 +180,8 @@ def query(
     step = -1 if descending else 1
     bytes_left, examined = bytes_max, 0
     for found, edge, cost in _found(state, parts, wanted, low, high, limit, descending):
-        for event, looked in found:
-            examined += looked
+        for event, scanned in found:
+            examined += scanned
             if event is None:
                 continue
             if wanted.matches(event):
@@ -210,30 +212,29 @@ def _found(
     limit: int,
     descending: bool,
 ) -> Iterator[tuple[Looked, int, int]]:
-    """Events to look at, in order; the revision up to which they are all; what finding them cost,
-    in events."""
+    """Yield (candidate events, revision up to which they are complete, lookup cost in events)."""
     exact = wanted.terms()
     for first, last, source in ranges(parts, low, high, descending=descending):
         edge = first if descending else last
         clauses = None if source is None else _clauses(source, exact, wanted.pattern)
         if clauses and all(clauses) and log.is_sparse(state, first, last):
-            clauses = None  # the index still has all that is gone
+            clauses = None  # most postings refer to removed events, so scan instead
         if source is None or clauses is None:
             yield _scan(state, first, last, descending), edge, 0
         elif all(clauses):
             named = _candidates(state, source, clauses, first, last, limit, descending)
             for candidates, reached, looked_up in named:
-                # an index entry costs a fraction of an event
+                # An index entry costs a fraction of an event.
                 cost = max(looked_up, _BATCH_MIN) // 8
                 yield _read(state, candidates, descending), reached, cost
         else:
-            yield iter(()), edge, 1  # a pattern that none of its topics matches
+            yield iter(()), edge, 1  # no topic in this part matches the pattern
 
 
 def ranges(
     parts: Sequence[Source], low: int, high: int, *, descending: bool
 ) -> list[tuple[int, int, Source | None]]:
-    """The revisions from `low` to `high`, cut where parts of the index begin and end."""
+    """Split the revisions from `low` to `high` at the boundaries of the index parts."""
     cut: list[tuple[int, int, Source | None]] = []
     at = low
     for source in parts:
@@ -252,7 +253,8 @@ def ranges(
 def _clauses(
     source: Source, exact: Sequence[Term], pattern: Pattern | None
 ) -> list[list[Term]] | None:
-    """What a matching event has: one term of each list. None if the index does not help."""
+    """Return term lists such that a match has one term of each, or None if the index cannot
+    help."""
     clauses = [[term] for term in exact]
     if pattern is not None:
         segments = pattern.text.split(".")
@@ -261,9 +263,9 @@ def _clauses(
         else:
             known = source.topics() if pattern.text != ">" else None
             if known is not None:
-                alike = [Term(TOPIC, topic) for topic in known if pattern.matches(topic)]
-                if len(alike) <= QUERY_TOPICS_MAX and len(alike) < len(known):
-                    clauses.append(alike)
+                matching = [Term(TOPIC, topic) for topic in known if pattern.matches(topic)]
+                if len(matching) <= QUERY_TOPICS_MAX and len(matching) < len(known):
+                    clauses.append(matching)
     return clauses or None
 
 
@@ -276,8 +278,10 @@ def _candidates(
     limit: int,
     descending: bool,
 ) -> Iterator[tuple[Sequence[int], int, int]]:
-    """Those that the rarest clause names, and no other clause rules out cheaply; the revision up to
-    which they are all; and how many were looked up for them."""
+    """Yield batches of candidates from the rarest clause, narrowed by the others where cheap.
+
+    Each batch comes with the revision up to which it is complete and the number of postings read.
+    """
     if len(clauses) > 1:
         clauses = sorted(clauses, key=lambda terms: _estimate(source, terms, first, last))
     rarest, *others = clauses
@@ -286,8 +290,8 @@ def _candidates(
         if descending:
             last = log.last_up_to(state, last)
         else:
-            batch_there = log.batch_from(state, first)
-            first = last + 1 if batch_there is None else max(first, batch_there[0])
+            next_batch = log.batch_from(state, first)
+            first = last + 1 if next_batch is None else max(first, next_batch[0])
         if first > last:
             return
         low, high = first, last
@@ -295,7 +299,7 @@ def _candidates(
         for term in rarest:
             some = source.revisions(term, low, high, batch, descending=descending)
             found.update(dict.fromkeys(some))
-            if len(some) >= batch:  # the index may have more: go no further than this now
+            if len(some) >= batch:  # the index may have more, so end this batch here
                 low, high = (some[-1], high) if descending else (low, some[-1])
         candidates = _left(state, sorted(each for each in found if low <= each <= high))
         for terms in others:
@@ -312,22 +316,25 @@ def _candidates(
 
 
 def _left(state: apsw.Connection, ascending: list[int]) -> list[int]:
-    """Those of whose batch retention has left something. The index forgets a run as a whole, when
-    its last event is gone: until then it may name thousands that are no more."""
+    """Keep only the revisions whose batch still exists.
+
+    The index drops a run only when its last event is removed. Until then, the run may list
+    thousands of removed events.
+    """
     left: list[int] = []
     at = 0
     while at < len(ascending):
-        there = log.batch_from(state, ascending[at])
-        if there is None:
+        batch_range = log.batch_from(state, ascending[at])
+        if batch_range is None:
             break
-        begin = bisect_left(ascending, there[0], at)
-        at = bisect_left(ascending, there[1], begin)
+        begin = bisect_left(ascending, batch_range[0], at)
+        at = bisect_left(ascending, batch_range[1], begin)
         left += ascending[begin:at]
     return left
 
 
 def _narrowed(source: Source, terms: list[Term], candidates: list[int]) -> list[int]:
-    """Those that have one of the terms; all, where looking it up is no cheaper than reading."""
+    """Keep the candidates that have one of the terms, or all if reading them is as cheap."""
     looked_up = _estimate(source, terms, candidates[0], candidates[-1])
     if looked_up > event_index.BLOCK_POSTINGS * max(len(candidates), _BATCH_MIN):
         return candidates
@@ -342,7 +349,7 @@ def _estimate(source: Source, terms: list[Term], low: int, high: int) -> int:
 
 
 def _scan(state: apsw.Connection, low: int, high: int, descending: bool) -> Looked:
-    """Every event there is."""
+    """Yield every event in the range."""
     size = _CHUNK_MIN
     while low <= high:
         if descending:
@@ -366,24 +373,24 @@ def _scan(state: apsw.Connection, low: int, high: int, descending: bool) -> Look
 
 
 def _read(state: apsw.Connection, candidates: Sequence[int], descending: bool) -> Looked:
-    """The events of these revisions, in this order, as far as they are there."""
+    """Yield the candidates' events that still exist, in the given order."""
     at, size = 0, _CHUNK_MIN
     while at < len(candidates):
         chunk = candidates[at : at + size]
         at += len(chunk)
-        events, looked = _read_chunk(state, chunk[::-1] if descending else chunk)
+        events, scanned = _read_chunk(state, chunk[::-1] if descending else chunk)
         if descending:
             events.reverse()
         for event in events:
-            yield event, looked
-            looked = 0
-        if looked:
-            yield None, looked
+            yield event, scanned
+            scanned = 0
+        if scanned:
+            yield None, scanned
         size = _next_size(size, events)
 
 
 def _next_size(size: int, events: Sequence[Event]) -> int:
-    """How many to read next: large ones are not held in memory together."""
+    """Return the next chunk size, shrinking it so that large events do not pile up in memory."""
     is_small = sum(event.size_bytes for event in events) < _CHUNK_BYTES
     return min(2 * size, _CHUNK_MAX) if is_small else max(size // 2, 1)
 
@@ -391,7 +398,7 @@ def _next_size(size: int, events: Sequence[Event]) -> int:
 def _between(
     state: apsw.Connection, low: int, high: int, events_max: int | None = None
 ) -> list[Event]:
-    """The events from `low` to `high`, at most so many of them."""
+    """Return the events from `low` to `high`, at most `events_max` of them."""
     events: list[Event] = []
     most = high - low + 1 if events_max is None else events_max
     while low <= high and len(events) < most:
@@ -405,7 +412,7 @@ def _between(
 
 def _read_chunk(state: apsw.Connection, ascending: Sequence[int]) -> tuple[list[Event], int]:
     events: list[Event] = []
-    looked = begin = 0
+    scanned = begin = 0
     count = len(ascending)
     while begin < count:
         end = begin + 1
@@ -414,10 +421,10 @@ def _read_chunk(state: apsw.Connection, ascending: Sequence[int]) -> tuple[list[
         from_revision, last = ascending[begin], ascending[end - 1]
         named = set(ascending[begin:end])
         near = _between(state, from_revision, last)
-        looked += max(len(near), 1)
+        scanned += max(len(near), 1)
         events += [event for event in near if event.revision in named]
         begin = end
-    return events, looked
+    return events, scanned
 
 
 def trace(
@@ -429,15 +436,15 @@ def trace(
     bytes_max: int,
     examined_max: int,
 ) -> tuple[list[Event], bool]:
-    """All events of one correlation, oldest first, and whether there may be more.
+    """Return the events of one correlation, oldest first, and whether there may be more.
 
-    One that is a revision names the event that all others go back to: it comes first.
+    An integer correlation id is the revision of the root event, which is returned first.
     """
     wanted = Filter(correlation_id=correlation_id)
     root: list[Event] = []
     low = 1
     if isinstance(correlation_id, int):
-        low = correlation_id + 1  # what an event caused comes after it
+        low = correlation_id + 1  # an event's consequences come after it
         found = get(state, correlation_id)
         root = [] if found is None else [found]
     page = query(
@@ -448,6 +455,6 @@ def trace(
 
 
 def get(state: apsw.Connection, revision: int) -> Event | None:
-    """The event of this revision, if it is there."""
+    """Return the event at a revision, or None."""
     found = log.read(state, revision, 1, READ_BYTES_MAX)
     return found[0] if found and found[0].revision == revision else None

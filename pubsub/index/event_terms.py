@@ -1,4 +1,4 @@
-"""What an event can be found by, and the terms of the newest events in memory.
+"""The searchable terms of an event, and the in-memory index of the newest events.
 
 A posting is one integer: 30 bits of a term's hash, and the low 32 bits of a revision.
 """
@@ -12,21 +12,21 @@ from pubsub.apply import Terms
 from pubsub.events import Identifier, Meta, expand, topic_name
 from pubsub.log import Columns
 
-# A thousand events become a run in one to two milliseconds, so the loop of a node can do it between
-# two ticks.
+# Writing a thousand events as a run takes one to two milliseconds, so the node's event loop can do
+# it between two ticks.
 RUN_EVENTS: Final = 1_024
 
 _KINDS: Final = 5
 TOPIC, KEY, ACTOR, CORRELATION, CAUSATION = range(_KINDS)
-LOW: Final = 0xFFFF_FFFF  # of a posting: the revision, whose high bits are those of its run
+LOW: Final = 0xFFFF_FFFF  # a posting's revision bits; the high bits come from its run
 
-# The same text as a key and as an actor is two terms.
+# One seed per kind, so that the same string as a key and as an actor gives two terms.
 _SEEDS: Final = tuple(crc32(b"tremula %d" % kind) for kind in range(_KINDS))
-_HASH: Final = 0x3FFF_FFFF  # 30 bits: a posting is one of SQLite's integers, a hash is sorted fast
+_HASH: Final = 0x3FFF_FFFF  # 30 bits: postings fit an SQLite integer, and hashes sort fast
 
 
 class Term(NamedTuple):
-    """What an event can be found by."""
+    """A field value by which an event can be found."""
 
     kind: int
     value: Identifier
@@ -37,10 +37,10 @@ class Term(NamedTuple):
 
 
 class Recent:
-    """The terms of the newest events, in memory; one writer, and readers in other threads.
+    """The terms of the newest events, in memory. It has one writer, and readers in other threads.
 
-    A term that all of them have has no posting: `everywhere` holds its hash, by kind. The lists are
-    in the order of the revisions, and `last_revision` follows when all is in.
+    A term that all events share has no postings: `everywhere` holds its hash, by kind. The lists
+    are in revision order, and `last_revision` is updated last.
     """
 
     __slots__ = (
@@ -51,14 +51,14 @@ class Recent:
     def __init__(self, first_revision: int) -> None:
         self.first_revision = first_revision
         self.last_revision = first_revision - 1
-        self.newest: tuple[int, int] | None = None  # log index and time of that event
+        self.newest: tuple[int, int] | None = None  # log index and time of the newest event
         self.topics: set[str] = set()
         self.everywhere: list[int | None] = [None] * _KINDS
         self._revisions: list[int] = []
         self._postings: list[list[int]] = [[] for _ in range(_KINDS)]
 
     def add(self, events: Columns) -> None:
-        """Take events that follow those taken before, up to where a run must end. HOT."""
+        """Add the next events, up to the point where a run must end. Hot path."""
         revisions, topics, keys, metas, log_index, wall_ms = events
         count = bisect_right(revisions, self.first_revision | LOW)
         if count < len(revisions):
@@ -73,7 +73,7 @@ class Recent:
             if values.count(first) < len(values):
                 self._part(kind)
                 self._postings[kind] += self._postings_of(kind, values, revisions)
-            else:  # as it mostly is with neighbours
+            else:  # the common case: adjacent events share the value
                 self._note_all(kind, None if first is None else _hash(kind, first), revisions)
         self._revisions += revisions
         self.newest = log_index, wall_ms
@@ -81,11 +81,11 @@ class Recent:
 
     @property
     def end(self) -> int:
-        """The last revision that it takes, if none is missing."""
+        """The last revision that fits in this run, if there are no gaps."""
         return min(self.first_revision + RUN_EVENTS - 1, self.first_revision | LOW)
 
     def add_alike(self, last_revision: int, terms: Terms, at: Columns) -> None:
-        """Take all up to this revision, which have the same terms; `at` is of the last one."""
+        """Add all events up to `last_revision`, which share `terms`. `at` describes the last."""
         topic, key, meta = terms
         name = topic_name(topic)
         self.topics.add(name)
@@ -97,7 +97,7 @@ class Recent:
         self.last_revision = last_revision
 
     def _note_all(self, kind: int, number: int | None, revisions: Sequence[int]) -> None:
-        """All of these events have the same term of a kind, or none."""
+        """Add events that all have the same term of one kind, or all have none."""
         if not self._revisions:
             self.everywhere[kind] = number
         elif number != self.everywhere[kind]:
@@ -107,19 +107,19 @@ class Recent:
                 self._postings[kind] += [offset + revision for revision in revisions]
 
     def _part(self, kind: int) -> None:
-        """No term of this kind is everywhere any more."""
+        """Convert the shared term of this kind, if any, to explicit postings."""
         number = self.everywhere[kind]
         if number is not None:
             offset = self._offset(number)
             self._postings[kind] = [offset + revision for revision in self._revisions]
-            self.everywhere[kind] = None  # last: readers look at it first
+            self.everywhere[kind] = None  # set last, because readers check it first
 
     def _offset(self, number: int) -> int:
-        """What makes a posting of a revision."""
+        """Return the number to add to a revision to get its posting."""
         return (number << 32) - (self.first_revision & ~LOW)
 
     def _postings_of(self, kind: int, values: Sequence[Any], revisions: Sequence[int]) -> list[int]:
-        """Of those events that have a value. HOT."""
+        """Return the postings of the events that have a value. Hot path."""
         base = self.first_revision & ~LOW
         return [
             (_hash(kind, value) << 32) + revision - base
@@ -128,13 +128,15 @@ class Recent:
         ]
 
     def takes(self, revision: int) -> bool:
-        """Whether the next event belongs here: what there is may be enough for a run, and none
-        crosses a multiple of 2**32."""
+        """Return whether the next event fits.
+
+        A run has a limited size and never crosses a multiple of 2**32.
+        """
         fits = revision - self.first_revision < RUN_EVENTS
         return self.newest is None or (fits and revision <= self.first_revision | LOW)
 
     def revisions(self, term: Term, low: int, high: int) -> list[int]:
-        """Those of events that may have the term, in order; from any thread."""
+        """Return the revisions that may have the term, in order. Safe to call from any thread."""
         number = term.hash
         if self.everywhere[term.kind] == number:
             found = self._revisions
@@ -145,20 +147,21 @@ class Recent:
         return [each - offset for each in self._postings[term.kind] if begin <= each <= end]
 
     def postings(self) -> tuple[list[int], list[int]]:
-        """All of them, sorted, each once; and the hashes of the terms that all events have."""
+        """Return the sorted, distinct postings, and the hashes of the terms that all events
+        share."""
         if self.last_revision - self.first_revision + 1 != len(self._revisions):
-            for kind in range(_KINDS):  # a run says of its first to its last
+            for kind in range(_KINDS):  # there are gaps, and a stretch would cover them
                 self._part(kind)
         everywhere = {number for number in self.everywhere if number is not None}
         every = [posting for postings in self._postings for posting in postings]
         every.sort()
-        # terms of two kinds may have one hash
-        once = [each for each in dict.fromkeys(every) if each >> 32 not in everywhere]
-        return once, sorted(everywhere)
+        # Terms of different kinds may have the same hash.
+        distinct = [each for each in dict.fromkeys(every) if each >> 32 not in everywhere]
+        return distinct, sorted(everywhere)
 
 
 def _fields(metas: Sequence[Meta | None]) -> Sequence[Sequence[Any]]:
-    """Actors, correlation ids and causation ids; one of each where all events have the same."""
+    """Return the actor, correlation and causation columns, one item each if all metas are equal."""
     if metas.count(metas[0]) == len(metas):
         return [(value,) for value in expand(metas[0])[:3]]
     return [

@@ -1,7 +1,7 @@
-"""What caused what: events of one correlation as a tree, by their causation ids.
+"""Arrange the events of one correlation as a tree, by their causation ids.
 
-An event's cause comes before it in the log, so that there are no circles. One whose cause is not
-among the events (it is of another cluster, or gone, or the id means nothing to us) is a root.
+A cause precedes its effects in the log, so there are no cycles. An event is a root if its cause is
+not among the events: it is from another cluster, was removed, or has an unrecognized id.
 """
 
 from collections.abc import Iterable, Iterator
@@ -11,14 +11,14 @@ from pubsub.events import Event
 
 
 class Branch(NamedTuple):
-    """An event and what it caused, in the order of the log."""
+    """An event and the events that it caused, in log order."""
 
     event: Event
     children: list["Branch"]
 
 
 class Line(NamedTuple):
-    """One event of a drawn tree."""
+    """One line of a rendered tree."""
 
     prefix: str
     depth: int
@@ -26,7 +26,7 @@ class Line(NamedTuple):
 
 
 def tree(events: Iterable[Event]) -> list[Branch]:
-    """The roots, in the order of the log."""
+    """Build the tree and return its roots, in log order."""
     branches: dict[int, Branch] = {}
     roots: list[Branch] = []
     for event in sorted(events, key=lambda event: event.revision):
@@ -41,7 +41,7 @@ def tree(events: Iterable[Event]) -> list[Branch]:
 
 
 def lines(roots: list[Branch]) -> Iterator[Line]:
-    """The tree as lines, each event below its cause. A chain may be of any length."""
+    """Yield one line per event, each below its cause. The tree may have any depth."""
     waiting = [(branch, 0, "", "") for branch in reversed(roots)]
     while waiting:
         branch, depth, prefix, below = waiting.pop()
