@@ -1,8 +1,8 @@
-"""What an operation may use while it is applied, and nothing else.
+"""The context that an operation may use while it is applied.
 
-The state machine keeps one `Apply` and calls `begin` for each log entry; an operation is a function
-of it and of its arguments. Time enters only here, as the entry's two clocks: `steady_ms` and
-`elapsed_ms`. What has a duration counts in one of them; `wall_ms` is for people, and may jump.
+The state machine keeps one `Apply` and calls `begin` for each log entry. An operation is a function
+of that context and its own arguments. Time enters only here, as the entry's two clocks, `steady_ms`
+and `elapsed_ms`. Durations are measured on one of them. `wall_ms` is for display and may jump.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,14 +22,14 @@ Run = Callable[[str, Any], Any]
 JobEnded = Callable[["Apply", int, str | None], None]
 
 Terms = tuple[int | str, str | None, Meta | None]
-"""What an event can be found by: its topic, key and meta."""
+"""The searchable fields of an event: its topic, key and meta."""
 
 _VARIOUS: Final = ()
 _topic_and_key: Final = itemgetter(0, 1)
 
 
 class Apply:
-    """The state and the clocks of the entry in progress, and the events that it makes."""
+    """The state and clocks of the entry being applied, and the events that it emits."""
 
     __slots__ = (
         "_alike",
@@ -55,43 +55,45 @@ class Apply:
 
     def __init__(self, connection: apsw.Connection, run: Run | None = None) -> None:
         self.connection = connection
-        # The state machine's callback: applies operation `name` with `args` inside the one in
-        # progress and returns its result. It refuses what may not be nested.
+        # The state machine's callback that applies operation `name` with `args` inside the current
+        # one and returns its result. It rejects operations that may not be nested.
         self.run: Run = run or _run_nothing
-        # Hears of each job that is done, or dead with an error, and that a text may be the
-        # correlation of: whoever submitted it by such a name may count on it.
+        # Called for each job that completes, or dies with an error, and whose correlation id may be
+        # a string. A submitter that uses such an id can rely on the call.
         self.job_ended: JobEnded = _tell_nobody
-        # Of the entry in progress. What is new in one may only happen in entries that say so: a
-        # release that knows less applies the older ones, too, and must come to the same state.
+        # The version of the current entry. New behaviour must be limited to entries of the version
+        # that introduced it: an older release applies the older entries too, and must reach the
+        # same state.
         self.version = 3
-        self.correction: Correction = NEVER  # of the wall clock, in force from the next entry on
-        self.meta: Meta | None = None  # of the operation in progress
+        self.correction: Correction = NEVER  # of the wall clock; applies from the next entry
+        self.meta: Meta | None = None  # of the current operation
         self.outlines = Outlines()
         self._lookup = Lookup()
-        # Topics of users and their newest revisions, as far as no row has them yet; inside of
-        # `atomically` those of its steps, and before them those of the operations around it.
+        # The newest revision of each user topic, where it is not stored in a row yet. Inside
+        # `atomically`, `published` covers only its steps, and `published_before` covers the
+        # enclosing operations.
         self.published: dict[str, int] = {}
         self.published_before: list[dict[str, int]] = []
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self.begin(0, 0, 0, 0)
 
     def begin(self, log_index: int, steady_ms: int, elapsed_ms: int, revision: int) -> None:
-        """Start an entry; `revision` is that of the newest event before it."""
+        """Start an entry. `revision` is the revision of the newest event before it."""
         self.log_index = log_index
         self.steady_ms = steady_ms
         self.wall_ms = self.correction.shows(steady_ms)
         self.elapsed_ms = elapsed_ms
         self.revision = revision
-        self.packed_events: list[bytes] = []  # one after the other, or several in one piece
+        self.packed_events: list[bytes] = []  # in order; an item may hold several events
         self._alike: Terms | tuple[()] = _VARIOUS
-        self.trimmed_to = 0  # the newest event that retention took in this entry
+        self.trimmed_to = 0  # the newest revision that retention removed in this entry
         self.meta = None
 
     def emit(self, topic: int | str, key: str | None, data: object, meta: Meta | None) -> int:
-        """Append an event to the log of this entry and return its revision.
+        """Append an event to this entry's batch and return its revision.
 
-        The event is packed at once: its bytes are what the digest covers, what SQLite stores and
-        what the in-memory tail keeps, so nothing on this path packs it again.
+        The event is packed only once, here. The digest, SQLite and the in-memory tail all use these
+        bytes.
         """
         self._compare((topic, key, meta))
         self.packed_events.append(self._pack((topic, key, data, meta)))
@@ -99,13 +101,13 @@ class Apply:
         return revision
 
     def emit_all(self, events: Sequence[tuple[int | str, str | None, object, Meta | None]]) -> None:
-        """Append events `(topic, key, data, meta)` of one meta side by side. HOT."""
+        """Append `(topic, key, data, meta)` events that share one meta. Hot path."""
         if len(set(map(_topic_and_key, events))) == 1:
             topic, key, _, meta = events[0]
             self._compare((topic, key, meta))
         else:
             self._compare(_VARIOUS)
-        # In one call, which costs half; the array that this makes of them is the batch's.
+        # Packing in one call costs half as much. Drop the array header: the batch adds its own.
         header = len(array_header(len(events)))
         self.packed_events.append(self._pack(events)[header:])
         self.revision += len(events)
@@ -116,15 +118,15 @@ class Apply:
 
     @property
     def alike(self) -> Terms | None:
-        """What all events of this entry can be found by; None if they differ, or may."""
+        """The terms that all events of this entry share, or None if they may differ."""
         return self._alike or None
 
     def event_at(self, revision: int) -> Event | None:
-        """The event of an earlier entry with that revision; None when retention took it."""
+        """Return an event of an earlier entry, or None if retention removed it."""
         return self._lookup.event_at(self.connection, revision)
 
     def atomically(self, steps: Callable[[], Any]) -> Any:
-        """Run `steps`; if they return a Rejection, the state and the events are as before them."""
+        """Run `steps`, and roll back the state and the events if they return a Rejection."""
         revision, events, meta = self.revision, len(self.packed_events), self.meta
         execute = self.connection.execute
         execute("SAVEPOINT steps")
@@ -145,7 +147,7 @@ class Apply:
         return result
 
 
-def _tell_nobody(apply: Apply, identity: int, error: str | None) -> None:
+def _tell_nobody(apply: Apply, job_id: int, error: str | None) -> None:
     pass
 
 

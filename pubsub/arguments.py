@@ -1,14 +1,14 @@
-"""What the operations of all packages ask of their arguments."""
+"""Argument checks shared by the operations of all packages."""
 
 from pubsub.limits import INTEGER_MAX
 from pubsub.rejection import Rejection
 
 
 def is_count(value: object, least: int = 0) -> bool:
-    """True for an integer, not a bool, from `least` to what SQLite can store."""
+    """Return whether `value` is an integer (not a bool) from `least` to SQLite's maximum."""
     return value.__class__ is int and least <= value <= INTEGER_MAX
 
 
 def malformed(detail: str) -> Rejection:
-    """The refusal of arguments of a wrong shape."""
+    """Return the rejection for malformed arguments."""
     return Rejection("malformed", detail)

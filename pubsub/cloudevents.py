@@ -1,8 +1,8 @@
-"""CloudEvents 1.0: an event for other systems, and their events for our log.
+"""Convert between Tremula events and CloudEvents 1.0.
 
-Structured mode is one JSON object; binary mode is attributes as headers, and the data as the body.
-Headers of a user's event may have any names, so they travel as JSON text in one extension
-attribute, `headers`. Pure functions; what makes no sense is an `InvalidCloudEvent` that says why.
+Structured mode is one JSON object. Binary mode puts the attributes in headers and the data in the
+body. The headers of a user event may have any names, so they travel as a JSON string in one
+extension attribute, `headers`. All functions are pure, and raise `InvalidCloudEvent` for bad input.
 """
 
 import base64
@@ -25,7 +25,7 @@ Attribute = str | int | bool
 SPEC_VERSION: Final = "1.0"
 JSON_TYPE: Final = "application/json"
 SOURCE_PREFIX: Final = "urn:tremula:"
-# Deeper JSON is passed on unparsed, so that whoever writes it out again cannot run out of stack.
+# Deeper JSON is passed on unparsed, so that serializing it again cannot overflow the stack.
 JSON_LEVELS_MAX: Final = 100
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -35,7 +35,7 @@ _TIME: Final = re.compile(
 )
 _HEADER_SAFE: Final = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
 _HEADER_TEXT: Final = re.compile(r"[\x20-\x7e]*")
-# Of an event of ours: what the log that takes it in says anew.
+# The attributes of an exported Tremula event. The log that imports it sets them again.
 _OURS: Final = frozenset(
     (
         "specversion", "id", "source", "type", "time", "sequence", "subject", "partitionkey",
@@ -44,28 +44,30 @@ _OURS: Final = frozenset(
     )
 )  # fmt: skip
 _PLACED: Final = _OURS - {"id", "source", "time", "sequence", "actor", "hops"}
-"""Attributes that have a place in a publish; those of a stranger's event that have none are kept as
-headers `ce-<name>`."""
+"""The attributes that map to arguments of a publish.
+
+The other attributes of a foreign event are kept as `ce-<name>` headers.
+"""
 
 
 class InvalidCloudEvent(ValueError):
-    """The value is no CloudEvent, or none that can be published here."""
+    """The value is not a CloudEvent, or cannot be published here."""
 
 
 class CloudEvent(NamedTuple):
-    """Context attributes by name, extensions among them, and the data as bytes."""
+    """The context attributes by name, including extensions, and the data as bytes."""
 
     attributes: dict[str, Attribute]
     data: bytes | None
 
     @property
     def is_ours(self) -> bool:
-        """Whether a cluster of Tremula made it."""
+        """Whether a Tremula cluster produced the event."""
         return str(self.attributes["source"]).startswith(SOURCE_PREFIX)
 
 
 class Publication(NamedTuple):
-    """What to publish so that an event of somebody else stands in our log."""
+    """The arguments for publishing an incoming CloudEvent to the log."""
 
     topic: str
     key: str | None
@@ -73,17 +75,17 @@ class Publication(NamedTuple):
     content_type: str | None
     headers: dict[str, str] | None
     schema_version: str | None
-    message_id: str  # the same for the same event, however often it comes
+    message_id: str  # identical for every delivery of the same event
     correlation_id: str | None
     causation_id: str | None
     traceparent: str | None
 
 
 def attributes(event: Event, cluster_id: str) -> dict[str, Attribute]:
-    """The context attributes of an event of ours; those of a user's data are `of_user_event`'s.
+    """Return an event's context attributes. `of_user_event` adds those that describe user data.
 
-    `id` is `<cluster id>-<revision>`, the same on every node and for ever; `sequence` and
-    `partitionkey` are the specification's documented extensions.
+    `id` is `<cluster id>-<revision>`, which is the same on every node and never changes. `sequence`
+    and `partitionkey` are documented extensions of the specification.
     """
     known: dict[str, Attribute | None] = {
         "specversion": SPEC_VERSION,
@@ -91,7 +93,7 @@ def attributes(event: Event, cluster_id: str) -> dict[str, Attribute]:
         "source": f"{SOURCE_PREFIX}{cluster_id}",
         "type": event.topic,
         "time": timestamp(event.wall_ms),
-        "sequence": f"{event.revision:020d}",  # its order as text is the order of the log
+        "sequence": f"{event.revision:020d}",  # padded so that string order is log order
         "subject": event.key or None,
         "partitionkey": event.key or None,
         "actor": event.actor,
@@ -104,7 +106,7 @@ def attributes(event: Event, cluster_id: str) -> dict[str, Attribute]:
 
 
 def of_user_event(event: Event, cluster_id: str) -> CloudEvent:
-    """A user's event, whole."""
+    """Convert a user event, including its data."""
     body, content_type, headers, schema_version = [*event.data, None][:4]
     found = attributes(event, cluster_id)
     if content_type is not None:
@@ -117,12 +119,12 @@ def of_user_event(event: Event, cluster_id: str) -> CloudEvent:
 
 
 def to_structured(event: CloudEvent) -> dict[str, Any]:
-    """The JSON object: JSON data as JSON, text as text, anything else as base64."""
+    """Encode in structured mode: JSON data as JSON, text as a string, anything else as base64."""
     return {**event.attributes, **_data_members(event)}
 
 
 def to_binary(event: CloudEvent) -> tuple[dict[str, str], bytes]:
-    """Headers and body. A content type that no header can carry is left out."""
+    """Encode as headers and a body. Omit a content type that is not a valid header value."""
     headers = {
         f"ce-{name}": quote(_text(value), safe=_HEADER_SAFE)
         for name, value in event.attributes.items()
@@ -135,7 +137,7 @@ def to_binary(event: CloudEvent) -> tuple[dict[str, str], bytes]:
 
 
 def from_structured(value: object) -> CloudEvent:
-    """The event in a decoded JSON object."""
+    """Parse a structured-mode event from a decoded JSON object."""
     if not isinstance(value, dict):
         raise InvalidCloudEvent("a CloudEvent is a JSON object")
     members = {name: member for name, member in value.items() if member is not None}
@@ -151,14 +153,14 @@ def from_structured(value: object) -> CloudEvent:
     if content_type is not None:
         is_text = isinstance(data, str) and not is_json(str(content_type))
     else:
-        is_text = isinstance(data, str) and event.is_ours  # nobody gave it a type
+        is_text = isinstance(data, str) and event.is_ours  # published without a content type
         if not event.is_ours:
-            event.attributes["datacontenttype"] = JSON_TYPE  # what it means to leave it out
+            event.attributes["datacontenttype"] = JSON_TYPE  # the specification's default
     return event._replace(data=_encoded(data, "data") if is_text else _from_json(data))
 
 
 def from_binary(headers: Mapping[str, str], body: bytes) -> CloudEvent:
-    """The event in the headers and the body of a message."""
+    """Parse a binary-mode event from the headers and body of a message."""
     members: dict[str, Any] = {}
     for header, value in headers.items():
         name = header.lower()
@@ -173,9 +175,9 @@ def from_binary(headers: Mapping[str, str], body: bytes) -> CloudEvent:
 
 
 def to_publish(event: CloudEvent) -> Publication:
-    """What to publish for an event: its type is the topic, its partition key the key.
+    """Map an event to a publish: its type becomes the topic and its partition key the key.
 
-    Attributes of a stranger's event that have no place here become headers `ce-<name>`.
+    The attributes of a foreign event that have no equivalent become `ce-<name>` headers.
     """
     found = event.attributes
     topic = str(found["type"])
@@ -204,13 +206,13 @@ def to_publish(event: CloudEvent) -> Publication:
 
 
 def is_json(content_type: str) -> bool:
-    """Whether a media type says JSON."""
+    """Return whether a media type denotes JSON."""
     media_type = content_type.partition(";")[0].strip().lower()
     return media_type.endswith(("/json", "+json"))
 
 
 def timestamp(wall_ms: int) -> str:
-    """A time of the cluster clock in RFC 3339, to the millisecond, in UTC."""
+    """Format a cluster time as RFC 3339 in UTC, with milliseconds."""
     at = _EPOCH + timedelta(milliseconds=wall_ms)
     return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -228,21 +230,22 @@ def _data_members(event: CloudEvent) -> dict[str, Any]:
     try:
         value = exact_json.loads(text)
         if _nests_within(value, JSON_LEVELS_MAX):
-            if "\\ud" in text or "\\uD" in text:  # perhaps half of a pair, which has no bytes
+            # possibly a lone surrogate, which cannot be encoded
+            if "\\ud" in text or "\\uD" in text:
                 exact_json.dumps(value, ensure_ascii=False).encode()
             if content_type is None and isinstance(value, str):
-                return {"datacontenttype": JSON_TYPE, "data": value}  # or else it is taken for text
+                return {"datacontenttype": JSON_TYPE, "data": value}  # avoid reading it as text
             return {"data": value}
     except (ValueError, RecursionError):
-        pass  # it is no JSON, or nothing that could be written as such again
+        pass  # not JSON, or it cannot be serialized as JSON again
     if content_type is None:
         return {"data": text}
-    # Passed on as it came: as text it would be taken for a JSON string.
+    # Pass the bytes on unchanged. As text, they would be mistaken for a JSON string.
     return {"data_base64": base64.b64encode(event.data).decode()}
 
 
 def _checked(members: Mapping[Any, Any]) -> dict[str, Attribute]:
-    """Attributes whose names and values the specification allows."""
+    """Validate attribute names and values against the specification."""
     found: dict[str, Attribute] = {}
     for name, value in members.items():
         if not isinstance(name, str) or not _NAME.fullmatch(name):
@@ -264,7 +267,7 @@ def _checked(members: Mapping[Any, Any]) -> dict[str, Attribute]:
 
 
 def _headers(value: object) -> dict[str, str]:
-    """The headers in the extension attribute of that name."""
+    """Parse the `headers` extension attribute."""
     if value is None:
         return {}
     try:
@@ -277,9 +280,9 @@ def _headers(value: object) -> dict[str, str]:
 
 
 def _message_id(event: CloudEvent) -> str:
-    """Source and id, which name one event; ours name their cluster in the id already."""
-    identity = str(event.attributes["id"])
-    name = identity if event.is_ours else f"{event.attributes['source']} {identity}"
+    """Derive a message id from source and id. A Tremula id already includes its cluster."""
+    event_id = str(event.attributes["id"])
+    name = event_id if event.is_ours else f"{event.attributes['source']} {event_id}"
     encoded = name.encode()
     if len(encoded) <= MESSAGE_ID_BYTES_MAX:
         return name
@@ -309,7 +312,7 @@ def _encoded(text: str, name: str) -> bytes:
 
 
 def _identifier(value: Identifier | None, cluster_id: str) -> str | None:
-    """A correlation or causation id outside the cluster: a revision becomes that event's id."""
+    """Export a correlation or causation id. A revision becomes the id of that event."""
     return f"{cluster_id}-{value}" if isinstance(value, int) else value
 
 

@@ -1,4 +1,4 @@
-"""Durations as people write them: `500ms`, `90s`, `1.5h`, `1h30m`, `7d`."""
+"""Parse and format human-readable durations: `500ms`, `90s`, `1.5h`, `1h30m`, `7d`."""
 
 import re
 from collections.abc import Iterable
@@ -8,14 +8,14 @@ from pubsub.limits import INTEGER_MAX
 
 UNITS_MS: Final = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 WANTED: Final = "a duration like 90s, 10m, 1h30m or 7d"
-DURATION_CHARS_MAX: Final = 64  # every unit once, with room to spare
+DURATION_CHARS_MAX: Final = 64  # more than enough to use every unit once
 
 _PART: Final = re.compile(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?(ms|s|m|h|d)")
 _DURATION: Final = re.compile(f"({_PART.pattern})+")
 
 
 def parse_duration(text: str) -> int:
-    """The milliseconds of a duration; a ValueError says what is needed."""
+    """Return a duration in milliseconds. Raises ValueError if it is invalid."""
     if len(text) > DURATION_CHARS_MAX:
         raise ValueError(f"a duration has at most {DURATION_CHARS_MAX} characters, got {len(text)}")
     if _DURATION.fullmatch(text) is None:
@@ -30,8 +30,10 @@ def parse_duration(text: str) -> int:
 
 
 def in_ms(name: str, duration: str | None, milliseconds: int | None) -> int | None:
-    """What an argument says, as a duration or under its other name `..._ms` as a number. A
-    ValueError says what is wrong."""
+    """Return the milliseconds of an argument given as a duration or as its numeric `_ms` form.
+
+    Raises ValueError if both are given or the duration is invalid.
+    """
     if duration is None:
         return milliseconds
     if milliseconds is not None:
@@ -45,12 +47,12 @@ def in_ms(name: str, duration: str | None, milliseconds: int | None) -> int | No
 
 
 def show_duration(ms: int) -> str:
-    """The largest unit that fits without a rest."""
+    """Format a duration in the largest unit that divides it exactly."""
     return in_largest_unit(ms, ((factor, unit) for unit, factor in UNITS_MS.items()))
 
 
 def in_largest_unit(value: int, units: Iterable[tuple[int, str]]) -> str:
-    """A value as a whole number of the largest unit that divides it; 0 in the smallest one."""
+    """Format a value in the largest unit that divides it. Zero uses the smallest unit."""
     fitting = [(factor, unit) for factor, unit in units if value % factor == 0]
     factor, unit = max(fitting) if value else min(fitting)
     return f"{value // factor}{unit}"

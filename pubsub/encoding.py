@@ -1,8 +1,8 @@
-"""Bytes of the files that people bring, as text.
+"""Decode user-supplied files to text.
 
-A file is UTF-8 unless its beginning says otherwise: editors on Windows write a byte-order mark, and
-PowerShell writes UTF-16. Bytes that fit no encoding are refused with their place; whoever knows the
-encoding can name it.
+A file is UTF-8 unless its first bytes indicate otherwise: Windows editors write a byte-order mark,
+and PowerShell writes UTF-16. Undecodable bytes are reported with their line. A caller that knows
+the encoding can specify it.
 """
 
 import codecs
@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from typing import BinaryIO, Final, Protocol
 
 PIECE_BYTES: Final = 1 << 20
-_MARKED: Final = {"utf-8-sig", "utf-16", "utf-32"}  # what `json` calls those with a byte-order mark
+_MARKED: Final = {"utf-8-sig", "utf-16", "utf-32"}  # `json`'s names for encodings with a BOM
 _ARCHIVES: Final = (b"PK\x03\x04", b"\x1f\x8b", b"\xd0\xcf\x11\xe0")  # zip, gzip, old Excel
 _SHOWN_BYTES: Final = 20
 
 
 class NotText(ValueError):
-    """Bytes that are no text in the encoding of their file."""
+    """A file contains bytes that are invalid in its encoding."""
 
     def __init__(self, line: int, detail: str) -> None:
         super().__init__(line, detail)
@@ -36,7 +36,7 @@ class Source(Protocol):
     """A file that is open for reading bytes."""
 
     def read1(self, size: int, /) -> bytes:
-        """Some bytes, as soon as there are any; none at the end."""
+        """Return bytes as soon as any are available, or no bytes at the end of the file."""
 
 
 def read_whole(file: BinaryIO, bytes_max: int) -> bytes:
@@ -56,12 +56,12 @@ def shorten(text: str, bytes_max: int) -> str:
 
 
 def decode(data: bytes) -> str:
-    """The text of a whole file. Raises NotText."""
+    """Decode a whole file. Raises NotText."""
     return "".join(_pieces(iter((data,)), None))
 
 
 def decode_secret(data: bytes) -> str:
-    """The same of a file whose letters no message may show."""
+    """Decode a whole file without quoting its contents in errors."""
     try:
         return decode(data)
     except NotText as error:
@@ -69,8 +69,10 @@ def decode_secret(data: bytes) -> str:
 
 
 def decoded(file: Source, encoding: str | None = None) -> Iterator[str]:
-    """The text of a file piece by piece. What stands before bytes that are no text comes first, and
-    then their NotText. A byte-order mark is believed before `encoding`."""
+    """Decode a file in chunks. A byte-order mark takes precedence over `encoding`.
+
+    The text before invalid bytes is yielded before NotText is raised.
+    """
     return _pieces(iter(lambda: file.read1(PIECE_BYTES), b""), encoding)
 
 
@@ -104,9 +106,9 @@ def _pieces(source: Iterator[bytes], encoding: str | None) -> Iterator[str]:
 
 
 def _reason(error: UnicodeDecodeError, name: str) -> str:
-    place = f"is not {name.upper()} text (byte 0x{error.object[error.start]:02X}"
+    problem = f"is not {name.upper()} text (byte 0x{error.object[error.start]:02X}"
     if name != "utf-8":
-        return f"{place})"
+        return f"{problem})"
     begin = max(error.object.rfind(b"\n", 0, error.start) + 1, error.start - _SHOWN_BYTES)
     around = error.object[begin : error.start + _SHOWN_BYTES].splitlines()[0]
-    return f'{place}; as Windows-1252 it reads "{around.decode("cp1252", "replace").strip()}")'
+    return f'{problem}; as Windows-1252 it reads "{around.decode("cp1252", "replace").strip()}")'

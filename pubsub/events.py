@@ -1,16 +1,15 @@
-"""Events: the stored form, which never changes its meaning, and the view that readers get.
+"""Events: the stable storage format, and the view that readers get.
 
-Stored, an event is the msgpack array `[topic, key, data, meta]`:
+An event is stored as the msgpack array `[topic, key, data, meta]`:
+- `topic`: the integer code of a system topic (see below), or a user topic as a string.
+- `key`: a string or nil.
+- `data`: an array whose layout depends on the topic (see `SYSTEM_TOPICS`). New fields are only ever
+  appended. A user event has `[payload bytes, content type | nil, headers map | nil]`, followed by
+  the schema version if one was given.
+- `meta`: nil or `[actor, correlation id, causation id, hops, traceparent]`, without trailing nils.
+  An integer id is the revision of an event in this cluster.
 
-- `topic`: an integer, the code of a system topic below, or the text of a user's topic;
-- `key`: text or nil;
-- `data`: an array whose shape the topic fixes (the table at `SYSTEM_TOPICS`; new fields are only
-  ever appended). A user's event has `[payload bytes, content type | nil, headers map | nil]`
-  and, only where it was given, the schema version;
-- `meta`: nil or `[actor, correlation id, causation id, hops, traceparent]`, trailing nils cut. An
-  id that is an integer is the revision of an event of this cluster.
-
-Revision, time, log index and ordinal are not stored with the event: its batch knows them.
+The revision, time, log index and ordinal are not stored with the event. They come from its batch.
 """
 
 from collections.abc import Sequence
@@ -56,13 +55,13 @@ VETO_REFUSED: Final = 90
 VETO_CHANGED: Final = 91
 VETO_OVERRIDDEN: Final = 92
 
-# A code is for ever: it stands in the logs of clusters that run. 20 and up are kept for
-# hooks.system.*, 30 and up for hooks.hook.*, 40 and up for hooks.group.*, 50 and up for
-# hooks.job.*, 60 and up for hooks.audit.*, 90 and up for hooks.veto.*.
+# Codes can never change, because they are stored in the logs of running clusters. Reserved ranges
+# start at 20 for hooks.system.*, 30 for hooks.hook.*, 40 for hooks.group.*, 50 for hooks.job.*, 60
+# for hooks.audit.* and 90 for hooks.veto.*.
 SYSTEM_TOPICS: Final[dict[int, str]] = {
-    # [value | nil, create_revision, version, previous_revision (0 = it did not exist),
-    #  expires_ms | nil], and where a rule of capture says that the log has less than the value:
-    # [mode, size of the value, SHA-256 of it as hexadecimal text | nil]
+    # [value | nil, create_revision, version, previous_revision (0 for a new key), expires_ms | nil]
+    # If a capture rule keeps part or all of the value out of the log, these follow:
+    # [mode, size of the value, its SHA-256 in hexadecimal | nil]
     KV_WRITE_COMMITTED: "hooks.kv.write_committed",
     # [previous_revision, version]
     KV_DELETE_COMMITTED: "hooks.kv.delete_committed",
@@ -76,19 +75,19 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     CLUSTER_NODE_ADDED: "hooks.cluster.node_added",
     # [node]
     CLUSTER_NODE_REMOVED: "hooks.cluster.node_removed",
-    # [first_revision that is left, [group that had not read what went, ...]]
+    # [first remaining revision, [group that had not read the removed events, ...]]
     SYSTEM_RETENTION_CAPPED: "hooks.system.retention_capped",
     # [node, index, term, size_bytes]
     SYSTEM_SNAPSHOT_CREATED: "hooks.system.snapshot_created",
-    # [node, index, term, size_bytes, node that it came from | nil]
+    # [node, index, term, size_bytes, source node | nil]
     SYSTEM_SNAPSHOT_INSTALLED: "hooks.system.snapshot_installed",
     # [node, previous state, current state, reason]
     SYSTEM_HEALTH_CHANGED: "hooks.system.health_changed",
-    # [node, version of the software, uid of the data directory]
+    # [node, software version, uid of the data directory]
     SYSTEM_NODE_STARTED: "hooks.system.node_started",
     # [node, reason]
     SYSTEM_NODE_STOPPED: "hooks.system.node_stopped",
-    # [node, accepted, [what changed, ...], [problem, ...]]
+    # [node, accepted, [change, ...], [problem, ...]]
     SYSTEM_CONFIG_RELOADED: "hooks.system.config_reloaded",
     # [name, value, actor | nil]
     SYSTEM_SETTINGS_CHANGED: "hooks.system.settings_changed",
@@ -106,35 +105,35 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     HOOK_LOAD_FAILED: "hooks.hook.load_failed",
     # [handler, revision, topic, key | nil, attempts, events, node | nil, duration_ms]
     HOOK_EXECUTED: "hooks.hook.executed",
-    # [group, revision of the event that it gets again]
+    # [group, revision of the replayed event]
     GROUP_EVENT_REPLAYED: "hooks.group.event_replayed",
-    # [group, revision, topic, data, redrives, wall_ms, meta | nil]: of the event as it was, or as
-    # it was edited; the log may have lost it by now
+    # [group, revision, topic, data, redrives, wall_ms, meta | nil]: a copy of the event, possibly
+    # edited, because the log may no longer have the original
     GROUP_EVENT_REDRIVEN: "hooks.group.event_redriven",
     # [queue, id, name]: the id is this event's revision
     JOB_SUBMITTED: "hooks.job.submitted",
-    # [queue, id, name, attempt], like the next two
+    # [queue, id, name, attempt], also for the next two
     JOB_COMPLETED: "hooks.job.completed",
-    # ... and the error
+    # ... followed by the error
     JOB_DEAD: "hooks.job.dead",
     JOB_CANCELLED: "hooks.job.cancelled",
-    # [queue, id, name]: its worker is to stop
+    # [queue, id, name]: the job's worker must stop
     JOB_CANCELLING: "hooks.job.cancelling",
-    # [queue, id, name, queue that it was in]
+    # [queue, id, name, previous queue]
     JOB_MOVED: "hooks.job.moved",
-    # [node that did it | nil, request, name of what it was about | nil]; the actor asked for it
+    # [executing node | nil, request, name of its target | nil]; the actor is the caller
     AUDIT_CHANGED: "hooks.audit.changed",
     # [node, principal | nil, grant | nil, requests since the last such event]
     AUDIT_REFUSED: "hooks.audit.refused",
-    # [node, handler | nil, commands that ended since the last such event, how many failed]
+    # [node, handler | nil, commands finished since the last such event, number that failed]
     AUDIT_COMMANDS_RAN: "hooks.audit.commands_ran",
-    # [handler, since when it has failed, when it will be disabled, error]
+    # [handler, time of the first failure, time when it will be disabled, error]
     WEBHOOK_DISABLING: "hooks.webhook.disabling",
-    # [rule, operation, about, reason, enforce | warn, times since the last such event]
+    # [rule, operation, target, reason, enforce | warn, occurrences since the last such event]
     VETO_REFUSED: "hooks.veto.refused",
-    # [rule, set | removed | enabled | disabled, node whose file said so | nil]
+    # [rule, set | removed | enabled | disabled, node whose configuration caused it | nil]
     VETO_CHANGED: "hooks.veto.changed",
-    # [request, what it was about | nil, why]; the actor did it
+    # [request, its target | nil, reason]; the actor is the caller that overrode the rules
     VETO_OVERRIDDEN: "hooks.veto.overridden",
 }
 
@@ -143,10 +142,10 @@ Meta = Sequence[Any]  # [actor, correlation_id, causation_id, hops, traceparent]
 
 
 class Event(NamedTuple):
-    """One committed event, as every reader on every node sees it.
+    """A committed event. It is identical for every reader on every node.
 
-    A named tuple and not a dataclass because it is built once per event and reader: a frozen
-    dataclass of this size takes three times as long.
+    This is a named tuple because it is built once per event and reader, and a frozen dataclass of
+    this size takes three times as long to build.
     """
 
     revision: int
@@ -161,36 +160,36 @@ class Event(NamedTuple):
     wall_ms: int
     log_index: int
     ordinal: int  # position among the events of its log entry
-    size_bytes: int  # of the stored form: what a reader's byte bounds count
+    size_bytes: int  # stored size, which counts towards a reader's byte limits
 
     @property
     def is_system(self) -> bool:
-        """True for the cluster's own events, False for what users published."""
+        """True for system events, False for events that users published."""
         return self.topic.startswith("hooks.")
 
     @property
     def payload(self) -> bytes:
-        """What was published; the cluster's own events have named fields instead."""
+        """The published bytes. System events have named fields instead."""
         return bytes(self._published(0))
 
     @property
     def content_type(self) -> str | None:
-        """As it was given with the payload."""
+        """The content type given by the publisher."""
         return cast(str | None, self._published(1))
 
     @property
     def headers(self) -> dict[str, str]:
-        """As they were given with the payload."""
+        """The headers given by the publisher."""
         return self._published(2) or {}
 
     @property
     def schema_version(self) -> str | None:
-        """As it was given with the payload."""
+        """The schema version given by the publisher."""
         return cast(str | None, self._published(3))
 
     @property
     def value(self) -> bytes | None:
-        """What the event's key holds since then. None: nothing, or the log has not all of it."""
+        """The value written to the key, or None if there is none or it was not captured in full."""
         is_whole = self.topic == SYSTEM_TOPICS[KV_WRITE_COMMITTED] and not any(self.data[5:])
         return self.data[0] if is_whole else None
 
@@ -203,7 +202,7 @@ class Event(NamedTuple):
 
 
 def array_header(count: int) -> bytes:
-    """The msgpack header of an array of `count` items."""
+    """Return the msgpack header for an array of `count` items."""
     if count < 16:
         return bytes((0x90 | count,))
     if count < 65_536:
@@ -214,9 +213,9 @@ def array_header(count: int) -> bytes:
 def decode(
     blob: bytes, first_revision: int, log_index: int, wall_ms: int, skip: int, events_max: int
 ) -> list[Event]:
-    """The events of one batch after the first `skip` places, at most `events_max` of them.
+    """Decode at most `events_max` events of a batch, skipping its first `skip` positions.
 
-    A place that holds nil was left by an event that retention took.
+    A position that holds nil belonged to an event that retention removed.
     """
     unpacker = msgpack.Unpacker(use_list=False, strict_map_key=False, max_buffer_size=len(blob))
     unpacker.feed(blob)
@@ -224,7 +223,7 @@ def decode(
     for _ in range(min(skip, count)):
         unpacker.skip()
     events: list[Event] = []
-    make = Event._make  # half the time of a call with thirteen arguments
+    make = Event._make  # twice as fast as a call with thirteen arguments
     start = unpacker.tell()
     for ordinal in range(skip, count):
         if len(events) >= events_max:
@@ -239,7 +238,7 @@ def decode(
         actor = correlation_id = causation_id = traceparent = None
         hops = 0
         if meta is not None:
-            if len(meta) == 1:  # mostly: nobody traces
+            if len(meta) == 1:  # the common case: no tracing fields
                 actor = meta[0]
             else:
                 actor, correlation_id, causation_id, hops, traceparent = expand(meta)
@@ -268,17 +267,17 @@ def decode(
 
 
 def topic_name(topic: int | str) -> str:
-    """The topic that stands in a stored event, as readers know it."""
+    """Return the name of a stored topic, which may be an integer code."""
     if isinstance(topic, str):
         return topic
-    # A code that this release does not know was written by a newer one: still an event.
+    # An unknown code was written by a newer release. The event is still valid.
     return SYSTEM_TOPICS.get(topic) or f"hooks.unknown.{topic}"
 
 
 def expand(
     meta: Meta | None,
 ) -> tuple[str | None, Identifier | None, Identifier | None, int, str | None]:
-    """The five fields of a stored meta: cut ones filled in, those of newer releases dropped."""
+    """Return the five fields of a stored meta, padding missing ones and dropping newer ones."""
     fields = [*(meta or ()), None, None, None, None, None]
     return fields[0], fields[1], fields[2], fields[3] or 0, fields[4]
 
@@ -290,7 +289,7 @@ def compress(
     hops: int,
     traceparent: str | None,
 ) -> list[Any] | None:
-    """The stored form of the five fields: trailing nils cut, None when nothing is left."""
+    """Return the stored form of a meta: no trailing nils, and None if all fields are nil."""
     fields = [actor, correlation_id, causation_id, hops or None, traceparent]
     while fields and fields[-1] is None:
         fields.pop()

@@ -1,10 +1,10 @@
-"""The ordered event log: one row per Raft entry that made events.
+"""The ordered event log, with one row for each Raft entry that emitted events.
 
-A batch row holds the events of its entry as one msgpack array, so that a thousand events cost one
-insert and no secondary index. Revisions rise without a gap as they are given out; retention takes
-events from anywhere but the end: a batch whose events are all gone has no row any more, one that
-lost some keeps nil in their places. The newest event always stays, so the table alone knows which
-revision comes next, and a reader who gets nothing is at the head.
+A batch row holds the events of its entry as one msgpack array, so a thousand events cost one insert
+and no secondary index. Revisions are assigned without gaps. Retention can remove events anywhere
+but at the end: a batch that lost all of its events has no row, and one that lost some has nil in
+their positions. The newest event is always kept, so the table alone determines the next revision,
+and an empty read means that the reader is at the head.
 """
 
 from bisect import bisect_right
@@ -43,17 +43,17 @@ _SELECT_FROM: Final = (
 _SPARSE_BATCHES_MAX: Final = 1_024
 _SPARSE_SHARE: Final = 16
 _NIL: Final = b"\xc0"
-_TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) + 5  # as it is packed
+_TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) + 5  # packed size
 
 
 class Compacted(NamedTuple):
-    """The answer to a reader behind retention: some of what it asked for is gone."""
+    """The result of a read when retention has removed some of the requested events."""
 
     first_revision: int  # from here on nothing is missing
 
 
 class Batch:
-    """The events of one Raft entry; decoded when somebody reads them."""
+    """The events of one Raft entry, decoded on demand."""
 
     __slots__ = ("_events", "blob", "count", "first_revision", "log_index", "wall_ms")
 
@@ -76,7 +76,7 @@ class Batch:
         packed_events: Sequence[bytes],
         count: int | None = None,
     ) -> "Batch":
-        """Of packed events; with a `count` where some of them stand together already."""
+        """Build a batch from packed events. Pass `count` if an item holds several events."""
         count = len(packed_events) if count is None else count
         blob = array_header(count) + b"".join(packed_events)
         return cls(first_revision, count, log_index, wall_ms, blob)
@@ -85,11 +85,11 @@ class Batch:
         return isinstance(other, Batch) and self.stored() == other.stored()
 
     def stored(self) -> tuple[int, int, int, int, bytes]:
-        """Its row."""
+        """Return the batch as a table row."""
         return self.first_revision, self.count, self.log_index, self.wall_ms, self.blob
 
     def events(self, from_revision: int, events_max: int) -> list[Event]:
-        """The events from `from_revision` on; only those are decoded."""
+        """Return the events from `from_revision` on, decoding only those."""
         skip = max(0, from_revision - self.first_revision)
         if self._events is not None:
             return self._events[skip : skip + events_max]
@@ -98,13 +98,13 @@ class Batch:
         )
 
     def keep_decoded(self) -> None:
-        """Decode once for all readers to come (the tail's batches have many)."""
+        """Cache the decoded events, because batches in the tail have many readers."""
         if self._events is None:
             self._events = self.events(self.first_revision, self.count)
 
 
 def append(connection: apsw.Connection, batch: Batch) -> None:
-    """Store the events of one entry; they follow the newest one stored."""
+    """Store the events of one entry. They must follow the newest stored event."""
     connection.execute("INSERT INTO event_batches VALUES(?, ?, ?, ?, ?)", batch.stored())
 
 
@@ -115,12 +115,13 @@ def read(
     bytes_max: int,
     last: int | None = None,
 ) -> list[Event]:
-    """Events from `from_revision` on, in order: at most `events_max`, and at most `bytes_max` of
-    stored size unless the first one alone is larger; empty past the end of the log. Of batches that
-    begin after `last` nothing is read.
+    """Read events in order from `from_revision`. The result is empty past the end of the log.
 
-    What retention took is passed over: who must not miss anything finds a gap in the revisions
-    (`has_gap`) and asks `retention.compacted` whether it concerns it.
+    Return at most `events_max` events, and at most `bytes_max` of stored size unless the first
+    event alone is larger. Batches that begin after `last` are not read.
+
+    Events that retention removed are skipped. A reader that must not miss any should check
+    `has_gap`, then call `retention.compacted` to learn whether the gap affects it.
     """
     collected = _Collected(events_max, bytes_max)
     rows = connection.execute(_SELECT_FROM, (from_revision,))
@@ -133,21 +134,23 @@ def read(
 
 
 class Columns(NamedTuple):
-    """Events as they are stored, field by field: for whoever looks at all of them and needs no
-    `Event` of each. None of the fields is empty."""
+    """Stored events by column, for callers that scan them without building an `Event` for each.
+
+    The columns are never empty.
+    """
 
     revisions: Sequence[int]
     topics: Sequence[int | str]
     keys: Sequence[str | None]
     metas: Sequence[Meta | None]
-    log_index: int  # of the last of them, with its time
+    log_index: int  # of the last event, as is `wall_ms`
     wall_ms: int
 
 
 def columns(
     connection: apsw.Connection, from_revision: int, events_max: int, bytes_max: int
 ) -> Columns | None:
-    """The events that `read` would give, or one entry more than `bytes_max`; None if none."""
+    """Like `read`, but return columns, or None. May exceed `bytes_max` by one entry."""
     revisions: list[int] = []
     events: list[Any] = []
     last = 0, 0
@@ -156,12 +159,12 @@ def columns(
         if skip >= count:
             continue
         stored = msgpack.unpackb(blob, use_list=False, strict_map_key=False)
-        room = events_max - len(events)
-        part = stored[skip : skip + room]
-        if None in part:  # retention was here; what follows its gaps has room as well
-            there = [n for n in range(skip, count) if stored[n] is not None][:room]
-            revisions += [first + n for n in there]
-            part = [stored[n] for n in there]
+        events_left = events_max - len(events)
+        part = stored[skip : skip + events_left]
+        if None in part:  # retention left gaps: fill the space with later events
+            present = [n for n in range(skip, count) if stored[n] is not None][:events_left]
+            revisions += [first + n for n in present]
+            part = [stored[n] for n in present]
         else:
             revisions += range(first + skip, first + skip + len(part))
         if part:
@@ -177,13 +180,13 @@ def columns(
 
 
 def event_at(connection: apsw.Connection, revision: int) -> Event | None:
-    """The event of that revision; None when it is not there yet, or not any more."""
+    """Return the event at a revision, or None if it does not exist yet or was removed."""
     found = read(connection, revision, 1, 1)
     return found[0] if found and found[0].revision == revision else None
 
 
 def batches(connection: apsw.Connection, from_revision: int) -> Iterator[Batch]:
-    """The batches from the one that `from_revision` is in, or the next, in order."""
+    """Yield batches in order, from the one that contains `from_revision` or else the next."""
     for row in connection.execute(_SELECT_FROM, (from_revision,)):
         batch = Batch(*row)
         if batch.first_revision + batch.count > from_revision:
@@ -191,17 +194,17 @@ def batches(connection: apsw.Connection, from_revision: int) -> Iterator[Batch]:
 
 
 def has_gap(events: Sequence[Event], from_revision: int) -> bool:
-    """Whether something is missing between `from_revision` and the last of the events read."""
+    """Return whether a revision is missing between `from_revision` and the last event read."""
     return bool(events) and events[-1].revision - from_revision + 1 != len(events)
 
 
 def first_revision(connection: apsw.Connection) -> int:
-    """Where the oldest batch starts that is still there; 1 while the log is empty."""
+    """Return the first revision of the oldest remaining batch, or 1 if the log is empty."""
     return int(connection.execute("SELECT coalesce(min(first_revision), 1) FROM event_batches").get)
 
 
 def last_revision(connection: apsw.Connection) -> int:
-    """The newest revision; 0 while the log is empty."""
+    """Return the newest revision, or 0 if the log is empty."""
     row = connection.execute(
         "SELECT first_revision + count - 1 FROM event_batches ORDER BY first_revision DESC LIMIT 1"
     ).get
@@ -209,8 +212,10 @@ def last_revision(connection: apsw.Connection) -> int:
 
 
 def batch_from(connection: apsw.Connection, revision: int) -> tuple[int, int] | None:
-    """The first revision of the batch that `revision` is in, and the one behind its last; of the
-    next batch where retention took the whole of it; None: there is no more."""
+    """Return the half-open revision range of the batch that contains `revision`.
+
+    If retention removed that batch, use the next one. Return None if there is none.
+    """
     row: Any = connection.execute(
         "SELECT first_revision, first_revision + count FROM event_batches"
         " WHERE first_revision <= ? ORDER BY first_revision DESC LIMIT 1",
@@ -226,8 +231,7 @@ def batch_from(connection: apsw.Connection, revision: int) -> tuple[int, int] | 
 
 
 def is_sparse(connection: apsw.Connection, first: int, last: int) -> bool:
-    """Whether retention has left so little of these revisions that looking at all of it is no
-    matter."""
+    """Return whether retention left so few events in this range that a scan is cheap."""
     batches, events = connection.execute(
         "SELECT count(*), coalesce(sum(count), 0) FROM (SELECT count FROM event_batches"
         " WHERE first_revision BETWEEN ? AND ? LIMIT ?)",
@@ -237,7 +241,7 @@ def is_sparse(connection: apsw.Connection, first: int, last: int) -> bool:
 
 
 def last_up_to(connection: apsw.Connection, revision: int) -> int:
-    """The newest revision, not after this one, that is in a batch; 0 if there is none."""
+    """Return the newest revision up to `revision` that lies in a stored batch, or 0."""
     end: Any = connection.execute(
         "SELECT first_revision + count FROM event_batches WHERE first_revision <= ?"
         " ORDER BY first_revision DESC LIMIT 1",
@@ -247,11 +251,11 @@ def last_up_to(connection: apsw.Connection, revision: int) -> int:
 
 
 def revision_at_or_after(connection: apsw.Connection, wall_ms: int) -> int:
-    """The first revision whose time is `wall_ms` or later; past the end if there is none.
+    """Return the first revision whose time is at least `wall_ms`, or one past the end of the log.
 
-    A binary search by revision, because the cluster clock never runs backwards along the log: the
-    write path pays for no index on time. It may be one that retention took out of its batch:
-    reading goes on from there with what is left.
+    The cluster clock never runs backwards along the log, so this is a binary search by revision and
+    writes need no time index. Retention may have removed the event at the returned revision. A read
+    from there continues with the remaining events.
     """
     low, high = first_revision(connection), last_revision(connection) + 1
     while low < high:
@@ -264,7 +268,7 @@ def revision_at_or_after(connection: apsw.Connection, wall_ms: int) -> int:
         assert row is not None, "no revision below the first batch is looked at"
         first, count, at = row
         if at < wall_ms:
-            low = max(first + count, middle + 1)  # between two batches there may be nothing
+            low = max(first + count, middle + 1)  # there may be a gap between batches
         else:
             high = first
     following = connection.execute(
@@ -274,17 +278,20 @@ def revision_at_or_after(connection: apsw.Connection, wall_ms: int) -> int:
 
 
 class Place(NamedTuple):
-    """Where one stored event of a batch is, without the cost of decoding it."""
+    """The location of an undecoded event within its batch."""
 
     revision: int
     topic: str
-    start: int  # of its bytes in the batch
+    start: int  # byte offset in the batch
     end: int
 
 
 def places(batch: Batch) -> list[Place]:
-    """The events that a batch still has. Retention looks at every event like this, so it unpacks
-    none: it skips each, and reads the topic from its bytes."""
+    """Locate the remaining events of a batch.
+
+    Retention calls this for every event, so it unpacks none of them: it skips each one and reads
+    the topic directly from the bytes.
+    """
     blob = batch.blob
     unpacker = msgpack.Unpacker(max_buffer_size=len(blob))
     unpacker.feed(blob)
@@ -302,11 +309,11 @@ def places(batch: Batch) -> list[Place]:
 
 
 def _topic_of(blob: bytes, start: int) -> str:
-    """The topic of the event that begins there: an array of four whose first item it is."""
+    """Read the topic of the event at `start`. It is the first item of a four-item array."""
     head = blob[start + 1]
-    if 0xA0 <= head <= 0xBF:  # a text of up to 31 bytes
+    if 0xA0 <= head <= 0xBF:  # a string of up to 31 bytes
         return _text(blob[start + 2 : start + 2 + (head & 0x1F)])
-    if head == 0xD9:  # of up to 255
+    if head == 0xD9:  # a string of up to 255 bytes
         return _text(blob[start + 3 : start + 3 + blob[start + 2]])
     unpacker = msgpack.Unpacker()
     unpacker.feed(blob[start + 1 : start + 1 + _TOPIC_BYTES_MAX])
@@ -319,7 +326,7 @@ def _text(encoded: bytes) -> str:
 
 
 def take_out(connection: apsw.Connection, batch: Batch, kept: Sequence[Place]) -> None:
-    """Remove the events of a batch but for those `kept`; nobody's revision changes."""
+    """Remove all events of a batch except those `kept`. No revision changes."""
     if not kept:
         connection.execute(
             "DELETE FROM event_batches WHERE first_revision = ?", (batch.first_revision,)
@@ -335,12 +342,11 @@ def take_out(connection: apsw.Connection, batch: Batch, kept: Sequence[Place]) -
 
 
 class Tail:
-    """The newest batches in memory, so that readers at the head do not touch SQLite.
+    """An in-memory cache of the newest batches, so that readers at the head avoid SQLite.
 
-    It holds nothing at or below what retention took last (`forget`), so memory and disk show the
-    same log.
-
-    Bounded in events and bytes; one batch larger than the bounds is kept alone.
+    It holds nothing at or below the last revision that retention removed (see `forget`), so memory
+    and disk show the same log. It is bounded in events and bytes, but keeps a single batch that
+    exceeds the bounds.
     """
 
     def __init__(self, events_max: int = TAIL_EVENTS_MAX, bytes_max: int = TAIL_BYTES_MAX) -> None:
@@ -356,7 +362,7 @@ class Tail:
         return self._batches[0].first_revision if self._batches else None
 
     def append(self, batch: Batch) -> None:
-        """Remember a batch that was just applied; a gap (a snapshot came in) empties the tail."""
+        """Add a newly applied batch. A gap, caused by a snapshot, first clears the tail."""
         batches = self._batches
         if batches and batches[-1].first_revision + batches[-1].count != batch.first_revision:
             self.clear()
@@ -371,7 +377,7 @@ class Tail:
             self._bytes -= len(oldest.blob)
 
     def forget(self, up_to_revision: int) -> None:
-        """Let go of every batch that begins at or below a revision: retention was there."""
+        """Drop every batch that begins at or below a revision that retention removed."""
         batches = self._batches
         while batches and batches[0].first_revision <= up_to_revision:
             oldest = batches.popleft()
@@ -379,12 +385,12 @@ class Tail:
             self._bytes -= len(oldest.blob)
 
     def clear(self) -> None:
-        """Forget everything; readers go to the log until new batches arrive."""
+        """Drop all batches. Readers use the stored log until new ones arrive."""
         self._batches.clear()
         self._events = self._bytes = 0
 
     def read(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event] | None:
-        """As `read` of the log; None when the tail does not reach back that far."""
+        """Read like the module's `read`, or return None if the tail starts too late."""
         batches = self._batches
         if not batches or from_revision < batches[0].first_revision:
             return None
@@ -407,13 +413,13 @@ def read_events(
     events_max: int,
     bytes_max: int,
 ) -> list[Event]:
-    """As `read`, from memory if the tail reaches back that far: then nothing is connected to."""
+    """Read from the tail if possible, and only otherwise call `connect` and read from disk."""
     events = tail.read(from_revision, events_max, bytes_max)
     return read(connect(), from_revision, events_max, bytes_max) if events is None else events
 
 
 class _Collected:
-    """Events gathered from batches within a count and a byte bound."""
+    """Collects events from batches, up to a count and a byte limit."""
 
     __slots__ = ("bytes_left", "events", "events_max")
 
@@ -423,11 +429,11 @@ class _Collected:
         self.bytes_left = bytes_max
 
     def add(self, batch: Batch, from_revision: int) -> bool:
-        """Take what fits of a batch; False once a bound is reached."""
+        """Add the events of a batch that fit. Return False once a limit is reached."""
         events = self.events
         found = batch.events(from_revision, self.events_max - len(events))
         if len(found) == batch.count and len(batch.blob) <= self.bytes_left:
-            events += found  # the common case, without looking at each event
+            events += found  # the common case needs no per-event check
             self.bytes_left -= len(batch.blob)
             return len(events) < self.events_max
         for event in found:

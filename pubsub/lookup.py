@@ -1,9 +1,9 @@
-"""Events looked up one by one while an entry is applied, at the cost of each and not of its batch.
+"""Look up single events during apply without decoding their whole batch each time.
 
-What a command says of many events mostly concerns neighbours: those of one batch, which may have
-thousands. The batches looked into last stay in memory with the place of each of their events. They
-are a copy of the log and no state: with and without them the results are the same. A batch from
-which retention took an event has become shorter, so the older copy is not found any more.
+A command that refers to many events usually refers to neighbours in one batch, which may hold
+thousands. Recently used batches are therefore cached with the offset of each event. The cache is
+not state: results are the same without it. Its key includes the batch's size, so a copy is no
+longer found once retention removes an event from the batch.
 """
 
 from typing import Any, Final, NamedTuple
@@ -21,14 +21,14 @@ _BATCH_OF: Final = (
 
 
 class _Opened(NamedTuple):
-    """A batch, and where each of its events begins; one place more says where the last ends."""
+    """A batch and the start offset of each event, followed by the end offset of the last."""
 
     blob: bytes
     places: list[int]
 
 
 class Lookup:
-    """The batches that events were looked up in lately."""
+    """A cache of the batches in which events were recently looked up."""
 
     __slots__ = ("_held_bytes", "_opened")
 
@@ -37,7 +37,7 @@ class Lookup:
         self._held_bytes = 0
 
     def event_at(self, connection: apsw.Connection, revision: int) -> Event | None:
-        """As `log.event_at`: None when the event is not there yet, or not any more. HOT."""
+        """Like `log.event_at`: return None for a future or removed event. Hot path."""
         row: Any = connection.execute(_BATCH_OF, (revision,)).fetchone()
         if row is None:
             return None
@@ -70,8 +70,8 @@ def _places(blob: bytes) -> list[int]:
     unpacker.feed(blob)
     count = unpacker.read_array_header()
     skip, tell = unpacker.skip, unpacker.tell
-    places = [tell()]
+    offsets = [tell()]
     for _ in range(count):
         skip()
-        places.append(tell())
-    return places
+        offsets.append(tell())
+    return offsets

@@ -1,6 +1,6 @@
-"""Which of many readers an event concerns, at a cost that does not grow with the others.
+"""Find the readers that want an event, at a cost independent of the number of other readers.
 
-May not: know what a reader is, or whether an event is published.
+This module must not know what a reader is, or whether an event is published.
 """
 
 from collections.abc import Hashable, Iterator
@@ -13,24 +13,24 @@ R = TypeVar("R", bound=Hashable)
 
 
 class _Readers(Generic[R]):
-    """Those of one pattern, by the prefix that a key must have for them."""
+    """The readers of one pattern, by the key prefix that they require."""
 
     __slots__ = ("by_prefix", "lengths")
 
     def __init__(self) -> None:
         self.by_prefix: dict[str, dict[R, None]] = {}
-        self.lengths: tuple[int, ...] = ()  # of the prefixes: a key is looked up once for each
+        self.lengths: tuple[int, ...] = ()  # distinct prefix lengths: one lookup for each
 
 
 class Interests(Generic[R]):
-    """Readers by what they want."""
+    """An index of readers by topic pattern and key prefix."""
 
     def __init__(self) -> None:
         self._by_pattern: dict[Pattern, _Readers[R]] = {}
-        self._by_topic: dict[str, list[_Readers[R]]] = {}  # for topics seen lately
+        self._by_topic: dict[str, list[_Readers[R]]] = {}  # cache for recently seen topics
 
     def add(self, reader: R, pattern: Pattern, key_prefix: str = "") -> None:
-        """`reader` wants events of these topics, and only those of such keys."""
+        """Register `reader` for events that match `pattern` and `key_prefix`."""
         readers = self._by_pattern.get(pattern)
         if readers is None:
             readers = self._by_pattern[pattern] = _Readers()
@@ -39,11 +39,11 @@ class Interests(Generic[R]):
         readers.lengths = _lengths(readers)
 
     def remove(self, reader: R, pattern: Pattern, key_prefix: str = "") -> None:
-        """`reader`, which was added like this, wants nothing more."""
+        """Unregister a reader that was added with the same arguments."""
         readers = self._by_pattern[pattern]
-        wanting = readers.by_prefix[key_prefix]
-        del wanting[reader]
-        if not wanting:
+        prefix_readers = readers.by_prefix[key_prefix]
+        del prefix_readers[reader]
+        if not prefix_readers:
             del readers.by_prefix[key_prefix]
             readers.lengths = _lengths(readers)
         if not readers.by_prefix:
@@ -51,7 +51,7 @@ class Interests(Generic[R]):
             self._by_topic.clear()
 
     def concerned(self, topic: str, key: str | None) -> Iterator[R]:
-        """Those who want an event, each once. HOT."""
+        """Yield each reader that wants an event, once. Hot path."""
         matching = self._by_topic.get(topic)
         if matching is None:
             matching = self._match(topic)

@@ -1,21 +1,22 @@
-"""The answer of deciding code to input that it refuses.
+"""The result that pure code returns for input that it rejects.
 
-It is returned and never raised: an exception inside apply would stop the node. It is also part of
-the replicated result, so a detail is built from the arguments and the state alone: no text of a
-Python exception and no `repr` of a string, both of which differ between Python versions.
+A rejection is returned and never raised, because an exception inside apply would stop the node. It
+is part of the replicated result, so its detail must depend only on the arguments and the state. Do
+not use the text of a Python exception or the `repr` of a string: both differ between Python
+versions.
 """
 
 from typing import NamedTuple
 
 
 class Rejection(NamedTuple):
-    """A definite refusal: nothing was changed."""
+    """A definite rejection: nothing was changed."""
 
     code: str
     detail: str
 
 
 def split_hint(detail: str) -> tuple[str, str | None]:
-    """Return a detail without the question that `topics.did_you_mean` adds, and the name in it."""
+    """Split a detail into its text and the name suggested by `topics.did_you_mean`, if any."""
     text, found, name = detail.rpartition('; did you mean "')
     return (text, name.removesuffix('"?')) if found else (detail, None)

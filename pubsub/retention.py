@@ -1,9 +1,9 @@
-"""Retention at work: bounded slices that count what is in the log and take what the rules give up.
+"""Enforce retention in bounded slices that count events and remove those the rules do not keep.
 
-The leader proposes `retention.trim` while `is_due`; how much there is to do, and what goes, follows
-from the state alone. A rule is limited by the slowest protected group whose pattern overlaps its
-own; the cap of the whole log is not, and says so with an event. Nothing is counted on the write
-path: a slice counts what was written since the last one.
+The leader proposes `retention.trim` while `is_due` is true. The amount of work and the events to
+remove depend only on the state. A rule is held back by the slowest protected group whose pattern
+overlaps its own. The cap on the whole log is not, and emits an event when it removes unread events.
+Nothing is counted on the write path: each slice counts what was written since the last one.
 """
 
 from collections.abc import Mapping, Sequence
@@ -61,8 +61,10 @@ __all__ = [
 
 
 def is_due(connection: apsw.Connection, steady_ms: int, last: int | None = None) -> bool:
-    """Whether a slice would find something to do, in a log that ends at `last` or where it ends
-    now. Cheap without rules; else some small queries."""
+    """Return whether a slice has work to do. `last` overrides the log's last revision.
+
+    This is cheap without rules, and takes a few small queries otherwise.
+    """
     rules = load(connection)
     if not rules:
         return False
@@ -77,8 +79,10 @@ def is_due(connection: apsw.Connection, steady_ms: int, last: int | None = None)
 
 
 def held_back(connection: apsw.Connection, steady_ms: int) -> list[tuple[str, str]]:
-    """Rules that would take something but for protected groups: pattern and group of each pair.
-    A group that has read what concerns it may be among them."""
+    """Return (pattern, group) for each rule that a protected group keeps from removing events.
+
+    The result may include a group that has read all events relevant to it.
+    """
     rules = [rule for rule in load(connection) if not rule.is_cap]
     last = log.last_revision(connection)
     ready = [rule for rule in rules if _has_work(connection, rule, last - 1, steady_ms)]
@@ -92,8 +96,10 @@ def held_back(connection: apsw.Connection, steady_ms: int) -> list[tuple[str, st
 
 
 def trim(apply: Apply, batches_max: Any) -> int | Rejection:
-    """`retention.trim`: one slice, which looks at no more than `batches_max` batches to count and
-    as many to take; returns how many events went."""
+    """Apply `retention.trim`: run one slice and return the number of events removed.
+
+    The slice counts at most `batches_max` batches and trims at most as many.
+    """
     if not is_count(batches_max, 1):
         return malformed("batches_max: an integer from 1 is needed")
     connection = apply.connection
@@ -126,7 +132,7 @@ def trim(apply: Apply, batches_max: Any) -> int | Rejection:
 
 
 class _Bounds(NamedTuple):
-    """Of what is looked at; the first batch always is."""
+    """Limits on how much is examined. The first batch is always examined."""
 
     batches: int
     events: int
@@ -134,7 +140,7 @@ class _Bounds(NamedTuple):
 
 
 class _Belonging:
-    """Which rule an event belongs to."""
+    """Maps each event to the rule that governs it."""
 
     def __init__(self, rules: Sequence[Rule]) -> None:
         self.rules = [rule for rule in rules if not rule.is_cap]
@@ -143,7 +149,7 @@ class _Belonging:
         self._by_topic: dict[str, Rule | None] = {}
 
     def rule_of(self, topic: str) -> Rule | None:
-        """The most specific rule that matches a topic."""
+        """Return the most specific rule that matches a topic."""
         try:
             return self._by_topic[topic]
         except KeyError:
@@ -152,12 +158,12 @@ class _Belonging:
             return found
 
     def owns_all(self, rule: Rule) -> bool:
-        """Whether whole batches can go without a look at their events."""
+        """Return whether whole batches can be removed without examining their events."""
         return not self.counts and len(self.rules) == 1 and rule.pattern == ">"
 
 
 class _Walk:
-    """One rule takes its oldest events, from where it stopped the last time."""
+    """One pass in which a rule removes its oldest events, resuming where it last stopped."""
 
     def __init__(
         self, apply: Apply, rule: Rule, belonging: _Belonging, limit: int, losses: Losses
@@ -166,16 +172,16 @@ class _Walk:
         self.rule = rule
         self._belonging = belonging
         self._losses = losses
-        self._limit = limit  # nothing after this revision may go
+        self._limit = limit  # no event after this revision may be removed
         self._old_ms = rule.old_stamp(apply.connection, apply.steady_ms)
-        self.taken: dict[str, int] = {}  # topic -> the newest event of it that went
+        self.taken: dict[str, int] = {}  # topic -> its newest removed revision
         self._edits: list[tuple[Batch, list[Place]]] = []
         self.began_at = rule.gone_to
         self._removed = 0
         self._trimmed_to = 0
 
     def run(self, bounds: _Bounds) -> int:
-        """Take what is to go, within the bounds; returns how many events went."""
+        """Remove events within the bounds, and return their number."""
         rule, connection = self.rule, self._apply.connection
         start = self.began_at
         if start >= self._limit:
@@ -196,7 +202,7 @@ class _Walk:
         return self._removed
 
     def _take(self, batch: Batch, start: int) -> int | None:
-        """What goes of one batch; the revision of the first event that stays for now, if any."""
+        """Plan the removals from one batch. Return the revision at which to stop, if any."""
         rule, belonging = self.rule, self._belonging
         is_old = batch.wall_ms <= self._old_ms
         last = batch.first_revision + batch.count - 1
@@ -212,8 +218,8 @@ class _Walk:
         places = log.places(batch)
         for place in places:
             owner = belonging.rule_of(place.topic)
-            mine = rule.is_cap or owner is rule
-            if stopped_at is not None or place.revision <= start or not mine:
+            is_governed = rule.is_cap or owner is rule
+            if stopped_at is not None or place.revision <= start or not is_governed:
                 kept.append(place)
             elif place.revision > self._limit or not (is_old or rule.is_over()):
                 stopped_at = place.revision
@@ -236,7 +242,7 @@ def _count(
     last: int,
     bounds: _Bounds,
 ) -> None:
-    """Count on from where the counting rules are, all of them in one pass."""
+    """Advance the counts of all counting rules in one pass."""
     counting = [rule for rule in rules if rule.is_counting]
     behind = min((rule.counted_to for rule in counting), default=last)
     if behind >= last:
@@ -255,8 +261,10 @@ def _count(
 def _read(
     connection: apsw.Connection, after: int, up_to: int, bounds: _Bounds
 ) -> tuple[list[Batch], int]:
-    """The batches with events after one revision and up to another, and how far they reach: to
-    `up_to`, unless a bound comes first."""
+    """Read the batches with events in `(after, up_to]`.
+
+    Also return the revision reached, which is `up_to` unless a bound is hit first.
+    """
     found: list[Batch] = []
     events = size = 0
     for batch in log.batches(connection, after + 1):
@@ -273,7 +281,7 @@ def _read(
 
 
 def _has_work(connection: apsw.Connection, rule: Rule, newest: int, steady_ms: int) -> bool:
-    """Whether the rule would take its next event, if nobody held it back."""
+    """Return whether the rule would remove its next event if no group held it back."""
     if rule.gone_to >= newest:
         return False
     if rule.is_over():
@@ -290,8 +298,11 @@ def _has_work(connection: apsw.Connection, rule: Rule, newest: int, steady_ms: i
 
 
 def _limit(rule: Rule, last: int, found: Sequence[Holder]) -> int:
-    """The newest revision that the rule may take: never the newest event of the log, nothing that
-    it has not counted, and nothing that a protected group has yet to read."""
+    """Return the newest revision that the rule may remove.
+
+    This excludes the newest event of the log, uncounted events, and events that a protected group
+    has yet to read.
+    """
     limit = last - 1
     if rule.is_counting:
         limit = min(limit, rule.counted_to)
@@ -303,11 +314,13 @@ def _limit(rule: Rule, last: int, found: Sequence[Holder]) -> int:
 
 
 def _tell_losers(apply: Apply, walk: _Walk, found: Sequence[Holder]) -> None:
-    """The cap took events that protected groups had not read: say so, once for each of them until
-    it has caught up."""
-    told = told_losers(apply.connection)
+    """Emit an event naming the protected groups that lost unread events to the cap.
+
+    Each group is reported only once until it has caught up.
+    """
+    reported = told_losers(apply.connection)
     floors = {one.group: one.floor for one in found}
-    behind = [name for name in told if floors.get(name, walk.began_at) < walk.began_at]
+    behind = [name for name in reported if floors.get(name, walk.began_at) < walk.began_at]
     new = [
         one.group
         for one in sorted(found, key=lambda one: one.group)
@@ -315,12 +328,12 @@ def _tell_losers(apply: Apply, walk: _Walk, found: Sequence[Holder]) -> None:
     ]
     if new:
         apply.emit(SYSTEM_RETENTION_CAPPED, None, [walk.rule.gone_to + 1, new], apply.meta)
-    if new or behind != told:
+    if new or behind != reported:
         store_losers(apply.connection, sorted([*behind, *new]))
 
 
 def _lost(holder: Holder, taken: Mapping[str, int]) -> bool:
-    """Whether a group had not read some of what was taken."""
+    """Return whether a group had not read some of the removed events."""
     matches = Pattern(holder.pattern).matches
     return any(
         revision > holder.floor and (topic in ADDRESSED or matches(topic))

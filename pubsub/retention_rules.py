@@ -1,11 +1,11 @@
-"""Which events the log keeps: the rules, what they took already, and who needs what is left.
+"""Retention rules, the record of what they removed, and the groups that hold them back.
 
-An event belongs to the first rule that matches its topic, the most specific first
-(`topics.specificity`), and to no rule when none matches: then it stays for ever. Beside the rules
-there is one cap for the whole log, under the empty pattern.
+An event belongs to the most specific rule that matches its topic (`topics.specificity`). If no rule
+matches, it is kept forever. In addition to the rules there is one cap on the whole log, stored
+under the empty pattern.
 
-Every rule takes its oldest events first, so one revision per rule says what is gone: `gone_to`. A
-reader is told about gaps by `retention_trims`, which outlives the rules.
+Every rule removes its oldest events first, so one revision per rule, `gone_to`, records what is
+gone. Readers learn about gaps from `retention_trims`, which outlives the rules.
 """
 
 from collections.abc import Callable, Iterable
@@ -27,7 +27,7 @@ from pubsub.topics import validate_pattern as pattern_problem
 from pubsub.wall_clock import newest_stamp
 
 CAP: Final = ""
-"""In place of a pattern: the cap of the whole log, which every event belongs to."""
+"""The pattern of the cap on the whole log, which applies to every event."""
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS retention_rules(
@@ -52,7 +52,7 @@ CREATE TABLE IF NOT EXISTS retention_losers(
 
 
 class Rule:
-    """A rule while it is looked at; `store` writes what changed."""
+    """A mutable copy of a rule's row. `store` writes it back."""
 
     __slots__ = (
         "bytes", "counted_to", "events", "gone_to", "matches", "max_age_ms", "max_bytes",
@@ -82,39 +82,39 @@ class Rule:
 
     @property
     def is_cap(self) -> bool:
-        """Whether it is the cap of the whole log instead of a rule."""
+        """Whether this is the cap on the whole log."""
         return self.pattern == CAP
 
     @property
     def is_counting(self) -> bool:
-        """Whether it must know how much there is."""
+        """Whether the rule limits size or count, and so has to count its events."""
         return self.max_events is not None or self.max_bytes is not None
 
     def is_over(self) -> bool:
-        """Whether more is there than the rule allows."""
+        """Return whether the rule's count or size limit is exceeded."""
         return (self.max_events is not None and self.events > self.max_events) or (
             self.max_bytes is not None and self.bytes > self.max_bytes
         )
 
     def old_stamp(self, connection: apsw.Connection, steady_ms: int) -> int:
-        """Events with this time or an earlier one are too old now; -1 where age does not count."""
+        """Return the newest event time that is now too old, or -1 if no age limit applies."""
         if self.max_age_ms is None or self.max_age_ms > steady_ms:
             return -1
         return newest_stamp(connection, steady_ms - self.max_age_ms)
 
     def forget(self, revision: int, size_bytes: int) -> None:
-        """An event that belongs to it is gone."""
+        """Subtract a removed event from the counts."""
         if self.is_counting and self.gone_to < revision <= self.counted_to:
             self.events -= 1
             self.bytes -= size_bytes
 
     def count_again(self, gone_to: int) -> None:
-        """Other events belong to it from now on."""
+        """Reset the counts, because the set of events that belong to the rule has changed."""
         self.gone_to = self.counted_to = gone_to
         self.events = self.bytes = 0
 
     def row(self) -> tuple[Any, ...]:
-        """The columns of its row."""
+        """Return the rule as a table row."""
         return (
             self.pattern, self.max_age_ms, self.max_events, self.max_bytes, self.gone_to,
             self.counted_to, self.events, self.bytes,
@@ -122,7 +122,7 @@ class Rule:
 
 
 class Holder(NamedTuple):
-    """A protected group, and how far the slowest part of it has got."""
+    """A protected group and the floor of its slowest partition."""
 
     floor: int
     group: str
@@ -130,7 +130,7 @@ class Holder(NamedTuple):
 
 
 def load(connection: apsw.Connection) -> list[Rule]:
-    """The rules, most specific first, and last the cap of the whole log."""
+    """Return the rules, most specific first, followed by the cap."""
     rows: Iterable[Any] = connection.execute("SELECT * FROM retention_rules ORDER BY pattern")
     return sorted((Rule(*row) for row in rows), key=lambda rule: (rule.is_cap, _order(rule)))
 
@@ -144,13 +144,13 @@ def store(connection: apsw.Connection, rules: Iterable[Rule]) -> None:
 
 
 def note_trim(connection: apsw.Connection, pattern: str, trimmed_to: int) -> None:
-    """Remember for readers that events of a pattern are gone up to there."""
+    """Record for readers that a pattern's events are removed up to `trimmed_to`."""
     connection.execute(
         "INSERT INTO retention_trims VALUES(?1, ?2) ON CONFLICT(pattern)"
         " DO UPDATE SET trimmed_to = max(trimmed_to, ?2)",
         (pattern, trimmed_to),
     )
-    # Rules that come and go must not pile up: what is told of the oldest is told of all topics.
+    # Rows of deleted rules must not accumulate, so merge the oldest into the row for all topics.
     count = int(connection.execute("SELECT count(*) FROM retention_trims").get)
     if count > RETENTION_TRIMS_MAX:
         oldest, up_to = connection.execute(
@@ -162,11 +162,10 @@ def note_trim(connection: apsw.Connection, pattern: str, trimmed_to: int) -> Non
 
 
 def compacted(connection: apsw.Connection, pattern: str, from_revision: int) -> Compacted | None:
-    """Whether a reader of `pattern` that goes on at `from_revision` has missed events, and from
-    where on it misses nothing.
+    """Return where a reader of `pattern` can resume if it missed events since `from_revision`.
 
-    Never silent, and not always exact: a rule for `logs.>` that took events tells a reader of
-    `logs.debug`, too, which may have lost none of its own.
+    A loss is always reported, but false positives are possible: when a rule for `logs.>` removes
+    events, a reader of `logs.debug` is notified even if it lost none.
     """
     trims: list[Any] = connection.execute(
         "SELECT pattern, trimmed_to FROM retention_trims WHERE trimmed_to >= ?"
@@ -175,7 +174,7 @@ def compacted(connection: apsw.Connection, pattern: str, from_revision: int) -> 
     ).fetchall()
     if not trims:
         return None
-    # A rule that covers the pattern keeps all less specific ones away from it.
+    # A rule that covers the pattern shields it from all less specific rules.
     rules = [rule for rule in load(connection) if not rule.is_cap]
     shield = next((_order(rule) for rule in rules if pattern_covers(rule.pattern, pattern)), None)
     for trimmed, trimmed_to in trims:
@@ -189,20 +188,20 @@ def compacted(connection: apsw.Connection, pattern: str, from_revision: int) -> 
 
 
 def trimmed_to(connection: apsw.Connection) -> int:
-    """The newest revision that any rule has taken; 0 when none has."""
+    """Return the newest revision that any rule has removed, or 0."""
     value = connection.execute("SELECT max(trimmed_to) FROM retention_trims").get
     return 0 if value is None else int(value)
 
 
 def holders(connection: apsw.Connection) -> list[Holder]:
-    """The groups that retention waits for, those that are furthest behind first."""
+    """Return the groups that retention waits for, slowest first."""
     found = protected_floors(connection)
     return sorted(Holder(floor, name, pattern) for name, pattern, floor in found)
 
 
 def holder_of(rule: Rule, found: Iterable[Holder]) -> Holder | None:
-    """The first of the groups that needs events of a rule."""
-    # What is replayed to a group stands under topics of its own, whatever the group's pattern is.
+    """Return the first group that needs a rule's events."""
+    # Events replayed to a group have their own topics, regardless of the group's pattern.
     if any(map(rule.matches, sorted(ADDRESSED))):
         return next(iter(found), None)
     return next((one for one in found if overlaps(one.pattern, rule.pattern)), None)
@@ -210,7 +209,7 @@ def holder_of(rule: Rule, found: Iterable[Holder]) -> Holder | None:
 
 @lru_cache(OVERLAPS_REMEMBERED_MAX)
 def overlaps(left: str, right: str) -> bool:
-    """As `patterns_overlap`: a pure function, so remembering it is no state of any node."""
+    """Cache `patterns_overlap`. It is a pure function, so the cache is not node state."""
     return patterns_overlap(left, right)
 
 
@@ -220,9 +219,10 @@ def overlaps(left: str, right: str) -> bool:
 def set_rule(
     apply: Apply, pattern: Any, max_age_ms: Any, max_events: Any = None, max_bytes: Any = None
 ) -> bool | Rejection:
-    """`retention.set`: keep events of the topics that match no older than `max_age_ms`, no more
-    than `max_events` and `max_bytes`; nil is no limit, and three of them keep everything for ever,
-    whatever a less specific rule says. Returns whether the pattern is new.
+    """Apply `retention.set`: limit the age, count and size of the events that match a pattern.
+
+    Nil means no limit. Three nils keep the events forever, overriding less specific rules. Return
+    whether the pattern is new.
     """
     problem = pattern_problem(pattern)
     if problem:
@@ -246,7 +246,7 @@ def set_rule(
     changed = [new]
     for rule in rules:
         if not rule.is_cap and _order(rule) > _order(new) and overlaps(rule.pattern, pattern):
-            rule.count_again(rule.gone_to)  # it has lost events to the new one
+            rule.count_again(rule.gone_to)  # some of its events now belong to the new rule
             changed.append(rule)
     store(apply.connection, changed)
     _inherit(apply.connection, new)
@@ -254,7 +254,7 @@ def set_rule(
 
 
 def delete_rule(apply: Apply, pattern: Any) -> bool | Rejection:
-    """`retention.delete`: the events belong to the next rule that matches; true."""
+    """Apply `retention.delete` and return True. The events pass to the next matching rule."""
     rules = load(apply.connection)
     known = next((r for r in rules if r.pattern == pattern and not r.is_cap), None)
     if known is None:
@@ -266,15 +266,17 @@ def delete_rule(apply: Apply, pattern: Any) -> bool | Rejection:
     changed: list[Rule] = []
     for rule in rules:
         if not rule.is_cap and _order(rule) > _order(known) and overlaps(rule.pattern, pattern):
-            rule.count_again(0)  # the events that it gets may be older than what it took so far
+            rule.count_again(0)  # it may inherit events older than those it has removed
             changed.append(rule)
     store(apply.connection, changed)
     return True
 
 
 def set_cap(apply: Apply, max_events: Any, max_bytes: Any = None) -> bool | Rejection:
-    """`retention.cap`: the whole log has at most so much, whoever needs it; two nils take the cap
-    away. What groups had not read goes with an event that names them."""
+    """Apply `retention.cap`: limit the whole log, even if groups still need the events.
+
+    Two nils remove the cap. When unread events are removed, an event names the affected groups.
+    """
     if not (_is_limit(max_events) and _is_limit(max_bytes)):
         return malformed("max_events and max_bytes: integers from 1 or nil are needed")
     if max_events is None and max_bytes is None:
@@ -288,8 +290,7 @@ def set_cap(apply: Apply, max_events: Any, max_bytes: Any = None) -> bool | Reje
 
 
 def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
-    """`retention.list`: the rules in the order in which they are asked, and last the cap, whose
-    pattern is nil."""
+    """Serve `retention.list`: the rules in matching order, then the cap with a nil pattern."""
     taken: Iterable[Any] = connection.execute("SELECT pattern, trimmed_to FROM retention_trims")
     trims = dict(taken)
     found = holders(connection)
@@ -303,11 +304,11 @@ def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
                 "max_events": rule.max_events,
                 "max_bytes": rule.max_bytes,
                 "trimmed_to": trims.get(rule.pattern, 0),
-                # nil: the rule need not know
+                # nil if the rule does not count its events
                 "events": rule.events if rule.is_counting else None,
                 "bytes": rule.bytes if rule.is_counting else None,
                 "counted_to": rule.counted_to if rule.is_counting else None,
-                # the group that retention would have to wait for next, and from where on
+                # the group that retention would wait for next, and its floor
                 "holder": holder.group if holder else None,
                 "holder_floor": holder.floor if holder else None,
             }
@@ -316,20 +317,20 @@ def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
 
 
 def told_losers(connection: apsw.Connection) -> list[str]:
-    """The groups that lost unread events to the cap, of which an event has said so."""
+    """Return the groups already reported as having lost unread events to the cap."""
     packed: Any = connection.execute("SELECT names FROM retention_losers").get
     return [] if packed is None else list(msgpack.unpackb(packed))
 
 
 def store_losers(connection: apsw.Connection, names: list[str]) -> None:
-    """Remember them."""
+    """Store the list that `told_losers` returns."""
     connection.execute(
         "INSERT OR REPLACE INTO retention_losers VALUES(0, ?)", (msgpack.packb(names),)
     )
 
 
 def _inherit(connection: apsw.Connection, new: Rule) -> None:
-    """What less specific rules took of its topics before it was there counts as its own."""
+    """Attribute to a new rule what less specific rules have already removed from its topics."""
     rows: Iterable[Any] = connection.execute(
         "SELECT * FROM retention_trims WHERE pattern != '' ORDER BY pattern"
     )

@@ -1,9 +1,9 @@
-"""A subscription: which events a reader gets next, without any input or output of its own.
+"""A subscription, which decides which events a reader gets next. It does no I/O.
 
-The caller pumps it when events were applied or credits arrived, and sends what comes out. Every
-matching event is delivered once, in order, with a contiguous number, so that a reader can tell by
-arithmetic that it misses none. It is at least once over reconnects: a reader resumes after the last
-revision that it has dealt with.
+The caller pumps it when events are applied or credits arrive, and sends the result. Every matching
+event is delivered once and in order. Deliveries are numbered consecutively, so a reader can verify
+that it missed none. Across reconnects, delivery is at least once: a reader resumes after the last
+revision that it processed.
 """
 
 from collections.abc import Callable
@@ -16,29 +16,29 @@ from pubsub.topics import Pattern
 
 
 class EventSource(Protocol):
-    """What a subscription reads: the log of a node, its memory and its disk alike."""
+    """The log of a node, both in memory and on disk."""
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
-        """Events from a revision on, empty at the head, as `pubsub.log.read`."""
+        """Read events like `pubsub.log.read`. The result is empty at the head."""
         ...
 
     def compacted(self, pattern: str, from_revision: int) -> Compacted | None:
-        """Whether retention took what a reader needs, as `pubsub.retention.compacted`."""
+        """Check for removed events like `pubsub.retention.compacted`."""
         ...
 
 
 class Pumped(NamedTuple):
-    """What one pump has to tell the reader."""
+    """The result of one pump, to be sent to the reader."""
 
-    first_number: int  # the delivery number of events[0]; the others follow without a gap
+    first_number: int  # the delivery number of events[0]; the others are consecutive
     events: list[Event]
-    bookmark: int | None  # everything up to this revision was looked at: resume after it
-    compacted: Compacted | None  # the subscription has ended: retention overtook its reader
-    more: bool  # pump again: the end of the log was not reached and credits are left
+    bookmark: int | None  # all events up to this revision were examined: resume after it
+    compacted: Compacted | None  # set if the subscription ended because retention overtook it
+    more: bool  # pump again: the end of the log was not reached and credits remain
 
 
 class Subscription:
-    """The position of one reader in the log, and what it may still be sent."""
+    """One reader's position in the log, and its remaining credits."""
 
     __slots__ = (
         "_compacted", "_intact_from", "_told", "credits", "delivered", "key_prefix",
@@ -53,25 +53,27 @@ class Subscription:
         intact_from: int | None = None,
         key_prefix: str = "",
     ) -> None:
-        """`intact_from`: from there on nothing may be missing; before it the reader takes what is
-        left. By default that is all it asks for. With a `key_prefix` only events of such keys
-        match."""
+        """Start at `from_revision`. With a `key_prefix`, only events with such keys match.
+
+        No event may be missing from `intact_from` on, which defaults to `from_revision`. Before
+        that revision, the reader accepts whatever retention has left.
+        """
         self.pattern = pattern
         self.key_prefix = key_prefix
         self._intact_from = from_revision if intact_from is None else intact_from
         self.next_revision = from_revision
         self.delivered = 0
         self.credits = 0
-        self._told = from_revision - 1  # how far the reader knows that it is
+        self._told = from_revision - 1  # the last position reported to the reader
         self._compacted: Compacted | None = None
         self.grant(credits)
 
     def grant(self, credits: int) -> None:
-        """Allow `credits` more events; what exceeds the limit is not added."""
+        """Allow `credits` more events, up to a total of `CREDITS_MAX`."""
         self.credits = min(CREDITS_MAX, self.credits + max(0, credits))
 
     def pass_over(self, up_to_revision: int) -> None:
-        """Somebody looked at all events up to this revision, and none of them matches."""
+        """Skip events up to a revision. The caller has checked that none of them match."""
         self.next_revision = max(self.next_revision, up_to_revision + 1)
 
     def pump(
@@ -81,11 +83,11 @@ class Subscription:
         bytes_max: int = READ_BYTES_MAX,
         is_published: Callable[[str], bool] | None = None,
     ) -> Pumped:
-        """Look at up to `limit` events and return those that match, as far as credits go.
+        """Examine up to `limit` events and return those that match, while credits last.
 
-        The bound is on events looked at and not on those that match, so that a subscription to a
-        rare topic takes no more of a node's time than any other. A topic that is not published is
-        as one that does not match: it takes no number and no credit.
+        The limit counts examined events and not matches, so a subscription to a rare topic takes no
+        more of the node's time than any other. An unpublished topic is treated as a mismatch: it
+        uses no delivery number and no credit.
         """
         first_number = self.delivered + 1
         if self._compacted is not None or self.credits == 0:
@@ -119,7 +121,7 @@ class Subscription:
         )
 
     def bookmark(self) -> int | None:
-        """The revision up to which the reader has everything, if it does not know that yet."""
+        """Return the revision that the reader has reached, unless it was already reported."""
         reached = self.next_revision - 1
         if reached <= self._told:
             return None

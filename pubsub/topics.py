@@ -1,7 +1,7 @@
-"""Topics and patterns: the grammar, the matcher, and the nearest spelling of a wrong one.
+"""Topics and patterns: validation, matching and spelling suggestions.
 
-A topic is 1 to 16 segments joined by dots. In a pattern `*` stands for exactly one segment and `>`,
-which may only come last, for one or more (the meaning that NATS gave them).
+A topic is 1 to 16 segments joined by dots. As in NATS, `*` in a pattern matches exactly one
+segment, and `>`, which must come last, matches one or more.
 """
 
 import re
@@ -18,12 +18,12 @@ from pubsub.limits import (
 )
 
 RESERVED_PREFIX: Final = "hooks."
-TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) - 1  # also of a pattern
-SUGGESTION_CELLS_MAX: Final = 10_000  # of edit distance tables for one suggestion, about 5 ms
+TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) - 1  # also for patterns
+SUGGESTION_CELLS_MAX: Final = 10_000  # edit distance table cells per suggestion, about 5 ms
 
-# Whitespace, controls, surrogates, format characters that hide or reorder text, non-characters. A
-# fixed list and not str.isprintable(), whose answer changes with the interpreter's Unicode tables:
-# apply must decide the same on every node.
+# Whitespace, control characters, surrogates, format characters that hide or reorder text, and
+# non-characters. The list is fixed because str.isprintable() depends on the interpreter's Unicode
+# tables, and apply must give the same result on every node.
 _UNPRINTABLE: Final = (
     "\\x00-\\x20\\x7f-\\xa0\\xad\\u061c\\u1680\\u180e\\u2000-\\u200f\\u2028-\\u202f\\u205f-\\u206f"
     "\\u3000\\ud800-\\udfff\\ufdd0-\\ufdef\\ufeff\\ufff0-\\ufffb\\ufffe\\uffff\\U000e0000-\\U000e0fff"
@@ -33,17 +33,17 @@ _NAME: Final = re.compile(f"[^{_UNPRINTABLE}]+")
 
 
 def validate_topic(text: object) -> str | None:
-    """What is wrong with `text` as a topic, or None."""
+    """Return why `text` is not a valid topic, or None."""
     return _validate(text, "topic", wildcards=False)
 
 
 def validate_pattern(text: object) -> str | None:
-    """What is wrong with `text` as a pattern, or None."""
+    """Return why `text` is not a valid pattern, or None."""
     return _validate(text, "pattern", wildcards=True)
 
 
 def validate_name(text: object, noun: str) -> str | None:
-    """What is wrong with `text` as the name of a group or a member, or None."""
+    """Return why `text` is not a valid group or member name, or None."""
     if not isinstance(text, str) or not text:
         return f"{noun}: a non-empty text is needed"
     if len(text) <= NAME_BYTES_MAX and not _NAME.fullmatch(text):
@@ -54,12 +54,12 @@ def validate_name(text: object, noun: str) -> str | None:
 
 
 def is_reserved(topic: str) -> bool:
-    """True for the topics that only the cluster itself publishes to."""
+    """Return whether only the cluster itself may publish to a topic."""
     return topic.startswith(RESERVED_PREFIX) or topic == "hooks"
 
 
 class Pattern:
-    """A valid pattern, compiled: `matches(topic)` takes a valid topic."""
+    """A validated, compiled pattern. `matches(topic)` expects a valid topic."""
 
     __slots__ = ("matches", "text")
 
@@ -81,39 +81,39 @@ class Pattern:
 
 
 def patterns_overlap(left: str, right: str) -> bool:
-    """Whether some topic matches both of two valid patterns."""
+    """Return whether some topic matches both patterns, which must be valid."""
     a, b = left.split("."), right.split(".")
     for position in range(max(len(a), len(b))):
-        # What ends here and has not met a ">" stands for topics that end here, too.
+        # A pattern that ends without ">" matches only topics of the same length.
         if position >= len(a) or position >= len(b):
             return False
-        mine, other = a[position], b[position]
-        if mine == ">" or other == ">":
-            return True  # it takes whatever the rest of the other one stands for
-        if mine != other and mine != "*" and other != "*":
+        segment, other = a[position], b[position]
+        if segment == ">" or other == ">":
+            return True  # it matches whatever the rest of the other pattern matches
+        if segment != other and segment != "*" and other != "*":
             return False
     return True
 
 
 def pattern_covers(wide: str, narrow: str) -> bool:
-    """Whether every topic that matches `narrow` matches `wide`; both are valid patterns."""
+    """Return whether every topic that matches `narrow` also matches `wide`. Both must be valid."""
     a, b = wide.split("."), narrow.split(".")
-    for position, mine in enumerate(a):
+    for position, segment in enumerate(a):
         if position >= len(b):
             return False
-        if mine == ">":
+        if segment == ">":
             return True
         other = b[position]
-        if other == ">" or (mine != "*" and mine != other):
+        if other == ">" or (segment != "*" and segment != other):
             return False
     return len(a) == len(b)
 
 
 def specificity(pattern: str) -> tuple[tuple[int, str], ...]:
-    """What to sort patterns by, so that of those that match a topic the most specific comes first.
+    """Return a sort key that puts the most specific of the patterns matching a topic first.
 
-    They are compared segment by segment: a word comes before `*`, and `*` before `>`. So
-    `logs.audit` comes before `logs.*`, that before `*.audit`, and `>` is the last of all.
+    Patterns are compared segment by segment: a literal comes before `*`, and `*` before `>`. For
+    example, the order is `logs.audit`, `logs.*`, `*.audit`, `>`.
     """
     kinds = {"*": 1, ">": 2}
     return tuple((kinds.get(segment, 0), segment) for segment in pattern.split("."))
@@ -121,15 +121,15 @@ def specificity(pattern: str) -> tuple[tuple[int, str], ...]:
 
 @lru_cache(PATTERNS_COMPILED_MAX)
 def compiled(text: str) -> Pattern:
-    """The pattern of a valid text, which is often asked for again."""
+    """Compile a valid pattern, with caching."""
     return Pattern(text)
 
 
 def closest(name: str, names: Iterable[str]) -> str | None:
-    """The one of `names` that `name` was probably meant to be, or None if none is near.
+    """Return the one of `names` that `name` is probably a misspelling of, or None.
 
-    Near is an edit distance (insert, delete, replace, swap neighbours) of at most a third of the
-    longer text; of several equally near ones the first in text order. The work is bounded: among
+    A candidate's edit distance (insert, delete, replace, swap neighbours) must be at most a third
+    of the longer string. Ties go to the first in string order. The work is bounded: if there are
     very many names, only those with the most similar letters are compared.
     """
     if len(name) > NAME_BYTES_MAX:
@@ -140,7 +140,7 @@ def closest(name: str, names: Iterable[str]) -> str | None:
     cells_left = SUGGESTION_CELLS_MAX
     for candidate in sorted(similar, key=lambda each: (len(letters ^ set(each)), each)):
         left, right = _without_common_ends(name, candidate)
-        cells_left -= (len(left) + 4) * (len(right) + 4)  # a short pair costs more than its table
+        cells_left -= (len(left) + 4) * (len(right) + 4)  # short pairs have a fixed overhead
         if cells_left < 0:
             break
         found = (_edit_distance(left, right), candidate)
@@ -150,7 +150,7 @@ def closest(name: str, names: Iterable[str]) -> str | None:
 
 
 def did_you_mean(name: object, names: Iterable[str]) -> str:
-    """What follows the refusal of an unknown name: a question if one of `names` is near."""
+    """Return a suggestion to append to an "unknown name" error, or "" if no name is close."""
     nearest = closest(name, names) if isinstance(name, str) else None
     return f'; did you mean "{nearest}"?' if nearest else ""
 
@@ -181,7 +181,7 @@ def _validate(text: object, noun: str, *, wildcards: bool) -> str | None:
 
 
 def _compile(text: str) -> Callable[[str], bool]:
-    """The cheapest test that decides the pattern: equality, then a prefix, then an expression."""
+    """Return the cheapest matcher for a pattern: equality, a prefix test or a regex."""
     segments = text.split(".")
     if "*" not in segments:
         if segments[-1] != ">":
@@ -209,7 +209,7 @@ def _without_common_ends(left: str, right: str) -> tuple[str, str]:
 
 
 def _edit_distance(left: str, right: str) -> int:
-    """Optimal string alignment distance, three rows of a table at a time."""
+    """Compute the optimal string alignment distance, keeping three table rows at a time."""
     before: list[int] = []
     above = list(range(len(right) + 1))
     for i, a in enumerate(left, 1):

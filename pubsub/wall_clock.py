@@ -1,9 +1,9 @@
-"""The wall clock over the time that passed, and how it is put right.
+"""The cluster's wall clock, which is derived from the steady clock, and its corrections.
 
-Entries carry `steady_ms`: it grows with the time that passes, and nobody ever sets it. What has a
-duration ends by it. The wall clock is that plus an offset, which `clock.correct` changes: the wall
-clock jumps forwards, and where it was ahead it stands still until the time has caught up. What has
-a named time is due when `steady_ms + offset_ms` says so.
+Entries carry `steady_ms`, which advances with real time and is never set. Durations expire by it.
+The wall clock is `steady_ms` plus an offset that `clock.correct` changes. A slow wall clock jumps
+forwards, and a fast one stands still until the real time catches up. Anything scheduled for an
+absolute time is due when `steady_ms + offset_ms` reaches that time.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ CREATE TABLE IF NOT EXISTS clock_corrections(
 OFFSET: Final = (
     "coalesce((SELECT offset_ms FROM clock_corrections ORDER BY steady_ms DESC LIMIT 1), 0)"
 )
-"""SQL: how much the wall clock is ahead of the steady one now."""
+"""An SQL expression for the current offset of the wall clock from the steady clock."""
 
 
 class Correction(NamedTuple):
-    """What the wall clock shows from one moment on."""
+    """The wall clock's offset and minimum value from a given steady time on."""
 
     steady_ms: int
     offset_ms: int
     wall_ms: int
 
     def shows(self, steady_ms: int) -> int:
-        """The wall clock at a later moment: it never runs back."""
+        """Return the wall time at a later steady time. It never runs backwards."""
         return max(steady_ms + self.offset_ms, self.wall_ms)
 
 
@@ -45,7 +45,7 @@ NEVER: Final = Correction(0, 0, 0)
 
 
 def correction_at(connection: apsw.Connection, steady_ms: int | None = None) -> Correction:
-    """The one in force at some time, or now."""
+    """Return the correction that was active at `steady_ms`, or the current one."""
     row = connection.execute(
         "SELECT steady_ms, offset_ms, wall_ms FROM clock_corrections"
         " WHERE steady_ms <= coalesce(?, steady_ms) ORDER BY steady_ms DESC LIMIT 1",
@@ -55,15 +55,18 @@ def correction_at(connection: apsw.Connection, steady_ms: int | None = None) -> 
 
 
 def newest_stamp(connection: apsw.Connection, steady_ms: int) -> int:
-    """Events up to this wall-clock time were surely made by `steady_ms`. While the wall clock stood
-    still nobody can tell them apart: the earlier moment counts, so that nothing is old too soon."""
+    """Return the newest wall time whose events were certainly emitted by `steady_ms`.
+
+    Events emitted while the wall clock stood still all have the same time. They are excluded, so
+    that none expires too early.
+    """
     correction = correction_at(connection, steady_ms)
-    shown_ms = steady_ms + correction.offset_ms
-    return shown_ms if shown_ms >= correction.wall_ms else correction.wall_ms - 1
+    corrected_ms = steady_ms + correction.offset_ms
+    return corrected_ms if corrected_ms >= correction.wall_ms else correction.wall_ms - 1
 
 
 class _Entry(Protocol):
-    """The entry being applied, as far as `correct` uses it."""
+    """The parts of `Apply` that `correct` uses."""
 
     connection: apsw.Connection
     correction: Correction
@@ -72,7 +75,7 @@ class _Entry(Protocol):
 
 
 def correct(apply: _Entry, offset_ms: Any) -> int | Rejection:
-    """`clock.correct [offset_ms]` -> the wall clock as it was. The next entry has the new one."""
+    """Apply `clock.correct` from the next entry on, and return the uncorrected wall time."""
     if offset_ms.__class__ is not int or not 0 <= apply.steady_ms + offset_ms <= _LATEST_MS:
         return Rejection("malformed", "clock.correct: a number of milliseconds is needed")
     connection = apply.connection
@@ -83,7 +86,7 @@ def correct(apply: _Entry, offset_ms: Any) -> int | Rejection:
 
 
 def _join_oldest(connection: apsw.Connection) -> None:
-    """Where there are too many, the first two become one that shows no more than either did."""
+    """If there are too many corrections, merge the oldest two, using the smaller offset."""
     rows = connection.execute("SELECT * FROM clock_corrections ORDER BY steady_ms LIMIT 2")
     oldest = [Correction._make(row) for row in rows]
     count = connection.execute("SELECT count(*) FROM clock_corrections").get
@@ -97,4 +100,4 @@ def _join_oldest(connection: apsw.Connection) -> None:
 
 
 _LATEST_MS: Final = 2**62
-"""As of the clocks of an entry: a deadline counted from it is still an integer."""
+"""The same bound as for an entry's clocks, so that a deadline still fits in an integer."""
