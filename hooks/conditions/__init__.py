@@ -1,1 +1,1 @@
-"""Conditions: an expression over what an event says."""
+"""Conditions: expressions and schemas that are evaluated for an event."""

@@ -1,12 +1,11 @@
-"""What a condition names and what it can cost, told from its words.
+"""Analyse the tokens of a condition to find what it reads and what it can cost.
 
-Every node evaluates conditions in its one loop, so this module takes only a part of the language
-whose cost can be told from the text and from the sizes of the values that it names
-(`Clause.cost`). Nothing in it grows faster than the product of the length of a clause and of the
-sizes that it names: no list is gone through inside of another, none is made (the library needs
-quadratic time for it), and of regular expressions only such are taken that stay small. A macro goes
-through lists only: the order of a map differs from process to process, and with it which of two
-elements is asked first. Deciding code.
+Nodes evaluate conditions in their single event loop, so only a subset of CEL is accepted: one whose
+cost can be bounded from the expression and the sizes of the values that it reads (`Clause.cost`).
+No cost grows faster than the length of a clause times those sizes. Macros cannot be nested, lists
+cannot be built (the library takes quadratic time for that), and regular expressions must stay
+small. Macros iterate only over lists, because the iteration order of a map differs between
+processes. Pure code, no I/O.
 """
 
 from collections.abc import Callable
@@ -43,16 +42,16 @@ _MAKES_LISTS: Final = {
     "map": "ask the elements themselves: exists for any of them, all for all of them",
 }
 _SCANS: Final = frozenset(("==", "!=", "<", "<=", ">", ">=", "in", "+"))
-_SCANS_NOTHING: Final = frozenset(("has", "type", "matches"))  # `matches` counts by its weight
+_SCANS_NOTHING: Final = frozenset(("has", "type", "matches"))  # `matches` is costed by its weight
 
-# Units of cost: rather more than the nanoseconds that docs/adr/0016 measured.
-TOKEN_COST: Final = 128  # a step that looks at nothing large
-REGEX_COST: Final = 1_000  # to compile one, for each unit of its weight
-REGEX_SHARE: Final = 8  # an expression of this weight costs one unit for each byte that it sees
+# Cost units, set somewhat above the nanoseconds measured in docs/adr/0016.
+TOKEN_COST: Final = 128  # one step that touches no large value
+REGEX_COST: Final = 1_000  # to compile a regex, per unit of its weight
+REGEX_SHARE: Final = 8  # a regex of this weight costs one unit per input byte
 
 
 class Read(NamedTuple):
-    """What a clause names: a variable, or one field of it."""
+    """A reference in a clause to a variable or to one of its fields."""
 
     variable: str
     field: str | None
@@ -60,46 +59,46 @@ class Read(NamedTuple):
 
 @dataclass(slots=True)
 class Macro:
-    """A condition that is asked of each element of a list."""
+    """A predicate that is evaluated for each element of a list."""
 
     name: str
     element: str
-    path: tuple[str, ...]  # of the list, from a variable on; empty when it is written out
-    written: int  # no more elements than this has a list that is written out
-    tokens: int  # of what is asked
+    path: tuple[str, ...]  # the list's path, starting at a variable; empty for a literal
+    written: int  # an upper bound on the length of a list literal
+    tokens: int  # in the predicate
     bytes: int
     scans: int = 0
-    own: int = 0  # how often it names the element
-    reads: list[Read] = field(default_factory=list)  # what else it names
+    own: int = 0  # references to the element
+    reads: list[Read] = field(default_factory=list)  # all other references
 
 
 @dataclass(slots=True)
 class Clause:
-    """One of the parts that the outermost `&&` of a condition join."""
+    """One operand of a condition's outermost `&&`."""
 
     text: str
     tokens: int
-    reads: list[Read] = field(default_factory=list)  # one for each place
+    reads: list[Read] = field(default_factory=list)  # one per occurrence
     macros: list[Macro] = field(default_factory=list)
-    scans: int = 0  # operators and functions that copy or look at all of what they are given
-    regexes: list[int] = field(default_factory=list)  # where each `matches` begins in the text
+    scans: int = 0  # operators and functions that copy or scan their whole operand
+    regexes: list[int] = field(default_factory=list)  # the offset of each `matches` in the text
     regex_weight: int = 0
     is_slow_to_compile: bool = False
 
     def cost(
         self, size_of: Callable[[Read], int], length_of: Callable[[tuple[str, ...]], int]
     ) -> int:
-        """An upper bound of the units that an evaluation takes, for values of these sizes.
+        """Return an upper bound on the cost of an evaluation, for values of the given sizes.
 
-        There are no variables of its own and no lists are made, so all that a clause computes is
-        put together from what it names, from each place at most once: it is no larger than `whole`.
+        A clause defines no variables and builds no lists. Any value that it computes is therefore
+        assembled from its reads, each used at most once, and is no larger than `whole`.
         """
         whole = len(self.text) + sum(map(size_of, self.reads))
         units = whole + self.tokens * TOKEN_COST + self.scans * whole
         units += self.regex_weight * (REGEX_COST + whole // REGEX_SHARE)
         for macro in self.macros:
             steps = length_of(macro.path) if macro.path else macro.written
-            # The elements of a list together are no larger than the list.
+            # The total size of a list's elements is at most the size of the list.
             elements = whole if macro.path else steps * whole
             outside = macro.bytes + sum(map(size_of, macro.reads))
             units += steps * macro.tokens * TOKEN_COST
@@ -108,9 +107,9 @@ class Clause:
 
 
 def clauses_of(text: str, literal: Callable[[str], str]) -> list[Clause]:
-    """The clauses of a condition; raises ExpressionError with what is wrong.
+    """Split a condition into validated clauses. Raises ExpressionError.
 
-    `literal` gives the value of a text that is written in the language, with its quotes.
+    `literal` returns the value of a quoted CEL string literal.
     """
     expression = read(text)
     if any(first == end for first, end in expression.parts()):
@@ -126,7 +125,7 @@ def clauses_of(text: str, literal: Callable[[str], str]) -> list[Clause]:
 
 
 class _Reader:
-    """The way over the words of one clause."""
+    """Walks the tokens of one clause."""
 
     def __init__(
         self, expression: Expression, literal: Callable[[str], str], first: int, end: int
@@ -137,7 +136,7 @@ class _Reader:
         self._expression = expression
         self._first, self._end = first, end
         self._clause = Clause(expression.cut(first, end), end - first)
-        self._macro: Macro | None = None  # whose question is being read
+        self._macro: Macro | None = None  # the macro whose predicate is being read
         self._macro_end = 0
 
     def read(self) -> Clause:
@@ -164,7 +163,7 @@ class _Reader:
         return token is not None and token.kind == "sign" and token.text in texts
 
     def _ends_value(self, index: int) -> bool:
-        """Whether a value ends at this word, so that what follows belongs to it."""
+        """Return whether this token ends a value, so that the next one applies to that value."""
         token = self._at(index)
         return token is not None and (token.kind != "sign" or token.text in (")", "]", "}"))
 
@@ -213,8 +212,8 @@ class _Reader:
             found = Read(name, following.text)
             if name == "event" and following.text not in EVENT_FIELDS:
                 hint = did_you_mean(following.text, EVENT_FIELDS)
-                there = hint or f"; there are {', '.join(EVENT_FIELDS)}"
-                raise ExpressionError(f'events have no "{following.text}"{there}')
+                suggestion = hint or f"; there are {', '.join(EVENT_FIELDS)}"
+                raise ExpressionError(f'events have no "{following.text}"{suggestion}')
         self._clause.reads.append(found)
         if self._macro:
             self._macro.reads.append(found)
@@ -230,7 +229,7 @@ class _Reader:
     def _member(self, index: int, name: str) -> None:
         if not self._is_sign(index + 1, "("):
             if not self._is_variable(index - 2):
-                self._scan()  # the library copies what a field holds; the first one is a Read
+                self._scan()  # the library copies a field's value; the first field is a Read
         elif name in MACROS:
             self._begin_macro(index, name)
         elif name == "matches":
@@ -288,7 +287,8 @@ class _Reader:
         self._clause.macros.append(self._macro)
 
     def _list_before(self, last: int, macro: str) -> tuple[tuple[str, ...], int]:
-        """The path of the list that ends at this word, or how many words it is written with."""
+        """Return the path of the list that ends at token `last`, or the token count of a
+        literal."""
         if self._is_sign(last, "]") and not self._ends_value(self._pairs[last] - 1):
             return (), last - self._pairs[last]
         path: list[str] = []

@@ -1,10 +1,10 @@
-"""The commonest clauses, answered without the library: a field beside a value written out.
+"""A fast path for the most common clauses, which compare a field with a literal.
 
     json.total > 0       !data.key.startsWith("orders/")       data.is_create || event.hops == 0
 
-To hand a map over to the library takes ten times as long as to compare two numbers or two texts.
-So these are compared here, where both are of one kind, and mean exactly the same; everything else
-is the library's. Deciding code.
+Passing a map to the CEL library takes ten times as long as comparing two numbers or strings. Such
+clauses are therefore evaluated here, if both sides have the same type and the result is exactly the
+library's. Everything else falls back to the library. Pure code, no I/O.
 """
 
 import operator
@@ -33,11 +33,11 @@ _METHODS: Final[dict[str, _Ask]] = {
     "endsWith": str.endswith,
     "contains": operator.contains,
 }
-_TEXT_MAX: Final = 4_096  # what takes longer counts by the library's cost
+_TEXT_MAX: Final = 4_096  # longer strings go to the library and count towards its cost
 _TAKEN: Final[dict[type, Callable[[Any], bool]]] = {
     bool: lambda flag: True,
-    int: lambda number: -SMALL <= number < SMALL,  # the library knows no others
-    # It refuses texts that are no Unicode, and counts letters its own way.
+    int: lambda number: -SMALL <= number < SMALL,  # the library's integer range
+    # The library rejects invalid Unicode, and counts characters differently.
     str: lambda text: len(text) <= _TEXT_MAX and text.isascii(),
 }
 _DECIMAL: Final = re.compile("0|[1-9][0-9]{0,17}")
@@ -45,14 +45,14 @@ _QUOTED: Final = re.compile("[rR]?[\"']")
 
 
 class Comparison:
-    """A field beside a value that is written out."""
+    """A comparison of a field with a literal."""
 
     __slots__ = ("_ask", "_expected", "_field", "_is_taken", "_kind", "_value", "_variable")
 
     def __init__(
         self, place: tuple[str, str], kind: type, ask: _Ask, value: _Value, expected: bool
     ) -> None:
-        """`expected` is what `ask` has to say; False behind a `!`."""
+        """`expected` is the result of `ask` that satisfies the clause: False after a `!`."""
         self._variable, self._field = place
         self._kind = kind
         self._is_taken = _TAKEN[kind]
@@ -61,7 +61,7 @@ class Comparison:
         self._expected = expected
 
     def decide(self, facts: Facts) -> bool | None:
-        """What it says of an event; None where the library has to be asked. HOT."""
+        """Evaluate the comparison, or return None if the library is needed. Hot path."""
         try:
             found = facts.field(self._variable, self._field)
         except Unknown:
@@ -72,22 +72,24 @@ class Comparison:
 
 
 class _Either:
-    """Comparisons that `||` joins."""
+    """Comparisons joined by `||`."""
 
     def __init__(self, parts: Sequence[Comparison]) -> None:
         self._parts = parts
 
     def decide(self, facts: Facts) -> bool | None:
-        """As with one: what is true decides, whatever the others could not tell."""
+        """Like `Comparison.decide`. One true part decides, even if others are undecided."""
         found = [part.decide(facts) for part in self._parts]
         return True if True in found else None if None in found else False
 
 
 def comparison(clause: Clause, literal: Callable[[str], str]) -> Comparison | _Either | None:
-    """What answers a clause, if it is of this kind. `literal` gives the value of a text that is
-    written in the language, with its quotes."""
-    words = [word.text for word in read(clause.text).tokens]
-    parts = [list(part) for is_or, part in groupby(words, "||".__eq__) if not is_or]
+    """Return a fast evaluator for a clause, or None if the clause does not qualify.
+
+    `literal` returns the value of a quoted CEL string literal.
+    """
+    tokens = [word.text for word in read(clause.text).tokens]
+    parts = [list(part) for is_or, part in groupby(tokens, "||".__eq__) if not is_or]
     found = [_comparison(part, literal) for part in parts]
     taken = [each for each in found if each is not None]
     if len(taken) < len(found):
@@ -95,11 +97,11 @@ def comparison(clause: Clause, literal: Callable[[str], str]) -> Comparison | _E
     return taken[0] if len(taken) == 1 else _Either(taken)
 
 
-def _comparison(words: Sequence[str], literal: Callable[[str], str]) -> Comparison | None:
-    expected = words[0] != "!"
+def _comparison(tokens: Sequence[str], literal: Callable[[str], str]) -> Comparison | None:
+    expected = tokens[0] != "!"
     value: _Value | None = True
     ask: _Ask = operator.is_
-    match words if expected else words[1:]:
+    match tokens if expected else tokens[1:]:
         case [variable, ".", field]:
             kind: type = bool
         case [variable, ".", field, sign, written] if sign in _SIGNS and expected:
@@ -122,10 +124,10 @@ def _size(ask: _Ask, text: str, size: int) -> bool:
     return ask(len(text), size)
 
 
-def _value(written: str, literal: Callable[[str], str]) -> _Value | None:
-    """What stands there, if it is a plain value."""
-    if _QUOTED.match(written):
-        return literal(written)
-    if _DECIMAL.fullmatch(written):
-        return int(written)
-    return {"true": True, "false": False}.get(written)
+def _value(source: str, literal: Callable[[str], str]) -> _Value | None:
+    """Return the value of a string, integer or boolean literal, or None."""
+    if _QUOTED.match(source):
+        return literal(source)
+    if _DECIMAL.fullmatch(source):
+        return int(source)
+    return {"true": True, "false": False}.get(source)

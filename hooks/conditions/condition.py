@@ -1,16 +1,15 @@
-"""Conditions: whether a handler is for an event, by an expression over what the event says.
+"""Conditions: expressions that decide whether a handler gets an event.
 
     event.topic == "hooks.kv.write_committed" && data.key.startsWith("orders/") && json.total > 100
 
-The language is CEL, the Common Expression Language, evaluated by a library (docs/adr/0016); which
-part of it is taken, and why that part cannot take long, is in `hooks.conditions.clauses`. An
-expression sees nothing but the event: no clock, no state, no other event. So a condition says the
-same of an event on every node and at any time, and whoever explains a delivery can ask again.
+The language is CEL, the Common Expression Language, and a library evaluates it (docs/adr/0016).
+`hooks.conditions.clauses` defines the supported subset and explains why its cost is bounded. An
+expression sees only the event: no clock, no state and no other event. Its result is therefore the
+same on every node at any time, and it can be evaluated again to explain a delivery.
 
-A condition that cannot be evaluated for an event is neither true nor false, and says so
-(`ConditionFailed`). It is asked clause by clause: one that is false decides, whatever the others
-would have failed with, and JSON is not read for events that an earlier clause has ruled out.
-Deciding code.
+A condition that cannot be evaluated is neither true nor false, and returns `ConditionFailed`.
+Clauses are evaluated one by one. A false clause decides the result even if others fail, and JSON is
+not parsed for events that an earlier clause has ruled out. Pure code, no I/O.
 """
 
 import re
@@ -55,19 +54,19 @@ _STRING_SCAN_DISCOUNT: Final = 16  # comparing or searching strings takes below 
 
 
 class ConditionFailed(NamedTuple):
-    """A condition could not be evaluated for an event: neither a match nor none."""
+    """The result of a condition that could not be evaluated: neither a match nor a mismatch."""
 
     text: str
 
 
 class Condition:
-    """One condition, ready to be asked, by any thread. ValueError for what `problem` tells of."""
+    """A compiled, thread-safe condition. Raises ValueError for what `problem` reports."""
 
     def __init__(self, text: str) -> None:
         self.text = text
         self._clauses = [_Compiled(clause) for clause in clauses_of(text, _regex)]
         if not any(each.clause.reads or each.clause.is_slow_to_compile for each in self._clauses):
-            # A constant: what is wrong with it is known now, and would be so for every event.
+            # A constant would fail in the same way for every event, so report that now.
             found = self._decide(Facts(None))
             if isinstance(found, ConditionFailed):
                 raise ExpressionError(found.text)
@@ -89,28 +88,27 @@ class Condition:
         return True if failed is None else failed
 
     def clauses(self, delivery: Delivery, inline: bool = False) -> list[tuple[str, bool | str]]:
-        """What each of the parts that `&&` joins says: true, false or the text of its error."""
+        """Evaluate each clause, returning its text with True, False or an error message."""
         facts = Facts(delivery, inline)
-        answers = [(compiled.clause.text, compiled.ask(facts)) for compiled in self._clauses]
+        results = [(compiled.clause.text, compiled.ask(facts)) for compiled in self._clauses]
         return [
             (text, found.text if isinstance(found, ConditionFailed) else found)
-            for text, found in answers
+            for text, found in results
         ]
 
     def reads(self) -> list[list[Read]]:
-        """What each of these parts names."""
+        """Return the variables and fields that each clause reads."""
         return [list(compiled.clause.reads) for compiled in self._clauses]
 
 
 def problem(text: str) -> str | None:
-    """What is wrong with a condition, or None."""
+    """Return why a condition is invalid, or None."""
     found = _compiled(text)
     return found if isinstance(found, str) else None
 
 
 def condition(text: str) -> Condition | ConditionFailed:
-    """The condition of a registered handler, made once; why there is none where this release
-    refuses it."""
+    """Return a cached compiled condition, or ConditionFailed if this release rejects it."""
     found = _compiled(text)
     if isinstance(found, str):
         return ConditionFailed(short(f"not a condition for this release: {found}"))
@@ -131,7 +129,7 @@ def _kept(text: str) -> Condition | str:
 
 
 class _Compiled:
-    """One clause with its program."""
+    """One clause and its compiled program."""
 
     def __init__(self, clause: Clause) -> None:
         self.clause = clause
@@ -141,10 +139,10 @@ class _Compiled:
         self._only_scans = not (clause.regexes or clause.macros or "duration" in clause.text)
         self._comparison = comparison(clause, _text)
         known = {*VARIABLES, *TYPES, *(macro.element for macro in clause.macros)}
-        if strange := sorted(set(self._program.variables()) - known):
-            # Our reading and the library's differ: then our bounds do not hold for it.
-            raise ExpressionError(f"the name {strange[0]!r} is unknown")
-        # Of a variable only the fields that are named are handed over, unless it is named whole.
+        if unknown_names := sorted(set(self._program.variables()) - known):
+            # The library parsed the clause differently, so our cost bounds do not hold.
+            raise ExpressionError(f"the name {unknown_names[0]!r} is unknown")
+        # Pass only the fields that the clause reads, unless it reads the whole variable.
         self._wanted: list[tuple[str, tuple[str, ...] | None, tuple[Read, ...]]] = []
         for variable in VARIABLES:
             fields = [read.field for read in clause.reads if read.variable == variable]
@@ -154,7 +152,7 @@ class _Compiled:
                 self._wanted.append((variable, names, reads))
 
     def ask(self, facts: Facts) -> bool | ConditionFailed:
-        """What the clause says of an event. HOT."""
+        """Evaluate the clause for an event. Hot path."""
         if self._comparison is not None:
             compared = self._comparison.decide(facts)
             if compared is not None:
@@ -168,7 +166,7 @@ class _Compiled:
                     for read in reads:
                         facts.check(read)
                 except Unknown as reason:
-                    # Left out: what asks for it fails, and what does not ask is not disturbed.
+                    # Omit the variable, so that only an evaluation that uses it fails.
                     unknown = reason
                 else:
                     variables[variable] = found
@@ -221,7 +219,7 @@ def _fields(value: object, fields: tuple[str, ...] | None) -> object:
 
 
 def _compile(text: str) -> "cel.Program":
-    """The program of a text; raises ExpressionError with what is wrong."""
+    """Compile an expression. Raises ExpressionError."""
     try:
         program: cel.Program = _library().compile(text)
         return program
@@ -231,28 +229,30 @@ def _compile(text: str) -> "cel.Program":
 
 
 def _library() -> Any:
-    """The library, imported at the first condition, without the terminal program that it brings
-    along: a node would answer nobody for 0.2 s, and need 20 MiB more (docs/adr/0016)."""
+    """Import the CEL library on first use, without its command-line program.
+
+    Importing that program would block the node for 0.2 s and use 20 MiB more (docs/adr/0016).
+    """
     if "cel" not in sys.modules:
         sys.modules["cel.cli"] = ModuleType("cel.cli")
         try:
             import_module("cel")
         finally:
-            sys.modules.pop("cel.cli", None)  # whoever wants it finds it
-    return import_module("cel")  # another thread may still be at it
+            sys.modules.pop("cel.cli", None)  # so that it can still be imported later
+    return import_module("cel")  # another thread may still be importing it
 
 
-def _text(written: str) -> str:
-    """The value of a text that is written in the language."""
-    value = _compile(written).execute({})
+def _text(source: str) -> str:
+    """Return the value of a CEL string literal."""
+    value = _compile(source).execute({})
     assert isinstance(value, str)
     return value
 
 
 def _regex(text: str) -> str:
-    """The same of a regular expression, once it is known to be one."""
+    """Return the value of a string literal, after checking that it is a valid regex."""
     value = _text(text)
-    if regex_weight(value) <= REGEX_WEIGHT_MAX:  # or it is refused for that
+    if regex_weight(value) <= REGEX_WEIGHT_MAX:  # a heavier one is rejected for its weight
         try:
             _compile('"".matches(pattern)').execute({"pattern": without_case_folding(value)})
         except Exception as error:
@@ -263,14 +263,16 @@ def _regex(text: str) -> str:
 
 
 def raise_unless_of_library(error: BaseException) -> None:
-    """Let through what wants this task or process to end. A panic of the library is not below
-    Exception, and is an answer like any other."""
+    """Re-raise exceptions that end the task or process.
+
+    A panic in the library is not an Exception subclass, but is treated as an ordinary error.
+    """
     if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
         raise error
 
 
 def _syntax_error(text: str) -> str:
-    """The first of the library's messages, without the text and without all it had expected."""
+    """Return the library's first message, without the source text and the expected tokens."""
     found = _PLACE.search(text)
     if found is None:
         return text
@@ -278,7 +280,7 @@ def _syntax_error(text: str) -> str:
 
 
 def _reason(error: BaseException) -> str:
-    """Why an evaluation failed, for people."""
+    """Return a readable explanation of why an evaluation failed."""
     text = str(error)
     if isinstance(error, KeyError):
         return f'there is no "{error.args[0]}"'
@@ -303,7 +305,7 @@ def _kind(value: object) -> str:
 
 
 def short(text: str) -> str:
-    """A message that fits into an error of an attempt, whatever it quotes."""
+    """Truncate a message so that it fits into an attempt's error, whatever it quotes."""
     encoded = text.encode(errors="replace")
     if len(encoded) <= CONDITION_ERROR_BYTES_MAX:
         return encoded.decode()

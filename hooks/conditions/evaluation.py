@@ -29,7 +29,7 @@ class Evaluation:
     text: str
     delivery: Delivery | None = None
     result: Any = None  # may be ConditionFailed for every kind
-    cpu_s: float = 0.0  # that the worker spent
+    cpu_s: float = 0.0  # CPU time spent in the worker
 
     def run(self, inline: bool = False) -> None:
         """Set `result`. With `inline` it may raise Costly."""

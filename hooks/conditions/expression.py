@@ -1,10 +1,10 @@
-"""The text of a condition as words and signs, before the library of the language sees it.
+"""Tokenize and pre-check a condition before the CEL library parses it.
 
-Conditions come from configuration files and out of the replicated state. The library would read
-whatever it is given: a text that is nested deeply enough ends the process. So this module decides
-first what may be read at all, and cuts the text at its outermost `&&`. Where it and the library
-could see different words in one text (three quotes, bytes, comments, names in backticks) it refuses
-the text. Deciding code.
+Conditions come from configuration files and from the replicated state. The library parses anything
+it is given, and sufficiently deep nesting crashes the process. This module therefore decides first
+what may be parsed, and splits the text at its outermost `&&`. It rejects syntax that it might
+tokenize differently from the library: triple quotes, bytes, comments and names in backticks. Pure
+code, no I/O.
 """
 
 import re
@@ -35,11 +35,11 @@ _CLOSING: Final = {")": "(", "]": "[", "}": "{"}
 
 
 class ExpressionError(ValueError):
-    """What is wrong with a text, as a sentence for whoever wrote it."""
+    """An invalid expression. The message is meant for its author."""
 
 
 class Token(NamedTuple):
-    """A word of the language."""
+    """A CEL token."""
 
     kind: str  # "text", "number", "name" or "sign"; the operator `in` is a sign
     text: str
@@ -51,15 +51,18 @@ class Token(NamedTuple):
 
 
 class Expression(NamedTuple):
-    """A text that may be read."""
+    """A tokenized expression that is safe to parse."""
 
     text: str
     tokens: Sequence[Token]
-    pairs: Mapping[int, int]  # the tokens that are brackets: each one's other half
+    pairs: Mapping[int, int]  # the token index of each bracket -> that of its match
 
     def parts(self) -> Iterator[tuple[int, int]]:
-        """The first token of each part that the outermost `&&` join, and the one after its last.
-        One part where `||` or `? :`, which bind less, stand outside of all brackets."""
+        """Yield the half-open token range of each operand of the outermost `&&`.
+
+        There is only one part if `||` or `? :`, which have lower precedence, occur outside all
+        brackets.
+        """
         cuts: list[int] = []
         index = 0
         while index < len(self.tokens):
@@ -78,12 +81,12 @@ class Expression(NamedTuple):
             first = cut + 1
 
     def cut(self, first: int, end: int) -> str:
-        """The text of some tokens."""
+        """Return the source text of a token range."""
         return self.text[self.tokens[first].start : self.tokens[end - 1].end] if end > first else ""
 
 
 def read(text: str) -> Expression:
-    """The words of a condition; raises ExpressionError with what is wrong."""
+    """Tokenize a condition. Raises ExpressionError."""
     size = len(text.encode(errors="replace"))
     if size > CONDITION_BYTES_MAX:
         raise ExpressionError(f"{size} bytes; at most {CONDITION_BYTES_MAX}")
@@ -96,23 +99,25 @@ def read(text: str) -> Expression:
 
 
 def _tokens(text: str) -> Iterator[Token]:
-    place = 0
-    while place < len(text):
+    position = 0
+    while position < len(text):
         for pattern, message in _REFUSED[:3]:
-            if pattern.match(text, place):
-                raise ExpressionError(f"{message} ({_around(text, place)})")
-        found = _TOKEN.match(text, place)
+            if pattern.match(text, position):
+                raise ExpressionError(f"{message} ({_around(text, position)})")
+        found = _TOKEN.match(text, position)
         if found is None:
             for pattern, message in _REFUSED[3:]:
-                if pattern.match(text, place):
-                    raise ExpressionError(f"{message} ({_around(text, place)})")
-            raise ExpressionError(f"the sign {text[place]!r} is unknown ({_around(text, place)})")
+                if pattern.match(text, position):
+                    raise ExpressionError(f"{message} ({_around(text, position)})")
+            raise ExpressionError(
+                f"the sign {text[position]!r} is unknown ({_around(text, position)})"
+            )
         kind, word = str(found.lastgroup), found.group()
         if kind == "name" and word == "in":
             kind = "sign"
         if kind != "space":
-            yield Token("text" if kind == "raw" else kind, word, place)
-        place = found.end()
+            yield Token("text" if kind == "raw" else kind, word, position)
+        position = found.end()
 
 
 def _pairs(tokens: Sequence[Token]) -> dict[int, int]:
@@ -131,11 +136,11 @@ def _pairs(tokens: Sequence[Token]) -> dict[int, int]:
             pairs[index] = open_[-1]
             pairs[open_.pop()] = index
     if open_:
-        lonely = tokens[open_[-1]]
-        raise ExpressionError(f'a "{lonely.text}" is not closed (character {lonely.start})')
+        unclosed = tokens[open_[-1]]
+        raise ExpressionError(f'a "{unclosed.text}" is not closed (character {unclosed.start})')
     return pairs
 
 
-def _around(text: str, place: int) -> str:
-    """Where something is, for people."""
-    return f"at {text[place : place + 20]!r}"
+def _around(text: str, position: int) -> str:
+    """Describe a position for an error message."""
+    return f"at {text[position : position + 20]!r}"

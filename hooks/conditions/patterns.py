@@ -14,7 +14,7 @@ from hooks.limits import CONDITION_REGEXES_MAX, CONDITIONS_KEPT_MAX
 
 _CHARACTER_WEIGHT: Final = 8
 _CLASS_WEIGHTS: Final = (
-    (re.compile(r"\\[wWpP]"), 256),  # the letters of all scripts: some 250 microseconds each
+    (re.compile(r"\\[wWpP]"), 256),  # letters of all scripts: about 250 microseconds each
     (re.compile(r"\\[bBdDsS]"), 64),
 )
 _SPACED: Final = re.compile(r"\(\?[A-Za-z-]*x")

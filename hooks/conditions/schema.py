@@ -1,8 +1,7 @@
-"""JSON Schema as a condition: whether the value or payload of an event has the form that it should.
+"""JSON Schema as a condition: validate the value or payload of an event.
 
-A schema is accepted only if its cost is bounded (`hooks.conditions.schema_cost`): it does not refer
-to itself, and its patterns run on an engine that needs linear time. Nothing is ever fetched. Pure
-code, no I/O.
+A schema is accepted only if its cost is bounded (`hooks.conditions.schema_cost`): it is not
+recursive, and its patterns run on a linear-time engine. Nothing is ever fetched. Pure code, no I/O.
 """
 
 import json
@@ -83,8 +82,8 @@ class Schema:
             raise Costly
         try:
             found: Any = Facts(delivery).value("json")
-        except NotJson as wrong:
-            return short(str(wrong))
+        except NotJson as not_json:
+            return short(str(not_json))
         except Unknown as unknown:
             return ConditionFailed(short(str(unknown)))
         try:
@@ -116,7 +115,7 @@ def schema_problem(text: str, inline: bool = False) -> str | None:
 
 
 def schema(text: str) -> Schema | ConditionFailed:
-    """The schema of a rule, made once; why there is none where this release refuses it."""
+    """Return a rule's cached schema, or ConditionFailed if this release rejects it."""
     try:
         return _parsed(text)
     except SchemaError as error:
@@ -131,7 +130,7 @@ def _not_accepted(error: SchemaError) -> ConditionFailed:
 
 
 def _validator(root: dict[str, Any]) -> "jsonschema_rs.Validator | SchemaError":
-    # Imported here: whoever has no schema need not have the library in memory.
+    # Import here, so that nodes without schemas do not load the library.
     import jsonschema_rs
 
     try:
@@ -182,15 +181,14 @@ def _pattern_problem(pattern: str) -> str:
 
 
 def _told(error: Any, message: str | None = None) -> str:
-    """`/price: "a" is not of type "number"`, and no more of it than fits."""
-    place = "".join(f"/{escaped(str(part))}" for part in getattr(error, "instance_path", ()))
+    """Format an error within the size limits, like `/price: "a" is not of type "number"`."""
+    pointer = "".join(f"/{escaped(str(part))}" for part in getattr(error, "instance_path", ()))
     message = _cut(message or getattr(error, "message", None) or str(error), _MESSAGE_BYTES_MAX)
-    return f"{_cut(place, _PLACE_BYTES_MAX)}: {message}" if place else message
+    return f"{_cut(pointer, _PLACE_BYTES_MAX)}: {message}" if pointer else message
 
 
 def _cut(text: str, bytes_max: int) -> str:
-    """Without its middle if it is long: a message begins with the value and ends with what is
-    wrong."""
+    """Truncate in the middle, because a message starts with the value and ends with the problem."""
     encoded = text.encode(errors="replace")
     if len(encoded) <= bytes_max:
         return encoded.decode()

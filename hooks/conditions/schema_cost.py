@@ -26,9 +26,9 @@ _WITH_VALUES: Final = (
     "maximum", "minimum", "multipleOf", "required",
 )  # fmt: skip
 
-# What takes longer than to look at a type, in parts. Measured with lists of 32,000 elements.
-_UNEVALUATED_FACTOR: Final = 3  # the library asks once more what stands beside, at each level
-_OPTION_PARTS: Final = 4  # of an enum, if it is a list or a map
+# Keywords that cost more than a type check, in parts. Measured with lists of 32,000 elements.
+_UNEVALUATED_FACTOR: Final = 3  # the library re-evaluates sibling keywords at each level
+_OPTION_PARTS: Final = 4  # per enum option that is a list or a map
 
 _PART_NS: Final = 100  # one subschema applied to one value
 _LOOKUP_NS: Final = 20  # one name or option of a keyword
@@ -44,7 +44,7 @@ _NUMBER_SHAPES: Final = bytes.maketrans(b"123456789+-E", b"00000000000e")
 
 
 class SchemaError(ValueError):
-    """What is wrong with a schema, and where."""
+    """An invalid schema. The message includes the location."""
 
 
 @dataclass(slots=True)
@@ -82,7 +82,7 @@ class Cost:
         return failures * _FAILURE_NS + self.parts * len(payload) * _QUOTED_BYTE_NS
 
     def add(self, others: Iterable["Cost"], *, are_disjoint: bool = False) -> None:
-        """Add subschemas. Disjoint ones never see the same value, so only the dearest counts."""
+        """Add subschemas. Disjoint ones never see the same value, so only the costliest counts."""
         costs = list(others)
         if not costs:
             return
@@ -116,21 +116,21 @@ class _Walk:
 
     def __init__(self, root: dict[str, Any]) -> None:
         self._root = root
-        self._known: dict[int, Cost] = {}  # of those that were counted, by identity
+        self._known: dict[int, Cost] = {}  # by the id() of each subschema already counted
         self._open: set[int] = set()
 
     def cost(self, schema: object, place: str) -> Cost:
         """Return the cost of the subschema at the JSON pointer `place`."""
         if not isinstance(schema, dict):
-            return Cost()  # true and false; about all else the library complains
-        identity = id(schema)
-        if identity in self._open:
+            return Cost()  # true or false; the library rejects anything else
+        schema_id = id(schema)
+        if schema_id in self._open:
             raise SchemaError(f"{place}: refers to itself: nobody could tell how long it takes")
-        if identity not in self._known:
-            self._open.add(identity)
-            self._known[identity] = self._counted(schema, place)
-            self._open.remove(identity)
-        return self._known[identity]
+        if schema_id not in self._known:
+            self._open.add(schema_id)
+            self._known[schema_id] = self._counted(schema, place)
+            self._open.remove(schema_id)
+        return self._known[schema_id]
 
     def _counted(self, schema: dict[str, Any], place: str) -> Cost:
         if schema is not self._root and _has_name(schema):
@@ -185,7 +185,7 @@ def _below(schema: dict[str, Any]) -> Iterator[tuple[str, list[tuple[str, object
 
 
 def _has_name(schema: dict[str, Any]) -> bool:
-    """Whether references below it are counted from another place: `id` is that of draft 4."""
+    """Return whether a subschema changes the base of references. Draft 4 spells it `id`."""
     return isinstance(schema.get("$id"), str) or isinstance(schema.get("id"), str)
 
 

@@ -1,11 +1,11 @@
-"""What conditions see of an event, found when the first clause asks for it.
+"""The variables that conditions can read, computed on first use.
 
-    event    what the log knows of it: topic, key, revision, who and why
+    event    the event's metadata: topic, key, revision, actor and causation
     data     its payload, as handlers get it
-    json     the value that was written or the payload that was published, read as JSON
+    json     the written value or published payload, parsed as JSON
 
-What cannot be had, or could not be handed to the library, is `Unknown`: a clause that asks for it
-fails, one that does not is not disturbed. Deciding code.
+A value that is unavailable or cannot be passed to the library is `Unknown`. Only clauses that read
+it fail. Pure code, no I/O.
 """
 
 import json
@@ -21,20 +21,20 @@ from hooks.limits import (
     CONDITION_VALUE_DEPTH_MAX,
 )
 
-# What a list or a map takes of the library, in the units in which a text counts its bytes.
+# The library's cost for a list item or map entry, in units of one string byte.
 ITEM_SIZE: Final = 128
 ENTRY_SIZE: Final = 256
 INLINE_COST_MAX: Final = 2 << 20  # units of one condition in the event loop: at most about 20 ms
 SMALL: Final = 1 << 63
-_LARGEST: Final = int(1.7e308)  # of the numbers that have no place in 64 bits
+_LARGEST: Final = int(1.7e308)  # the limit for integers that do not fit in 64 bits
 
 
 class Unknown(Exception):
-    """A value that cannot be had, and why."""
+    """A value is unavailable. The message says why."""
 
 
 class NotJson(Unknown):
-    """There is something, but it is no JSON."""
+    """The value exists but is not JSON."""
 
 
 class Costly(Exception):
@@ -42,7 +42,7 @@ class Costly(Exception):
 
 
 class Facts:
-    """What the clauses of one condition ask about one event, found when the first one asks."""
+    """The variables of one event, computed lazily and shared by the clauses of one condition."""
 
     __slots__ = ("_delivery", "_found", "_sizes", "cost_left", "inline_cost_left")
 
@@ -55,7 +55,7 @@ class Facts:
         self._sizes: dict[Read, int | Unknown] = {}
 
     def value(self, variable: str) -> Any:
-        """A variable; raises Unknown. HOT."""
+        """Return a variable. Raises Unknown. Hot path."""
         found = self._found.get(variable)
         if found is None and variable not in self._found:
             try:
@@ -68,14 +68,14 @@ class Facts:
         return found
 
     def field(self, variable: str, name: str) -> object:
-        """A field of a variable; None where it has none. Raises Unknown. HOT."""
+        """Return a field of a variable, or None if it is missing. Raises Unknown. Hot path."""
         if variable == "event" and self._delivery is not None:
             return _EVENT[name](self._delivery)
         found = self.value(variable)
         return found.get(name) if isinstance(found, dict) else None
 
     def check(self, read: Read) -> None:
-        """Raises Unknown for what cannot be handed over. HOT."""
+        """Measure a value. Raises Unknown if it cannot be passed to the library. Hot path."""
         found = self._sizes.get(read)
         if found is None:
             try:
@@ -88,12 +88,12 @@ class Facts:
             raise found
 
     def size(self, read: Read) -> int:
-        """Of what a clause names and was checked; what is left out costs nothing."""
+        """Return the size of a checked value. An omitted value costs nothing."""
         found = self._sizes.get(read, 0)
         return found if isinstance(found, int) else 0
 
     def at(self, path: tuple[str | None, ...]) -> object:
-        """What stands at a path from a variable on; None where nothing does."""
+        """Return the value at a path that starts with a variable, or None if there is none."""
         try:
             found = self.value(str(path[0]))
         except Unknown:
@@ -103,7 +103,7 @@ class Facts:
         return found
 
     def length(self, path: tuple[str, ...]) -> int:
-        """Of a list. Raises Unknown for a map, whose order is not the same everywhere."""
+        """Return the length of a list. Raises Unknown for a map, whose order varies by process."""
         found = self.at(path)
         if isinstance(found, dict):
             raise Unknown(f"{'.'.join(path)} is a map; all, exists and exists_one go over lists")
@@ -147,7 +147,7 @@ def _is_large_document(delivery: Delivery) -> bool:
 
 
 def _json(payload: Mapping[str, object]) -> object:
-    """The value that was written, or the payload that was published, read as JSON."""
+    """Parse the written value or the published payload as JSON."""
     name = "value" if "value" in payload else "payload"
     if name not in payload:
         raise Unknown("there is no json: this event has neither a value nor a payload")
@@ -155,7 +155,7 @@ def _json(payload: Mapping[str, object]) -> object:
     if found is None:
         raise Unknown(f"there is no json: the log does not have the {name}")
     if not isinstance(found, str):
-        return found  # of a triggered event, as it was given
+        return found  # a triggered event's payload is already parsed
     if payload.get(f"{name}_encoding") == "base64":
         raise NotJson(f"there is no json: the {name} is no text")
     most = CONDITION_JSON_BYTES_MAX
@@ -182,11 +182,11 @@ def _no_constant(name: str) -> object:
 
 _BEGINS: Final = ("{", "[", '"')
 _DECODER: Final = json.JSONDecoder(parse_constant=_no_constant)
-"""`json.loads` with an argument makes a decoder each time, which costs as much as it does."""
+"""Shared, because `json.loads` with options builds a new decoder per call, doubling the cost."""
 
 
 def _decode(text: str) -> object:
-    """Looking for space around a small value costs as much as reading it. HOT."""
+    """Decode JSON, avoiding a whitespace scan that doubles the cost for small values. Hot path."""
     if text[:1] in _BEGINS:
         found, end = _DECODER.raw_decode(text)
         if end == len(text):
@@ -195,7 +195,7 @@ def _decode(text: str) -> object:
 
 
 def _size_of(value: object) -> int:
-    """In bytes, at least; raises Unknown for what the library would not take, or not survive."""
+    """Return a value's size in bytes or more. Raises Unknown if the library cannot handle it."""
     if value.__class__ is int and -SMALL < value < SMALL:
         return 8
     size = 0

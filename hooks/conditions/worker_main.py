@@ -44,8 +44,10 @@ def main() -> None:
 
 
 def _run(evaluation: Evaluation) -> None:
-    """Run an evaluation. The result of a schema depends only on the payload, and is kept: a retry,
-    a split series and a change of another rule all bring the same payload again."""
+    """Run an evaluation, caching schema results, which depend only on the payload.
+
+    Retries, split series and changes to other rules all submit the same payload again.
+    """
     if evaluation.kind is not Kind.SCHEMA or evaluation.delivery is None:
         evaluation.run()
         return
