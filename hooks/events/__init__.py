@@ -1,1 +1,1 @@
-"""The cluster's own event types, and what people and handlers see of an event."""
+"""The system event types, and how events are presented to users and handlers."""

@@ -1,7 +1,7 @@
-"""The catalogue of the cluster's own event types, and patterns that none of them matches.
+"""The catalogue of system event types, and checks for patterns that match none of them.
 
-It is closed: whatever stands below `hooks.` in a log is one of these, or was written by a newer
-release.
+The catalogue is complete: every topic below `hooks.` in a log is listed here, or was written by a
+newer release.
 """
 
 from collections.abc import Mapping
@@ -11,14 +11,14 @@ from hooks.events.schema import DIALECT, EventType, Field
 from pubsub.events import SYSTEM_TOPICS
 from pubsub.topics import Pattern, did_you_mean, validate_pattern
 
-VERSION: Final = 6  # of the catalogue: rises with every type or field that is added
+VERSION: Final = 6  # incremented for every type or field added to the catalogue
 
-# A trigger is a fact of its own that carries the topic it imitates: `hooks/delivery.py`. Stored
-# under its text, not under a code, since before there were codes for topics of hooks.
+# A trigger is a separate event that names the topic it imitates (see `hooks/delivery.py`). It is
+# stored under its name instead of a code, because it predates the codes for hook topics.
 TRIGGERED: Final = "hooks.hook.triggered"
 TRIGGERED_TOPIC_HEADER: Final = "triggered-topic"
 
-# Of what a handler did with an event below this nothing is said: that would be one more of them.
+# Handling an event below this prefix is not reported, because the report would be another one.
 ABOUT_HOOKS: Final = "hooks.hook."
 ABOUT_WHO: Final = "hooks.audit."
 
@@ -436,7 +436,7 @@ _VETO: Final = (
     ),
 )
 
-# The closed set of the cluster's own event types, by topic.
+# All system event types, by topic.
 CATALOGUE: Final[Mapping[str, EventType]] = {
     event_type.topic: event_type
     for group in (_KV, _CLUSTER, _SYSTEM, _HOOK, _GROUP, _JOB, _AUDIT, _WEBHOOK, _VETO)
@@ -445,7 +445,7 @@ CATALOGUE: Final[Mapping[str, EventType]] = {
 
 
 def document() -> dict[str, Any]:
-    """The whole catalogue, for programs: `cluster hook events --json`."""
+    """Return the whole catalogue as JSON data, for `cluster hook events --json`."""
     return {
         "version": VERSION,
         "dialect": DIALECT,
@@ -462,10 +462,10 @@ def document() -> dict[str, Any]:
 
 
 def pattern_problem(text: str) -> str | None:
-    """Why a handler with this pattern could never fire, or None.
+    """Return why a handler with this pattern could never run, or None.
 
-    Beside the grammar: a pattern below `hooks.` that no event type matches is a misspelt one, since
-    nobody but the cluster publishes there; the nearest spelling is named.
+    Only the cluster publishes below `hooks.`, so a pattern there that matches no event type must be
+    misspelt. The message suggests the closest spelling.
     """
     problem = validate_pattern(text)
     if problem or not text.startswith("hooks."):
@@ -485,8 +485,11 @@ def pattern_problem(text: str) -> str | None:
 
 
 def publish_problem(text: str) -> str | None:
-    """Why a pattern has no place in `publish_topics`, or None. The setting is for the cluster's own
-    topics: a list without any of them keeps every event of the cluster from handlers."""
+    """Return why a pattern is not allowed in `publish_topics`, or None.
+
+    The setting filters only system topics, so a list that matches none of them would hide every
+    system event from handlers.
+    """
     if (problem := pattern_problem(text)) is not None:
         return problem
     if any(map(Pattern(text).matches, CATALOGUE)):
@@ -495,11 +498,11 @@ def publish_problem(text: str) -> str | None:
 
 
 def _family_of(text: str) -> str:
-    """What there is in the family that a pattern names rightly, if it names one."""
+    """Return a hint that lists the topics in the pattern's family, if that family exists."""
     family = ".".join(text.split(".")[:2]) + "."
     known = [topic for topic in CATALOGUE if topic.startswith(family)]
     return f"; there are {', '.join(known)}" if known else ""
 
 
-# A catalogue that forgot a topic would let a handler for it be called misspelt.
+# If the catalogue lacked a topic, handlers for it would be rejected as misspelt.
 assert set(CATALOGUE) == {*SYSTEM_TOPICS.values(), TRIGGERED}

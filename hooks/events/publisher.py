@@ -1,8 +1,8 @@
-"""From a committed event to what people, programs and other systems see of it.
+"""Present committed events to users, programs and other systems.
 
-The state machine stores an event in the apply of the change itself; this module has the
-pure functions that present one: `payload` as plain JSON data, `cloud_event` as a CloudEvents 1.0
-structure. `catalogue` lists the event types. Nothing here decides anything about the state.
+The state machine stores an event when it applies the change itself. The pure functions here only
+format it: `payload` as plain JSON data, and `cloud_event` as a CloudEvents 1.0 structure. They
+never affect the state. `catalogue` lists the event types.
 """
 
 import base64
@@ -20,20 +20,20 @@ _WRITTEN: Final = "hooks.kv.write_committed"
 
 
 def payload(event: Event) -> Payload:
-    """The event's payload as JSON data; its fields are those of the catalogue."""
+    """Return an event's payload as JSON data, with the fields listed in the catalogue."""
     build = _PAYLOADS.get(event.topic)
     if build is not None:
         return build(event)
     if event.topic in CATALOGUE:
         return _as_catalogued(event)
     if event.is_system:
-        # An event type of a newer release: shown as it is stored rather than not at all.
+        # This event type is from a newer release, so show it as it is stored.
         return {"key": event.key, "data": _plain(event.data)}
     return _user_event(event)
 
 
 def text(event: Event) -> str | None:
-    """What was written or published, if it is text; one field of `payload`. HOT."""
+    """Return only the written value or published payload, if it is text. Hot path."""
     if event.topic != _WRITTEN and event.is_system:
         return None
     written = event.data[0]
@@ -44,14 +44,14 @@ def text(event: Event) -> str | None:
 
 
 def cloud_event(event: Event, cluster_id: str) -> Payload:
-    """The event in the JSON format of CloudEvents 1.0 (pubsub/cloudevents.py)."""
+    """Return an event in the JSON format of CloudEvents 1.0 (pubsub/cloudevents.py)."""
     if not event.is_system:
         return cloudevents.to_structured(cloudevents.of_user_event(event, cluster_id))
     return {**_attributes(event, cluster_id), "data": exact_payload(event)}
 
 
 def binary_cloud_event(event: Event, cluster_id: str) -> tuple[dict[str, str], bytes]:
-    """The same in the binary mode: headers and body."""
+    """Return an event as the headers and body of a binary-mode CloudEvent."""
     if not event.is_system:
         return cloudevents.to_binary(cloudevents.of_user_event(event, cluster_id))
     attributes = _attributes(event, cluster_id)
@@ -60,14 +60,14 @@ def binary_cloud_event(event: Event, cluster_id: str) -> tuple[dict[str, str], b
 
 
 def exact_payload(event: Event) -> Payload:
-    """The payload as somebody else reads it, with numbers as they were written."""
+    """Return the payload for external consumers, with numbers in their original notation."""
     if event.topic == TRIGGERED:
         return _triggered(event, exact_json.loads)
     return payload(event)
 
 
 def _attributes(event: Event, cluster_id: str) -> dict[str, cloudevents.Attribute]:
-    """Those of one of the cluster's own events."""
+    """Return the CloudEvent attributes of a system event."""
     found = cloudevents.attributes(event, cluster_id)
     found["datacontenttype"] = cloudevents.JSON_TYPE
     event_type = CATALOGUE.get(event.topic)
@@ -77,7 +77,7 @@ def _attributes(event: Event, cluster_id: str) -> dict[str, cloudevents.Attribut
 
 
 def _write_committed(event: Event) -> Payload:
-    data: list[Any] = [*event.data, None]  # events without `captured` are stored without it
+    data: list[Any] = [*event.data, None]  # the stored form omits an absent `captured`
     value, create_revision, version, previous_revision, expires_ms, captured = data[:6]
     mode, size, digest = captured[:3] if captured else ("full", len(value), None)
     text, encoding = (None, None) if value is None else as_text(value)
@@ -107,8 +107,7 @@ def _delete_committed(event: Event) -> Payload:
 
 
 def _as_catalogued(event: Event) -> Payload:
-    """Of a type whose payload has the stored items in their order; one that an older release
-    stored without an item has null there."""
+    """Map the stored items to the catalogue's fields. Items that older releases lack are null."""
     fields = CATALOGUE[event.topic].fields
     return dict(zip_longest(fields, map(_plain, event.data[: len(fields)])))
 
@@ -124,7 +123,7 @@ def _ttl_expired(event: Event) -> Payload:
 
 
 def _user_event(event: Event) -> Payload:
-    data: list[Any] = [*event.data, None]  # as stored, without what is absent at the end
+    data: list[Any] = [*event.data, None]  # the stored form omits an absent last item
     body, content_type, headers, schema_version = data[:4]
     text, encoding = as_text(body)
     found = {
@@ -145,11 +144,11 @@ def _triggered(event: Event, loads: Callable[[str], Any] = json.loads) -> Payloa
         try:
             given = loads(given)
         except (ValueError, RecursionError):
-            pass  # shown as the text that it is
+            pass  # present it as a string
     return {"topic": headers[TRIGGERED_TOPIC_HEADER], "key": event.key, "payload": given}
 
 
-# Types whose payload is more than their stored items under the catalogue's names.
+# Types whose payload is not a direct mapping of stored items to the catalogue's fields.
 _PAYLOADS: Final[Mapping[str, Callable[[Event], Payload]]] = {
     _WRITTEN: _write_committed,
     "hooks.kv.delete_committed": _delete_committed,
@@ -159,7 +158,7 @@ _PAYLOADS: Final[Mapping[str, Callable[[Event], Payload]]] = {
 
 
 def as_text(value: bytes) -> tuple[str, str]:
-    """Bytes as JSON text, and how they were encoded."""
+    """Return bytes as a string for JSON, and the encoding used."""
     try:
         return value.decode(), "utf-8"
     except UnicodeDecodeError:
@@ -167,7 +166,7 @@ def as_text(value: bytes) -> tuple[str, str]:
 
 
 def _plain(value: Any) -> Any:
-    """Decoded msgpack as JSON data."""
+    """Convert decoded msgpack to JSON data."""
     if isinstance(value, bytes):
         return as_text(value)[0]
     if isinstance(value, list | tuple):

@@ -1,8 +1,7 @@
-"""What an event type is: its fields, and how JSON Schema says them.
+"""Event types, their fields, and their JSON Schema representation.
 
-A schema has a version. A later release may append fields to a type, under the next version; it
-never removes one or gives it another meaning. A reader that passes over what it does not know can
-read every version.
+Schemas are versioned. A later release may append fields to a type under the next version, but never
+removes a field or changes its meaning. A reader that ignores unknown fields can read every version.
 """
 
 from collections.abc import Mapping
@@ -15,15 +14,15 @@ _ANY: Final = "any"
 
 
 class Field(NamedTuple):
-    """One field of a payload. In every event of its type it is there, if only as null."""
+    """One field of a payload. It is present in every event of its type, possibly as null."""
 
-    kind: str  # a JSON type or "any"; "|null" after it where the value may be missing
+    kind: str  # a JSON type or "any", followed by "|null" if it is nullable
     meaning: str
-    choices: tuple[str, ...] = ()  # of a text: what it can be
-    items: str | None = None  # of an array: the JSON type of its items
+    choices: tuple[str, ...] = ()  # the allowed values of a string
+    items: str | None = None  # the JSON type of an array's items
 
     def json_schema(self) -> dict[str, Any]:
-        """The field's part of the schema."""
+        """Return the JSON Schema of this field."""
         kind, _, optional = self.kind.partition("|")
         found: dict[str, Any] = {}
         if kind != _ANY:
@@ -36,20 +35,20 @@ class Field(NamedTuple):
 
 
 class EventType(NamedTuple):
-    """One kind of event: what it says, and the fields of its payload."""
+    """One type of event: its description and the fields of its payload."""
 
     topic: str
     summary: str
-    fields: Mapping[str, Field]  # in the order of the payload
+    fields: Mapping[str, Field]  # in payload order
     version: int = 1
 
     @property
     def schema_id(self) -> str:
-        """Names the schema, in its `$id` and as `dataschema` of a CloudEvent."""
+        """The schema's `$id`, which is also the `dataschema` of a CloudEvent."""
         return f"{SCHEMA_PREFIX}{self.topic}:{self.version}"
 
     def json_schema(self) -> dict[str, Any]:
-        """The payload's shape as JSON Schema 2020-12."""
+        """Return the payload's schema in JSON Schema 2020-12."""
         return {
             "$schema": DIALECT,
             "$id": self.schema_id,
