@@ -1,1 +1,1 @@
-"""Rules that are asked before something is written, and may refuse it."""
+"""Veto rules, which are evaluated before a write and may reject it."""

@@ -1,8 +1,8 @@
-"""A veto rule: what it is asked about, who is asked, and what follows from the answer.
+"""A veto rule: its scope, how it is evaluated, and what follows from the result.
 
-A rule stands in the replicated state as a plain map, so that every node goes by the same one,
-whatever its own file says. The code of a rule (a function, a command, an address) is a matter of
-each node and no part of it. Deciding code.
+A rule is stored in the replicated state as a plain map, so every node uses the same rule regardless
+of its own configuration file. The code of a rule (a function, command or URL) is configured on each
+node and is not replicated. Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -28,35 +28,35 @@ CONDITION: Final = "condition"
 SUBSCRIBER: Final = "subscriber"
 JSON_SCHEMA: Final = "schema"
 ASKS: Final = {CONDITION: "require", JSON_SCHEMA: "schema", SUBSCRIBER: "ask"}
-"""The types of rules that every node can ask, and the field that says what."""
+"""The rule types that every node can evaluate, and the field that defines each."""
 IN_PLACE: Final = (CONDITION, JSON_SCHEMA)
-"""Those of them that a node asks itself, without waiting for anybody."""
-PREFIX_BYTES_MAX: Final = 1_024  # as of any key
+"""The rule types that a node evaluates itself, without calling other code."""
+PREFIX_BYTES_MAX: Final = 1_024  # the same as for a key
 PRIORITY_MAX: Final = 1_000
 NO_REASON: Final = f"to break the glass a reason of 1 to {NAME_BYTES_MAX} bytes is needed"
 
 
 class Operation(StrEnum):
-    """What can be refused."""
+    """The operations that a rule can reject."""
 
-    PUT = "put"  # a write of a key
+    PUT = "put"  # writing a key
     DELETE = "delete"
-    PUBLISH = "publish"  # an event of a user's topic, now or later
-    RESPOND = "respond"  # a reply to a request of a user's topic
-    JOB = "job"  # the submission of one
-    MEMBER = "member"  # that the cluster gets a new one
+    PUBLISH = "publish"  # publishing to a user topic, immediately or delayed
+    RESPOND = "respond"  # replying to a request on a user topic
+    JOB = "job"  # submitting a job
+    MEMBER = "member"  # adding a cluster member
 
 
 class Mode(StrEnum):
-    """What follows when a rule objects."""
+    """What happens when a rule objects."""
 
-    ENFORCE = "enforce"  # the request is refused
-    WARN = "warn"  # it is done, and an event says what the rule objected to
-    AUDIT = "audit"  # it is done, and counted
+    ENFORCE = "enforce"  # the request is rejected
+    WARN = "warn"  # the request proceeds, and an event reports the objection
+    AUDIT = "audit"  # the request proceeds, and the objection is counted
 
 
 class OnFailure(StrEnum):
-    """What follows when a rule cannot be asked, or has no answer in time."""
+    """What happens when a rule cannot be evaluated or times out."""
 
     REFUSE = "refuse"
     ALLOW = "allow"
@@ -64,31 +64,31 @@ class OnFailure(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """One rule. Of its scopes each is for some of the operations; without one it is about all."""
+    """One rule. Each scope field restricts some operations, and None means no restriction."""
 
     name: str
     operations: tuple[Operation, ...]
-    keys: str | None = None  # put, delete: how the key begins
+    keys: str | None = None  # put, delete: a key prefix
     topics: str | None = None  # publish, respond: a pattern
     queues: str | None = None  # job: the name of the queue
-    type: str = CONDITION  # or that of a handler
+    type: str = CONDITION  # or a handler type
     require: str | None = None  # the condition that must be true (hooks/conditions)
-    schema: str | None = None  # the JSON Schema of what is written, as JSON (hooks/conditions)
-    ask: str | None = None  # the topic of requests that some subscriber answers
-    reason: str | None = None  # what the caller is told; without one, what was asked
+    schema: str | None = None  # the JSON Schema for written data, as JSON (hooks/conditions)
+    ask: str | None = None  # the topic of the requests that a subscriber answers
+    reason: str | None = None  # returned to the caller; defaults to a description of the check
     mode: Mode = Mode.ENFORCE
     on_failure: OnFailure = OnFailure.REFUSE
-    priority: int = 100  # the lowest is asked first, as with handlers
-    timeout_ms: int = VETO_TIMEOUT_MS_DEFAULT  # of one answer
-    transform: bool = False  # it may rewrite what is written, and is asked before those that judge
-    version: int = 1  # a node with an older one does not bring it back
+    priority: int = 100  # lowest first, as with handlers
+    timeout_ms: int = VETO_TIMEOUT_MS_DEFAULT  # for one evaluation
+    transform: bool = False  # may rewrite the written data; runs before the other rules
+    version: int = 1  # a node with an older version cannot restore it
 
     def as_dict(self) -> dict[str, Any]:
-        """For people and programs: every field."""
+        """Return all fields, for display and APIs."""
         return {each.name: _plain(getattr(self, each.name)) for each in fields(self)}
 
     def as_map(self) -> dict[str, Any]:
-        """As it is replicated: what is not the default, in the order of the fields."""
+        """Return the replicated form: the non-default fields, in declaration order."""
         return {
             key: value
             for key, value in self.as_dict().items()
@@ -97,8 +97,11 @@ class Rule:
 
 
 def rule_of(table: Any) -> Rule | str:
-    """The rule that a map describes, or what is wrong with it. Whether its condition is one is for
-    those to say who ask it: two releases may differ there, and must not in this."""
+    """Build a rule from a map, or return why the map is invalid.
+
+    The condition is validated only when it is evaluated. Two releases may disagree about a
+    condition, but they must agree on the result of this function.
+    """
     if table.__class__ is not dict or not all(key.__class__ is str for key in table):
         return "a veto rule is a map"
     for key, value in table.items():
@@ -115,18 +118,17 @@ def rule_of(table: Any) -> Rule | str:
 
 
 class Scope:
-    """What rules are asked about, ready to be compared. What clusters note for themselves is not
-    among it. HOT."""
+    """A rule's compiled scope. It excludes the cluster's internal keys. Hot path."""
 
     __slots__ = ("_checks",)
 
     def __init__(self, rule: Rule) -> None:
-        begins = rule.keys or ""
+        prefix = rule.keys or ""
         topics = _anything if rule.topics is None else Pattern(rule.topics).matches
         queues = _anything if rule.queues is None else rule.queues.__eq__
 
         def keys(key: str) -> bool:
-            return key.startswith(begins) and not key.startswith(OWN_KEYS)
+            return key.startswith(prefix) and not key.startswith(OWN_KEYS)
 
         checks: dict[Operation, Callable[[str], bool]] = {
             Operation.PUT: keys,
@@ -139,7 +141,7 @@ class Scope:
         self._checks = {each.value: checks[each] for each in rule.operations}
 
     def has(self, operation: str, about: str) -> bool:
-        """Whether this is for the rule: a key, a topic, a queue or a member's name."""
+        """Return whether the rule applies to an operation on a key, topic, queue or member."""
         check = self._checks.get(operation)
         return check is not None and check(about)
 

@@ -1,18 +1,18 @@
-"""Which veto rules the cluster has, and what they did.
+"""The replicated veto rules and their statistics.
 
-    veto.define [rule]                      somebody makes a rule, or changes his own
-    veto.remove [name]                   and takes it back
-    veto.enable [name], veto.disable     any rule, also one of a file
-    veto.declare [node, rules]           what one node's file has, all of it
-    veto.refuse [rule, operation, about, reason]   a rule said no: the request ends here
+    veto.define [rule]                            create or change a rule by request
+    veto.remove [name]                            remove such a rule
+    veto.enable [name], veto.disable [name]       switch any rule, even one from a file
+    veto.declare [node, rules]                    declare all rules in one node's file
+    veto.refuse [rule, operation, about, reason]  end a request that a rule rejected
 
-A rule is the same on every node. The newest one that somebody brought counts, as long as its
-`version` is not below that of the one in force; a node that comes back with what it had before
-changes nothing. When neither a file nor an operator has it any more, the newest one of those that
-others have takes its place; without any the rule is gone.
+A rule is the same on every node. The most recently submitted definition becomes active, unless its
+`version` is lower than the active one's. A node that restarts with unchanged rules changes nothing.
+When no source has the active definition any more, the remaining one with the highest version
+replaces it. If none remains, the rule is deleted.
 
-Deciding code: the operations (first argument `apply`) never raise for bad input; the reads (first
-argument `connection`) are for anybody.
+Pure code, no I/O. Operations (first argument `apply`) never raise for bad input. Reads (first
+argument `connection`) can be called from anywhere.
 """
 
 from __future__ import annotations
@@ -62,19 +62,19 @@ CREATE TABLE IF NOT EXISTS veto_sources(
 
 BY_REQUEST: Final = ""
 VETOED: Final = "vetoed"
-"""The code of the rejection; its detail is the rule's name, a colon and the reason."""
+"""The rejection code. The detail is the rule's name, a colon and the reason."""
 
 
 class Standing(NamedTuple):
-    """The rules in force, for whoever judges by them."""
+    """One version of the active rules."""
 
     version: int
-    rules: tuple[Rule, ...]  # that are enabled, in the order in which they are asked
-    operations: frozenset[str]  # that some of them concern
+    rules: tuple[Rule, ...]  # the enabled rules, in evaluation order
+    operations: frozenset[str]  # the operations that at least one rule covers
 
 
 class Objection(NamedTuple):
-    """What a rule has against a request."""
+    """A rule's objection to a request."""
 
     rule: str
     operation: str
@@ -83,19 +83,19 @@ class Objection(NamedTuple):
 
 
 class Shown(NamedTuple):
-    """A rule for people."""
+    """A rule with its status and statistics, for listings."""
 
     rule: Rule
     enabled: bool
     refused: int
     passed: int
     last: tuple[str, str, str, int] | None
-    nodes: tuple[str, ...]  # whose files have it; "" for a request
-    differing: tuple[str, ...]  # those that have it otherwise
+    nodes: tuple[str, ...]  # the nodes whose files define it; "" for a request
+    differing: tuple[str, ...]  # those whose definition differs from the active one
 
 
 class Judged(Protocol):
-    """What the operations need of the entry that is applied."""
+    """The parts of the entry being applied that the operations use."""
 
     connection: apsw.Connection
     meta: Meta | None
@@ -107,7 +107,7 @@ class Judged(Protocol):
 
 
 def load(connection: apsw.Connection) -> Standing | None:
-    """What is in force; None if the cluster has never had a rule, so that a write need not look."""
+    """Return the active rules, or None if there never were any, so writes can skip the check."""
     version = connection.execute("SELECT version FROM veto_state").get
     if version is None:
         return None
@@ -118,7 +118,7 @@ def load(connection: apsw.Connection) -> Standing | None:
 
 
 def listing(connection: apsw.Connection) -> list[Shown]:
-    """All rules by name."""
+    """Return all rules, sorted by name."""
     sources: dict[str, list[tuple[str, bytes]]] = {}
     for name, node, packed in connection.execute("SELECT * FROM veto_sources ORDER BY name, node"):
         sources.setdefault(str(name), []).append((str(node), packed))
@@ -142,7 +142,7 @@ def listing(connection: apsw.Connection) -> list[Shown]:
 
 
 def declared(connection: apsw.Connection, node: str) -> list[dict[str, Any]]:
-    """What the cluster knows of a node's file, by name."""
+    """Return the rules that a node has declared from its file, sorted by name."""
     rows = connection.execute("SELECT rule FROM veto_sources WHERE node = ? ORDER BY name", (node,))
     return [msgpack.unpackb(packed) for (packed,) in rows]
 
@@ -151,8 +151,10 @@ def declared(connection: apsw.Connection, node: str) -> list[dict[str, Any]]:
 
 
 def define(apply: Judged, table: Any) -> bool | Rejection:
-    """`veto.define [rule]` -> whether that is news. Only conditions: code comes from the files of
-    nodes."""
+    """Apply `veto.define`, and return whether the active rule changed.
+
+    Rules with code are rejected, because code comes only from configuration files.
+    """
     rule = rule_of(table)
     if isinstance(rule, str):
         return malformed(f"veto.define: {rule}")
@@ -167,7 +169,7 @@ def define(apply: Judged, table: Any) -> bool | Rejection:
 
 
 def remove(apply: Judged, name: Any) -> bool | Rejection:
-    """`veto.remove [name]`: a rule that somebody set by a request."""
+    """Apply `veto.remove` to a rule that was defined by a request."""
     unknown = _unknown(apply.connection, name)
     if unknown is not None:
         return unknown
@@ -182,18 +184,20 @@ def remove(apply: Judged, name: Any) -> bool | Rejection:
 
 
 def enable(apply: Judged, name: Any) -> bool | Rejection:
-    """`veto.enable [name]`; returns whether that is news."""
+    """Apply `veto.enable`, and return whether that changed anything."""
     return _switch(apply, name, True)
 
 
 def disable(apply: Judged, name: Any) -> bool | Rejection:
-    """`veto.disable [name]`: it is not asked, until somebody enables it."""
+    """Apply `veto.disable`. The rule is not evaluated until it is enabled again."""
     return _switch(apply, name, False)
 
 
 def declare(apply: Judged, node: Any, tables: Any) -> list[str] | Rejection:
-    """`veto.declare [node, rules]`: all that a node's file has; what it had before is over.
-    Returns the names of those of which another one is in force."""
+    """Apply `veto.declare`: replace all rules from a node's configuration file.
+
+    Return the names of the rules for which a different definition is active.
+    """
     if problem := validate_name(node, "node"):
         return malformed(problem)
     if tables.__class__ is not list or len(tables) > VETOES_MAX:
@@ -206,21 +210,21 @@ def declare(apply: Judged, node: Any, tables: Any) -> list[str] | Rejection:
         if rule.name in rules:
             return malformed(f'veto.declare: two rules are called "{rule.name}"')
         rules[rule.name] = rule
-    if refused := _fits(apply.connection, list(rules.values())):
-        return refused
+    if rejection := _fits(apply.connection, list(rules.values())):
+        return rejection
     rows = apply.connection.execute("SELECT name FROM veto_sources WHERE node = ?", (node,))
     gone = sorted({str(name) for (name,) in rows} - set(rules))
     for name in gone:
         _let_go(apply, node, name)
-    news = [_take(apply, node, rule) for rule in rules.values()]
-    if gone and not any(news):
+    changed = [_take(apply, node, rule) for rule in rules.values()]
+    if gone and not any(changed):
         _changed(apply)
-    in_force = {shown.rule.name: shown for shown in listing(apply.connection)}
-    return [name for name in rules if node in in_force[name].differing]
+    active = {shown.rule.name: shown for shown in listing(apply.connection)}
+    return [name for name in rules if node in active[name].differing]
 
 
 def forget_node(apply: Judged, node: str) -> None:
-    """A member of the cluster is gone, and its file with it."""
+    """Drop the rule definitions of a member that was removed."""
     rows = apply.connection.execute("SELECT name FROM veto_sources WHERE node = ?", (node,))
     names = sorted(str(name) for (name,) in rows)
     for name in names:
@@ -230,8 +234,11 @@ def forget_node(apply: Judged, node: str) -> None:
 
 
 def refuse(apply: Judged, rule: Any, operation: Any, about: Any, reason: Any) -> Rejection:
-    """`veto.refuse [rule, operation, about, reason]`: what a node answers a request that a rule
-    objects to. It goes through the log so that a retry of what was done before is told so."""
+    """Apply `veto.refuse`, which a node proposes in place of a request that a rule rejected.
+
+    The rejection goes through the log, so that a retry of an already applied request gets its
+    original result.
+    """
     objection = objection_of([rule, operation, about, reason])
     if objection is None:
         return malformed("veto.refuse: four texts are needed")
@@ -240,7 +247,7 @@ def refuse(apply: Judged, rule: Any, operation: Any, about: Any, reason: Any) ->
 
 
 def objection_of(values: Any) -> Objection | None:
-    """An objection as an entry has it, or None."""
+    """Parse an objection from a log entry, or return None if it is malformed."""
     if values.__class__ is not list or len(values) != len(Objection._fields):
         return None
     if not all(each.__class__ is str for each in values):
@@ -250,36 +257,36 @@ def objection_of(values: Any) -> Objection | None:
 
 
 def note_all(apply: Judged, notes: Sequence[tuple[str, Objection]]) -> None:
-    """Count what rules object to that do not forbid it."""
+    """Count the objections of rules in warn or audit mode."""
     for mode, objection in notes:
         note(apply, objection, mode)
 
 
 def note(apply: Judged, objection: Objection, mode: str) -> None:
-    """Count an objection, and tell of it now and then. A rule that is gone has no place for it."""
+    """Count an objection and emit a rate-limited event, unless the rule no longer exists."""
     connection = apply.connection
     row = connection.execute(
         "SELECT told_ms, untold FROM veto_rules WHERE name = ?", (objection.rule,)
     ).get
     if row is None:
         return
-    told_ms, untold = row
-    untold += 1
-    if mode != Mode.AUDIT and (told_ms is None or apply.elapsed_ms >= told_ms):
-        data = (*objection, str(mode), untold)
+    next_event_ms, unreported = row
+    unreported += 1
+    if mode != Mode.AUDIT and (next_event_ms is None or apply.elapsed_ms >= next_event_ms):
+        data = (*objection, str(mode), unreported)
         apply.emit(VETO_REFUSED, None, data, apply.meta)
-        told_ms, untold = apply.elapsed_ms + VETO_EVENT_EVERY_MS, 0
+        next_event_ms, unreported = apply.elapsed_ms + VETO_EVENT_EVERY_MS, 0
     column = "refused" if mode == Mode.ENFORCE else "passed"
     last = msgpack.packb((*objection[1:], apply.steady_ms))
     connection.execute(
         f"UPDATE veto_rules SET {column} = {column} + 1, last = ?, told_ms = ?, untold = ?"
         " WHERE name = ?",
-        (last, told_ms, untold, objection.rule),
+        (last, next_event_ms, unreported, objection.rule),
     )
 
 
 def cut(reason: str) -> str:
-    """A reason that fits."""
+    """Truncate a reason to its size limit."""
     encoded = reason.encode(errors="replace")
     return encoded[:VETO_REASON_BYTES_MAX].decode(errors="ignore")
 
@@ -288,7 +295,7 @@ def _packed(rule: Rule) -> bytes:
     return bytes(msgpack.packb(rule.as_map()))
 
 
-@lru_cache(2 * VETOES_MAX)  # each change loads all rules again
+@lru_cache(2 * VETOES_MAX)  # every change reloads all rules
 def _unpacked(packed: bytes) -> Rule:
     rule = rule_of(msgpack.unpackb(packed))
     assert isinstance(rule, Rule), "it was one when it was taken"
@@ -296,12 +303,12 @@ def _unpacked(packed: bytes) -> Rule:
 
 
 def _place(rule: Rule) -> tuple[bool, int, bool]:
-    """Who rewrites comes before those that judge, and what costs nothing before what waits."""
+    """Return the sort key: transforms first, then by priority, then local rules before code."""
     return not rule.transform, rule.priority, rule.type not in IN_PLACE
 
 
 def _take(apply: Judged, node: str, rule: Rule) -> bool:
-    """Note what a source has, and let it be in force if it is news; returns whether it is."""
+    """Record a source's definition, activate it if it is new, and return whether it was."""
     connection, packed = apply.connection, _packed(rule)
     before = connection.execute(
         "SELECT rule FROM veto_sources WHERE name = ? AND node = ?", (rule.name, node)
@@ -327,8 +334,11 @@ def _take(apply: Judged, node: str, rule: Rule) -> bool:
 
 
 def _let_go(apply: Judged, node: str, name: str) -> None:
-    """A source has a rule no more. What nobody else has either is over: the rule is gone, or the
-    newest one of those that are left is in force."""
+    """Remove a source's definition of a rule.
+
+    If no source has the active definition any more, activate the remaining one with the highest
+    version, or delete the rule if none remains.
+    """
     connection = apply.connection
     connection.execute("DELETE FROM veto_sources WHERE name = ? AND node = ?", (name, node))
     left: list[Any] = connection.execute(
@@ -398,7 +408,7 @@ def _tell(apply: Judged, name: str, change: str, node: str) -> None:
 
 
 def _changed(apply: Judged) -> None:
-    """What this very entry does from here on is judged anew."""
+    """Increment the version and reload the rules, so that the rest of this entry uses them."""
     apply.connection.execute(
         "INSERT INTO veto_state VALUES(0, 1) ON CONFLICT(id) DO UPDATE SET version = version + 1"
     )
