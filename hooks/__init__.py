@@ -1,4 +1,4 @@
-"""Hooks: what the committed changes of the cluster set in motion.
+"""Hooks: code that runs in reaction to the cluster's committed changes.
 
-This package knows `pubsub`; what it needs from a node it declares as a protocol of its own.
+This package imports `pubsub`. It declares its own protocols for what it needs from a node.
 """

@@ -1,7 +1,7 @@
-"""Whether an event is for a handler: the one answer that routing, `explain` and `test` give.
+"""Decide whether an event is for a handler. Routing, `explain` and `test` all use this module.
 
-A pure function of the handler's replicated policy, the replicated settings and the event, so that
-every node says the same at any time, of events long past too. Deciding code.
+The decision is a pure function of the handler's replicated policy, the replicated settings and the
+event. Every node therefore gets the same result at any time, even for old events.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,17 +15,17 @@ from pubsub.topics import compiled, is_reserved
 
 
 class Verdict(StrEnum):
-    """What became of an event on its way to a handler."""
+    """The outcome of routing an event to a handler."""
 
     MATCH = "match"
     PATTERN = "pattern"  # the handler's pattern does not match the topic
-    NOT_PUBLISHED = "not_published"  # `publish_topics` keeps the topic from handlers
+    NOT_PUBLISHED = "not_published"  # `publish_topics` hides the topic from handlers
     FILTER = "filter"  # the handler's condition is false
-    ERROR = "error"  # the condition could not be evaluated: a failed attempt, never a silent no
+    ERROR = "error"  # the condition could not be evaluated: a failed attempt, not a mismatch
 
 
 class Decision(NamedTuple):
-    """Whether an event is for a handler, and what decided it."""
+    """Whether an event is for a handler, and why."""
 
     kind: Verdict
     detail: str | None = None  # the pattern, the topics, the condition or its error
@@ -45,7 +45,7 @@ def decide_topic(
     topic = delivery.topic
     if not definition.matches(topic):
         return Decision(Verdict.PATTERN, definition.wants)
-    # Who triggers a handler by hand means it.
+    # A manual trigger bypasses `publish_topics`.
     if not delivery.triggered and not is_published(topic, publish_topics):
         return Decision(Verdict.NOT_PUBLISHED, ", ".join(publish_topics))
     return _MATCH
@@ -57,8 +57,8 @@ def decide_filter(
     """Decide by the filter. With `inline` it may raise Costly. Hot path."""
     if definition.filter is None:
         return _MATCH
-    asked = condition(definition.filter)
-    found = asked.decide(delivery, inline) if isinstance(asked, Condition) else asked
+    parsed = condition(definition.filter)
+    found = parsed.decide(delivery, inline) if isinstance(parsed, Condition) else parsed
     return decision_of(definition, found)
 
 
@@ -72,16 +72,17 @@ def decision_of(definition: HandlerDefinition, found: bool | ConditionFailed) ->
 
 
 def is_published(topic: str, publish_topics: Sequence[str]) -> bool:
-    """Whether events of this topic reach handlers and subscribers: the setting is for the cluster's
-    own ones."""
+    """Return whether a topic reaches handlers and subscribers. Only system topics are filtered."""
     if not publish_topics or not is_reserved(topic):
         return True
     return any(compiled(pattern).matches(topic) for pattern in publish_topics)
 
 
 def published(publish_topics: Sequence[str]) -> Callable[[str], bool] | None:
-    """`is_published` for one who asks of each event: a topic is matched once and then remembered,
-    and there are only so many of the cluster's. None: every topic is published."""
+    """Return a caching version of `is_published`, or None if every topic is published.
+
+    The cache stays small, because it holds only system topics.
+    """
     if not publish_topics:
         return None
     known: dict[str, bool] = {}
@@ -89,9 +90,9 @@ def published(publish_topics: Sequence[str]) -> Callable[[str], bool] | None:
     def ask(topic: str) -> bool:
         if not is_reserved(topic):
             return True
-        answer = known.get(topic)
-        if answer is None:
-            answer = known[topic] = is_published(topic, publish_topics)
-        return answer
+        result = known.get(topic)
+        if result is None:
+            result = known[topic] = is_published(topic, publish_topics)
+        return result
 
     return ask
