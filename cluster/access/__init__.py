@@ -1,1 +1,1 @@
-"""Who may do what: grants, what each request needs, and who a caller is."""
+"""Access control: grants, the permissions that requests need, and caller identities."""

@@ -1,5 +1,6 @@
-"""Requests about tokens and roles that a node has a part in: it draws the secrets, and says what is
-wrong with a grant. The log gets the hash of a secret; whoever asked gets the token, once.
+"""The node's part of token and role requests: generating secrets and validating grants.
+
+The log stores only the hash of a secret. The caller receives the token once.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ if TYPE_CHECKING:
     from cluster.node.node import Node
 
 LIFETIME_MS: Final = 90 * 86_400_000
-"""Of a token for which nobody said one: what is forgotten ends by itself."""
+"""The default lifetime of a token, so that forgotten tokens expire."""
 OVERLAP_MS: Final = 86_400_000
-"""So long the secret before is good after a rotation, unless somebody says otherwise."""
+"""The default time for which the previous secret stays valid after a rotation."""
 
 
 async def create(
@@ -31,8 +32,7 @@ async def create(
     lifetime_ms: int | None,
     is_certificate: bool | None,
 ) -> dict[str, Any]:
-    """`token.create [name, grants, roles, lifetime_ms, is_certificate]` -> the map of `token.show`
-    with the token, and whether it is the first one."""
+    """Serve `token.create`. Return the `token.show` map, plus `token` and `is_first`."""
     grants, roles = _checked(grants or []), roles or []
     if not grants and not roles:
         raise Malformed("a token without a grant and without a role may do nothing")
@@ -52,7 +52,7 @@ async def change(
     roles: list[str] | None,
     lifetime_ms: int | None,
 ) -> object:
-    """`token.change [name, grants, roles, lifetime_ms]` -> true; what is nil stays as it is."""
+    """Serve `token.change`. Nil arguments keep their current values."""
     arguments = [name, None if grants is None else _checked(grants), roles, lifetime_ms]
     return await node.client.deed(principal, "access.change", arguments)
 
@@ -60,8 +60,8 @@ async def change(
 async def rotate(
     node: Node, principal: str, name: str, overlap_ms: int | None, lifetime_ms: int | None
 ) -> dict[str, Any]:
-    """`token.rotate [name, overlap_ms, lifetime_ms]` -> the same with the new secret."""
-    refusal = await answer_of(node.read_index)  # it may just have been created at another node
+    """Serve `token.rotate`. Return the `token.show` map, plus the new `token`."""
+    refusal = await answer_of(node.read_index)  # another node may just have created it
     if isinstance(refusal, TremulaError):
         raise refusal
     known = access_state.find(node.machine.connection, name)
@@ -75,23 +75,23 @@ async def rotate(
 
 
 async def set_role(node: Node, principal: str, name: str, grants: list[str]) -> object:
-    """`role.set [name, grants]` -> whether it is new."""
+    """Serve `role.set`, and return whether the role is new."""
     return await node.client.deed(principal, "access.role", [name, _checked(grants)])
 
 
 def _facts(node: Node, name: str) -> dict[str, Any]:
-    """What `token.show` would say: whoever asked may have no right to ask again."""
+    """Return the result of `token.show`, which the caller may not be allowed to request."""
     found = access_state.show(node.machine.connection, name)
     return {"name": name} if isinstance(found, Rejection) else found
 
 
 def _checked(grants: list[str]) -> list[str]:
-    """The same, each once; raises Malformed for what is no grant."""
+    """Validate and deduplicate grants. Raises Malformed."""
     return [str(parse(grant)) for grant in dict.fromkeys(grants)]
 
 
-def _drawn(node: Node, identity: str | None = None) -> tuple[str, secrets.Presented]:
-    text = secrets.make(node.random.randbytes, identity)
+def _drawn(node: Node, token_id: str | None = None) -> tuple[str, secrets.Presented]:
+    text = secrets.make(node.random.randbytes, token_id)
     presented = secrets.take_apart(text)
     assert presented is not None, "just made"
     return text, presented

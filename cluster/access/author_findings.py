@@ -13,7 +13,7 @@ from hooks.replicated import authors
 from hooks.replicated.authors import Authorship
 
 NAMES_LISTED_MAX: Final = 100
-"""Schedules or webhooks that one finding names."""
+"""The most schedules or webhooks that one finding names."""
 _TOKEN: Final = "token:"
 _REMEDIES: Final = {
     authors.SCHEDULE: "Review each with `cluster schedule show NAME`. Then remove it, or add it"

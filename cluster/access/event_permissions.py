@@ -102,7 +102,7 @@ def _of_refusal(event: Event) -> Needs:
 
 
 class Quote(NamedTuple):
-    """What events of one type quote from elsewhere."""
+    """The data that events of one type quote from elsewhere."""
 
     positions: tuple[int, ...]  # in the event's data
     needs: Callable[[Event], Needs] = lambda event: ALL_DATA
@@ -114,7 +114,7 @@ QUOTES: Final = {
     "hooks.hook.executed": Quote((3,), lambda e: of_topic(*e.data[2:4])),
     "hooks.hook.disabled": Quote((1,), lambda e: of_disabled_reason(e.data[1])),
     "hooks.webhook.disabling": Quote((3,)),
-    "hooks.group.event_replayed": Quote(()),  # it has the key of the original
+    "hooks.group.event_replayed": Quote(()),  # it carries the key of the original event
     "hooks.group.event_redriven": Quote((3, 6), lambda e: of_topic(e.data[2], e.key)),
     "hooks.veto.refused": Quote((2, 3), lambda e: of_objection(*e.data[1:3])),
     "hooks.veto.overridden": Quote((1, 2)),

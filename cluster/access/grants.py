@@ -1,12 +1,13 @@
-"""Grants: what somebody may do, and where. They only allow; nothing takes away.
+"""Grants: what a caller may do, and in which scope. Grants only allow and never deny.
 
     keys.read:app/          all keys that begin with "app/"
     topics.publish:orders.> every topic below "orders"
     groups.use:mail*        every consumer group whose name begins with "mail"
-    observe                 how the cluster is
+    observe                 the cluster's status
 
-A `Need` is what a request wants to do. It is met if one grant covers the whole of it: a range that
-only begins inside a prefix is refused. Pure functions, so that brute force can check them.
+A `Need` is a permission that a request requires. A single grant must cover all of it, so a range
+that starts inside a prefix but extends beyond it is denied. The functions are pure, so that they
+can be checked by brute force.
 """
 
 from __future__ import annotations
@@ -20,23 +21,23 @@ from cluster.protocol import prefix_range
 from pubsub.topics import did_you_mean, pattern_covers, validate_pattern
 
 ADMIN: Final = "admin"
-"""Everything, tokens included."""
+"""The grant that allows everything, including token management."""
 ALL_NAMES: Final = "*"
 ALL_TOPICS: Final = ">"
 INDEXED_MAX: Final = 1_024
-"""Sets of grants whose index stays in memory."""
+"""The number of grant sets whose index is cached."""
 
 
 class Need(NamedTuple):
-    """One thing that a request does."""
+    """One permission that a request requires."""
 
     action: str
-    scope: str = ""  # the first key, a pattern of topics, or a name
-    end: str | None = None  # keys: the first that is not meant any more; "" for none, None: one key
+    scope: str = ""  # the first key, a topic pattern, or a name
+    end: str | None = None  # exclusive end of a key range; "" for unbounded, None for one key
     is_concealed: bool = False  # the scope comes from the state, and the caller must not learn it
 
     def __str__(self) -> str:
-        """The grant that would do."""
+        """Return the grant that would satisfy this need."""
         if self.is_concealed and (covers := _SCOPES[self.action]) is not None:
             return f"{self.action}:{_WIDEST[covers]}"
         if not self.scope and self.end is None:
@@ -45,7 +46,7 @@ class Need(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """One thing that somebody may do."""
+    """An allowed action and its scope."""
 
     action: str
     scope: str = ""
@@ -54,7 +55,7 @@ class Grant(NamedTuple):
         return f"{self.action}:{self.scope}" if _SCOPES[self.action] is not None else self.action
 
     def covers(self, need: Need) -> bool:
-        """Whether all that is needed lies inside."""
+        """Return whether this grant covers all of a need."""
         if self.action == ADMIN:
             return True
         covers = _SCOPES[self.action]
@@ -63,13 +64,13 @@ class Grant(NamedTuple):
 
     @property
     def all(self) -> tuple[Grant, ...]:
-        """It, and what it allows beside."""
+        """This grant and the one that it implies, if any."""
         implied = _IMPLIED.get(self.action)
         return (self,) if implied is None else (self, Grant(implied, self.scope))
 
 
 def parse(text: object) -> Grant:
-    """A grant as people write it; raises Malformed."""
+    """Parse a grant from its string form. Raises Malformed."""
     if not isinstance(text, str):
         raise Malformed("a grant is a text like keys.read:app/")
     action, colon, scope = text.partition(":")
@@ -89,7 +90,7 @@ def parse(text: object) -> Grant:
 
 
 def missing(grants: Iterable[Grant], needs: Iterable[Need]) -> Need | None:
-    """The first need that no grant covers. HOT."""
+    """Return the first need that no grant covers, or None. Hot path."""
     index = _indexed(tuple(grants))
     if ADMIN in index:
         return None
@@ -100,7 +101,7 @@ def missing(grants: Iterable[Grant], needs: Iterable[Need]) -> Need | None:
 
 
 _Stems = dict[int, dict[str, list[Grant]]]
-"""Grants by the length and the text of their scope's literal beginning."""
+"""Grants indexed by the length and the text of their scope's literal prefix."""
 
 
 @lru_cache(INDEXED_MAX)
@@ -125,7 +126,7 @@ def _is_covered(need: Need, stems: _Stems) -> bool:
 
 
 def concealed(needs: Iterable[Need]) -> Iterator[Need]:
-    """Yield the same needs, such that a refusal names the widest grant instead of their scope."""
+    """Yield the same needs, marked so that a denial names the widest grant instead of the scope."""
     return (need._replace(is_concealed=True) for need in needs)
 
 
@@ -134,8 +135,8 @@ def _in_prefix(prefix: str, need: Need) -> bool:
         return False
     if need.end is None or not prefix:
         return True
-    # Every key before `end` begins with the prefix if `end` does, or is the first key after all
-    # that do. An empty `end` is beyond them.
+    # Every key before `end` has the prefix if `end` has it, or if `end` is the first key after the
+    # prefix's range. An empty `end` is unbounded, and so outside that range.
     return need.end.startswith(prefix) or need.end == prefix_range(prefix)[1]
 
 
@@ -177,7 +178,7 @@ _IMPLIED: Final = {
     "groups.use": "groups.read", "jobs.work": "jobs.read", "jobs.manage": "jobs.read",
     "schedules.write": "schedules.read",
 }  # fmt: skip
-"""Who does something there may see it."""
+"""Actions that imply read access in the same scope."""
 
 _WIDEST: Final[dict[Covers, str]] = {_in_prefix: "", _in_pattern: ALL_TOPICS, _in_names: ALL_NAMES}
 _EXAMPLES: Final[dict[Covers, Callable[[str], str]]] = {

@@ -30,7 +30,7 @@ from pubsub.lookup import Lookup
 from pubsub.topics import compiled
 
 HTTP_SESSION_MS: Final = 600_000
-"""The session of a worker that fetches over HTTP (cluster/gateway/workers.py)."""
+"""The session TTL of a worker that fetches over HTTP (cluster/gateway/workers.py)."""
 PENDING_CHECKED_MAX: Final = 100
 """Pending events that one permission check looks up. Those of an earlier pattern are the oldest."""
 CHECKPOINT_CHECKED_MAX: Final = 2 * CHECKPOINT_EFFECTS_MAX

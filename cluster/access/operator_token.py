@@ -1,7 +1,8 @@
-"""The token in a node's data directory: it lets in whoever can read that, for he can read the data.
+"""The operator token in a node's data directory.
 
-So nobody locks himself out of a cluster without certificates. The file lives as long as the
-directory; an operator may copy one to all nodes of a cluster, as `cluster dev` does.
+It admits anyone who can read that directory, since they can read the data anyway. This keeps
+operators from locking themselves out of a cluster without certificates. The file lasts as long as
+the directory. An operator may copy one file to all nodes of a cluster, as `cluster dev` does.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ FILE: Final = "operator-token"
 
 
 def token_of(directory: Path) -> str | None:
-    """The token that is there, if it is one."""
+    """Return the directory's token, or None if it is missing or invalid."""
     try:
         token = (directory / FILE).read_text().strip()
     except (OSError, UnicodeDecodeError):
@@ -26,7 +27,7 @@ def token_of(directory: Path) -> str | None:
 
 
 def ensure(directory: Path, make: Callable[[], str]) -> str:
-    """The token that is there, or a new one."""
+    """Return the directory's token, creating one if necessary."""
     token = token_of(directory)
     if token is None:
         token = make()
@@ -35,7 +36,7 @@ def ensure(directory: Path, make: Callable[[], str]) -> str:
 
 
 def write(directory: Path, token: str) -> None:
-    """Write the file, for its owner alone."""
+    """Write the token file so that only its owner can access it."""
     path = directory / FILE
     path.unlink(missing_ok=True)
     with open(path, "x", opener=open_private) as file:

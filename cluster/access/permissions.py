@@ -1,8 +1,9 @@
-"""What a request needs its caller to be granted, down to the last branch of a transaction.
+"""The permissions that a request requires, including those of every branch of a transaction.
 
-The column `permission` of cluster/requests/ says it: an action, an action and the argument that
-says where, or a function of this file. The column `also` names a second function, for the state
-behind the name: a group's dead letters, a schedule's effects, the queue that a job was moved to.
+The `permission` column in cluster/requests/ defines them as an action, an action plus the argument
+that holds its scope, or a function in this file. The `also` column names a second function for the
+state behind a name: a group's dead letters, a schedule's effects, or the queue that a job was moved
+to.
 """
 
 from __future__ import annotations
@@ -37,13 +38,13 @@ from pubsub.publishing import replies
 Args = list[Any]
 Finder = Callable[[Args, apsw.Connection], Needs]
 
-BEHIND_MAX: Final = 1_000  # revisions that a node may lack which somebody heard of elsewhere
-_CREDENTIALS: Final = ("token", "basic_auth")  # of a webhook, for its receiver
+BEHIND_MAX: Final = 1_000  # how far this node may lag behind a revision seen elsewhere
+_CREDENTIALS: Final = ("token", "basic_auth")  # sent to a webhook's receiver
 _SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError)
 
 
 def needs_of(row: Request, args: Args, connection: apsw.Connection) -> list[Need]:
-    """All of them; raises Malformed where the arguments do not say what is meant."""
+    """Return all needs of a request. Raises Malformed if the arguments have the wrong shape."""
     try:
         return list(_rule(row.name)(args, connection))
     except _SHAPE_ERRORS:
@@ -60,7 +61,7 @@ def of_effects(effects: Any, connection: apsw.Connection) -> list[Need]:
 
 @cache
 def _rule(name: str) -> Finder:
-    """How the needs of a request are found."""
+    """Return the function that computes a request's needs."""
     row = REQUESTS[name]
     first = _permission(row)
     if not row.also:
@@ -89,7 +90,7 @@ def _text(value: Any) -> str:
 
 
 def _list(value: Any) -> list[Any]:
-    """Refuse a string or bytes, which would be iterated item by item."""
+    """Reject a string or bytes, which would be iterated item by item."""
     if not isinstance(value, list):
         raise TypeError
     return value
@@ -108,7 +109,7 @@ def _range(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _items(args: Args, connection: apsw.Connection) -> Needs:
-    """A batch: `[[name, argument, ...], ...]`."""
+    """Yield the needs of a batch: `[[name, argument, ...], ...]`."""
     for name, *arguments in map(_list, _list(args[0])):
         yield from _operation(name, arguments, connection)
 
@@ -131,11 +132,14 @@ def _delayed(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _respond(args: Args, connection: apsw.Connection) -> Needs:
-    """Where nobody waits any more a reply does nothing. A request that this node has not applied
-    yet may be anybody's: the client comes again, if there may be one soon."""
-    identity = int(args[0])
-    topic = replies.topic_of(connection, identity)
-    ahead = identity - last_revision(connection)
+    """Yield the needs of a reply. A reply to a request that has ended does nothing.
+
+    If this node has not applied the request yet, its topic is unknown. The client is told to retry
+    if the request may arrive soon.
+    """
+    request_id = int(args[0])
+    topic = replies.topic_of(connection, request_id)
+    ahead = request_id - last_revision(connection)
     if topic is not None or ahead > BEHIND_MAX:
         yield Need("topics.respond", topic or ALL_TOPICS, is_concealed=True)
     elif ahead > 0:
@@ -191,13 +195,13 @@ def _define_group(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _member(args: Args, connection: apsw.Connection) -> Needs:
-    if (group := _optional(args, 1)) is not None:  # it leaves only this one
+    if (group := _optional(args, 1)) is not None:  # the member leaves only this group
         return group_permissions.working(_text(group), connection)
     return group_permissions.of_member(_text(args[0]), connection)
 
 
 def _complete(args: Args, connection: apsw.Connection) -> Needs:
-    """An ack or a checkpoint, with what is to be done beside."""
+    """Yield the needs of an ack or a checkpoint, including its effects."""
     yield from group_permissions.working(_text(args[0]), connection)
     for unit in _list(args[3]):
         yield from _effects(operations_of(unit), connection)
@@ -210,7 +214,7 @@ def _checkpoint(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _edit(args: Args, connection: apsw.Connection) -> Needs:
-    """Somebody is handed what others did not publish."""
+    """Editing a dead letter delivers data that the original publisher did not send."""
     yield from _manage_group(args, connection)
     yield from group_permissions.editing(args[0], args[1], connection)
     yield from _event_job(_optional(args, 3))
@@ -221,12 +225,12 @@ def _submit(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _event_job(content_type: Any) -> Needs:
-    """A handler takes a job of this content type for an event of the log, like a trigger."""
+    """A handler treats a job of this content type as a log event, like a trigger."""
     return (Need("handlers"),) if content_type == EVENT_TYPE else ()
 
 
 def _moved(action: str, queue: str, job_ids: Any, connection: apsw.Connection) -> Needs:
-    """A moved job is still found by its earlier queue, but belongs to its present one."""
+    """A moved job can still be found through its old queue, but belongs to its current one."""
     homes = tables.moved_to(connection, queue, [*filter(is_count, _list(job_ids))])
     return concealed(Need(action, home) for home in homes)
 
@@ -259,9 +263,9 @@ def _new_rule(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _stored_rule(name: str, connection: apsw.Connection) -> Needs:
-    for shown in veto_state.listing(connection):
-        if shown.rule.name == name:
-            yield from _exported(shown.rule)
+    for status in veto_state.listing(connection):
+        if status.rule.name == name:
+            yield from _exported(status.rule)
 
 
 def _exported(rule: Rule) -> Needs:
@@ -283,19 +287,19 @@ def _all_schedules(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _move_jobs(args: Args, connection: apsw.Connection) -> Needs:
-    """Out of one queue and into another."""
+    """Moving jobs requires managing both the source and the target queue."""
     yield Need("jobs.manage", _text(args[0]))
     yield Need("jobs.manage", _text(args[2]))
 
 
 def _schedule(args: Args, connection: apsw.Connection) -> Needs:
-    """Whoever says what happens later must be allowed to do it now."""
+    """The author of a schedule must be allowed to apply its effects now."""
     yield Need("schedules.write", _text(args[0]))
     yield from _effects(args[2], connection)
 
 
 def _override(args: Args, connection: apsw.Connection) -> Needs:
-    """Without asking the veto rules; what is done must be allowed as always."""
+    """An override skips the veto rules, but the operation still needs its usual permissions."""
     yield Need("vetoes.override")
     yield from _operation(args[1], args[2], connection)
 
@@ -311,7 +315,7 @@ def _explain(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _webhook(args: Args, connection: apsw.Connection) -> Needs:
-    """Whoever says where events go must be allowed to read them: those that went there, too."""
+    """A caller that configures a webhook must be able to read its events, including past ones."""
     yield Need("handlers")
     known = webhook_state.find(connection, args[0])
     if known is not None:
@@ -334,7 +338,7 @@ def _create_webhook(args: Args, connection: apsw.Connection) -> Needs:
 
 
 def _answer_of_webhook(args: Args, connection: apsw.Connection) -> Needs:
-    """What a receiver says may be meant for nobody who only looks after the cluster."""
+    """A receiver's response may be confidential, even from those who operate the cluster."""
     yield Need("webhooks.answers")
 
 
@@ -349,10 +353,10 @@ def _effects(effects: Any, connection: apsw.Connection) -> Needs:
 
 
 def _operation(name: Any, args: Args, connection: apsw.Connection) -> Needs:
-    """Of what is done inside of another request."""
+    """Return the needs of an operation that is nested in another request."""
     row = REQUESTS.get(_text(name))
     if row is None or not (row.effect or row.in_txn):
-        return (Need(ADMIN),)  # the state machine refuses it; nobody learns why by trying
+        return (Need(ADMIN),)  # the state machine rejects it, so a caller learns nothing by trying
     return _rule(name)(_list(args), connection)
 
 

@@ -88,10 +88,10 @@ def without_foreign_hint(error: TremulaError, grants: Grants | None) -> TremulaE
     """Drop a "did you mean" that names a queue or a group which the caller cannot list or use."""
     if not isinstance(error, Rejected) or error.code not in ("unknown_queue", "unknown_group"):
         return error
-    detail, meant = split_hint(error.detail)
-    if meant is None or grants is None:
+    detail, suggested = split_hint(error.detail)
+    if suggested is None or grants is None:
         return error
-    group = QUEUE_PREFIX + meant if error.code == "unknown_queue" else meant
+    group = QUEUE_PREFIX + suggested if error.code == "unknown_queue" else suggested
     options = Need("observe"), group_permissions.by_name("read", group)
     if any(missing(grants, [need]) is None for need in options):
         return error
@@ -127,8 +127,10 @@ def _page(page: Sequence[Any], request: _Request) -> Any:
 
 
 def _fetched(result: list[Any], request: _Request) -> Any:
-    """Leave out leased events that the caller may not read. They are delivered again when the lease
-    expires, and become dead letters if no member may read them. HOT."""
+    """Omit leased events that the caller may not read. Hot path.
+
+    They are redelivered when the lease expires, and become dead letters if no member may read them.
+    """
     has_jobs = tables.is_queue(request.connection, request.args[0])
     topics: dict[str, bool] = {}  # whether all events of the topic are readable
 
@@ -211,15 +213,15 @@ def _schedule(schedule: Row, request: _Request) -> Row:
 
 
 def _schedules(page: list[Row], request: _Request) -> list[Row]:
-    """End the page early if it has many effects. Clients read on until a page is empty."""
-    shown: list[Row] = []
+    """End the page early if it has many effects. Clients keep reading until a page is empty."""
+    redacted: list[Row] = []
     size = 0
     for schedule in page:
         size += len(msgpack.packb(schedule["definition"]["effects"]))
-        if shown and size > EFFECTS_CHECKED_BYTES_MAX:
+        if redacted and size > EFFECTS_CHECKED_BYTES_MAX:
             break
-        shown.append(_schedule(schedule, request))
-    return shown
+        redacted.append(_schedule(schedule, request))
+    return redacted
 
 
 def _target(effect: str, position: int, argument: Any) -> Any:
@@ -237,11 +239,11 @@ def _without_reason(row: Row) -> Row:
 
 def _handler(handler: Row, request: _Request) -> Row:
     """Hide errors, which may quote anything that the handler has read."""
-    shown = {**_without_reason(handler)}
+    redacted = {**_without_reason(handler)}
     for field in ("letters", "dead_letters"):
         if isinstance(handler.get(field), list):
-            shown[field] = [_without(letter, "error") for letter in handler[field]]
-    return shown
+            redacted[field] = [_without(letter, "error") for letter in handler[field]]
+    return redacted
 
 
 def _outcome(outcome: Row, request: _Request) -> Row:

@@ -1,12 +1,12 @@
-"""The text of a token: made, taken apart, and what the cluster keeps of it.
+"""Generate and parse token strings.
 
-    trm_ID_SECRET        letters and digits, so that it fits into headers, files and shells
+    trm_ID_SECRET        letters and digits, safe to use in headers, files and shells
 
-The secret stands for 32 random bytes, and six digits of a checksum end it: a typo is told from a
-wrong token, and programs that look for secrets in files find no false ones. The cluster keeps the
-SHA-256 of the secret alone, which is enough for a secret that nobody can guess.
+The secret encodes 32 random bytes and ends with a six-character checksum. The checksum
+distinguishes a typo from a wrong token, and spares secret scanners false positives. The cluster
+stores only the SHA-256 of the secret, which is sufficient for an unguessable secret.
 
-May not: draw random bytes, or keep a secret.
+This module must not generate random bytes or store a secret.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ ID_BYTES: Final = 8
 SECRET_BYTES: Final = 32
 _DIGITS: Final = digits + ascii_uppercase + ascii_lowercase
 _VALUES: Final = {digit: value for value, digit in enumerate(_DIGITS)}
-_ID_LENGTH, _SECRET_LENGTH, _CHECKSUM_LENGTH = 11, 43, 6  # digits of 8, 32 and 4 bytes
+_ID_LENGTH, _SECRET_LENGTH, _CHECKSUM_LENGTH = 11, 43, 6  # base 62 for 8, 32 and 4 bytes
 
 
 class Presented(NamedTuple):
-    """What somebody shows to be let in."""
+    """The credentials that a caller presents."""
 
     id: str
     hash: bytes  # SHA-256 of the secret
 
 
 def make(random_bytes: Callable[[int], bytes], identity: str | None = None) -> str:
-    """A new token's text; with `identity` a new secret for a token that there is."""
+    """Generate a token. With `identity`, generate a new secret for that existing token."""
     identity = identity or _in_digits(random_bytes(ID_BYTES), _ID_LENGTH)
     text = f"{PREFIX}{identity}_{_in_digits(random_bytes(SECRET_BYTES), _SECRET_LENGTH)}"
     return text + _checksum(text)
 
 
 def take_apart(text: str) -> Presented | None:
-    """What the text of a token says, or None if it is none or has a typo."""
-    identity, _, secret = text.removeprefix(PREFIX).partition("_")
+    """Parse a token, or return None if it is malformed or has a wrong checksum."""
+    token_id, _, secret = text.removeprefix(PREFIX).partition("_")
     if (
         not text.startswith(PREFIX)
-        or len(identity) != _ID_LENGTH
+        or len(token_id) != _ID_LENGTH
         or len(secret) != _SECRET_LENGTH + _CHECKSUM_LENGTH
-        or not _VALUES.keys() >= {*identity, *secret}
+        or not _VALUES.keys() >= {*token_id, *secret}
         or _checksum(text[:-_CHECKSUM_LENGTH]) != text[-_CHECKSUM_LENGTH:]
     ):
         return None
-    return Presented(identity, sha256(secret.encode()).digest())
+    return Presented(token_id, sha256(secret.encode()).digest())
 
 
 def _checksum(text: str) -> str:
@@ -58,7 +58,7 @@ def _checksum(text: str) -> str:
 
 
 def _in_digits(data: bytes, length: int) -> str:
-    """A number with leading zeros, so that all of a kind are equally long."""
+    """Encode bytes in base 62, padded with zeros to a fixed length."""
     number, found = int.from_bytes(data), ""
     for _ in range(length):
         number, value = divmod(number, len(_DIGITS))

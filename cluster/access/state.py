@@ -1,12 +1,12 @@
-"""Who may do what, as the whole cluster knows it: tokens, rights of certificates, and roles.
+"""The replicated access state: tokens, certificate permissions and roles.
 
-A row stands for a token or, without a secret, for a certificate's name. Applying does not ask what
-a grant means (cluster/access/grants.py): a text that this release does not know grants nothing.
+A row represents a token or, if it has no secret, a certificate name. Apply does not interpret
+grants (see cluster/access/grants.py), and a grant that this release does not know allows nothing.
 
-The end of a token is on the steady clock, and comes with an entry of its own: all nodes know then.
-Who was revoked stays so: neither another secret nor more time bring a token back. Its row goes
-after a while, for then nobody asks any more; that of a certificate stays, for without one the
-certificate would have the default role for certificates.
+A token expires on the steady clock, and a separate entry records the expiry so that all nodes
+agree. Revocation is permanent: neither a new secret nor a new lifetime restores a token. Its row is
+deleted after a while. A certificate's row is kept, because without it the certificate would get the
+default role for certificates.
 """
 
 from __future__ import annotations
@@ -89,11 +89,11 @@ BUILT_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "jobs.submit:*", "jobs.work:*", "jobs.manage:*", "schedules.write:*",
     ),
 }  # fmt: skip
-"""Roles that every cluster has, and nobody changes."""
+"""The roles that every cluster has. They cannot be changed."""
 
 
 class Row(NamedTuple):
-    """A token, or what a certificate may do."""
+    """A token, or the permissions of a certificate."""
 
     name: str
     identity: str | None
@@ -111,14 +111,14 @@ class Row(NamedTuple):
 
     @property
     def due_ms(self) -> int | None:
-        """When time changes something of it."""
+        """The steady time at which the token, its old secret or the row itself next expires."""
         if self.over_ms is not None:
             return None if self.identity is None else self.over_ms + TOKENS_KEPT_MS
         ends = (self.old_until_ms, self.expires_ms)
         return min((end for end in ends if end is not None), default=None)
 
     def ended(self, now_ms: int) -> Row:
-        """What is left of it at that time."""
+        """Return the row with everything that has expired by `now_ms` applied."""
         row = self
         if row.expires_ms is not None and row.expires_ms <= now_ms and row.over_ms is None:
             row = row._replace(over_ms=row.expires_ms)
@@ -127,11 +127,11 @@ class Row(NamedTuple):
         return row
 
 
-# --- what the door asks ---
+# --- reads for authentication ---
 
 
 class Holder:
-    """Somebody with a row. Nothing of it changes: a change of the state makes another one."""
+    """An immutable view of a token or certificate. A change of the state creates a new one."""
 
     def __init__(self, row: Row, roles: Mapping[str, tuple[Grant, ...]]) -> None:
         self.row = row
@@ -139,17 +139,17 @@ class Holder:
 
     @cached_property
     def grants(self) -> tuple[Grant, ...]:
-        """Its own and those of its roles."""
+        """The holder's own grants and those of its roles."""
         of_roles = (grant for role in self.row.roles for grant in self._roles.get(role, ()))
         return tuple(dict.fromkeys((*_parsed(self.row.grants), *of_roles)))
 
     def is_valid(self, steady_ms: int) -> bool:
-        """Whether it has any right at that time."""
+        """Return whether the holder is neither revoked nor expired at `steady_ms`."""
         row = self.row
         return row.over_ms is None and (row.expires_ms is None or steady_ms < row.expires_ms)
 
     def accepts(self, secret_hash: bytes, steady_ms: int) -> bool:
-        """Whether the secret with this hash lets in at that time."""
+        """Return whether the secret with this hash is valid at `steady_ms`."""
         row = self.row
         if row.secret_hash is None or not self.is_valid(steady_ms):
             return False
@@ -159,23 +159,23 @@ class Holder:
 
 
 class Standing(NamedTuple):
-    """Who may do what, as of one moment."""
+    """A snapshot of the access state."""
 
-    changes: int  # as `changes` gave it then
-    tokens: Mapping[str, Holder]  # by the id in their text
-    certificates: Mapping[str, Holder]  # by their name
+    changes: int  # the value of `changes` when it was taken
+    tokens: Mapping[str, Holder]  # by the id in the token string
+    certificates: Mapping[str, Holder]  # by name
     roles: Mapping[str, tuple[Grant, ...]]
-    is_on: bool  # whether a token was ever made; before that everybody may do everything
-    certificate_role: str  # of certificates that are not in `certificates`
+    is_on: bool  # whether a token was ever created; until then, everything is allowed
+    certificate_role: str  # for certificates that are not in `certificates`
 
 
 def changes(connection: apsw.Connection) -> int:
-    """Counts up whenever something of this changes. HOT."""
+    """Return a counter that increases with every change of the access state. Hot path."""
     return int(connection.execute("SELECT changes FROM access_state").get)
 
 
 def standing(connection: apsw.Connection) -> Standing:
-    """All of it, to be kept until `changes` says otherwise."""
+    """Load the whole access state. It stays valid until `changes` increases."""
     roles = {name: _parsed(grants) for name, grants in roles_of(connection).items()}
     tokens, certificates = {}, {}
     for row in rows(connection):
@@ -188,7 +188,7 @@ def standing(connection: apsw.Connection) -> Standing:
 
 
 def is_on(connection: apsw.Connection) -> bool:
-    """As in `Standing`."""
+    """Return whether access control is on, which it is once a token has been created."""
     return bool(connection.execute("SELECT is_on FROM access_state").get)
 
 
@@ -204,13 +204,12 @@ def describe_certificate_role(connection: apsw.Connection) -> dict[str, Any]:
 
 
 def rows(connection: apsw.Connection) -> list[Row]:
-    """All tokens and certificates with a row, by name."""
+    """Return all tokens and certificates that have a row, sorted by name."""
     return [_row(found) for found in connection.execute(f"{_SELECT} ORDER BY name")]
 
 
 def page(connection: apsw.Connection, after: str) -> list[dict[str, Any]]:
-    """What people are told of them, by name; a page is over where it has enough bytes, and ends
-    with an empty one."""
+    """Describe the rows after `after`, by name, up to a size limit. An empty page is the end."""
     found: list[dict[str, Any]] = []
     size = 0
     for row in connection.execute(f"{_SELECT} WHERE name > ? ORDER BY name", (after,)):
@@ -222,13 +221,13 @@ def page(connection: apsw.Connection, after: str) -> list[dict[str, Any]]:
 
 
 def show(connection: apsw.Connection, name: str) -> dict[str, Any] | Rejection:
-    """The same of one."""
+    """Describe one token or certificate."""
     row = find(connection, name)
     return unknown_token(connection, name) if row is None else _told(connection, row)
 
 
 def _told(connection: apsw.Connection, row: Row) -> dict[str, Any]:
-    """Never a secret, or the hash of one; times as clocks show them."""
+    """Describe a row with wall-clock times, and without any secret or hash."""
     offset_ms = correction_at(connection).offset_ms
 
     def shown(steady_ms: int | None) -> int | None:
@@ -249,7 +248,7 @@ def _told(connection: apsw.Connection, row: Row) -> dict[str, Any]:
 
 
 def find(connection: apsw.Connection, name: Any) -> Row | None:
-    """One of them."""
+    """Return the row with this name, or None."""
     if not isinstance(name, str):
         return None
     found = connection.execute(f"{_SELECT} WHERE name = ?", (name,)).fetchone()
@@ -257,13 +256,13 @@ def find(connection: apsw.Connection, name: Any) -> Row | None:
 
 
 def roles_of(connection: apsw.Connection) -> dict[str, tuple[str, ...]]:
-    """The grants of every role, the built-in ones first."""
+    """Return the grants of every role, the built-in ones first."""
     found: Iterable[Any] = connection.execute("SELECT name, grants FROM access_roles ORDER BY name")
     return {**BUILT_IN, **{name: tuple(msgpack.unpackb(grants)) for name, grants in found}}
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """When the next token, secret or old row ends, on the steady clock."""
+    """Return the steady time at which the next token, old secret or old row expires."""
     due_ms = connection.execute(
         "SELECT min(due_ms) FROM access_tokens WHERE due_ms IS NOT NULL"
     ).get
@@ -282,22 +281,23 @@ def create(
     roles: Any,
     lifetime_ms: Any,
 ) -> bool | Rejection:
-    """`access.create [name, id, hash, grants, roles, lifetime_ms]` -> whether it is the first one,
-    from which on others need one. Without id and hash the name is a certificate's; 0 is for ever.
+    """Apply `access.create`. Return whether this is the first row, which turns access control on.
+
+    Without an id and a hash, `name` is that of a certificate. A lifetime of 0 means no expiry.
     """
     if problem := validate_name(name, "name"):
         return malformed(problem)
     is_token = _is_identity(identity) and _is_hash(secret_hash)
     if not (is_token or identity is secret_hash is None) or not is_count(lifetime_ms):
         return malformed("access.create: an id, a hash and a lifetime are needed")
-    if refused := _problem_of(apply.connection, grants, roles):
-        return refused
+    if rejection := _problem_of(apply.connection, grants, roles):
+        return rejection
     previous = find(apply.connection, name)
     if previous is not None and previous.over_ms is None:
         what = "token" if previous.identity else "certificate"
         return Rejection("token_exists", f'there is a {what} "{name}" already')
     if previous is not None and previous.identity is None and is_token:
-        # without its row the certificate would have all rights again
+        # Without its row, the certificate would get the default role again.
         detail = f'"{name}" is a certificate without rights: a token needs another name'
         return Rejection("token_exists", detail)
     if previous is None and not _make_room(apply.connection):
@@ -315,8 +315,7 @@ def create(
 def change(
     apply: Apply, name: Any, grants: Any = None, roles: Any = None, lifetime_ms: Any = None
 ) -> bool | Rejection:
-    """`access.change [name, grants, roles, lifetime_ms]` -> true. What is nil stays as it is; a
-    lifetime begins now."""
+    """Apply `access.change`. Nil arguments keep their values, and a new lifetime starts now."""
     row = _known(apply.connection, name)
     if isinstance(row, Rejection):
         return row
@@ -324,8 +323,8 @@ def change(
         return malformed("access.change: a lifetime is needed")
     grants = row.grants if grants is None else grants
     roles = row.roles if roles is None else roles
-    if refused := _problem_of(apply.connection, grants, roles) or _refusal_of_revoked(row):
-        return refused
+    if rejection := _problem_of(apply.connection, grants, roles) or _refusal_of_revoked(row):
+        return rejection
     row = row.ended(apply.steady_ms)._replace(grants=tuple(grants), roles=tuple(roles))
     if lifetime_ms is not None:
         row = _renewed(apply, row, lifetime_ms)
@@ -341,8 +340,11 @@ def rotate(
     overlap_ms: Any,
     lifetime_ms: Any = None,
 ) -> bool | Rejection:
-    """`access.rotate [name, id, hash, overlap_ms, lifetime_ms]` -> true. The secret before is good
-    for a while still, though never longer than it was; the new one as long as the first was."""
+    """Apply `access.rotate`, which gives a token a new secret.
+
+    The old secret stays valid for `overlap_ms`, but never beyond its own expiry. By default, the
+    new secret gets the token's previous lifetime.
+    """
     row = _known(apply.connection, name)
     if isinstance(row, Rejection):
         return row
@@ -355,9 +357,9 @@ def rotate(
     if row.identity is None:
         return Rejection("no_secret", f'"{name}" is a certificate: certificates have no token')
     if row.identity != identity:
-        return unknown_token(apply.connection, name)  # another one has its name by now
-    if refused := _refusal_of_revoked(row):
-        return refused
+        return unknown_token(apply.connection, name)  # another token now has this name
+    if rejection := _refusal_of_revoked(row):
+        return rejection
     row = row.ended(apply.steady_ms)
     old_hash, old_until_ms = None, None
     if overlap_ms and row.over_ms is None:
@@ -372,7 +374,7 @@ def rotate(
 
 
 def revoke(apply: Apply, name: Any) -> bool | Rejection:
-    """`token.revoke [name]` -> whether that is new. It has no right any more, and never again."""
+    """Apply `token.revoke`, which is permanent. Return False if it was already revoked."""
     row = _known(apply.connection, name)
     if isinstance(row, Rejection):
         return row
@@ -386,7 +388,10 @@ def revoke(apply: Apply, name: Any) -> bool | Rejection:
 
 
 def expire(apply: Apply, steady_ms: Any) -> int | Rejection:
-    """`access.expire [steady_ms]` -> of how many rows something ended, never beyond the clock."""
+    """Apply `access.expire`, and return the number of rows changed.
+
+    Never run ahead of the clock.
+    """
     if not is_count(steady_ms):
         return malformed("access.expire: an integer from 0 is needed")
     connection, now_ms = apply.connection, min(steady_ms, apply.steady_ms)
@@ -403,14 +408,13 @@ def expire(apply: Apply, steady_ms: Any) -> int | Rejection:
 
 
 def set_role(apply: Apply, name: Any, grants: Any) -> bool | Rejection:
-    """`access.role [name, grants]` -> whether it is new. Whoever has the role has these from now
-    on."""
+    """Apply `access.role`, and return whether the role is new. It affects existing holders too."""
     if problem := validate_name(name, "name"):
         return malformed(problem)
-    if refused := _refusal_of_built_in(name) or _problem_of(apply.connection, grants, ()):
-        return refused
-    is_new = name not in (there := roles_of(apply.connection))
-    if is_new and len(there) - len(BUILT_IN) >= ROLES_MAX:
+    if rejection := _refusal_of_built_in(name) or _problem_of(apply.connection, grants, ()):
+        return rejection
+    is_new = name not in (existing := roles_of(apply.connection))
+    if is_new and len(existing) - len(BUILT_IN) >= ROLES_MAX:
         return Rejection("limit_exceeded", f"there are at most {ROLES_MAX} roles")
     apply.connection.execute(
         "INSERT OR REPLACE INTO access_roles VALUES(?, ?)", (name, msgpack.packb(grants))
@@ -420,10 +424,10 @@ def set_role(apply: Apply, name: Any, grants: Any) -> bool | Rejection:
 
 
 def remove_role(apply: Apply, name: Any) -> bool | Rejection:
-    """`role.remove [name]` -> true, unless somebody has it still."""
+    """Apply `role.remove`, unless the role is still in use."""
     connection = apply.connection
-    if refused := _refusal_of_built_in(name) or _unknown_role(connection, name):
-        return refused
+    if rejection := _refusal_of_built_in(name) or _unknown_role(connection, name):
+        return rejection
     if users := [row.name for row in rows(connection) if row.over_ms is None and name in row.roles]:
         more = f" and {len(users) - 3} more" if len(users) > 3 else ""
         return Rejection("role_in_use", f'{", ".join(users[:3])}{more}: have the role "{name}"')
@@ -436,13 +440,15 @@ def remove_role(apply: Apply, name: Any) -> bool | Rejection:
 
 
 def set_certificate_role(apply: Apply, role: Any) -> bool | Rejection:
-    """`certificate_role.set [role]` -> whether it changed. Set the role of certificates that have
-    no entry of their own."""
+    """Apply `certificate_role.set`, and return whether it changed anything.
+
+    The role applies to certificates that have no entry of their own.
+    """
     connection = apply.connection
     if problem := validate_name(role, "role"):
         return malformed(problem)
-    if role != NO_ROLE and (refused := _unknown_role(connection, role)):
-        return refused
+    if role != NO_ROLE and (rejection := _unknown_role(connection, role)):
+        return rejection
     if role == certificate_role(connection):
         return False
     connection.execute("INSERT OR REPLACE INTO access_certificate_role VALUES(0, ?)", (role,))
@@ -479,7 +485,7 @@ def _count_up(connection: apsw.Connection) -> None:
 
 
 def _make_room(connection: apsw.Connection) -> bool:
-    """For one more: where there are many, the token that is over the longest goes at once."""
+    """Ensure space for one more row. If the table is full, delete the token that ended first."""
     if connection.execute("SELECT count(*) FROM access_tokens").get < TOKENS_MAX:
         return True
     connection.execute(
@@ -490,7 +496,7 @@ def _make_room(connection: apsw.Connection) -> bool:
 
 
 def _ends(apply: Apply, lifetime_ms: int) -> tuple[int | None, int | None]:
-    """The lifetime, and when it is over."""
+    """Return the capped lifetime and the expiry time, or two Nones for no expiry."""
     if not lifetime_ms:
         return None, None
     lifetime_ms = min(lifetime_ms, TTL_MS_MAX)
@@ -511,15 +517,15 @@ def _grant(text: str) -> Grant | None:
 
 
 def _parsed(texts: Iterable[str]) -> tuple[Grant, ...]:
-    """What this release knows of them: a newer one may have written others."""
+    """Parse the grants that this release knows. A newer release may have written others."""
     return tuple(grant for grant in map(_grant, texts) if grant is not None)
 
 
-# --- refusals ---
+# --- rejections ---
 
 
 def unknown_token(connection: apsw.Connection, name: object) -> Rejection:
-    """What is said of a token that is not there."""
+    """Return the rejection for an unknown token, with a spelling suggestion."""
     hint = did_you_mean(name, [row.name for row in rows(connection)])
     return Rejection("unknown_token", f'there is no token "{name}"{hint}')
 
@@ -554,8 +560,8 @@ def _problem_of(connection: apsw.Connection, grants: Any, roles: Any) -> Rejecti
         return Rejection("limit_exceeded", f"at most {GRANTS_MAX} grants and roles")
     if sum(len(text.encode()) for text in (*grants, *roles)) > GRANTS_BYTES_MAX:
         return Rejection("limit_exceeded", f"at most {GRANTS_BYTES_MAX} bytes of grants")
-    refusals = (_unknown_role(connection, role) for role in roles)
-    return next((refused for refused in refusals if refused), None)
+    rejections = (_unknown_role(connection, role) for role in roles)
+    return next((rejection for rejection in rejections if rejection), None)
 
 
 def _are_texts(value: Any) -> bool:

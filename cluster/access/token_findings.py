@@ -1,6 +1,8 @@
-"""What `cluster doctor` should say of tokens: which of them end soon, while there is time to rotate
-them. The leader says it, so that it is said once. Each node with TLS also reports the default role
-of certificates."""
+"""Findings of `cluster doctor` for tokens that expire soon, while there is time to rotate them.
+
+Only the leader reports them, so that each appears once. Each node with TLS also reports the default
+role of certificates.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from cluster.machine.machine import Machine
 
 SOON_MS = 7 * 86_400_000
 SOON_SHARE = 10
-"""A token that lives for days only is near its end when this part of its life is left."""
+"""A short-lived token is reported only when 1/SOON_SHARE of its lifetime is left."""
 
 
 def certificate_role_finding(machine: Machine) -> Finding:
@@ -27,7 +29,7 @@ def certificate_role_finding(machine: Machine) -> Finding:
 
 
 class TokenFindings:
-    """A check of the node."""
+    """A node check that reports expiring tokens, and authors that lost their rights."""
 
     def __init__(self, machine: Callable[[], Machine], leads: Callable[[], bool]) -> None:
         self._machine = machine
