@@ -1,1 +1,1 @@
-"""Asking the veto rules before a request is proposed."""
+"""Evaluate the veto rules before a request is proposed."""

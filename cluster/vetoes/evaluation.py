@@ -24,16 +24,18 @@ from hooks.vetoes.state import Objection, Standing
 
 Steps = Iterator[Evaluation | None]
 
-_SCOPES_PER_STEP: Final = 8  # with so few rules, a write outside their scopes is no step
+_SCOPES_PER_STEP: Final = 8  # with so few rules, an out-of-scope write does not yield
 _OF_THE_KEY: Final = frozenset(
     ("is_create", "version", "create_revision", "previous_revision", "existed")
 )
-"""Fields of a payload that say how the key was: a rule that looks at one judges one revision."""
+"""Payload fields that depend on the key's state. A rule that reads one is tied to a revision."""
 
 
 class Verdict:
-    """What is known so far about writes that are refused together: those of a request, or the
-    effects of one event."""
+    """The evaluation state of writes that are rejected together.
+
+    These are the writes of a request, or the effects of one event.
+    """
 
     __slots__ = (
         "actor", "code", "end_s", "items", "keys", "notes", "now_ms", "refusal", "seen", "times",
@@ -42,14 +44,14 @@ class Verdict:
     def __init__(self, items: list[Item], keys: KeyStates, actor: str | None, now_ms: int) -> None:
         self.items = items
         self.keys = keys
-        self.actor = actor  # who asks
+        self.actor = actor  # the caller
         self.now_ms = now_ms
         self.refusal: Objection | None = None
         self.notes: list[tuple[str, ...]] = []  # the mode and the objection
-        self.seen: dict[str, int] = {}  # key -> the revision by which it was judged
+        self.seen: dict[str, int] = {}  # key -> the revision that the rules saw
         self.code: dict[str, list[int]] = {}  # rule with code -> indexes of the items in its scope
-        self.end_s = 0.0  # when the time of all code is over; 0: none was asked yet
-        self.times: list[str] = []  # what each took
+        self.end_s = 0.0  # the deadline for all rule code; 0 until the first call
+        self.times: list[str] = []  # the time that each rule took
 
     def delivery_of(self, item: Item, reads_key: bool) -> Delivery:
         """Build an item's event. With `reads_key` it shows the state of the key, and the verdict
@@ -62,7 +64,7 @@ class Verdict:
         return delivery_of(item, before, self.actor, self.now_ms)
 
     def object(self, rule: Rule, item: Item, reason: str) -> bool:
-        """Take an objection; returns whether it ends the request."""
+        """Record an objection, and return whether it ends the request."""
         found = Objection(rule.name, item.operation, item.about, reason)
         if rule.mode is Mode.ENFORCE:
             self.refusal = found
@@ -72,7 +74,7 @@ class Verdict:
         return False
 
     def fail(self, rule: Rule, item: Item, reason: str) -> bool:
-        """A rule had no answer."""
+        """Record that a rule gave no result, and return whether that ends the request."""
         if rule.on_failure is OnFailure.ALLOW:
             return False
         return self.object(rule, item, reason)
@@ -101,7 +103,7 @@ class _Condition:
         if isinstance(found, ConditionFailed):
             return verdict.fail(self.rule, item, f"cannot be asked: {found.text}")
         reason = self.rule.reason
-        if isinstance(found, str):  # where it does not fit the schema
+        if isinstance(found, str):  # the location of the schema violation
             reason = f"{reason}: {found}" if reason else found
         return verdict.object(self.rule, item, reason or f"{self.rule.require} is not true")
 
@@ -160,7 +162,7 @@ class Rules:
     def code_for(
         self, verdict: Verdict, *, transforms: bool = False
     ) -> Iterator[tuple[Rule, list[Item]]]:
-        """The rules whose code has to be asked, in their order, and what about."""
+        """Yield the rules whose code must be called, in order, each with its items."""
         for rule, _ in self._code:
             if rule.transform is transforms and rule.name in verdict.code:
                 yield rule, [verdict.items[index] for index in verdict.code[rule.name]]

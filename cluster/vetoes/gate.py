@@ -1,13 +1,14 @@
-"""Between the client port and the log: requests that veto rules are about are judged here.
+"""Evaluate veto rules for requests on their way from the client port to the log.
 
-A request is proposed with its verdict (cluster/vetoes/operations.py), and so is a refusal in its
-place. If a rule or a key has changed meanwhile, the rules are evaluated again. If the request is
-the retry of one that was applied, the client gets the first result.
+A request is proposed with its verdict (cluster/vetoes/operations.py). If a rule rejects it, the
+rejection is proposed in its place. If a rule or a key has changed in the meantime, the rules are
+evaluated again. If the request is a retry of one that was applied, the client gets the first
+result.
 
-Most requests are evaluated at once. One that outlasts the time slice, or needs the worker process
-or the code of a rule, continues in a task of its own.
+Most requests are evaluated immediately. One that outlasts the time slice, or needs the worker
+process or a rule's code, continues in its own task.
 
-Without rules a server does not even look here (`is_on`).
+Without rules, the server bypasses the gate (`is_on`).
 """
 
 from __future__ import annotations
@@ -47,16 +48,16 @@ from hooks.vetoes.state import Objection, Standing
 from pubsub.consumer_groups.effect_unit import replace_operations
 from pubsub.rejection import Rejection
 
-VETO_EVALUATION_MS_MAX: Final = 30_000  # of all conditions and schemas for one request
-VETO_DELAYED_MAX: Final = 16_384  # requests of a node that continue in a task; a few KiB each
+VETO_EVALUATION_MS_MAX: Final = 30_000  # for all conditions and schemas of one request
+VETO_DELAYED_MAX: Final = 16_384  # requests per node that continue in a task; a few KiB each
 RETRY_CHECK_S: Final = 1.0  # how often a slow request checks whether another attempt was applied
 
 SPLIT: Final = Rejection(VETOES_UNASKED[0], "one of them is refused: each is asked for itself")
 _CALLS_ASKED_TOGETHER: Final = 32
-"""Where code is asked: it looks at the next ones while these are on their way to the log."""
+"""With rule code, series are short, so the next is evaluated while this one is being committed."""
 _NO_OBJECTION: Final = Objection("", "", "", "")
-"""The refusal by no rule changes nothing. It carries a verdict that has no operation of its own."""
-_NO_VERSION: Final = 0  # of the rules: a verdict that names it is always outdated
+"""An empty objection, which changes nothing. It carries a verdict that has no operation."""
+_NO_VERSION: Final = 0  # a verdict with this rules version is always outdated
 _FINISHED: Final = Evaluation(Kind.CONDITION, "")  # marks the end of `Steps`
 _unpack: Final[Callable[[bytes], Any]] = msgpack.unpackb
 
@@ -75,22 +76,27 @@ class Node(Protocol):
 
 
 class OwnRules:
-    """What a node has in its file. This one has nothing."""
+    """The rules in a node's configuration file. This base class has none."""
 
     has_news = False
-    """Whether the cluster does not know some of its rules yet: until then nothing is written."""
+    """Whether the cluster lacks some of these rules.
+
+    The node accepts no writes until it has them.
+    """
     evaluator = Evaluator()
 
     async def ask(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
-        """Ask the code of rules, within their time; the verdict has what they say. Those that
-        rewrite something are asked apart, and before all others."""
+        """Call the rules' code within its time limits, and record the results in `verdict`.
+
+        Rules that transform are called separately, before all others.
+        """
         for rule, asked in rules.code_for(verdict, transforms=transforms):
             if verdict.fail(rule, asked[0], "this node does not have its code"):
                 return
 
 
 class _Request(NamedTuple):
-    operation: bytes  # as it was packed
+    operation: bytes  # the packed request
     client_id: int
     seq: int
     name: str
@@ -101,13 +107,13 @@ class _Request(NamedTuple):
 
 @dataclass(slots=True)
 class _Asked:
-    """A request on its way through the rules."""
+    """A request that is being evaluated."""
 
     request: _Request
     done: Done
     rules: Rules
     verdicts: list[Verdict]  # one, or one for the effects of each event
-    rounds: int = 0  # how often it was asked about before
+    rounds: int = 0  # the number of earlier evaluation rounds
     spent_s: float = 0.0  # on conditions and schemas, in all rounds
     checked_at: float = 0.0  # when it was last known not to be applied
 
@@ -117,7 +123,7 @@ class _Applied(Exception):
 
 
 class Gate:
-    """Judges the requests of a node's clients."""
+    """Evaluates veto rules for the requests of a node's clients."""
 
     def __init__(
         self,
@@ -141,10 +147,10 @@ class Gate:
         self._new_slice, self._delayed_slice = TimeSlice(), TimeSlice()
         self.is_on = False
         self.calls_max = EACH_CALLS_MAX
-        """So many requests that a client sends together are judged as one."""
+        """The most requests in a client's series that are evaluated as one."""
 
     def look(self) -> None:
-        """Entries were applied: there may be rules now, or none any more."""
+        """Refresh the gate after entries were applied, because the rules may have changed."""
         standing = self._node.machine.vetoes
         self.is_on = bool(standing and standing.operations) or self._own.has_news
         asks_code = standing is not None and self._rules_of(standing).has_code
@@ -152,11 +158,11 @@ class Gate:
         self._new_slice.renew()
 
     def submit(self, operation: bytes, done: Done) -> None:
-        """Propose an operation once the rules have nothing against it. HOT."""
+        """Evaluate the rules for an operation, and propose it or its rejection. Hot path."""
         self._judge(_Request(operation, *_unpack(operation)), done, 0, 0.0)
 
     def submit_exempt(self, operation: bytes, done: Done) -> None:
-        """Propose what a handler does by itself, which is never under veto."""
+        """Propose a handler's own operation, which is exempt from veto rules."""
         request = _Request(operation, *_unpack(operation))
         standing = self._node.machine.vetoes
         if standing is None or not is_concerned(standing, request.name, request.args):
@@ -165,8 +171,10 @@ class Gate:
             self._node.submit(_wrapped(request, [None, [], [], request.name, request.args]), done)
 
     async def judge_deed(self, items: Sequence[Item], actor: str) -> None:
-        """Evaluate the rules for a request that is not an operation of the log; raises Vetoed.
-        The port starts such a request behind a read barrier, so no rule is missed."""
+        """Evaluate the rules for a request that is not a log operation. Raises Vetoed.
+
+        The port starts such a request after a read barrier, so no rule is missed.
+        """
         request = _Request(b"", 0, 0, REFUSE, list(_NO_OBJECTION), actor, None)
         originals = [(part, list(part)) for item in items for part in (item.args, item.holder)]
         spent_s = 0.0
@@ -211,7 +219,7 @@ class Gate:
         return _Asked(request, done, self._rules_of(standing), verdicts, 0, spent_s)
 
     def _judge(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
-        """One round of asking. HOT."""
+        """Run one round of evaluation. Hot path."""
         node, order = self._node, self._order
         if self._own.has_news:
             done(_not_declared())
@@ -240,7 +248,8 @@ class Gate:
             if rounds:  # this node has caught up meanwhile
                 done(_not_there(name))
                 return
-            # Without a verdict nothing is done, and its refusal comes when this node has caught up.
+            # Without a verdict it is rejected, and the rejection arrives once this node has caught
+            # up.
             asked = self._prepare(request, done, standing, [], spent_s)
             node.submit(request.operation, partial(self._answered, asked))
         except Exception as error:
@@ -295,8 +304,11 @@ class Gate:
             step = _advance(asked, steps, self._delayed_slice)
 
     async def _check_not_applied(self, asked: _Asked) -> None:
-        """Raise _Applied if the client's session has a result for the request. A client repeats a
-        slow request, perhaps at another node, and no attempt would finish before the next one."""
+        """Raise _Applied if the client's session has a result for the request.
+
+        A client retries a slow request, perhaps at another node. Without this check, no attempt
+        would finish before the next one starts.
+        """
         request = asked.request
         if request.client_id and request.name != EACH:
             probe = _wrapped(request, [_NO_VERSION, [], [], REFUSE, _NO_OBJECTION])
@@ -328,7 +340,7 @@ class Gate:
             self._asking -= 1
 
     async def _ask_part(self, asked: _Asked, verdict: Verdict) -> None:
-        """Ask first who may rewrite it, then the conditions, then whoever else there is."""
+        """Run the transforming rules, then the conditions and schemas, then the remaining code."""
         rules = asked.rules
         await self._run(asked, verdict.keys.put_in_order(verdict.items))
         await self._own.ask(rules, verdict, transforms=True)
@@ -340,7 +352,7 @@ class Gate:
             verdict.keys.keep()
 
     def _propose(self, asked: _Asked) -> None:
-        """HOT."""
+        """Propose the request with its verdict, or split a rejected series. Hot path."""
         if asked.request.name == EACH and asked.verdicts[0].refusal is not None:
             asked.done(SPLIT)
         else:
@@ -354,7 +366,7 @@ class Gate:
     def _answered(self, asked: _Asked, result: object) -> None:
         if _is_outdated(result):
             if asked.rounds < VETO_ROUNDS_MAX:
-                operation = asked.request.operation  # what it was before somebody rewrote it
+                operation = asked.request.operation  # the original, before any rule rewrote it
                 request = _Request(operation, *_unpack(operation))
                 self._judge(request, asked.done, asked.rounds + 1, asked.spent_s)
                 return
@@ -388,11 +400,11 @@ def _with_verdict(asked: _Asked) -> bytes:
     for verdict in asked.verdicts:
         if (refusal := verdict.refusal) is not None:
             if request.name not in WITH_EFFECTS:
-                # The refusal stands whatever happens to the other keys of the request.
+                # The rejection holds whatever happens to the request's other keys.
                 key = refusal.about
                 cause = [(key, verdict.seen[key])] if key in verdict.seen else []
                 return _wrapped(request, [version, cause, [], REFUSE, refusal])
-            # None of them is done, and the event becomes a dead letter that says why.
+            # None of the effects is applied, and the event becomes a dead letter with the reason.
             replace_operations(request.args[3][verdict.items[0].unit], [[REFUSE, refusal]])
         seen |= verdict.seen
         notes += verdict.notes
@@ -423,7 +435,7 @@ def _too_many_rounds() -> Overloaded:
 
 
 def _not_there(name: str) -> object:
-    """What is said of a reply to a request that does not exist."""
+    """Return the result of replying to a request that does not exist."""
     if name == EACH:
         return SPLIT
     return False if name == "respond" else Malformed(f"{name}: there is no such request")

@@ -61,7 +61,7 @@ class KeyStates:
             changed |= _puts(in_branch)
 
     def keep(self) -> None:
-        """Let later items see those that were ordered last: no rule has refused them."""
+        """Make the items that were ordered last visible to later ones. No rule rejected them."""
         self._kept |= self._changed
 
     def _after(self, item: Item) -> Before:

@@ -1,14 +1,16 @@
-"""Where the state machine holds requests to the veto rules: a verdict comes with the request.
+"""The state machine's side of veto rules: check the verdict that comes with a request.
 
-A node judges what its client asks and proposes it as `veto.judged [version, seen, notes, name,
-args]`: by which version of the rules, at which revisions of the keys that the rules looked at, and
-with what rules of mode warn and audit object to. Where one of these has moved on meanwhile, and
-where a request comes without a verdict although there are rules for it, the answer is a rejection
-that changes nothing and is not remembered: the node asks the rules again. A refusal
-(`veto.refuse`) is wrapped in the same way.
+A node evaluates the rules for its client's request and proposes it as `veto.judged [version, seen,
+notes, name, args]`. This carries the version of the rules, the revisions of the keys that they
+read, and the objections of rules in warn or audit mode. A rejection (`veto.refuse`) is wrapped in
+the same way.
 
-So no node has to know a rule in time, and no rule is evaluated here, where two releases would have
-to agree on every word of it. Deciding code.
+The entry is rejected if the version or a revision has changed, or if rules apply to a request that
+has no verdict. That rejection changes nothing and is not remembered, and the node evaluates the
+rules again.
+
+As a result, a node may learn of a rule late. No rule is evaluated during apply, where two releases
+would have to agree on every detail. Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from pubsub.arguments import is_count, malformed
 from pubsub.rejection import Rejection
 
 UNJUDGED, OUTDATED = VETOES_UNASKED
-"""There are rules that nobody has asked; they were, and what they went by has changed."""
+"""Rejection codes: the rules were not evaluated, or their inputs have changed since."""
 
 WITH_EFFECTS: Final = frozenset(name for name, row in REQUESTS.items() if row.nests == "effects")
 """Requests that complete events, each with its effects."""
@@ -37,15 +39,15 @@ OPERATIONS: Final = {
     for name, row in REQUESTS.items()
     if row.vetoed and row.is_operation
 }
-"""What rules may be asked about each request. All others are never under veto."""
+"""The veto operations that each request can perform. Rules never apply to other requests."""
 
 Note = tuple[str, veto_state.Objection]
 Work = tuple[str, Any, list[Note]]
-"""An operation and its arguments, and what rules object to that do not forbid it."""
+"""An operation, its arguments, and the objections of rules in warn or audit mode."""
 
 
 def passed(apply: Entry, name: str, args: list[Any]) -> Work | Rejection:
-    """What is to be done, or why the rules have to be asked first."""
+    """Return the operation to apply, or a rejection if the rules must be evaluated first."""
     standing = apply.vetoes
     assert standing is not None, "there were rules once"
     if name == JUDGED:
@@ -56,7 +58,7 @@ def passed(apply: Entry, name: str, args: list[Any]) -> Work | Rejection:
 
 
 def is_concerned(standing: veto_state.Standing, name: str, args: list[Any]) -> bool:
-    """Whether some rule may be about a request, by its name alone."""
+    """Return whether a rule may apply to a request, without examining its keys or topics."""
     if name == EACH and args and args[0].__class__ is str:
         name = args[0]
     operations = OPERATIONS.get(name)
@@ -71,7 +73,7 @@ def _with_verdict(apply: Entry, standing: veto_state.Standing, args: list[Any]) 
     version, seen, notes, name, inner = args
     if name.__class__ is not str or name == JUDGED or inner.__class__ is not list:
         return malformed("veto.judged: an operation is needed")
-    if version is None:  # what hooks do by themselves is never under veto
+    if version is None:  # the hooks' own operations are exempt
         return name, inner, []
     if _is_overtaken(standing, version):
         return Rejection(OUTDATED, "the veto rules have changed")
@@ -87,13 +89,13 @@ def _with_verdict(apply: Entry, standing: veto_state.Standing, args: list[Any]) 
             return malformed("veto.judged: a key and its revision are needed")
         if _has_moved(apply, *item):
             return Rejection(OUTDATED, f'key "{item[0]}" has changed')
-    told: list[Note] = []
+    parsed_notes: list[Note] = []
     for item in notes:
         objection = veto_state.objection_of(item[1:]) if item.__class__ is list else None
         if objection is None or item[0] not in _PASSING:
             return malformed("veto.judged: an objection is [mode, rule, operation, about, reason]")
-        told.append((item[0], objection))
-    return name, inner, told
+        parsed_notes.append((item[0], objection))
+    return name, inner, parsed_notes
 
 
 def _is_overtaken(standing: veto_state.Standing, version: Any) -> bool:
@@ -110,8 +112,10 @@ def _has_effects(args: list[Any]) -> bool:
 
 
 def _is_of_hooks(actor: str | None, name: str, args: list[Any]) -> bool:
-    """Whether a node does this for its handlers: that is never under veto, or a rule could stop
-    what would mend it."""
+    """Return whether a node sends this for its handlers.
+
+    Such requests are exempt, because otherwise a rule could block its own fix.
+    """
     if name not in WITH_EFFECTS:
         return False
     group = args[0]
@@ -120,5 +124,5 @@ def _is_of_hooks(actor: str | None, name: str, args: list[Any]) -> bool:
 
 
 HOOKS_OF: Final = "hooks@"
-"""How the principal of a node begins that acts for its hooks (cluster/node/local_client.py)."""
+"""The principal prefix of a node acting for its hooks (cluster/node/local_client.py)."""
 _PASSING: Final = (str(Mode.WARN), str(Mode.AUDIT))

@@ -26,7 +26,7 @@ class Ticket:
         last.update(self._places)
 
     async def wait(self) -> None:
-        """Wait until the earlier requests have been proposed or refused."""
+        """Wait until the earlier requests have been proposed or rejected."""
         for released in self._earlier:
             if not released.is_set():
                 await released.wait()

@@ -1,7 +1,7 @@
-"""What a request would do, in the form of the events that rules are asked about.
+"""Represent the changes that a request would make as events for veto rules to evaluate.
 
-A rule sees what a handler would get if the request was done: the same topics, payloads and fields
-(docs/reference/events.md), before there is an event. Deciding code.
+A rule sees what a handler would get if the request were applied: the same topics, payloads and
+fields (docs/reference/events.md), but before the event exists. Pure code, no I/O.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from pubsub.events import (
 from pubsub.publishing import replies
 
 NO_REVISION: Final = 0
-_new = tuple.__new__  # a third of the time that the constructor of a named tuple takes
+_new = tuple.__new__  # three times as fast as a named tuple's constructor
 _WRITTEN: Final = SYSTEM_TOPICS[KV_WRITE_COMMITTED]
 _DELETED: Final = SYSTEM_TOPICS[KV_DELETE_COMMITTED]
 _ADDED: Final = SYSTEM_TOPICS[CLUSTER_NODE_ADDED]
 
 
 class Before(NamedTuple):
-    """How a key is when it is changed."""
+    """The state of a key before a change."""
 
     create_revision: int
     mod_revision: int
@@ -48,31 +48,33 @@ ABSENT: Final = Before(NO_REVISION, NO_REVISION, 0)
 
 
 class Item(NamedTuple):
-    """One thing that a request would do."""
+    """One change that a request would make."""
 
     operation: str
     about: str  # the key, the topic, the queue or the member
-    args: list[Any]  # as the operation has them
-    holder: list[Any]  # the list of the request in which they stand
-    offset: int = 0  # where they begin there
-    branch: tuple[int, int] | None = None  # identifies its transaction, and the branch in that
-    before: Before | None = None  # of a key that an earlier item of the request changes
-    unit: int = 0  # of a request with the effects of several events: whose it is
+    args: list[Any]  # the operation's arguments
+    holder: list[Any]  # the list in the request that contains them
+    offset: int = 0  # their start index in that list
+    branch: tuple[int, int] | None = None  # identifies its transaction and the branch
+    before: Before | None = None  # set if an earlier item of the request changes the key
+    unit: int = 0  # in a request with the effects of several events: the event's index
 
     def rewrite(self, value: bytes) -> None:
-        """Have the request write something else."""
+        """Replace the value that the request writes."""
         position = _VALUES[self.operation]
         self.args[position] = self.holder[self.offset + position] = value
 
 
 class NotYetHere(Exception):
-    """A request is answered that this node has not heard of."""
+    """A reply refers to a request that this node has not applied yet."""
 
 
 def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
-    """All that a request would do, also in a branch that may not be taken; raises Malformed for
-    what the state machine would refuse: nothing may pass for being misunderstood. Raises NotYetHere
-    for a reply whose topic `machine` cannot tell yet. HOT."""
+    """Yield every change that a request could make, in any branch. Hot path.
+
+    Raises Malformed for arguments that the state machine would reject, so that nothing bypasses the
+    rules by being misparsed. Raises NotYetHere for a reply whose topic `machine` does not know yet.
+    """
     try:
         if name == EACH:
             for call in _list(args[1]):
@@ -89,7 +91,7 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
 
 
 def effects_of(effects: Any, machine: Machine) -> Iterator[Item]:
-    """What effects would do."""
+    """Yield the changes that a list of effects would make."""
     for name, arguments in _list(effects):
         yield from _items_of(name, arguments, machine)
 
@@ -132,13 +134,13 @@ def _item(
     return _new(Item, (operation, about, args, holder, offset, branch, None, 0))
 
 
-def _topic_of(identity: Any, machine: Machine) -> str | None:
-    """Of a request; None if it is over."""
-    if not is_count(identity):
+def _topic_of(request_id: Any, machine: Machine) -> str | None:
+    """Return the topic of a request, or None if the request has ended."""
+    if not is_count(request_id):
         raise TypeError
-    if identity > machine.revision:
+    if request_id > machine.revision:
         raise NotYetHere
-    return replies.topic_of(machine.connection, identity)
+    return replies.topic_of(machine.connection, request_id)
 
 
 def delivery_of(item: Item, before: Before, actor: str | None, now_ms: int) -> Delivery:
@@ -163,8 +165,8 @@ def _put(item: Item, before: Before, now_ms: int) -> _Built:
     if ttl_ms is not None and not (is_count(ttl_ms) and ttl_ms <= TTL_MS_MAX):
         raise Malformed(f"put: ttl_ms must be from 1 to {TTL_MS_MAX}")
     expires_ms = None if ttl_ms is None else now_ms + ttl_ms
-    standing = before.create_revision, before.version + 1, before.mod_revision
-    return _WRITTEN, item.about, (value, *standing, expires_ms)
+    key_state = before.create_revision, before.version + 1, before.mod_revision
+    return _WRITTEN, item.about, (value, *key_state, expires_ms)
 
 
 def _delete(item: Item, before: Before, now_ms: int) -> _Built:
@@ -172,17 +174,17 @@ def _delete(item: Item, before: Before, now_ms: int) -> _Built:
 
 
 def _publish(item: Item, before: Before, now_ms: int) -> _Built:
-    """Options (message ids, expected revisions) are the cluster's business."""
+    """Build a publish's event. Rules do not see options such as message ids."""
     return _user_event(item.about, *item.args[1:5])
 
 
 def _respond(item: Item, before: Before, now_ms: int) -> _Built:
-    """As if the reply was published under the topic of its request."""
+    """Build a reply's event as if it were published on the topic of its request."""
     return _user_event(item.about, None, *item.args[1:4])
 
 
 def _job(item: Item, before: Before, now_ms: int) -> _Built:
-    """Its name is the topic, as for the handler that does it; its queue is the key."""
+    """Build a job's event. Its name is the topic, as for handlers, and its queue is the key."""
     name = item.args[1] if len(item.args) > 1 else None
     return _user_event(name, item.about, *item.args[2:5])
 
@@ -223,11 +225,11 @@ _RESPOND: Final = Operation.RESPOND.value
 _TEXT: Final = (str, type(None))
 OF_KEYS: Final = frozenset((Operation.PUT.value, Operation.DELETE.value))
 _VALUES: Final[dict[str, int]] = {Operation.PUT: 1, Operation.PUBLISH: 2, Operation.JOB: 2}
-"""Where among its arguments an operation has what it writes."""
+"""The position of the written value among each operation's arguments."""
 
 
 def value_of(item: Item, effect: Effect) -> bytes | None:
-    """What an effect writes in the place of an item; None if it is about something else."""
+    """Return the value that an effect writes in place of an item, or None if the target differs."""
     position = _VALUES.get(item.operation)
     if position is None or _PLAIN.get(effect.name) != item.operation:
         return None

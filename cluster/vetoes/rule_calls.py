@@ -1,7 +1,7 @@
-"""Asking the code of veto rules, within their time.
+"""Call the code of veto rules within their time limits.
 
-Each rule has its own limit, and all rules of a request have one together. When it is over the
-caller is answered, whatever became of the code: nobody waits for a process that does not end.
+Each rule has its own timeout, and all rules of a request share a budget. When time runs out, the
+caller gets a response whatever the code is doing, so a hung process blocks no request.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from hooks.ports import Log
 from hooks.vetoes.rule import SUBSCRIBER, Rule
 from pubsub.topics import Pattern
 
-_TOKEN: Final = 1  # no partition is behind it
+_TOKEN: Final = 1  # a placeholder: rules have no partition
 _STARTS_PER_TURN: Final = 32  # attempts of one request that start before other tasks get to run
 
 
@@ -40,7 +40,7 @@ class Runtime(Protocol):
 
 
 class Asker:
-    """Asks the code that this node's file has."""
+    """Calls the rule code that is configured on this node."""
 
     def __init__(
         self,
@@ -50,8 +50,10 @@ class Asker:
         log: Log,
         subscribers: Callable[[str], Runner],
     ) -> None:
-        """The attempts run in `nursery`, and may outlast the question. `subscribers` has what asks
-        those of a topic."""
+        """Attempts run in `nursery`, and may outlast the call that started them.
+
+        `subscribers` returns a runner that queries the subscribers of a topic.
+        """
         self._subscribers = subscribers
         self._log = log
         self._runtime = runtime
@@ -59,7 +61,7 @@ class Asker:
         self._nursery = nursery
 
     async def ask(self, rules: Rules, verdict: Verdict, *, transforms: bool = False) -> None:
-        """Ask rule after rule until one objects; the verdict has what they say."""
+        """Call the rules in order until one rejects, and record the results in `verdict`."""
         end = verdict.end_s = verdict.end_s or trio.current_time() + VETO_BUDGET_MS / 1000
         times = verdict.times
         for rule, asked in rules.code_for(verdict, transforms=transforms):
@@ -74,8 +76,7 @@ class Asker:
     async def _ask_rule(
         self, rule: Rule, items: Sequence[Item], verdict: Verdict, end: float, times: list[str]
     ) -> bool:
-        """Whether the request ends with what this one says of its items, which it is asked about
-        side by side."""
+        """Call one rule for all items concurrently, and return whether it ends the request."""
         code = self._code_of(rule)
         if isinstance(code, str):
             return verdict.fail(rule, items[0], code)
@@ -105,7 +106,8 @@ class Asker:
                 if verdict.object(rule, item, reason_of(rule, outcome)):
                     return True
                 continue
-            if isinstance(outcome, Failed):  # where in which file is no matter of the caller
+            # log the error, because the caller must not see source locations
+            if isinstance(outcome, Failed):
                 self._log.warning("veto rule failed", rule=rule.name, error=outcome.error)
             if verdict.fail(rule, item, _failure(outcome, rule, due >= end, times)):
                 return True
@@ -114,15 +116,15 @@ class Asker:
     async def _outcomes(
         self, runner: Runner, attempts: Iterable[Attempt], count: int, due: float
     ) -> list[Outcome | None]:
-        """How the attempts ended; None for those that have not when time is over."""
+        """Return the outcome of each attempt, or None for those unfinished at the deadline."""
         found: list[Outcome | None] = [None] * count
         left = count
         is_done = trio.Event()
 
-        def ends(place: int) -> OnEnd:
+        def ends(index: int) -> OnEnd:
             def on_end(outcome: Outcome | None) -> None:
                 nonlocal left
-                found[place] = outcome
+                found[index] = outcome
                 left -= 1
                 if not left:
                     is_done.set()
@@ -133,8 +135,8 @@ class Asker:
         stops: list[Callable[[], None]] = []
         try:
             with trio.move_on_at(due):
-                for place, attempt in enumerate(attempts):
-                    stops.append(runner.begin(attempt, tasks, ends(place)))
+                for index, attempt in enumerate(attempts):
+                    stops.append(runner.begin(attempt, tasks, ends(index)))
                     if len(stops) % _STARTS_PER_TURN == 0:
                         await trio.lowlevel.checkpoint()
                 await is_done.wait()
@@ -146,7 +148,7 @@ class Asker:
                         stop()
 
     def _code_of(self, rule: Rule) -> tuple[Runner, HandlerDefinition] | str:
-        """What asks a rule on this node, or why nothing does."""
+        """Return the runner and handler for a rule on this node, or why there are none."""
         if rule.type == SUBSCRIBER:
             return self._subscribers(str(rule.ask)), HandlerDefinition(
                 name=rule.name,
@@ -166,19 +168,18 @@ class Asker:
 
 
 def reason_of(rule: Rule, outcome: Failed) -> str:
-    """What the code says against a request, without what is the node's own business: the address
-    of a receiver, the status of a process."""
+    """Return a rule's reason without internal details: a receiver's URL or an exit status."""
     text = outcome.error
     if rule.type == HandlerType.WEBHOOK:
         text = text.partition(" answered ")[2]
     if rule.type in (HandlerType.SHELL, HandlerType.WEBHOOK):
         text = text.partition(": ")[2]
-    said = bounded(text.strip(), VETO_REASON_BYTES_MAX)
-    return said or rule.reason or "it gives no reason"
+    reason = bounded(text.strip(), VETO_REASON_BYTES_MAX)
+    return reason or rule.reason or "it gives no reason"
 
 
 def _rewritten(item: Item, effects: Sequence[Effect]) -> str | None:
-    """Have a request write what a rule returns in its place; or why not."""
+    """Rewrite an item with the effects that a rule returned. Return the problem, if any."""
     for effect in effects:
         value = value_of(item, effect)
         if value is None:
