@@ -1,7 +1,8 @@
-"""Tokens that an identity provider made: JWTs, checked with public keys from a file.
+"""Verify JWTs from an identity provider with public keys from a file.
 
-Which algorithm a key is for says the configuration, never the token. Whatever does not hold refuses
-it: no signature, another issuer or audience, no end, no name. Its roles are those of the cluster.
+The configuration, never the token, determines the algorithm. A token is rejected if any check
+fails: no valid signature, a wrong issuer or audience, no expiry or no subject. Its roles refer to
+the cluster's roles.
 """
 
 from __future__ import annotations
@@ -16,30 +17,32 @@ import jwt
 from pubsub.encoding import decode
 
 LEEWAY_S: Final = 30
-"""So far may the provider's clock be off."""
+"""The tolerated skew of the provider's clock."""
 
 
 class Visitor(NamedTuple):
-    """Whom a provider has named."""
+    """A caller that the provider has authenticated."""
 
     name: str
     roles: tuple[str, ...]
-    until_s: int  # since 1970
+    until_s: int  # Unix time
 
 
 class Provider(NamedTuple):
-    """An identity provider, as the configuration names it."""
+    """The configuration of an identity provider."""
 
     issuer: str
     audience: str
     keys: Path  # a PEM public key or certificate, or a JWKS
     algorithm: str
     roles_claim: str
-    roles: Mapping[str, str]  # what its values mean here; empty: they are names of our roles
+    roles: Mapping[str, str]  # claim value -> role; if empty, the values are role names
 
     def check(self, token: str) -> Visitor | None:
-        """Who shows this token, or None if it does not hold. The keys are read each time: a
-        provider changes them."""
+        """Return the caller that a token identifies, or None if the token is invalid.
+
+        The keys are read on every call, because providers rotate them.
+        """
         try:
             claims = jwt.decode(
                 token,
@@ -52,16 +55,16 @@ class Provider(NamedTuple):
             )
         except (jwt.PyJWTError, OSError, ValueError):
             return None
-        named = claims.get(self.roles_claim, ())
-        named = named.split() if isinstance(named, str) else named
-        if not isinstance(named, list | tuple) or not isinstance(claims["sub"], str):
+        claimed = claims.get(self.roles_claim, ())
+        claimed = claimed.split() if isinstance(claimed, str) else claimed
+        if not isinstance(claimed, list | tuple) or not isinstance(claims["sub"], str):
             return None
-        texts = [each for each in named if isinstance(each, str)]
+        texts = [each for each in claimed if isinstance(each, str)]
         roles = [self.roles[each] for each in texts if each in self.roles] if self.roles else texts
         return Visitor(claims["sub"], tuple(roles), int(claims["exp"]) + LEEWAY_S)
 
     def _key(self, token: str) -> Any:
-        """The public key that the token says it was signed for."""
+        """Return the public key to verify with. In a JWKS, the token's `kid` selects it."""
         text = decode(self.keys.read_bytes())
         if text.lstrip()[:1] != "{":
             return _of_certificate(text) if "BEGIN CERTIFICATE" in text else text

@@ -19,8 +19,8 @@ from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation
 from hooks.system_ports import Log, Spawn
 
-SLICE_S: Final = 0.005  # of evaluations in a row in the event loop; a heartbeat is due every 50 ms
-EVALUATION_CPU_S_MAX: Final = 10.0  # of one evaluation in the worker; others wait meanwhile
+SLICE_S: Final = 0.005  # continuous evaluation in the event loop; heartbeats are 50 ms apart
+EVALUATION_CPU_S_MAX: Final = 10.0  # per evaluation in the worker; others wait meanwhile
 WORKER_IDLE_S: Final = 300.0
 RESTART_PAUSE_S: Final = 1.0
 
@@ -55,7 +55,7 @@ class Evaluator:
 
     async def evaluate(self, evaluation: Evaluation) -> None:
         """Run an evaluation that raised Costly, and set its result."""
-        await trio.sleep(SLICE_S)  # like a worker, it lets the state move on
+        await trio.sleep(SLICE_S)  # let the state advance, as it would with a real worker
         evaluation.run()
 
 
@@ -71,7 +71,7 @@ class WorkerEvaluator(Evaluator):
         self._send, self._receive = trio.open_memory_channel[tuple[Evaluation, trio.Event]](0)
 
     async def evaluate(self, evaluation: Evaluation) -> None:
-        """See `Evaluator`. An evaluation that exceeds the worker's limits is ConditionFailed."""
+        """See `Evaluator`. Exceeding the worker's limits results in ConditionFailed."""
         done = trio.Event()
         await self._send.send((evaluation, done))
         await done.wait()
@@ -92,7 +92,8 @@ class WorkerEvaluator(Evaluator):
             await self._stop()
 
     async def _evaluate(self, evaluation: Evaluation) -> None:
-        """Try twice: the worker may have been killed, or filled up by earlier evaluations."""
+        """Try twice, because the worker may have been killed or be out of memory from earlier
+        work."""
         for _ in range(2):
             self._process = self._process or await self._start()
             if await _exchange(self._process, evaluation):
@@ -107,7 +108,7 @@ class WorkerEvaluator(Evaluator):
         evaluation.result, evaluation.cpu_s = ConditionFailed(reason), EVALUATION_CPU_S_MAX
 
     async def _start(self) -> trio.Process:
-        """Start a worker. Callers wait until that succeeds: a lack of processes is no verdict."""
+        """Start a worker, retrying until it works. A failure to spawn must not become a result."""
         command = [sys.executable, "-P", "-m", "hooks.conditions.worker_main"]
         while True:
             try:
