@@ -66,7 +66,7 @@ class JobRefused(Exception):
     """The cluster refused the effects of a job, which is dead for that."""
 
 
-class JobInHand(Protocol):
+class ClaimedJob(Protocol):
     """A job that this node has taken. It gets one last word, which raises JobLost."""
 
     cancelling: trio.Event
@@ -108,14 +108,14 @@ class JobInHand(Protocol):
         """Not now, or not here: the attempt does not count."""
 
 
-class JobsOfQueue(Protocol):
+class JobStream(Protocol):
     """The jobs that this node gets of a queue. Leaving the block gives back what was not begun."""
 
-    async def __aenter__(self) -> "JobsOfQueue": ...
+    async def __aenter__(self) -> "JobStream": ...
 
     async def __aexit__(self, *exception: object) -> None: ...
 
-    async def __anext__(self) -> JobInHand:
+    async def __anext__(self) -> ClaimedJob:
         """The next job, as soon as there is one. Raises JobLost when there will be none: the queue
         was removed, or the cluster does not know jobs yet."""
 
@@ -189,7 +189,7 @@ class ClusterPort(Protocol):
         """The keys that begin with `prefix` and their values, from the applied state as it is now,
         by key; None when they are more. It lets others run in between."""
 
-    def jobs(self, queue: str, places: int) -> JobsOfQueue:
+    def jobs(self, queue: str, places: int) -> JobStream:
         """Work on a queue, at so many jobs at a time."""
 
     def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:

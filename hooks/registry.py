@@ -25,7 +25,7 @@ from pubsub.events import Event
 from pubsub.limits import REDELIVERY_DELAY_MS_MAX
 
 _MARK: Final = "__tremula_hook__"
-_OF_THE_MARK: Final = ("pattern", "name")  # arguments of @hook that are not options
+_NON_OPTIONS: Final = ("pattern", "name")  # arguments of @hook that are not options
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -66,7 +66,7 @@ class Snooze(Exception):
         self.delay_ms = found
 
 
-class JobLine(Protocol):
+class JobChannel(Protocol):
     """The channel between a running job function and its node."""
 
     @property
@@ -100,7 +100,7 @@ class HookContext:
     coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
     scope: trio.CancelScope | None = None  # see `cancel_scope`
     clients: Clients | None = None  # see `client`
-    job: JobLine | None = None  # see `progress` and `cancelled`
+    job: JobChannel | None = None  # see `progress` and `cancelled`
     # request records that a webhook adds
     exchange: list[Exchange] = field(default_factory=list, repr=False)
 
@@ -307,7 +307,7 @@ def job(queue: str, names: str | None = None, **options: Any) -> Callable[[_F], 
 _OPTIONS: Final = tuple(
     name
     for name, parameter in inspect.signature(hook).parameters.items()
-    if name not in _OF_THE_MARK and parameter.kind is not inspect.Parameter.VAR_KEYWORD
+    if name not in _NON_OPTIONS and parameter.kind is not inspect.Parameter.VAR_KEYWORD
 )
 
 

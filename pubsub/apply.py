@@ -24,7 +24,7 @@ JobEnded = Callable[["Apply", int, str | None], None]
 Terms = tuple[int | str, str | None, Meta | None]
 """The searchable fields of an event: its topic, key and meta."""
 
-_VARIOUS: Final = ()
+_MIXED: Final = ()
 _topic_and_key: Final = itemgetter(0, 1)
 
 
@@ -57,10 +57,10 @@ class Apply:
         self.connection = connection
         # The state machine's callback that applies operation `name` with `args` inside the current
         # one and returns its result. It rejects operations that may not be nested.
-        self.run: Run = run or _run_nothing
+        self.run: Run = run or _reject_nesting
         # Called for each job that completes, or dies with an error, and whose correlation id may be
         # a string. A submitter that uses such an id can rely on the call.
-        self.job_ended: JobEnded = _tell_nobody
+        self.job_ended: JobEnded = _ignore_job_end
         # The version of the current entry. New behaviour must be limited to entries of the version
         # that introduced it: an older release applies the older entries too, and must reach the
         # same state.
@@ -85,7 +85,7 @@ class Apply:
         self.elapsed_ms = elapsed_ms
         self.revision = revision
         self.packed_events: list[bytes] = []  # in order; an item may hold several events
-        self._alike: Terms | tuple[()] = _VARIOUS
+        self._alike: Terms | tuple[()] = _MIXED
         self.trimmed_to = 0  # the newest revision that retention removed in this entry
         self.meta = None
 
@@ -106,7 +106,7 @@ class Apply:
             topic, key, _, meta = events[0]
             self._compare((topic, key, meta))
         else:
-            self._compare(_VARIOUS)
+            self._compare(_MIXED)
         # Packing in one call costs half as much. Drop the array header: the batch adds its own.
         header = len(array_header(len(events)))
         self.packed_events.append(self._pack(events)[header:])
@@ -114,7 +114,7 @@ class Apply:
 
     def _compare(self, terms: Terms | tuple[()]) -> None:
         if terms != self._alike:
-            self._alike = _VARIOUS if self.packed_events else terms
+            self._alike = _MIXED if self.packed_events else terms
 
     @property
     def alike(self) -> Terms | None:
@@ -147,9 +147,9 @@ class Apply:
         return result
 
 
-def _tell_nobody(apply: Apply, job_id: int, error: str | None) -> None:
+def _ignore_job_end(apply: Apply, job_id: int, error: str | None) -> None:
     pass
 
 
-def _run_nothing(name: str, args: Any) -> Rejection:
+def _reject_nesting(name: str, args: Any) -> Rejection:
     return Rejection("unknown_operation", f'no operation "{name}" can be nested here')

@@ -36,14 +36,14 @@ _TIME: Final = re.compile(
 _HEADER_SAFE: Final = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) not in '"%')
 _HEADER_TEXT: Final = re.compile(r"[\x20-\x7e]*")
 # The attributes of an exported Tremula event. The log that imports it sets them again.
-_OURS: Final = frozenset(
+_OWN_ATTRIBUTES: Final = frozenset(
     (
         "specversion", "id", "source", "type", "time", "sequence", "subject", "partitionkey",
         "actor", "correlationid", "causationid", "traceparent", "hops", "datacontenttype",
         "schemaversion", "headers",
     )
 )  # fmt: skip
-_PLACED: Final = _OURS - {"id", "source", "time", "sequence", "actor", "hops"}
+_MAPPED_ATTRIBUTES: Final = _OWN_ATTRIBUTES - {"id", "source", "time", "sequence", "actor", "hops"}
 """The attributes that map to arguments of a publish.
 
 The other attributes of a foreign event are kept as `ce-<name>` headers.
@@ -189,7 +189,7 @@ def to_publish(event: CloudEvent) -> Publication:
     headers = _headers(found.get("headers"))
     if not event.is_ours:
         for name, value in found.items():
-            if name not in _PLACED:
+            if name not in _MAPPED_ATTRIBUTES:
                 headers[f"ce-{name}"] = _text(value)
     return Publication(
         topic,

@@ -7,7 +7,7 @@ from typing import Final
 from pubsub.limits import INTEGER_MAX
 
 UNITS_MS: Final = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-WANTED: Final = "a duration like 90s, 10m, 1h30m or 7d"
+EXPECTED_DURATION: Final = "a duration like 90s, 10m, 1h30m or 7d"
 DURATION_CHARS_MAX: Final = 64  # more than enough to use every unit once
 
 _PART: Final = re.compile(r"([0-9]{1,19})(?:\.([0-9]{1,9}))?(ms|s|m|h|d)")
@@ -19,7 +19,7 @@ def parse_duration(text: str) -> int:
     if len(text) > DURATION_CHARS_MAX:
         raise ValueError(f"a duration has at most {DURATION_CHARS_MAX} characters, got {len(text)}")
     if _DURATION.fullmatch(text) is None:
-        raise ValueError(f"{WANTED} is needed, got {text!r}")
+        raise ValueError(f"{EXPECTED_DURATION} is needed, got {text!r}")
     ms = sum(
         int(whole + part) * UNITS_MS[unit] // 10 ** len(part)
         for whole, part, unit in _PART.findall(text)
@@ -39,7 +39,9 @@ def in_ms(name: str, duration: str | None, milliseconds: int | None) -> int | No
     if milliseconds is not None:
         raise ValueError(f"{name} says the same as {name}_ms: one of the two")
     if not isinstance(duration, str):
-        raise ValueError(f"{name}: {WANTED} is needed, got {duration!r}; {name}_ms takes a number")
+        raise ValueError(
+            f"{name}: {EXPECTED_DURATION} is needed, got {duration!r}; {name}_ms takes a number"
+        )
     try:
         return parse_duration(duration)
     except ValueError as error:

@@ -10,8 +10,8 @@ import json
 from collections.abc import Iterator
 from typing import BinaryIO, Final, Protocol
 
-PIECE_BYTES: Final = 1 << 20
-_MARKED: Final = {"utf-8-sig", "utf-16", "utf-32"}  # `json`'s names for encodings with a BOM
+CHUNK_BYTES: Final = 1 << 20
+_BOM_ENCODINGS: Final = {"utf-8-sig", "utf-16", "utf-32"}  # `json`'s names for encodings with a BOM
 _ARCHIVES: Final = (b"PK\x03\x04", b"\x1f\x8b", b"\xd0\xcf\x11\xe0")  # zip, gzip, old Excel
 _SHOWN_BYTES: Final = 20
 
@@ -57,7 +57,7 @@ def shorten(text: str, bytes_max: int) -> str:
 
 def decode(data: bytes) -> str:
     """Decode a whole file. Raises NotText."""
-    return "".join(_pieces(iter((data,)), None))
+    return "".join(_chunks(iter((data,)), None))
 
 
 def decode_secret(data: bytes) -> str:
@@ -73,17 +73,17 @@ def decoded(file: Source, encoding: str | None = None) -> Iterator[str]:
 
     The text before invalid bytes is yielded before NotText is raised.
     """
-    return _pieces(iter(lambda: file.read1(PIECE_BYTES), b""), encoding)
+    return _chunks(iter(lambda: file.read1(CHUNK_BYTES), b""), encoding)
 
 
-def _pieces(source: Iterator[bytes], encoding: str | None) -> Iterator[str]:
+def _chunks(source: Iterator[bytes], encoding: str | None) -> Iterator[str]:
     data = b""
     while len(data) < 4 and (more := next(source, b"")):
         data += more
     if data.startswith(_ARCHIVES):
         raise NotText(1, "is no text: unpack an archive, and save a workbook as CSV")
     name: str = json.detect_encoding(data)
-    if name in _MARKED:
+    if name in _BOM_ENCODINGS:
         order = "-le" if data.startswith(codecs.BOM_UTF16_LE) else "-be"
         name = "utf-8" if name == "utf-8-sig" else name + order
         data = data.removeprefix("\ufeff".encode(name))

@@ -123,7 +123,7 @@ def read(
     Events that retention removed are skipped. A reader that must not miss any should check
     `has_gap`, then call `retention.compacted` to learn whether the gap affects it.
     """
-    collected = _Collected(events_max, bytes_max)
+    collected = _EventCollector(events_max, bytes_max)
     rows = connection.execute(_SELECT_FROM, (from_revision,))
     for row in rows:
         if last is not None and row[0] > last:
@@ -277,7 +277,7 @@ def revision_at_or_after(connection: apsw.Connection, wall_ms: int) -> int:
     return low if following is None else int(following)
 
 
-class Place(NamedTuple):
+class EventLocation(NamedTuple):
     """The location of an undecoded event within its batch."""
 
     revision: int
@@ -286,7 +286,7 @@ class Place(NamedTuple):
     end: int
 
 
-def places(batch: Batch) -> list[Place]:
+def places(batch: Batch) -> list[EventLocation]:
     """Locate the remaining events of a batch.
 
     Retention calls this for every event, so it unpacks none of them: it skips each one and reads
@@ -297,13 +297,13 @@ def places(batch: Batch) -> list[Place]:
     unpacker.feed(blob)
     count = unpacker.read_array_header()
     skip, tell = unpacker.skip, unpacker.tell
-    found: list[Place] = []
+    found: list[EventLocation] = []
     start = tell()
     for revision in range(batch.first_revision, batch.first_revision + count):
         skip()
         end = tell()
         if blob[start] != _NIL[0]:
-            found.append(Place(revision, _topic_of(blob, start), start, end))
+            found.append(EventLocation(revision, _topic_of(blob, start), start, end))
         start = end
     return found
 
@@ -325,7 +325,7 @@ def _text(encoded: bytes) -> str:
     return encoded.decode()
 
 
-def take_out(connection: apsw.Connection, batch: Batch, kept: Sequence[Place]) -> None:
+def remove_events(connection: apsw.Connection, batch: Batch, kept: Sequence[EventLocation]) -> None:
     """Remove all events of a batch except those `kept`. No revision changes."""
     if not kept:
         connection.execute(
@@ -397,7 +397,7 @@ class Tail:
         position = len(batches) - 1
         if from_revision < batches[position].first_revision:
             position = bisect_right(batches, from_revision, key=_first_revision) - 1
-        collected = _Collected(events_max, bytes_max)
+        collected = _EventCollector(events_max, bytes_max)
         for index in range(position, len(batches)):
             batch = batches[index]
             batch.keep_decoded()
@@ -418,7 +418,7 @@ def read_events(
     return read(connect(), from_revision, events_max, bytes_max) if events is None else events
 
 
-class _Collected:
+class _EventCollector:
     """Collects events from batches, up to a count and a byte limit."""
 
     __slots__ = ("bytes_left", "events", "events_max")

@@ -20,7 +20,7 @@ _BATCH_OF: Final = (
 )
 
 
-class _Opened(NamedTuple):
+class _CachedBatch(NamedTuple):
     """A batch and the start offset of each event, followed by the end offset of the last."""
 
     blob: bytes
@@ -33,7 +33,7 @@ class Lookup:
     __slots__ = ("_held_bytes", "_opened")
 
     def __init__(self) -> None:
-        self._opened: dict[tuple[int, int], _Opened] = {}
+        self._opened: dict[tuple[int, int], _CachedBatch] = {}
         self._held_bytes = 0
 
     def event_at(self, connection: apsw.Connection, revision: int) -> Event | None:
@@ -52,11 +52,13 @@ class Lookup:
         found = decode(array_header(1) + opened.blob[begin:end], revision, log_index, wall_ms, 0, 1)
         return found[0]._replace(ordinal=ordinal) if found else None
 
-    def _open(self, connection: apsw.Connection, first_revision: int, size_bytes: int) -> _Opened:
+    def _open(
+        self, connection: apsw.Connection, first_revision: int, size_bytes: int
+    ) -> _CachedBatch:
         blob = connection.execute(
             "SELECT events FROM event_batches WHERE first_revision = ?", (first_revision,)
         ).get
-        opened = self._opened[first_revision, size_bytes] = _Opened(blob, _places(blob))
+        opened = self._opened[first_revision, size_bytes] = _CachedBatch(blob, _offsets(blob))
         self._held_bytes += size_bytes
         while self._held_bytes > LOOKUP_BYTES_MAX and len(self._opened) > 1:
             oldest = next(iter(self._opened))
@@ -65,7 +67,7 @@ class Lookup:
         return opened
 
 
-def _places(blob: bytes) -> list[int]:
+def _offsets(blob: bytes) -> list[int]:
     unpacker = msgpack.Unpacker(max_buffer_size=len(blob))
     unpacker.feed(blob)
     count = unpacker.read_array_header()

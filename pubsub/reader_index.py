@@ -22,7 +22,7 @@ class _Readers(Generic[R]):
         self.lengths: tuple[int, ...] = ()  # distinct prefix lengths: one lookup for each
 
 
-class Interests(Generic[R]):
+class ReaderIndex(Generic[R]):
     """An index of readers by topic pattern and key prefix."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from pubsub.limits import (
     RETENTION_SLICE_BYTES_MAX,
     RETENTION_SLICE_EVENTS_MAX,
 )
-from pubsub.log import Batch, Place
+from pubsub.log import Batch, EventLocation
 from pubsub.rejection import Rejection
 from pubsub.retention_rules import (
     SCHEMA,
@@ -36,11 +36,11 @@ from pubsub.retention_rules import (
     load,
     note_trim,
     overlaps,
+    reported_lagging_groups,
     set_cap,
     set_rule,
     store,
-    store_losers,
-    told_losers,
+    store_lagging_groups,
     trimmed_to,
 )
 from pubsub.topics import Pattern
@@ -52,9 +52,9 @@ __all__ = [
     "held_back",
     "is_due",
     "listing",
+    "reported_lagging_groups",
     "set_cap",
     "set_rule",
-    "told_losers",
     "trim",
     "trimmed_to",
 ]
@@ -111,7 +111,7 @@ def trim(apply: Apply, batches_max: Any) -> int | Rejection:
         RETENTION_SLICE_EVENTS_MAX,
         RETENTION_SLICE_BYTES_MAX,
     )
-    belonging = _Belonging(rules)
+    belonging = _RuleMatcher(rules)
     last = log.last_revision(connection)
     before = [rule.row() for rule in rules]
     _count(connection, rules, belonging, last, bounds)
@@ -122,10 +122,10 @@ def trim(apply: Apply, batches_max: Any) -> int | Rejection:
         share = _Bounds._make(bound // len(ready) for bound in bounds)
         losses = Losses(apply, last)
         for rule in ready:
-            walk = _Walk(apply, rule, belonging, _limit(rule, last, found), losses)
+            walk = _TrimPass(apply, rule, belonging, _limit(rule, last, found), losses)
             removed += walk.run(share)
             if rule.is_cap:
-                _tell_losers(apply, walk, found)
+                _report_lost_events(apply, walk, found)
         losses.store()
     store(connection, [rule for rule, row in zip(rules, before, strict=True) if rule.row() != row])
     return removed
@@ -139,7 +139,7 @@ class _Bounds(NamedTuple):
     bytes: int
 
 
-class _Belonging:
+class _RuleMatcher:
     """Maps each event to the rule that governs it."""
 
     def __init__(self, rules: Sequence[Rule]) -> None:
@@ -162,11 +162,11 @@ class _Belonging:
         return not self.counts and len(self.rules) == 1 and rule.pattern == ">"
 
 
-class _Walk:
+class _TrimPass:
     """One pass in which a rule removes its oldest events, resuming where it last stopped."""
 
     def __init__(
-        self, apply: Apply, rule: Rule, belonging: _Belonging, limit: int, losses: Losses
+        self, apply: Apply, rule: Rule, belonging: _RuleMatcher, limit: int, losses: Losses
     ) -> None:
         self._apply = apply
         self.rule = rule
@@ -175,7 +175,7 @@ class _Walk:
         self._limit = limit  # no event after this revision may be removed
         self._old_ms = rule.old_stamp(apply.connection, apply.steady_ms)
         self.taken: dict[str, int] = {}  # topic -> its newest removed revision
-        self._edits: list[tuple[Batch, list[Place]]] = []
+        self._edits: list[tuple[Batch, list[EventLocation]]] = []
         self.began_at = rule.gone_to
         self._removed = 0
         self._trimmed_to = 0
@@ -194,7 +194,7 @@ class _Walk:
                 break
         for batch, kept in self._edits:
             self._losses.took(batch, frozenset(place.revision for place in kept))
-            log.take_out(connection, batch, kept)
+            log.remove_events(connection, batch, kept)
         rule.gone_to = max(start, reached)
         if self._removed:
             note_trim(connection, rule.pattern, self._trimmed_to)
@@ -213,7 +213,7 @@ class _Walk:
             self._removed += batch.count
             self._trimmed_to = last
             return None
-        kept: list[Place] = []
+        kept: list[EventLocation] = []
         stopped_at: int | None = None
         places = log.places(batch)
         for place in places:
@@ -238,7 +238,7 @@ class _Walk:
 def _count(
     connection: apsw.Connection,
     rules: Sequence[Rule],
-    belonging: _Belonging,
+    belonging: _RuleMatcher,
     last: int,
     bounds: _Bounds,
 ) -> None:
@@ -313,12 +313,12 @@ def _limit(rule: Rule, last: int, found: Sequence[Holder]) -> int:
     return limit
 
 
-def _tell_losers(apply: Apply, walk: _Walk, found: Sequence[Holder]) -> None:
+def _report_lost_events(apply: Apply, walk: _TrimPass, found: Sequence[Holder]) -> None:
     """Emit an event naming the protected groups that lost unread events to the cap.
 
     Each group is reported only once until it has caught up.
     """
-    reported = told_losers(apply.connection)
+    reported = reported_lagging_groups(apply.connection)
     floors = {one.group: one.floor for one in found}
     behind = [name for name in reported if floors.get(name, walk.began_at) < walk.began_at]
     new = [
@@ -329,7 +329,7 @@ def _tell_losers(apply: Apply, walk: _Walk, found: Sequence[Holder]) -> None:
     if new:
         apply.emit(SYSTEM_RETENTION_CAPPED, None, [walk.rule.gone_to + 1, new], apply.meta)
     if new or behind != reported:
-        store_losers(apply.connection, sorted([*behind, *new]))
+        store_lagging_groups(apply.connection, sorted([*behind, *new]))
 
 
 def _lost(holder: Holder, taken: Mapping[str, int]) -> bool:

@@ -316,14 +316,14 @@ def listing(connection: apsw.Connection) -> list[dict[str, Any]]:
     return rows
 
 
-def told_losers(connection: apsw.Connection) -> list[str]:
+def reported_lagging_groups(connection: apsw.Connection) -> list[str]:
     """Return the groups already reported as having lost unread events to the cap."""
     packed: Any = connection.execute("SELECT names FROM retention_losers").get
     return [] if packed is None else list(msgpack.unpackb(packed))
 
 
-def store_losers(connection: apsw.Connection, names: list[str]) -> None:
-    """Store the list that `told_losers` returns."""
+def store_lagging_groups(connection: apsw.Connection, names: list[str]) -> None:
+    """Store the list that `reported_lagging_groups` returns."""
     connection.execute(
         "INSERT OR REPLACE INTO retention_losers VALUES(0, ?)", (msgpack.packb(names),)
     )

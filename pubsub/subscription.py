@@ -27,7 +27,7 @@ class EventSource(Protocol):
         ...
 
 
-class Pumped(NamedTuple):
+class PumpResult(NamedTuple):
     """The result of one pump, to be sent to the reader."""
 
     first_number: int  # the delivery number of events[0]; the others are consecutive
@@ -82,7 +82,7 @@ class Subscription:
         limit: int,
         bytes_max: int = READ_BYTES_MAX,
         is_published: Callable[[str], bool] | None = None,
-    ) -> Pumped:
+    ) -> PumpResult:
         """Examine up to `limit` events and return those that match, while credits last.
 
         The limit counts examined events and not matches, so a subscription to a rare topic takes no
@@ -91,13 +91,13 @@ class Subscription:
         """
         first_number = self.delivered + 1
         if self._compacted is not None or self.credits == 0:
-            return Pumped(first_number, [], None, self._compacted, False)
+            return PumpResult(first_number, [], None, self._compacted, False)
         found = source.read_events(self.next_revision, limit, bytes_max)
         if has_gap(found, self.next_revision):
             start = max(self.next_revision, self._intact_from)
             self._compacted = source.compacted(self.pattern.text, start)
             if self._compacted is not None:
-                return Pumped(first_number, [], None, self._compacted, False)
+                return PumpResult(first_number, [], None, self._compacted, False)
         matches = self.pattern.matches
         if is_published is not None:
             matches = _both(matches, is_published)
@@ -116,7 +116,7 @@ class Subscription:
         if events:
             self._told = events[-1].revision
         due = self.next_revision - 1 - self._told >= BOOKMARK_REVISIONS
-        return Pumped(
+        return PumpResult(
             first_number, events, self.bookmark() if due else None, None, bool(found) and left > 0
         )
 

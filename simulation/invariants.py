@@ -13,7 +13,7 @@ from typing import Protocol
 from cluster.raft.core import Core
 from cluster.raft.log import Entry
 from cluster.raft.stock import Message
-from simulation.true_time import Sky
+from simulation.true_time import TrueTime
 from simulation.violation import Violation
 
 CLOCK_TOLERANCE_MS = 1_000
@@ -53,14 +53,14 @@ class Invariants:
         now: Callable[[], float],
         epoch_ms: int,
         note: Callable[[str, str], None] = lambda who, what: None,
-        sky: Sky | None = None,
+        sky: TrueTime | None = None,
     ) -> None:
         """`disks` by the uid of their directory; `now` in seconds since `epoch_ms`."""
         self._disks = disks
         self._now = now
         self._epoch_ms = epoch_ms
         self._note = note
-        self._sky = sky or Sky()
+        self._sky = sky or TrueTime()
         self._votes: dict[tuple[int, str], str] = {}  # (term, uid) -> candidate
         self._written: dict[tuple[int, int], tuple[bytes, int]] = {}
         """(index, term) -> command, and the term of the entry before it."""

@@ -9,7 +9,7 @@ EPOCH_MS = 1_700_000_000_000
 
 
 @dataclass(slots=True)
-class Sky:
+class TrueTime:
     """The offsets of wall clocks from virtual time, which counts only while machines are awake."""
 
     slept_ms: int = 0  # all machines sleep together, as nodes on one laptop do

@@ -36,12 +36,12 @@ async def create(
     grants, roles = _checked(grants or []), roles or []
     if not grants and not roles:
         raise Malformed("a token without a grant and without a role may do nothing")
-    text, presented = (None, (None, None)) if is_certificate else _drawn(node)
+    text, presented = (None, (None, None)) if is_certificate else _generate_token(node)
     if lifetime_ms is None:
         lifetime_ms = 0 if is_certificate else LIFETIME_MS
     arguments = [name, *presented, grants, roles, lifetime_ms]
-    is_first = await node.client.deed(principal, "access.create", arguments)
-    return {**_facts(node, name), "token": text, "is_first": is_first}
+    is_first = await node.client.submit_as(principal, "access.create", arguments)
+    return {**_describe(node, name), "token": text, "is_first": is_first}
 
 
 async def change(
@@ -54,7 +54,7 @@ async def change(
 ) -> object:
     """Serve `token.change`. Nil arguments keep their current values."""
     arguments = [name, None if grants is None else _checked(grants), roles, lifetime_ms]
-    return await node.client.deed(principal, "access.change", arguments)
+    return await node.client.submit_as(principal, "access.change", arguments)
 
 
 async def rotate(
@@ -67,19 +67,19 @@ async def rotate(
     known = access_state.find(node.machine.connection, name)
     if known is None:
         raise Rejected.of(access_state.unknown_token(node.machine.connection, name))
-    text, (_, secret_hash) = _drawn(node, known.identity)
+    text, (_, secret_hash) = _generate_token(node, known.identity)
     overlap_ms = OVERLAP_MS if overlap_ms is None else overlap_ms
     arguments = [name, known.identity, secret_hash, overlap_ms, lifetime_ms]
-    await node.client.deed(principal, "access.rotate", arguments)
-    return {**_facts(node, name), "token": text}
+    await node.client.submit_as(principal, "access.rotate", arguments)
+    return {**_describe(node, name), "token": text}
 
 
 async def set_role(node: Node, principal: str, name: str, grants: list[str]) -> object:
     """Serve `role.set`, and return whether the role is new."""
-    return await node.client.deed(principal, "access.role", [name, _checked(grants)])
+    return await node.client.submit_as(principal, "access.role", [name, _checked(grants)])
 
 
-def _facts(node: Node, name: str) -> dict[str, Any]:
+def _describe(node: Node, name: str) -> dict[str, Any]:
     """Return the result of `token.show`, which the caller may not be allowed to request."""
     found = access_state.show(node.machine.connection, name)
     return {"name": name} if isinstance(found, Rejection) else found
@@ -90,8 +90,10 @@ def _checked(grants: list[str]) -> list[str]:
     return [str(parse(grant)) for grant in dict.fromkeys(grants)]
 
 
-def _drawn(node: Node, token_id: str | None = None) -> tuple[str, secrets.Presented]:
+def _generate_token(
+    node: Node, token_id: str | None = None
+) -> tuple[str, secrets.TokenCredentials]:
     text = secrets.make(node.random.randbytes, token_id)
-    presented = secrets.take_apart(text)
+    presented = secrets.parse_token(text)
     assert presented is not None, "just made"
     return text, presented

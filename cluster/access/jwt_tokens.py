@@ -20,7 +20,7 @@ LEEWAY_S: Final = 30
 """The tolerated skew of the provider's clock."""
 
 
-class Visitor(NamedTuple):
+class JwtCaller(NamedTuple):
     """A caller that the provider has authenticated."""
 
     name: str
@@ -38,7 +38,7 @@ class Provider(NamedTuple):
     roles_claim: str
     roles: Mapping[str, str]  # claim value -> role; if empty, the values are role names
 
-    def check(self, token: str) -> Visitor | None:
+    def check(self, token: str) -> JwtCaller | None:
         """Return the caller that a token identifies, or None if the token is invalid.
 
         The keys are read on every call, because providers rotate them.
@@ -61,7 +61,7 @@ class Provider(NamedTuple):
             return None
         texts = [each for each in claimed if isinstance(each, str)]
         roles = [self.roles[each] for each in texts if each in self.roles] if self.roles else texts
-        return Visitor(claims["sub"], tuple(roles), int(claims["exp"]) + LEEWAY_S)
+        return JwtCaller(claims["sub"], tuple(roles), int(claims["exp"]) + LEEWAY_S)
 
     def _key(self, token: str) -> Any:
         """Return the public key to verify with. In a JWKS, the token's `kid` selects it."""

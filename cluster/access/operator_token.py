@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from cluster.access.secrets import take_apart
+from cluster.access.secrets import parse_token
 from cluster.private_files import open_private
 
 FILE: Final = "operator-token"
@@ -23,7 +23,7 @@ def token_of(directory: Path) -> str | None:
         token = (directory / FILE).read_text().strip()
     except (OSError, UnicodeDecodeError):
         return None
-    return None if take_apart(token) is None else token
+    return None if parse_token(token) is None else token
 
 
 def ensure(directory: Path, make: Callable[[], str]) -> str:

@@ -38,7 +38,7 @@ from pubsub.publishing import replies
 Args = list[Any]
 Finder = Callable[[Args, apsw.Connection], Needs]
 
-BEHIND_MAX: Final = 1_000  # how far this node may lag behind a revision seen elsewhere
+LAG_REVISIONS_MAX: Final = 1_000  # how far this node may lag behind a revision seen elsewhere
 _CREDENTIALS: Final = ("token", "basic_auth")  # sent to a webhook's receiver
 _SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError)
 
@@ -140,7 +140,7 @@ def _respond(args: Args, connection: apsw.Connection) -> Needs:
     request_id = int(args[0])
     topic = replies.topic_of(connection, request_id)
     ahead = request_id - last_revision(connection)
-    if topic is not None or ahead > BEHIND_MAX:
+    if topic is not None or ahead > LAG_REVISIONS_MAX:
         yield Need("topics.respond", topic or ALL_TOPICS, is_concealed=True)
     elif ahead > 0:
         raise Overloaded("the node's queue of entries to apply")

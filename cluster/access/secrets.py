@@ -25,7 +25,7 @@ _VALUES: Final = {digit: value for value, digit in enumerate(_DIGITS)}
 _ID_LENGTH, _SECRET_LENGTH, _CHECKSUM_LENGTH = 11, 43, 6  # base 62 for 8, 32 and 4 bytes
 
 
-class Presented(NamedTuple):
+class TokenCredentials(NamedTuple):
     """The credentials that a caller presents."""
 
     id: str
@@ -39,7 +39,7 @@ def make(random_bytes: Callable[[int], bytes], identity: str | None = None) -> s
     return text + _checksum(text)
 
 
-def take_apart(text: str) -> Presented | None:
+def parse_token(text: str) -> TokenCredentials | None:
     """Parse a token, or return None if it is malformed or has a wrong checksum."""
     token_id, _, secret = text.removeprefix(PREFIX).partition("_")
     if (
@@ -50,7 +50,7 @@ def take_apart(text: str) -> Presented | None:
         or _checksum(text[:-_CHECKSUM_LENGTH]) != text[-_CHECKSUM_LENGTH:]
     ):
         return None
-    return Presented(token_id, sha256(secret.encode()).digest())
+    return TokenCredentials(token_id, sha256(secret.encode()).digest())
 
 
 def _checksum(text: str) -> str:

@@ -158,7 +158,7 @@ class Holder:
         return compare_digest(row.secret_hash, secret_hash) or is_good
 
 
-class Standing(NamedTuple):
+class AccessSnapshot(NamedTuple):
     """A snapshot of the access state."""
 
     changes: int  # the value of `changes` when it was taken
@@ -174,7 +174,7 @@ def changes(connection: apsw.Connection) -> int:
     return int(connection.execute("SELECT changes FROM access_state").get)
 
 
-def standing(connection: apsw.Connection) -> Standing:
+def standing(connection: apsw.Connection) -> AccessSnapshot:
     """Load the whole access state. It stays valid until `changes` increases."""
     roles = {name: _parsed(grants) for name, grants in roles_of(connection).items()}
     tokens, certificates = {}, {}
@@ -184,7 +184,9 @@ def standing(connection: apsw.Connection) -> Standing:
         else:
             tokens[row.identity] = Holder(row, roles)
     default = certificate_role(connection)
-    return Standing(changes(connection), tokens, certificates, roles, is_on(connection), default)
+    return AccessSnapshot(
+        changes(connection), tokens, certificates, roles, is_on(connection), default
+    )
 
 
 def is_on(connection: apsw.Connection) -> bool:
@@ -213,7 +215,7 @@ def page(connection: apsw.Connection, after: str) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = []
     size = 0
     for row in connection.execute(f"{_SELECT} WHERE name > ? ORDER BY name", (after,)):
-        found.append(_told(connection, _row(row)))
+        found.append(_describe(connection, _row(row)))
         size += sum(map(len, row[_LISTS]))
         if size >= READ_BYTES_MAX:
             break
@@ -223,10 +225,10 @@ def page(connection: apsw.Connection, after: str) -> list[dict[str, Any]]:
 def show(connection: apsw.Connection, name: str) -> dict[str, Any] | Rejection:
     """Describe one token or certificate."""
     row = find(connection, name)
-    return unknown_token(connection, name) if row is None else _told(connection, row)
+    return unknown_token(connection, name) if row is None else _describe(connection, row)
 
 
-def _told(connection: apsw.Connection, row: Row) -> dict[str, Any]:
+def _describe(connection: apsw.Connection, row: Row) -> dict[str, Any]:
     """Describe a row with wall-clock times, and without any secret or hash."""
     offset_ms = correction_at(connection).offset_ms
 
@@ -401,7 +403,7 @@ def expire(apply: Apply, steady_ms: Any) -> int | Rejection:
     for row in map(_row, due):
         if row.over_ms is not None:
             connection.execute("DELETE FROM access_tokens WHERE name = ?", (row.name,))
-            _count_up(connection)
+            _record_change(connection)
         else:
             _store(connection, row.ended(now_ms))
     return len(due)
@@ -419,7 +421,7 @@ def set_role(apply: Apply, name: Any, grants: Any) -> bool | Rejection:
     apply.connection.execute(
         "INSERT OR REPLACE INTO access_roles VALUES(?, ?)", (name, msgpack.packb(grants))
     )
-    _count_up(apply.connection)
+    _record_change(apply.connection)
     return is_new
 
 
@@ -435,7 +437,7 @@ def remove_role(apply: Apply, name: Any) -> bool | Rejection:
         detail = f'"{name}" is the default role of certificates: choose another one first'
         return Rejection("role_in_use", detail)
     connection.execute("DELETE FROM access_roles WHERE name = ?", (name,))
-    _count_up(connection)
+    _record_change(connection)
     return True
 
 
@@ -452,7 +454,7 @@ def set_certificate_role(apply: Apply, role: Any) -> bool | Rejection:
     if role == certificate_role(connection):
         return False
     connection.execute("INSERT OR REPLACE INTO access_certificate_role VALUES(0, ?)", (role,))
-    _count_up(connection)
+    _record_change(connection)
     return True
 
 
@@ -477,10 +479,10 @@ def _store(connection: apsw.Connection, row: Row) -> None:
         f" VALUES({'?, ' * len(Row._fields)}?)",
         (*values, row.due_ms),
     )
-    _count_up(connection)
+    _record_change(connection)
 
 
-def _count_up(connection: apsw.Connection) -> None:
+def _record_change(connection: apsw.Connection) -> None:
     connection.execute("UPDATE access_state SET changes = changes + 1")
 
 

@@ -27,7 +27,7 @@ from cluster.cli.output import Output
 from cluster.cli.session import AsJson, finish
 from cluster.client import Client, ClientOptions, open_client
 from cluster.diagnosis import load_problem
-from cluster.node.nonblocking_output import Outlets
+from cluster.node.nonblocking_output import NonBlockingStreams
 from cluster.security.tls import client_context
 
 READY_S = 30.0
@@ -173,7 +173,7 @@ async def _until_signal(out: Output, nodes: list[DevNode]) -> AsyncIterator[trio
 
 async def _stop(out: Output, nodes: list[DevNode], signals: AsyncIterator[int]) -> None:
     """Stop all nodes gracefully, or kill them on a second Ctrl-C. No node outlives this call."""
-    Outlets()  # the terminal may be gone, and output must not fail because of that
+    NonBlockingStreams()  # the terminal may be gone, and output must not fail because of that
     out.note("stopping ... (press Ctrl-C again to kill the nodes)")
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as nursery:

@@ -24,7 +24,7 @@ from cluster.client.job_handle import Job
 from cluster.errors import Rejected, TremulaError
 from hooks.handlers.host_process import describe_status, signal_group
 from hooks.jobs import commands
-from hooks.jobs.progress_reports import Notes
+from hooks.jobs.progress_reports import ProgressReporter
 from hooks.registry import Snooze
 from pubsub import exact_json
 from pubsub.limits import JOB_LOG_BYTES_MAX, RESULT_BYTES_MAX
@@ -129,7 +129,7 @@ class _Running:
         self._end = ""  # the tail of the log
         self._process = process
         self._job = job
-        self.notes = Notes(self._report_progress)
+        self.notes = ProgressReporter(self._report_progress)
 
     @property
     def last_line(self) -> str:

@@ -21,7 +21,7 @@ from cluster.config import NodeConfig, load, located
 from cluster.machine.corruption import CorruptState, UnsupportedState
 from cluster.machine.operations import UnsupportedEntry
 from cluster.node.installation import conflicts
-from cluster.node.nonblocking_output import Outlets
+from cluster.node.nonblocking_output import NonBlockingStreams
 from cluster.node.startup_errors import Unusable
 from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
 from cluster.security.identity import CertificateError
@@ -98,7 +98,7 @@ def _start(
                 raise Failure(str(cause)) from None
             raise
 
-    outlets = Outlets()  # before any output, because nothing may be reading it
+    outlets = NonBlockingStreams()  # before any output, because nothing may be reading it
     finish(Output(as_json=False), run)
 
 

@@ -18,7 +18,7 @@ from cluster.client.job_consumer import Jobs
 from cluster.client.job_handle import Job
 from cluster.client.requesting import Requesting
 from cluster.errors import LimitExceeded, Malformed, Rejected, Timeout, TremulaError
-from cluster.node.local_client import PATIENCE_S, OwnClient
+from cluster.node.local_client import PATIENCE_S, LocalClient
 from cluster.node.replica import Replica
 from cluster.server import consumption
 from cluster.server.fetching import Fetches
@@ -101,7 +101,7 @@ class LocalRequests(Requesting):
     def __init__(
         self,
         replica: Replica,
-        client: OwnClient,
+        client: LocalClient,
         fetches: Fetches,
         random: Random,
         nursery: trio.Nursery,

@@ -39,7 +39,7 @@ class Entry(Apply):
         # How much of each value the log keeps; None means all of it.
         self.capture: capture.Rules | None = capture.load(connection)
         # The veto rules that requests must have passed; None if there has never been a rule.
-        self.vetoes: veto_state.Standing | None = veto_state.load(connection)
+        self.vetoes: veto_state.ActiveRules | None = veto_state.load(connection)
 
     @property
     def actor(self) -> str | None:

@@ -128,7 +128,7 @@ class Machine:
         return kv.over_ms(self.steady_ms, self.entry_version)
 
     @property
-    def vetoes(self) -> veto_rules.Standing | None:
+    def vetoes(self) -> veto_rules.ActiveRules | None:
         """The active veto rules, or None if the cluster has never had any."""
         return self._apply.vetoes
 

@@ -27,7 +27,7 @@ def emit(
 
     A duplicate with the `message_id` of an earlier request returns that request.
     """
-    problem = replies.room_problem(apply, timeout_ms)
+    problem = replies.check_capacity(apply, timeout_ms)
     if problem is not None:
         return problem
     if headers is None or headers.__class__ is dict:

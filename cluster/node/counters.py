@@ -24,7 +24,7 @@ class Count(NamedTuple):
     example: str | None = None  # the detail of the first one
 
 
-class Tallies(Generic[S]):
+class RateLimitedCounters(Generic[S]):
     """Counts by subject. Those that are counted together have the subject None."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from cluster.net.network import Network, TcpNetwork
 from cluster.node import process
 from cluster.node.children import Children
 from cluster.node.node import Node
-from cluster.node.nonblocking_output import Outlets
+from cluster.node.nonblocking_output import NonBlockingStreams
 from cluster.storage.disk_space import Disk
 from hooks.handlers.orphans import Strays
 from hooks.ports import Spawn
@@ -57,7 +57,7 @@ class RealPorts:
         return Disk(facts.f_bavail * facts.f_frsize, facts.f_blocks * facts.f_frsize)
 
 
-async def run(config: NodeConfig, outlets: Outlets, *, until_eof: bool = False) -> None:
+async def run(config: NodeConfig, outlets: NonBlockingStreams, *, until_eof: bool = False) -> None:
     """Run a node until SIGTERM or SIGINT or, with `until_eof`, until standard input ends.
 
     SIGHUP reloads its hooks. Fatal errors are raised with a message for the operator.

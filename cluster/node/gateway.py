@@ -24,7 +24,7 @@ from cluster.findings import Finding
 from cluster.logs import NodeLog
 from cluster.webhooks.incoming_config import incoming_of
 from hooks.handlers.host_process import describe_status, signal_group
-from hooks.handlers.output_capture import Printed
+from hooks.handlers.output_capture import OutputForwarder
 from hooks.ports import Spawn
 
 START_S: Final = 30.0
@@ -126,7 +126,7 @@ class Gateway:
         assert process.stdout is not None
         assert process.stderr is not None
         self.pid = process.pid
-        printed = Printed(self._log, "gateway", self._config.limits.hooks, "gateway")
+        printed = OutputForwarder(self._log, "gateway", self._config.limits.hooks, "gateway")
         problem = ""
         try:
             async with trio.open_nursery() as nursery:

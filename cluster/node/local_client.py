@@ -36,7 +36,7 @@ class _Session:
         self.opening = trio.Lock()
 
 
-class OwnClient:
+class LocalClient:
     """Submits through `start(operation, done)`, which replicates a packed operation."""
 
     def __init__(self, name: str, start: Callable[[bytes, Done], None], random: Random) -> None:
@@ -68,7 +68,7 @@ class OwnClient:
                     raise Unavailable(f"{name}: the session ended while it was under way")
         raise Unavailable(f"{name}: no answer within {PATIENCE_S:.0f} s")
 
-    async def deed(self, principal: str, name: str, arguments: Sequence[object]) -> Any:
+    async def submit_as(self, principal: str, name: str, arguments: Sequence[object]) -> Any:
         """Apply an operation on behalf of a client, and return its result.
 
         Raise the error to send to the client if it is rejected or times out.

@@ -32,7 +32,7 @@ from cluster.node.gateway import Gateway
 from cluster.node.group_findings import GroupFindings
 from cluster.node.hooks.port import HookPort, Host
 from cluster.node.http import HttpPages
-from cluster.node.local_client import OwnClient
+from cluster.node.local_client import LocalClient
 from cluster.node.metrics import node as node_metrics
 from cluster.node.metrics.groups import publish_group_metrics
 from cluster.node.metrics.handlers import publish_handler_metrics
@@ -42,7 +42,7 @@ from cluster.node.replica import Replica
 from cluster.node.reporting import Reporting
 from cluster.node.shutdown import finish
 from cluster.node.startup_errors import named_by
-from cluster.node.timers import Timekeeper
+from cluster.node.timers import LeaderTimers
 from cluster.raft.clock import ClusterClock
 from cluster.raft.consensus import Timing
 from cluster.raft.core import CLOCK_NOTE, Bounds, Core
@@ -108,7 +108,7 @@ class Node:
         self.read_events = replica.read_events
         self.server: Server | None = None
         self.reporting: Reporting | None = None
-        self.client = OwnClient(self.name, replica.propose, ports.random)
+        self.client = LocalClient(self.name, replica.propose, ports.random)
         self.is_scanning = False  # `cluster doctor --deep` is checking its files
         self.own_token = secrets.make(ports.random.randbytes)  # for the clients of its handlers
         self.hooks = HookPort(config, ports, replica, self.client, self.own_token, log)
@@ -326,12 +326,12 @@ class Node:
         self.replica.on_leader.append(leader_changed)
         return reporting
 
-    def _make_timekeeper(self, core: Core) -> Timekeeper:
+    def _make_timekeeper(self, core: Core) -> LeaderTimers:
         clocks = Clocks(core, lambda: self.machine, self.log)
         of_groups = GroupFindings(lambda: self.machine, self.open_index, clocks.stamps)
         known = lambda: self.machine, lambda: clocks.stamps() is not None
         self.checks += [clocks.findings, of_groups, JobFindings(*known), TokenFindings(*known)]
-        return Timekeeper(lambda: self.machine, clocks, self.client, self._log_lost_events)
+        return LeaderTimers(lambda: self.machine, clocks, self.client, self._log_lost_events)
 
     def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:
         raft = self.config.raft

@@ -31,7 +31,7 @@ _NUMBERS: Final = {"stdout": 1, "stderr": 2}
 _PIECE_BYTES: Final = select.PIPE_BUF
 
 
-class Outlet(io.RawIOBase):
+class NonBlockingStream(io.RawIOBase):
     """A stream on a file descriptor whose writes never block."""
 
     def __init__(self, descriptor: int) -> None:
@@ -101,20 +101,20 @@ class Outlet(io.RawIOBase):
                 self._waiting.popleft()
 
 
-class Outlets:
+class NonBlockingStreams:
     """The standard output and standard error of this process."""
 
     def __init__(self) -> None:
         """Replace `sys.stdout` and `sys.stderr`."""
         _open_closed()
-        self._all: list[Outlet] = []
+        self._all: list[NonBlockingStream] = []
         for name in ("stdout", "stderr"):
             stream = getattr(sys, name)
             try:
                 descriptor = _NUMBERS[name] if stream is None else stream.fileno()
             except OSError:
                 continue  # it is captured within this process
-            self._all.append(Outlet(descriptor))
+            self._all.append(NonBlockingStream(descriptor))
             setattr(sys, name, _text(self._all[-1]))
         protect_streams()
         atexit.register(self.end)
@@ -166,7 +166,7 @@ def _open_closed() -> None:
             os.open(os.devnull, os.O_RDWR)  # gets the lowest free number
 
 
-def _text(outlet: Outlet) -> TextIO:
+def _text(outlet: NonBlockingStream) -> TextIO:
     """Wrap a stream like the interpreter's own unbuffered streams."""
     return io.TextIOWrapper(  # type: ignore[type-var]
         outlet,

@@ -17,10 +17,10 @@ from cluster.errors import TremulaError
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
 from cluster.members.reachability import Reachability
-from cluster.node.counters import Tallies
-from cluster.node.local_client import SYSTEM, OwnClient
+from cluster.node.counters import RateLimitedCounters
+from cluster.node.local_client import SYSTEM, LocalClient
 from cluster.raft.core import Core
-from hooks.events.catalogue import ABOUT_HOOKS, ABOUT_WHO
+from hooks.events.catalogue import AUDIT_TOPIC_PREFIX, HOOK_TOPIC_PREFIX
 from hooks.replicated import capture, reports
 from pubsub.encoding import shorten
 from pubsub.events import (
@@ -70,7 +70,7 @@ class Reporting:
         *,
         core: Core,
         machine: Callable[[], Machine],
-        client: OwnClient,
+        client: LocalClient,
         log: NodeLog,
     ) -> None:
         """`start` is a number that differs for each start of this node."""
@@ -85,8 +85,8 @@ class Reporting:
         self._rules: Sequence[capture.Rule] = ()  # capture rules that were just loaded
         self._snapshot: tuple[int, int, int] | None = None
         self._snapshot_at = float("-inf")  # when the next one may be reported
-        self._refusals: Tallies[tuple[str, str | None]] = Tallies()
-        self._commands: Tallies[str] = Tallies()
+        self._refusals: RateLimitedCounters[tuple[str, str | None]] = RateLimitedCounters()
+        self._commands: RateLimitedCounters[str] = RateLimitedCounters()
         self._sending = trio.Lock()
         self._wake = trio.Event()
         self._reachability = Reachability()
@@ -143,7 +143,7 @@ class Reporting:
         Commands for such reports are not counted, or a handler of all events would trigger itself
         forever.
         """
-        if not topic.startswith((ABOUT_HOOKS, ABOUT_WHO)):
+        if not topic.startswith((HOOK_TOPIC_PREFIX, AUDIT_TOPIC_PREFIX)):
             self._commands.note(handler, failed=failed, hops=hops)
 
     async def node_stopped(self, reason: str) -> None:
@@ -244,7 +244,7 @@ class Reporting:
 
         The first node's rules win, and others log differences.
         """
-        while not capture.is_told(self._machine().connection):
+        while not capture.is_configured(self._machine().connection):
             if self._can_propose():
                 seeds = [list(rule) for rule in rules]
                 result = await self._client.propose("capture.seed", [seeds])

@@ -17,7 +17,7 @@ from cluster.errors import TremulaError
 from cluster.machine import kv, sessions
 from cluster.machine.machine import Machine
 from cluster.node.clocks import Clocks
-from cluster.node.local_client import OwnClient
+from cluster.node.local_client import LocalClient
 from cluster.schedules.slot_refresh import Slots
 from hooks.schedules import firing
 from hooks.schedules import state as schedule_state
@@ -59,7 +59,7 @@ FALLS_DUE: Final = (
 )
 
 
-class Timekeeper:
+class LeaderTimers:
     """Proposes everything that is due, a bounded slice of each kind in turn.
 
     The pause between two rounds is as long as the last round, which leaves half of the time for
@@ -70,7 +70,7 @@ class Timekeeper:
         self,
         machine: Callable[[], Machine],
         clocks: Clocks,
-        client: OwnClient,
+        client: LocalClient,
         tell_lost: Callable[[list[str]], None] = lambda groups: None,
     ) -> None:
         """`tell_lost` is called with the groups that lost unread events to the log's size cap."""
@@ -152,7 +152,10 @@ class Timekeeper:
         return min(max(min(left_s, default=LOOK_EVERY_S), LOOK_MIN_S), LOOK_EVERY_S)
 
     def _report_lost_events(self) -> None:
-        known, self._lost = self._lost, retention.told_losers(self._machine().connection)
+        known, self._lost = (
+            self._lost,
+            retention.reported_lagging_groups(self._machine().connection),
+        )
         if lost := [group for group in self._lost if group not in known]:
             self._tell_lost(lost)
 

@@ -11,7 +11,7 @@ import msgpack
 
 from cluster.callback_result import answer_of
 from cluster.errors import DefiniteError, Malformed, Rejected, TremulaError, partly_applied_if
-from cluster.vetoes.proposed_changes import NotYetHere, effects_of
+from cluster.vetoes.proposed_changes import RequestNotApplied, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
 from hooks.schedules import state as schedule_state
 from hooks.schedules.firing import MISSED, next_times
@@ -47,13 +47,13 @@ async def add(
         raise Malformed("the time is over: nothing would ever happen")
     try:
         items = list(effects_of(effects, node.machine))
-    except NotYetHere:
+    except RequestNotApplied:
         raise Malformed("effects: there is no such request") from None
     except (TypeError, ValueError, LookupError):
         raise Malformed("effects: a list of [name, arguments] is needed") from None
     await node.judge(items, principal)
     definition = {"timing": parsed.to_wire(), "effects": effects, **given}
-    return await node.client.deed(principal, "schedule.define", [name, definition, *times])
+    return await node.client.submit_as(principal, "schedule.define", [name, definition, *times])
 
 
 async def resume(node: Node, principal: str, name: str) -> object:
@@ -61,7 +61,7 @@ async def resume(node: Node, principal: str, name: str) -> object:
     known, now_ms = _known(node, name), _now_ms(node)
     times = next_times(name, _stored(known), now_ms)
     arguments = [name, *times, *_digest(node, known)]
-    return await node.client.deed(principal, "schedule.restart", arguments)
+    return await node.client.submit_as(principal, "schedule.restart", arguments)
 
 
 async def coming(node: Node, name: str, number: int | None) -> list[int]:
@@ -100,7 +100,7 @@ async def run(
     done, digest, refusal = 0, _digest(node, known), None
     for batch in (slots_ms[at : at + together] for at in range(0, len(slots_ms), together)):
         try:
-            done += await node.client.deed(principal, "schedule.act", [name, batch, *digest])
+            done += await node.client.submit_as(principal, "schedule.act", [name, batch, *digest])
         except Rejected as error:
             refusal = error
         except DefiniteError:

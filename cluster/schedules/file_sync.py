@@ -12,7 +12,7 @@ import trio
 
 from cluster.findings import Finding
 from cluster.logs import NodeLog
-from cluster.node.local_client import OwnClient
+from cluster.node.local_client import LocalClient
 from cluster.node.replica import Replica
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
@@ -39,7 +39,7 @@ class ScheduleFileSync:
         self,
         replica: Replica,
         runtime: HookRuntime,
-        client: OwnClient,
+        client: LocalClient,
         wall_ms: Callable[[], int],
         log: NodeLog,
     ) -> None:

@@ -89,8 +89,8 @@ class Admission:
         self._node = node
         self._certificate_required = certificate_required
         self._provider = provider
-        self._own: dict[secrets.Presented, tuple[str | None, bool]] = {}
-        self._standing: access_state.Standing | None = None
+        self._own: dict[secrets.TokenCredentials, tuple[str | None, bool]] = {}
+        self._standing: access_state.AccessSnapshot | None = None
         self._reviewed: object = None  # the machine's fingerprints when connections were reviewed
 
     def trust(self, token: str, principal: str | None = None, of_hooks: bool = False) -> None:
@@ -98,7 +98,7 @@ class Admission:
 
         Without `principal`, the holder keeps the name that it would have without the token.
         """
-        presented = secrets.take_apart(token)
+        presented = secrets.parse_token(token)
         assert presented is not None, "of secrets.make"
         self._own[presented] = principal, of_hooks
 
@@ -106,7 +106,7 @@ class Admission:
         """Return the rights for these credentials, or None if they are not accepted."""
         standing, name = self._current_state(), shown.certificate
         if shown.token is not None:
-            presented = secrets.take_apart(shown.token)
+            presented = secrets.parse_token(shown.token)
             if presented is None:
                 return self._rights_of_jwt(shown.token, standing)
             if presented in self._own:
@@ -128,7 +128,7 @@ class Admission:
         is_valid = holder.is_valid(self._node.machine.steady_ms)
         return Rights(_principal(name), holder.grants if is_valid else ())
 
-    def _rights_of_jwt(self, token: str, standing: access_state.Standing) -> Rights | None:
+    def _rights_of_jwt(self, token: str, standing: access_state.AccessSnapshot) -> Rights | None:
         visitor = None if self._provider is None else self._provider.check(token)
         if visitor is None:
             return None
@@ -178,7 +178,7 @@ class Admission:
         greeted = (each for each in connections if each.rights is not None)
         return [each for each in greeted if each.rights != self.rights(each.shown)]
 
-    def _current_state(self) -> access_state.Standing:
+    def _current_state(self) -> access_state.AccessSnapshot:
         connection = self._node.machine.connection
         if self._standing is None or self._standing.changes != access_state.changes(connection):
             self._standing = access_state.standing(connection)

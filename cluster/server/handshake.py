@@ -84,7 +84,7 @@ class Handshake:
         if shown.token is None:
             may_be_new = shown.certificate is not None and not shown.for_others
         else:
-            may_be_new = secrets.take_apart(shown.token) is not None
+            may_be_new = secrets.parse_token(shown.token) is not None
         if not may_be_new:
             return None
         error: object = NoLeader()

@@ -36,7 +36,7 @@ from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
 from pubsub import log, retention
 from pubsub.limits import CREDITS_MAX, READ_BYTES_MAX
-from pubsub.reader_index import Interests
+from pubsub.reader_index import ReaderIndex
 from pubsub.subscription import Subscription
 from pubsub.topics import Pattern
 
@@ -202,7 +202,7 @@ class Streams:
     ) -> None:
         self._contain = contain
         self.active: dict[Stream, None] = {}
-        self.interests: Interests[SubscriptionStream] = Interests()
+        self.interests: ReaderIndex[SubscriptionStream] = ReaderIndex()
         self.looked_at = node.machine.revision  # no event up to here matches an idle stream
         self.events_delivered = 0
         self._awake: dict[Stream, None] = {}  # the active streams that are not idle

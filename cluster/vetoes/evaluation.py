@@ -19,13 +19,13 @@ from hooks.conditions.schema import schema
 from hooks.conditions.variables import Costly
 from hooks.delivery import Delivery
 from hooks.limits import VETO_NOTES_MAX
-from hooks.vetoes.rule import IN_PLACE, Mode, OnFailure, Rule, Scope
-from hooks.vetoes.state import Objection, Standing
+from hooks.vetoes.rule import LOCAL_TYPES, Mode, OnFailure, Rule, Scope
+from hooks.vetoes.state import ActiveRules, Objection
 
 Steps = Iterator[Evaluation | None]
 
 _SCOPES_PER_STEP: Final = 8  # with so few rules, an out-of-scope write does not yield
-_OF_THE_KEY: Final = frozenset(
+_KEY_STATE_FIELDS: Final = frozenset(
     ("is_create", "version", "create_revision", "previous_revision", "existed")
 )
 """Payload fields that depend on the key's state. A rule that reads one is tied to a revision."""
@@ -95,7 +95,7 @@ class _Condition:
             (lambda *_: compiled) if isinstance(compiled, ConditionFailed) else compiled.decide
         )
         self.reads_key = isinstance(compiled, Condition) and any(
-            _says_how_it_was(read) for reads in compiled.reads() for read in reads
+            _reads_key_state(read) for reads in compiled.reads() for read in reads
         )
 
     def object(self, verdict: Verdict, item: Item, found: bool | str | ConditionFailed) -> bool:
@@ -111,11 +111,13 @@ class _Condition:
 class Rules:
     """One version of the active rules. The first request compiles them."""
 
-    def __init__(self, standing: Standing) -> None:
+    def __init__(self, standing: ActiveRules) -> None:
         self.standing = standing
-        self._uncompiled = [rule for rule in reversed(standing.rules) if rule.type in IN_PLACE]
+        self._uncompiled = [rule for rule in reversed(standing.rules) if rule.type in LOCAL_TYPES]
         self._conditions: list[_Condition] = []
-        self._code = [(rule, Scope(rule)) for rule in standing.rules if rule.type not in IN_PLACE]
+        self._code = [
+            (rule, Scope(rule)) for rule in standing.rules if rule.type not in LOCAL_TYPES
+        ]
         self.has_code = self._reads_keys = bool(self._code)
 
     def begin(self, verdicts: list[Verdict]) -> Steps:
@@ -175,5 +177,5 @@ class Rules:
             yield None
 
 
-def _says_how_it_was(read: Read) -> bool:
-    return read.variable == "data" and (read.field is None or read.field in _OF_THE_KEY)
+def _reads_key_state(read: Read) -> bool:
+    return read.variable == "data" and (read.field is None or read.field in _KEY_STATE_FIELDS)

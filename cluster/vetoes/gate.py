@@ -40,11 +40,11 @@ from cluster.vetoes.evaluation import Rules, Steps, Verdict
 from cluster.vetoes.key_states import KeyStates
 from cluster.vetoes.operations import OPERATIONS, WITH_EFFECTS, is_concerned
 from cluster.vetoes.ordering import Ticket, WriteOrder
-from cluster.vetoes.proposed_changes import OF_KEYS, Item, NotYetHere, items_of
+from cluster.vetoes.proposed_changes import OF_KEYS, Item, RequestNotApplied, items_of
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator, TimeSlice
 from hooks.limits import VETO_ASKED_MAX, VETO_NOTES_MAX, VETO_ROUNDS_MAX
-from hooks.vetoes.state import Objection, Standing
+from hooks.vetoes.state import ActiveRules, Objection
 from pubsub.consumer_groups.effect_unit import replace_operations
 from pubsub.rejection import Rejection
 
@@ -53,7 +53,7 @@ VETO_DELAYED_MAX: Final = 16_384  # requests per node that continue in a task; a
 RETRY_CHECK_S: Final = 1.0  # how often a slow request checks whether another attempt was applied
 
 SPLIT: Final = Rejection(VETOES_UNASKED[0], "one of them is refused: each is asked for itself")
-_CALLS_ASKED_TOGETHER: Final = 32
+_CALLS_WITH_CODE_MAX: Final = 32
 """With rule code, series are short, so the next is evaluated while this one is being committed."""
 _NO_OBJECTION: Final = Objection("", "", "", "")
 """An empty objection, which changes nothing. It carries a verdict that has no operation."""
@@ -106,7 +106,7 @@ class _Request(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Asked:
+class _PendingRequest:
     """A request that is being evaluated."""
 
     request: _Request
@@ -154,7 +154,7 @@ class Gate:
         standing = self._node.machine.vetoes
         self.is_on = bool(standing and standing.operations) or self._own.has_news
         asks_code = standing is not None and self._rules_of(standing).has_code
-        self.calls_max = _CALLS_ASKED_TOGETHER if asks_code else EACH_CALLS_MAX
+        self.calls_max = _CALLS_WITH_CODE_MAX if asks_code else EACH_CALLS_MAX
         self._new_slice.renew()
 
     def submit(self, operation: bytes, done: Done) -> None:
@@ -200,14 +200,19 @@ class Gate:
                 part[:] = original
         raise _too_many_rounds()
 
-    def _rules_of(self, standing: Standing) -> Rules:
+    def _rules_of(self, standing: ActiveRules) -> Rules:
         if self._rules is None or self._rules.standing is not standing:
             self._rules = Rules(standing)
         return self._rules
 
     def _prepare(
-        self, request: _Request, done: Done, standing: Standing, items: list[Item], spent_s: float
-    ) -> _Asked:
+        self,
+        request: _Request,
+        done: Done,
+        standing: ActiveRules,
+        items: list[Item],
+        spent_s: float,
+    ) -> _PendingRequest:
         """Start a round of evaluation. Hot path."""
         node, keys = self._node, KeyStates(self._machine)
         now_ms = max(node.machine.wall_ms, node.wall_ms())  # an idle cluster's clock stands still
@@ -216,7 +221,7 @@ class Gate:
             verdicts = [Verdict(list(each), keys, request.actor, now_ms) for _, each in units]
         else:
             verdicts = [Verdict(items, keys, request.actor, now_ms)]
-        return _Asked(request, done, self._rules_of(standing), verdicts, 0, spent_s)
+        return _PendingRequest(request, done, self._rules_of(standing), verdicts, 0, spent_s)
 
     def _judge(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:
         """Run one round of evaluation. Hot path."""
@@ -244,7 +249,7 @@ class Gate:
                 self._delay(asked, (), None, None)
             else:
                 self._propose(asked)
-        except NotYetHere:
+        except RequestNotApplied:
             if rounds:  # this node has caught up meanwhile
                 done(_not_there(name))
                 return
@@ -256,7 +261,11 @@ class Gate:
             self._fail(request, done, error)
 
     def _delay(
-        self, asked: _Asked, items: Sequence[Item], steps: Steps | None, step: Evaluation | None
+        self,
+        asked: _PendingRequest,
+        items: Sequence[Item],
+        steps: Steps | None,
+        step: Evaluation | None,
     ) -> None:
         if self._delayed >= VETO_DELAYED_MAX:
             raise Overloaded("requests that wait for veto rules", VETO_DELAYED_MAX)
@@ -266,7 +275,7 @@ class Gate:
         self._begin_task(self._finish, asked, ticket, steps, step)
 
     async def _finish(
-        self, asked: _Asked, ticket: Ticket, steps: Steps | None, step: Evaluation | None
+        self, asked: _PendingRequest, ticket: Ticket, steps: Steps | None, step: Evaluation | None
     ) -> None:
         """Continue a delayed request from `step`, and propose it."""
         self._new_slice.renew()
@@ -289,7 +298,9 @@ class Gate:
             self._delayed -= 1
         self._flush()
 
-    async def _run(self, asked: _Asked, steps: Steps, step: Evaluation | None = None) -> None:
+    async def _run(
+        self, asked: _PendingRequest, steps: Steps, step: Evaluation | None = None
+    ) -> None:
         """Run steps to their end, in time slices and in the worker."""
         while step is not _FINISHED:
             if (spent_ms := int(asked.spent_s * 1000)) > VETO_EVALUATION_MS_MAX:
@@ -303,7 +314,7 @@ class Gate:
                 await self._delayed_slice.wait()
             step = _advance(asked, steps, self._delayed_slice)
 
-    async def _check_not_applied(self, asked: _Asked) -> None:
+    async def _check_not_applied(self, asked: _PendingRequest) -> None:
         """Raise _Applied if the client's session has a result for the request.
 
         A client retries a slow request, perhaps at another node. Without this check, no attempt
@@ -317,7 +328,7 @@ class Gate:
                 raise _Applied(result)
         asked.checked_at = trio.current_time()
 
-    async def _ask_code(self, asked: _Asked) -> None:
+    async def _ask_code(self, asked: _PendingRequest) -> None:
         """Reach the verdicts of a request for which `Rules.begin` has selected code."""
         verdicts = asked.verdicts
         if not any(verdict.code for verdict in verdicts):
@@ -339,7 +350,7 @@ class Gate:
         finally:
             self._asking -= 1
 
-    async def _ask_part(self, asked: _Asked, verdict: Verdict) -> None:
+    async def _ask_part(self, asked: _PendingRequest, verdict: Verdict) -> None:
         """Run the transforming rules, then the conditions and schemas, then the remaining code."""
         rules = asked.rules
         await self._run(asked, verdict.keys.put_in_order(verdict.items))
@@ -351,7 +362,7 @@ class Gate:
         if verdict.refusal is None:
             verdict.keys.keep()
 
-    def _propose(self, asked: _Asked) -> None:
+    def _propose(self, asked: _PendingRequest) -> None:
         """Propose the request with its verdict, or split a rejected series. Hot path."""
         if asked.request.name == EACH and asked.verdicts[0].refusal is not None:
             asked.done(SPLIT)
@@ -363,7 +374,7 @@ class Gate:
         error = self._contain(request.name, raised)
         done(SPLIT if request.name == EACH and not isinstance(error, Overloaded) else error)
 
-    def _answered(self, asked: _Asked, result: object) -> None:
+    def _answered(self, asked: _PendingRequest, result: object) -> None:
         if _is_outdated(result):
             if asked.rounds < VETO_ROUNDS_MAX:
                 operation = asked.request.operation  # the original, before any rule rewrote it
@@ -374,7 +385,7 @@ class Gate:
         asked.done(result)
 
 
-def _advance(asked: _Asked, steps: Steps, time: TimeSlice) -> Evaluation | None:
+def _advance(asked: _PendingRequest, steps: Steps, time: TimeSlice) -> Evaluation | None:
     """Run steps until they are _FINISHED, an evaluation is costly, or the slice ends. Hot path."""
     if time.left_s <= 0:
         return None
@@ -392,7 +403,7 @@ def _advance(asked: _Asked, steps: Steps, time: TimeSlice) -> Evaluation | None:
     return step
 
 
-def _with_verdict(asked: _Asked) -> bytes:
+def _with_verdict(asked: _PendingRequest) -> bytes:
     """Pack a request, or its refusal, with the state that the verdict depends on. Hot path."""
     request, version = asked.request, asked.rules.standing.version
     seen: dict[str, int] = {}

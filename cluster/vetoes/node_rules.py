@@ -16,12 +16,12 @@ from cluster.errors import Malformed
 from cluster.findings import Finding
 from cluster.logs import NodeLog
 from cluster.machine.operations import JUDGED
-from cluster.node.local_client import OwnClient
+from cluster.node.local_client import LocalClient
 from cluster.node.replica import Replica
 from cluster.server.replies import Replies
 from cluster.vetoes.evaluation import Rules, Verdict
 from cluster.vetoes.gate import Gate, OwnRules
-from cluster.vetoes.rule_calls import Asker
+from cluster.vetoes.rule_calls import RuleCaller
 from hooks.conditions.condition import ConditionFailed
 from hooks.conditions.evaluation import Evaluation, Kind
 from hooks.conditions.evaluator import Evaluator
@@ -33,7 +33,7 @@ from hooks.execution.runtime import HookRuntime
 from hooks.ports import Unavailable
 from hooks.vetoes import state as veto_state
 from hooks.vetoes.config import KEYS, parse_veto
-from hooks.vetoes.rule import ASKS
+from hooks.vetoes.rule import DEFINING_FIELDS
 from pubsub import exact_json
 from pubsub.rejection import Rejection
 
@@ -52,7 +52,7 @@ class Vetoes(OwnRules):
         replica: Replica,
         runtime: HookRuntime,
         evaluator: Evaluator,
-        client: OwnClient,
+        client: LocalClient,
         log: NodeLog,
     ) -> None:
         self.evaluator = evaluator
@@ -62,7 +62,7 @@ class Vetoes(OwnRules):
         self._log = log
         self._gate: Gate | None = None  # set by `run`
         self._requested = trio.Event()
-        self._asker: Asker | None = None
+        self._asker: RuleCaller | None = None
         self._problem = ""  # why the cluster does not have these rules
 
     async def run(
@@ -75,7 +75,7 @@ class Vetoes(OwnRules):
         """Keep the rules declared until cancelled."""
         self._gate = gate
         async with trio.open_nursery() as nursery:
-            self._asker = Asker(
+            self._asker = RuleCaller(
                 self._runtime,
                 lambda: self._replica.machine,
                 nursery,
@@ -111,7 +111,9 @@ class Vetoes(OwnRules):
         own = {veto.rule.name: veto for veto in self._runtime.config.vetoes}
         for shown in veto_state.listing(self._replica.machine.connection):
             rule = shown.rule
-            if rule.type not in ASKS and (rule.name not in own or own[rule.name].code is None):
+            if rule.type not in DEFINING_FIELDS and (
+                rule.name not in own or own[rule.name].code is None
+            ):
                 text = f"this node lacks the code of {rule.name}: the rule fails here"
                 yield Finding(
                     "veto", "warning", text, "Put the rule into this node's file as well."
@@ -170,7 +172,7 @@ class Subscribers(Runner):
     An empty reply allows the change, and any other reply is the reason for refusing it.
     """
 
-    def __init__(self, client: OwnClient, replies: Replies, topic: str) -> None:
+    def __init__(self, client: LocalClient, replies: Replies, topic: str) -> None:
         self._client = client
         self._replies = replies
         self._topic = topic
@@ -195,7 +197,7 @@ class Subscribers(Runner):
 class _RuleHost(Protocol):
     """The parts of a node that `veto.set` uses."""
 
-    client: OwnClient
+    client: LocalClient
     vetoes: Vetoes
 
 
@@ -220,4 +222,4 @@ async def set_rule(node: _RuleHost, principal: str, table: dict[str, Any]) -> ob
             raise Malformed(f"schema: cannot be compiled: {check.result.text}")
         if check.result is not None:
             raise Malformed(f"schema: {check.result}")
-    return await node.client.deed(principal, "veto.define", [declared.rule.as_map()])
+    return await node.client.submit_as(principal, "veto.define", [declared.rule.as_map()])

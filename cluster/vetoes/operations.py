@@ -57,7 +57,7 @@ def passed(apply: Entry, name: str, args: list[Any]) -> Work | Rejection:
     return name, args, []
 
 
-def is_concerned(standing: veto_state.Standing, name: str, args: list[Any]) -> bool:
+def is_concerned(standing: veto_state.ActiveRules, name: str, args: list[Any]) -> bool:
     """Return whether a rule may apply to a request, without examining its keys or topics."""
     if name == EACH and args and args[0].__class__ is str:
         name = args[0]
@@ -67,7 +67,9 @@ def is_concerned(standing: veto_state.Standing, name: str, args: list[Any]) -> b
     return name not in WITH_EFFECTS or _has_effects(args)
 
 
-def _with_verdict(apply: Entry, standing: veto_state.Standing, args: list[Any]) -> Work | Rejection:
+def _with_verdict(
+    apply: Entry, standing: veto_state.ActiveRules, args: list[Any]
+) -> Work | Rejection:
     if len(args) != 5:
         return malformed("veto.judged: five arguments are needed")
     version, seen, notes, name, inner = args
@@ -98,7 +100,7 @@ def _with_verdict(apply: Entry, standing: veto_state.Standing, args: list[Any]) 
     return name, inner, parsed_notes
 
 
-def _is_overtaken(standing: veto_state.Standing, version: Any) -> bool:
+def _is_overtaken(standing: veto_state.ActiveRules, version: Any) -> bool:
     return bool(version != standing.version)
 
 

@@ -65,7 +65,7 @@ class Item(NamedTuple):
         self.args[position] = self.holder[self.offset + position] = value
 
 
-class NotYetHere(Exception):
+class RequestNotApplied(Exception):
     """A reply refers to a request that this node has not applied yet."""
 
 
@@ -139,7 +139,7 @@ def _topic_of(request_id: Any, machine: Machine) -> str | None:
     if not is_count(request_id):
         raise TypeError
     if request_id > machine.revision:
-        raise NotYetHere
+        raise RequestNotApplied
     return replies.topic_of(machine.connection, request_id)
 
 

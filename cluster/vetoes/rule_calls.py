@@ -39,7 +39,7 @@ class Runtime(Protocol):
     def runners(self) -> Mapping[HandlerType, Runner]: ...
 
 
-class Asker:
+class RuleCaller:
     """Calls the rule code that is configured on this node."""
 
     def __init__(

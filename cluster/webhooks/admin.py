@@ -23,7 +23,7 @@ from hooks.configuration.keys import KEYS
 from hooks.control import backtest
 from hooks.control.known_handlers import find_handler
 from hooks.control.samples import sample_topic
-from hooks.control.synthetic_events import made_up
+from hooks.control.synthetic_events import synthetic_delivery
 from hooks.delivery import Delivery
 from hooks.execution.attempt import Failed, Outcome
 from hooks.limits import ENDPOINT_SECRETS_MAX
@@ -144,7 +144,7 @@ async def enable(node: Node, principal: str, webhook: str, start: object) -> dic
     steps.append(("hook.enable", [webhook, start]))
     for committed, step in enumerate(steps):
         with partly_applied_if(committed > 0):
-            await node.client.deed(principal, *step)
+            await node.client.submit_as(principal, *step)
     return _facts(node, webhook_state.find(node.machine.connection, webhook) or known)
 
 
@@ -157,7 +157,7 @@ async def test(
         raise Malformed(f"event: there is no {unknown[0]!r}; it has {', '.join(_EVENT)}")
     handler = _sender(node, webhook)
     topic = event.get("topic") or sample_topic(handler.pattern)
-    delivery = made_up(service, {"payload": {"test": True}, **event, "topic": topic})
+    delivery = synthetic_delivery(service, {"payload": {"test": True}, **event, "topic": topic})
     if isinstance(delivery, Rejection):
         raise Rejected.of(delivery)
     now_ms = node.wall_ms()  # used as the revision, so that no receiver drops it as a duplicate
@@ -183,7 +183,7 @@ async def resend(node: Node, principal: str, webhook: str, revision: int) -> dic
     group = group_name(webhook)
     letter = dead_letters.show(node.machine.connection, group, revision)
     if not isinstance(letter, Rejection):
-        await node.client.deed(principal, "dlq.redrive", [group, [revision]])
+        await node.client.submit_as(principal, "dlq.redrive", [group, [revision]])
         return {"webhook": webhook, "revision": revision, "from": "dead letters"}
     events = node.read_events(revision, 1, 1)
     if not events or events[0].revision != revision:
@@ -191,7 +191,7 @@ async def resend(node: Node, principal: str, webhook: str, revision: int) -> dic
     if not found.definition.matches(events[0].topic):
         wanted = found.definition.pattern.text
         raise Malformed(f'event {revision} does not match "{wanted}", the pattern of {webhook}')
-    await node.client.deed(principal, "replay.start", [group, revision, revision])
+    await node.client.submit_as(principal, "replay.start", [group, revision, revision])
     return {"webhook": webhook, "revision": revision, "from": "log"}
 
 
@@ -209,7 +209,7 @@ async def recover(node: Node, principal: str, webhook: str, since_ms: int) -> di
         waiting = [each["revision"] for each in page if each["wall_ms"] >= since_ms]
         while waiting:
             with partly_applied_if(recovered > 0):
-                done = await node.client.deed(principal, "dlq.redrive", [group, waiting])
+                done = await node.client.submit_as(principal, "dlq.redrive", [group, waiting])
             if not done:
                 break  # their events no longer exist
             recovered += len(done)
@@ -322,7 +322,7 @@ async def _define(node: Node, principal: str, operation: str, endpoint: Endpoint
     handler = _handler(node, endpoint)
     definition, contents = _merged(endpoint.definition, {}), _merged(endpoint.contents, {})
     arguments = [endpoint.id, node.name, handler.policy(), definition, contents]
-    await node.client.deed(principal, operation, [*arguments, endpoint.is_verified])
+    await node.client.submit_as(principal, operation, [*arguments, endpoint.is_verified])
 
 
 async def _verified(node: Node, principal: str, committed: Endpoint) -> dict[str, Any]:
@@ -332,7 +332,9 @@ async def _verified(node: Node, principal: str, committed: Endpoint) -> dict[str
     if known.is_verified is False:
         try:
             if (problem := await _challenge(node, known)) is None:
-                await node.client.deed(principal, "webhook.verified", [known.id, known.version])
+                await node.client.submit_as(
+                    principal, "webhook.verified", [known.id, known.version]
+                )
         except DefiniteError as error:
             problem = error.message()
         known = webhook_state.find(node.machine.connection, known.id) or known
@@ -343,7 +345,7 @@ async def _challenge(node: Node, endpoint: Endpoint) -> str | None:
     """Send the receiver a challenge. Return why it failed, or None if it passed."""
     handler = _handler(node, endpoint)
     asking = replace(EndpointSettings.of(handler.settings), is_asking=True)
-    delivery = made_up(service_of(node), {"topic": "test"})
+    delivery = synthetic_delivery(service_of(node), {"topic": "test"})
     assert isinstance(delivery, Delivery), "it is a topic"
     outcome, _ = await _attempt_once(node, replace(handler, settings=asking), delivery)
     return outcome.error if isinstance(outcome, Failed) else None

@@ -130,7 +130,7 @@ class _Reader:
     def __init__(
         self, expression: Expression, literal: Callable[[str], str], first: int, end: int
     ) -> None:
-        self._words = expression.tokens
+        self._tokens = expression.tokens
         self._pairs = expression.pairs
         self._literal = literal
         self._expression = expression
@@ -143,7 +143,7 @@ class _Reader:
         for index in range(self._first, self._end):
             if index >= self._macro_end:
                 self._macro = None
-            token = self._words[index]
+            token = self._tokens[index]
             if token.kind == "sign":
                 self._sign(index, token)
             elif token.kind == "name":
@@ -156,7 +156,7 @@ class _Reader:
         return self._clause
 
     def _at(self, index: int) -> Token | None:
-        return self._words[index] if self._first <= index < self._end else None
+        return self._tokens[index] if self._first <= index < self._end else None
 
     def _is_sign(self, index: int, *texts: str) -> bool:
         token = self._at(index)
@@ -261,7 +261,7 @@ class _Reader:
                 f" {REGEX_WEIGHT_MAX} is taken (a character 8; \\b, \\d, \\s 64 more; \\w and \\p"
                 " 256 more; counted repetitions multiply); [a-z] is light"
             )
-        self._clause.regexes.append(self._words[index].start - self._words[self._first].start)
+        self._clause.regexes.append(self._tokens[index].start - self._tokens[self._first].start)
         self._clause.is_slow_to_compile |= folds_wide_class(value)
         self._clause.regex_weight += weight
 

@@ -16,11 +16,11 @@ from typing import Any, Final
 
 from hooks.conditions.clauses import VARIABLES, Clause
 from hooks.conditions.expression import read
-from hooks.conditions.variables import SMALL, Facts, Unknown
+from hooks.conditions.variables import SMALL, Unknown, Variables
 
-_Ask = Callable[[Any, Any], bool]
+_Predicate = Callable[[Any, Any], bool]
 _Value = bool | int | str
-_SIGNS: Final[dict[str, _Ask]] = {
+_OPERATORS: Final[dict[str, _Predicate]] = {
     "==": operator.eq,
     "!=": operator.ne,
     "<": operator.lt,
@@ -28,13 +28,13 @@ _SIGNS: Final[dict[str, _Ask]] = {
     ">": operator.gt,
     ">=": operator.ge,
 }
-_METHODS: Final[dict[str, _Ask]] = {
+_METHODS: Final[dict[str, _Predicate]] = {
     "startsWith": str.startswith,
     "endsWith": str.endswith,
     "contains": operator.contains,
 }
 _TEXT_MAX: Final = 4_096  # longer strings go to the library and count towards its cost
-_TAKEN: Final[dict[type, Callable[[Any], bool]]] = {
+_SUPPORTED: Final[dict[type, Callable[[Any], bool]]] = {
     bool: lambda flag: True,
     int: lambda number: -SMALL <= number < SMALL,  # the library's integer range
     # The library rejects invalid Unicode, and counts characters differently.
@@ -47,28 +47,36 @@ _QUOTED: Final = re.compile("[rR]?[\"']")
 class Comparison:
     """A comparison of a field with a literal."""
 
-    __slots__ = ("_ask", "_expected", "_field", "_is_taken", "_kind", "_value", "_variable")
+    __slots__ = (
+        "_expected",
+        "_field",
+        "_is_supported",
+        "_kind",
+        "_predicate",
+        "_value",
+        "_variable",
+    )
 
     def __init__(
-        self, place: tuple[str, str], kind: type, ask: _Ask, value: _Value, expected: bool
+        self, place: tuple[str, str], kind: type, ask: _Predicate, value: _Value, expected: bool
     ) -> None:
         """`expected` is the result of `ask` that satisfies the clause: False after a `!`."""
         self._variable, self._field = place
         self._kind = kind
-        self._is_taken = _TAKEN[kind]
-        self._ask = ask
+        self._is_supported = _SUPPORTED[kind]
+        self._predicate = ask
         self._value = value
         self._expected = expected
 
-    def decide(self, facts: Facts) -> bool | None:
+    def decide(self, facts: Variables) -> bool | None:
         """Evaluate the comparison, or return None if the library is needed. Hot path."""
         try:
             found = facts.field(self._variable, self._field)
         except Unknown:
             return None
-        if found.__class__ is not self._kind or not self._is_taken(found):
+        if found.__class__ is not self._kind or not self._is_supported(found):
             return None
-        return self._ask(found, self._value) is self._expected
+        return self._predicate(found, self._value) is self._expected
 
 
 class _Either:
@@ -77,7 +85,7 @@ class _Either:
     def __init__(self, parts: Sequence[Comparison]) -> None:
         self._parts = parts
 
-    def decide(self, facts: Facts) -> bool | None:
+    def decide(self, facts: Variables) -> bool | None:
         """Like `Comparison.decide`. One true part decides, even if others are undecided."""
         found = [part.decide(facts) for part in self._parts]
         return True if True in found else None if None in found else False
@@ -100,18 +108,20 @@ def comparison(clause: Clause, literal: Callable[[str], str]) -> Comparison | _E
 def _comparison(tokens: Sequence[str], literal: Callable[[str], str]) -> Comparison | None:
     expected = tokens[0] != "!"
     value: _Value | None = True
-    ask: _Ask = operator.is_
+    ask: _Predicate = operator.is_
     match tokens if expected else tokens[1:]:
         case [variable, ".", field]:
             kind: type = bool
-        case [variable, ".", field, sign, written] if sign in _SIGNS and expected:
-            ask, value = _SIGNS[sign], _value(written, literal)
+        case [variable, ".", field, sign, written] if sign in _OPERATORS and expected:
+            ask, value = _OPERATORS[sign], _value(written, literal)
             kind = type(value)
         case [variable, ".", field, ".", method, "(", written, ")"] if method in _METHODS:
             ask, value, kind = _METHODS[method], _value(written, literal), str
             value = value if isinstance(value, str) else None
-        case ["size", "(", variable, ".", field, ")", sign, written] if sign in _SIGNS and expected:
-            ask, value, kind = partial(_size, _SIGNS[sign]), _value(written, literal), str
+        case ["size", "(", variable, ".", field, ")", sign, written] if (
+            sign in _OPERATORS and expected
+        ):
+            ask, value, kind = partial(_size, _OPERATORS[sign]), _value(written, literal), str
             value = value if type(value) is int else None
         case _:
             return None
@@ -120,7 +130,7 @@ def _comparison(tokens: Sequence[str], literal: Callable[[str], str]) -> Compari
     return Comparison((variable, field), kind, ask, value, expected)
 
 
-def _size(ask: _Ask, text: str, size: int) -> bool:
+def _size(ask: _Predicate, text: str, size: int) -> bool:
     return ask(len(text), size)
 
 

@@ -33,7 +33,7 @@ from hooks.conditions.clauses import (
 from hooks.conditions.comparison import comparison
 from hooks.conditions.expression import ExpressionError
 from hooks.conditions.patterns import matches, regex_weight, without_case_folding
-from hooks.conditions.variables import INLINE_COST_MAX, Costly, Facts, Unknown
+from hooks.conditions.variables import INLINE_COST_MAX, Costly, Unknown, Variables
 from hooks.delivery import Delivery
 from hooks.limits import (
     CONDITION_BYTES_MAX,
@@ -67,15 +67,15 @@ class Condition:
         self._clauses = [_Compiled(clause) for clause in clauses_of(text, _regex)]
         if not any(each.clause.reads or each.clause.is_slow_to_compile for each in self._clauses):
             # A constant would fail in the same way for every event, so report that now.
-            found = self._decide(Facts(None))
+            found = self._decide(Variables(None))
             if isinstance(found, ConditionFailed):
                 raise ExpressionError(found.text)
 
     def decide(self, delivery: Delivery, inline: bool = False) -> bool | ConditionFailed:
         """Evaluate the condition for an event. Raises only Costly, and only with `inline`."""
-        return self._decide(Facts(delivery, inline))
+        return self._decide(Variables(delivery, inline))
 
-    def _decide(self, facts: Facts) -> bool | ConditionFailed:
+    def _decide(self, facts: Variables) -> bool | ConditionFailed:
         failed: ConditionFailed | None = None
         for compiled in self._clauses:
             found = compiled.ask(facts)
@@ -89,7 +89,7 @@ class Condition:
 
     def clauses(self, delivery: Delivery, inline: bool = False) -> list[tuple[str, bool | str]]:
         """Evaluate each clause, returning its text with True, False or an error message."""
-        facts = Facts(delivery, inline)
+        facts = Variables(delivery, inline)
         results = [(compiled.clause.text, compiled.ask(facts)) for compiled in self._clauses]
         return [
             (text, found.text if isinstance(found, ConditionFailed) else found)
@@ -117,11 +117,15 @@ def condition(text: str) -> Condition | ConditionFailed:
 
 def _compiled(text: str) -> Condition | str:
     """Return a condition or its problem. An oversized text is not kept in the cache."""
-    return _kept(text) if len(text) <= CONDITION_BYTES_MAX else _kept.__wrapped__(text)
+    return (
+        _compile_cached(text)
+        if len(text) <= CONDITION_BYTES_MAX
+        else _compile_cached.__wrapped__(text)
+    )
 
 
 @lru_cache(CONDITIONS_KEPT_MAX)
-def _kept(text: str) -> Condition | str:
+def _compile_cached(text: str) -> Condition | str:
     try:
         return Condition(text)
     except ValueError as error:
@@ -151,7 +155,7 @@ class _Compiled:
                 reads = tuple(Read(variable, name) for name in names or (None,))
                 self._wanted.append((variable, names, reads))
 
-    def ask(self, facts: Facts) -> bool | ConditionFailed:
+    def ask(self, facts: Variables) -> bool | ConditionFailed:
         """Evaluate the clause for an event. Hot path."""
         if self._comparison is not None:
             compared = self._comparison.decide(facts)
@@ -188,13 +192,13 @@ class _Compiled:
         try:
             found = self._program.execute(variables)
         except BaseException as error:
-            raise_unless_of_library(error)
+            reraise_unless_library_error(error)
             return ConditionFailed(short(_reason(error) if unknown is None else str(unknown)))
         if isinstance(found, bool):
             return found
         return ConditionFailed(f"is {_kind(found)}, neither true nor false")
 
-    def _check_inline(self, facts: Facts, cost: int) -> None:
+    def _check_inline(self, facts: Variables, cost: int) -> None:
         """Raise Costly unless this is the worker or the clause only scans long strings."""
         if facts.inline_cost_left == inf:
             return
@@ -224,7 +228,7 @@ def _compile(text: str) -> "cel.Program":
         program: cel.Program = _library().compile(text)
         return program
     except BaseException as error:
-        raise_unless_of_library(error)
+        reraise_unless_library_error(error)
         raise ExpressionError(short(_syntax_error(str(error)))) from error
 
 
@@ -262,7 +266,7 @@ def _regex(text: str) -> str:
     return value
 
 
-def raise_unless_of_library(error: BaseException) -> None:
+def reraise_unless_library_error(error: BaseException) -> None:
     """Re-raise exceptions that end the task or process.
 
     A panic in the library is not an Exception subclass, but is treated as an ordinary error.

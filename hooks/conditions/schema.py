@@ -10,9 +10,9 @@ from functools import lru_cache
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from hooks.conditions.condition import ConditionFailed, raise_unless_of_library, short
+from hooks.conditions.condition import ConditionFailed, reraise_unless_library_error, short
 from hooks.conditions.schema_cost import SchemaError, cost_of, escaped, has_extreme_numbers
-from hooks.conditions.variables import Costly, Facts, NotJson, Unknown
+from hooks.conditions.variables import Costly, NotJson, Unknown, Variables
 from hooks.delivery import Delivery
 from hooks.limits import (
     CONDITION_JSON_BYTES_MAX,
@@ -73,7 +73,7 @@ class Schema:
             return _not_accepted(validator)
         payload = delivery.event.data[0]
         if not isinstance(payload, bytes) or len(payload) > CONDITION_JSON_BYTES_MAX:
-            payload = b""  # `Facts` rejects it below
+            payload = b""  # `Variables` rejects it below
         if (
             inline
             and len(payload) > self._cheap_bytes
@@ -81,7 +81,7 @@ class Schema:
         ):
             raise Costly
         try:
-            found: Any = Facts(delivery).value("json")
+            found: Any = Variables(delivery).value("json")
         except NotJson as not_json:
             return short(str(not_json))
         except Unknown as unknown:
@@ -98,9 +98,9 @@ class Schema:
         except Costly:
             raise
         except BaseException as error:
-            raise_unless_of_library(error)
+            reraise_unless_library_error(error)
             if hasattr(error, "instance_path"):
-                return _told(error)
+                return _format_error(error)
             return ConditionFailed(short(f"the schema cannot be asked: {error}"))
         return True
 
@@ -141,11 +141,13 @@ def _validator(root: dict[str, Any]) -> "jsonschema_rs.Validator | SchemaError":
             offline=True,
         )
     except BaseException as error:
-        raise_unless_of_library(error)
+        reraise_unless_library_error(error)
         pattern = getattr(error, "instance", None)
         if getattr(getattr(error, "kind", None), "format", None) == "regex":
-            return SchemaError(_told(error, f"the pattern {_pattern_problem(str(pattern))}"))
-        return SchemaError(_told(error))
+            return SchemaError(
+                _format_error(error, f"the pattern {_pattern_problem(str(pattern))}")
+            )
+        return SchemaError(_format_error(error))
 
 
 def _pattern_problem(pattern: str) -> str:
@@ -180,7 +182,7 @@ def _pattern_problem(pattern: str) -> str:
     )
 
 
-def _told(error: Any, message: str | None = None) -> str:
+def _format_error(error: Any, message: str | None = None) -> str:
     """Format an error within the size limits, like `/price: "a" is not of type "number"`."""
     pointer = "".join(f"/{escaped(str(part))}" for part in getattr(error, "instance_path", ()))
     message = _cut(message or getattr(error, "message", None) or str(error), _MESSAGE_BYTES_MAX)

@@ -41,7 +41,7 @@ class Costly(Exception):
     """An inline evaluation may take too long for the event loop. Repeat it in the worker."""
 
 
-class Facts:
+class Variables:
     """The variables of one event, computed lazily and shared by the clauses of one condition."""
 
     __slots__ = ("_delivery", "_found", "_sizes", "cost_left", "inline_cost_left")

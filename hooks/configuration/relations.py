@@ -12,7 +12,7 @@ from hooks.configuration.durations import without_unit
 from hooks.configuration.tables import TableReader, keys_of
 from hooks.configuration.terms import OrderBy, Scope
 from hooks.configuration.type_settings import has_one_partition
-from hooks.events.catalogue import ABOUT_HOOKS
+from hooks.events.catalogue import HOOK_TOPIC_PREFIX
 from hooks.jobs import config as job_config
 from pubsub.topics import closest
 
@@ -41,8 +41,8 @@ def check_combinations(reader: TableReader) -> None:
         job_config.check(reader, kind.settings.declared_keys())
     _check_placement(reader)
     _check_shaping(reader)
-    if values.get("report_executions") and str(values.get("pattern")).startswith(ABOUT_HOOKS):
-        reader.problem("report_executions", f"has no effect for events below {ABOUT_HOOKS}")
+    if values.get("report_executions") and str(values.get("pattern")).startswith(HOOK_TOPIC_PREFIX):
+        reader.problem("report_executions", f"has no effect for events below {HOOK_TOPIC_PREFIX}")
     if values.get("name") in values.get("after", ()):
         reader.problem("after", "a handler cannot wait for itself")
 

@@ -23,8 +23,8 @@ from hooks.execution.attempt import (
     Attempt,
     Failed,
     FailureKind,
-    NotYet,
     Outcome,
+    Postponed,
 )
 from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
@@ -218,7 +218,7 @@ def _ended(outcome: Outcome) -> dict[str, Any]:
             "output": outcome.output,
             "effects": [],
         }
-    assert not isinstance(outcome, NotYet), "only a job is put off"
+    assert not isinstance(outcome, Postponed), "only a job is put off"
     effects = [effect.to_wire() for effect in outcome.effects]
     return {"outcome": "done", "error": None, "output": outcome.output, "effects": effects}
 

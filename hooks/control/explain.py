@@ -15,7 +15,7 @@ from hooks.control.group_state import (
     may_be_skipped,
     places,
 )
-from hooks.control.in_flight import in_hand
+from hooks.control.in_flight import in_flight_state
 from hooks.control.known_handlers import (
     KnownHandler,
     known_handlers,
@@ -23,9 +23,9 @@ from hooks.control.known_handlers import (
     unknown_handler,
 )
 from hooks.control.stage import (
+    InFlight,
     InGroup,
-    InHand,
-    Memory,
+    LocalHistory,
     Row,
     Stage,
     Switches,
@@ -34,7 +34,7 @@ from hooks.control.stage import (
     routed,
 )
 from hooks.control.stage import explain as explain_place
-from hooks.control.synthetic_events import made_up, made_up_row
+from hooks.control.synthetic_events import synthetic_delivery, synthetic_row
 from hooks.delivery import Delivery, deliver
 from hooks.execution.service import HookService
 from hooks.replicated.settings import PUBLISH_TOPICS
@@ -49,8 +49,8 @@ Published = Callable[[str, int], Awaitable[Sequence[Event]]]
 
 REGISTERED: Final = SYSTEM_TOPICS[HOOK_REGISTERED]
 SETTINGS_CHANGED: Final = SYSTEM_TOPICS[SYSTEM_SETTINGS_CHANGED]
-ASKED: Final = ("revision", "topic", "payload", "key", "handler")
-NOBODY: Final = "no node has taken the handler up yet"
+OPTIONS: Final = ("revision", "topic", "payload", "key", "handler")
+NO_GROUP_YET: Final = "no node has taken the handler up yet"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,8 +77,10 @@ async def explain(
     `asked` identifies a logged event by `revision`, or describes one by `topic`, `payload` and
     `key`.
     """
-    if unknown := [name for name in asked if name not in ASKED]:
-        return Rejection("malformed", f'explain knows no "{unknown[0]}"; one of {", ".join(ASKED)}')
+    if unknown := [name for name in asked if name not in OPTIONS]:
+        return Rejection(
+            "malformed", f'explain knows no "{unknown[0]}"; one of {", ".join(OPTIONS)}'
+        )
     handlers = known_handlers(service)
     only = asked.get("handler")
     if only is not None and (not isinstance(only, str) or only not in handlers):
@@ -88,11 +90,11 @@ async def explain(
         return Rejection("malformed", "explain needs a revision or else a topic")
     chosen = [handler for name, handler in handlers.items() if only in (None, name)]
     if revision is None:
-        delivery = made_up(service, asked)
+        delivery = synthetic_delivery(service, asked)
         if isinstance(delivery, Rejection):
             return delivery
         given = {name for name in ("payload", "key") if asked.get(name) is not None}
-        rows = [await made_up_row(service, handler, delivery, given) for handler in chosen]
+        rows = [await synthetic_row(service, handler, delivery, given) for handler in chosen]
     elif type(revision) is not int or not 1 <= revision <= INTEGER_MAX:
         return Rejection("malformed", "revision: an integer from 1 is needed")
     else:
@@ -105,7 +107,7 @@ async def explain(
     return {
         "node": service.port.node,
         "applied_revision": service.port.revision,
-        "event": _facts(delivery, revision),
+        "event": _event_fields(delivery, revision),
         "publish_topics": list(publish_topics(service)),
         "handlers": rows,
     }
@@ -135,7 +137,7 @@ async def _rows(
         found += [
             {**base, **await _place_row(service, handlers, handler, place, delivery, past)}
             for place in places(service, handler, delivery, own_groups, past.given_up)
-        ] or [{**base, "stage": Stage.UNOWNED.value, "because": NOBODY}]
+        ] or [{**base, "stage": Stage.UNOWNED.value, "because": NO_GROUP_YET}]
     if not given:
         plain = Decision(Verdict.PATTERN, handler.definition.pattern.text)
         base = routed(handler.definition, deliver(event), plain, (), service.port.node)
@@ -153,16 +155,16 @@ async def _place_row(
     past: Past,
 ) -> Row:
     node, definition = service.port.node, handler.definition
-    memory = Memory()
+    memory = LocalHistory()
     if place.group == definition.group_of(node):  # with node scope, each node has its own group
-        memory = Memory(
+        memory = LocalHistory(
             attempts=attempts(service, handler.name, delivery.revision),
             stood_for_by=service.history.stood_for_by(handler.name, delivery.revision),
         )
     return explain_place(
         place,
         switches(handler),
-        await _in_hand(service, handlers, handler, place.group, delivery),
+        await _in_flight(service, handlers, handler, place.group, delivery),
         node=node,
         revision=delivery.revision,
         began=past.began.get(handler.name, 0),
@@ -191,18 +193,18 @@ def attempts(service: HookService, name: str, revision: int) -> list[dict[str, A
     ]
 
 
-async def _in_hand(
+async def _in_flight(
     service: HookService,
     handlers: Mapping[str, KnownHandler],
     handler: KnownHandler,
     group: str,
     delivery: Delivery,
-) -> InHand | None:
+) -> InFlight | None:
     for work in service.works:
         definition = work.definition
         if definition.name == handler.name and definition.group_of(service.port.node) == group:
             awaited = await _awaited(service, handlers, definition, delivery)
-            return in_hand(work, delivery, service.port.monotonic_ms(), awaited)
+            return in_flight_state(work, delivery, service.port.monotonic_ms(), awaited)
     return None
 
 
@@ -246,7 +248,7 @@ async def _past(handlers: Sequence[KnownHandler], revision: int, published: Publ
     return Past(given_up=failures, began=began, changed=changed, published=last)
 
 
-def _facts(delivery: Delivery, revision: int | None) -> dict[str, Any]:
+def _event_fields(delivery: Delivery, revision: int | None) -> dict[str, Any]:
     event = delivery.event
     return {
         "revision": revision,

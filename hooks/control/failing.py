@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from hooks.execution.service import HookService
 
-FAILURES_TOLD: Final = 5
+FAILURES_MIN: Final = 5
 """With the default of three retries, an ordinary failure is over before this many attempts."""
 
 
@@ -28,7 +28,7 @@ def failing(service: HookService) -> Iterator[Failing]:
     for work in service.works:
         items = [item for partition in work.partitions.values() for item in partition.open.values()]
         worst = max(items, key=lambda item: item.attempt, default=None)
-        if worst is None or worst.attempt <= FAILURES_TOLD:
+        if worst is None or worst.attempt <= FAILURES_MIN:
             continue
         name, revision = work.definition.name, worst.revision
         errors = (past.error for past in service.history.of(name) if revision in past.revisions)

@@ -5,7 +5,7 @@ This module does no I/O.
 
 from collections.abc import Iterable
 
-from hooks.control.stage import InHand, Stage
+from hooks.control.stage import InFlight, Stage
 from hooks.delivery import Delivery
 from hooks.execution.partition import Held, Item, PartitionWork, State
 from hooks.execution.work import HandlerWork
@@ -21,12 +21,12 @@ _HELD_BY = {
 }
 
 
-def in_hand(
+def in_flight_state(
     work: HandlerWork,
     delivery: Delivery,
     now_ms: int,
     predecessor: str | None = None,
-) -> InHand | None:
+) -> InFlight | None:
     """Return the state of an event, or None if this node has not read it or has dropped it.
 
     `predecessor` names a handler in `after` that must finish the event first, if there is one.
@@ -36,7 +36,7 @@ def in_hand(
     if partition is None or item is None:
         return None
     stage, because, due_ms = _stage(work, partition, item, now_ms, predecessor)
-    return InHand(
+    return InFlight(
         stage=stage,
         because=because,
         attempt=item.attempt,

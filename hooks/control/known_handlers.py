@@ -64,7 +64,7 @@ def known_handlers(service: HookService) -> dict[str, KnownHandler]:
     return {
         name: KnownHandler(
             name=name,
-            definition=_in_force(
+            definition=_active_definition(
                 service, name, registered.get(name), local.get(name), groups_by_handler
             ),
             local=local.get(name),
@@ -97,7 +97,7 @@ def publish_topics(service: HookService, delivery: Delivery | None = None) -> tu
     return settings.publish_topics(service.port.connection)
 
 
-def _in_force(
+def _active_definition(
     service: HookService,
     name: str,
     registration: Registration | None,

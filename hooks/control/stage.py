@@ -71,7 +71,7 @@ class InGroup:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class InHand:
+class InFlight:
     """The state of an in-flight event on this node."""
 
     stage: Stage
@@ -82,7 +82,7 @@ class InHand:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Memory:
+class LocalHistory:
     """A node's history of an event in its own group."""
 
     attempts: Sequence[Row] = ()  # oldest first
@@ -107,7 +107,7 @@ class Switches:
     is_removed: bool = False
 
 
-_NOTHING: Final = Memory()
+_NOTHING: Final = LocalHistory()
 
 
 def why(decision: Decision, topic: str, clauses: Sequence[Sequence[Any]] = ()) -> str | None:
@@ -169,7 +169,7 @@ def settled(place: InGroup, revision: int, began: int) -> tuple[Stage, str | Non
 
 
 def unsettled(
-    place: InGroup, switches: Switches, in_hand: InHand | None, node: str
+    place: InGroup, switches: Switches, in_hand: InFlight | None, node: str
 ) -> tuple[Stage, str | None]:
     """Return the stage of an unfinished event, as far as `node` knows."""
     if in_hand is not None:
@@ -192,12 +192,12 @@ def unsettled(
 def explain(
     place: InGroup,
     switches: Switches,
-    in_hand: InHand | None,
+    in_hand: InFlight | None,
     *,
     node: str,
     revision: int,
     began: int = 0,
-    memory: Memory = _NOTHING,
+    memory: LocalHistory = _NOTHING,
     coalesces: bool = False,
     changed: int | None = None,
 ) -> Row:
@@ -251,7 +251,7 @@ def _doubts(coalesces: bool, changed: int | None) -> list[str]:
 
 
 def _remembered(
-    stage: Stage, because: str | None, memory: Memory, doubts: Sequence[str]
+    stage: Stage, because: str | None, memory: LocalHistory, doubts: Sequence[str]
 ) -> tuple[Stage, str | None]:
     """Refine an outcome with the node's history. The state only shows that the event is done."""
     if stage not in (Stage.DONE, Stage.BEFORE):
@@ -280,7 +280,7 @@ def _rank(row: Row) -> int:
         return 1  # unless the group was rewound and the event ran after all
     if row["stage"] in VERDICTS:
         is_known = row["stage"] not in (Stage.DONE, Stage.BEFORE)
-        return 0 if is_known or Memory(attempts=row["attempts"]).was_done else 2
+        return 0 if is_known or LocalHistory(attempts=row["attempts"]).was_done else 2
     return 3 if row["node"] == row.get("owner") else 4
 
 

@@ -29,7 +29,7 @@ from pubsub.topics import did_you_mean, is_reserved, validate_topic
 CERTAIN: Final = frozenset(("topic", "replayed"))  # known for every synthetic event
 
 
-def made_up(service: HookService, asked: Mapping[str, Any]) -> Delivery | Rejection:
+def synthetic_delivery(service: HookService, asked: Mapping[str, Any]) -> Delivery | Rejection:
     """Build a synthetic event. For a system topic, it carries its payload as a trigger does."""
     topic, key, payload = asked.get("topic"), asked.get("key"), asked.get("payload")
     if problem := validate_topic(topic):
@@ -66,7 +66,7 @@ def made_up(service: HookService, asked: Mapping[str, Any]) -> Delivery | Reject
     )
 
 
-async def made_up_row(
+async def synthetic_row(
     service: HookService, handler: KnownHandler, delivery: Delivery, given: Collection[str]
 ) -> Row:
     """Return what a handler would do with an event. `given` names the specified fields."""
@@ -107,14 +107,14 @@ def _missing(text: str | None, delivery: Delivery, given: Collection[str]) -> li
     known = None if text is None else condition(text)
     if not isinstance(known, Condition):
         return []
-    found = [[_said_by(read, delivery) for read in reads] for reads in known.reads()]
+    found = [[_required_field(read, delivery) for read in reads] for reads in known.reads()]
     return [
         [name for name in dict.fromkeys(names) if name is not None and name not in given]
         for names in found
     ]
 
 
-def _said_by(read: Read, delivery: Delivery) -> str | None:
+def _required_field(read: Read, delivery: Delivery) -> str | None:
     """Return the field that must be specified for `read` to be known, or None if it always is."""
     if read.variable != "event":
         is_key = read == ("data", "key") and not delivery.triggered  # on a user topic

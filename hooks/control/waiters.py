@@ -13,12 +13,12 @@ from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from pubsub import groups
 
-LOOK_EVERY_S: Final = 0.005  # all entries applied within this time share one check
+CHECK_EVERY_S: Final = 0.005  # all entries applied within this time share one check
 WOKEN_MAX: Final = 16  # per step: each woken task has work to do, and Raft must run in between
 LOG: Final = "@log"  # a pseudo-group whose floor is this node's applied revision
 
 
-class _Line:
+class _WaitQueue:
     """The waiters for one partition."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Waiters:
 
     def __init__(self, port: ClusterPort) -> None:
         self._port = port
-        self._lines: dict[tuple[str, int], _Line] = {}
+        self._lines: dict[tuple[str, int], _WaitQueue] = {}
         self._version = (0, 0)  # at the last check
         self._applied = trio.Event()
 
@@ -62,7 +62,7 @@ class Waiters:
         if not self._lines:
             self._version = self.version()
         event = trio.Event()
-        queue = self._lines.setdefault((group, partition), _Line())
+        queue = self._lines.setdefault((group, partition), _WaitQueue())
         queue.join(revision, event)
         try:
             await event.wait()
@@ -82,7 +82,7 @@ class Waiters:
                     event.set()
                     if number % WOKEN_MAX == 0:
                         await trio.lowlevel.checkpoint()
-                await trio.sleep(LOOK_EVERY_S)
+                await trio.sleep(CHECK_EVERY_S)
         finally:
             unwatch()
 

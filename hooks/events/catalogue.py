@@ -19,8 +19,8 @@ TRIGGERED: Final = "hooks.hook.triggered"
 TRIGGERED_TOPIC_HEADER: Final = "triggered-topic"
 
 # Handling an event below this prefix is not reported, because the report would be another one.
-ABOUT_HOOKS: Final = "hooks.hook."
-ABOUT_WHO: Final = "hooks.audit."
+HOOK_TOPIC_PREFIX: Final = "hooks.hook."
+AUDIT_TOPIC_PREFIX: Final = "hooks.audit."
 
 _KEY: Final = Field("string", "The key.")
 _REVISION_BEFORE: Final = Field("integer", "The revision that the key was at before.")

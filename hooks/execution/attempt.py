@@ -49,20 +49,20 @@ class Failed:
 
 
 @dataclass(frozen=True, slots=True)
-class NotYet:
+class Postponed:
     """The handler postponed its job. The attempt does not count."""
 
     delay_ms: int
     output: str = ""
 
 
-Outcome = Succeeded | Failed | NotYet
+Outcome = Succeeded | Failed | Postponed
 
 
 DRY_RUN_TOKEN: Final = 0  # a dry run's effects are discarded; real tokens start at 1
 
 
-class Asked(Protocol):
+class CancelSignal(Protocol):
     """A signal that can be checked or awaited, like `trio.Event`."""
 
     async def wait(self) -> None:
@@ -72,7 +72,7 @@ class Asked(Protocol):
         """Return whether the signal is set."""
 
 
-class Note(Protocol):
+class JobOutput(Protocol):
     """Receives the log output and progress of a running job."""
 
     def __call__(self, text: str, percent: int | None = None, /) -> None:
@@ -89,8 +89,8 @@ class Attempt:
     token: int  # the fencing token of the event's partition
     cluster_id: str
     coalesced: int = 0  # how many earlier events of the same key the newest one replaced
-    asked_to_end: Asked | None = None  # jobs only: set when the job is cancelled
-    note: Note | None = None  # jobs only
+    asked_to_end: CancelSignal | None = None  # jobs only: set when the job is cancelled
+    note: JobOutput | None = None  # jobs only
 
     @property
     def is_at_job(self) -> bool:

@@ -11,8 +11,8 @@ from hooks.execution.attempt import (
     Attempt,
     Failed,
     FailureKind,
-    NotYet,
     Outcome,
+    Postponed,
     Succeeded,
     bounded,
 )
@@ -194,7 +194,7 @@ def _note_delivery(
 ) -> None:
     """Queue a record of a webhook request, for a checkpoint to store in the cluster."""
     noted = item.partition.noted
-    if isinstance(outcome, NotYet) or len(noted) >= DELIVERIES_KEPT_MAX:
+    if isinstance(outcome, Postponed) or len(noted) >= DELIVERIES_KEPT_MAX:
         return
     details, response_body = outcome.exchange or ({}, None)
     if isinstance(outcome, Failed):

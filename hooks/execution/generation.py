@@ -17,10 +17,10 @@ from hooks.configuration.terms import Problem
 from hooks.execution.attempt import bounded
 from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
-from hooks.handlers.file_runner import Aside, FileRunner
+from hooks.handlers.file_runner import FileRunner, RunBlocking
 from hooks.handlers.host import Host, HostNotStarted
 from hooks.handlers.inprocess import InlineRunner
-from hooks.handlers.lazy_host import LateHost
+from hooks.handlers.lazy_host import LazyHost
 from hooks.handlers.requirements import missing
 from hooks.handlers.shell import ShellRunner
 from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
@@ -41,7 +41,7 @@ class HooksRefused(Exception):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class HookEnvironment:
     """The dependencies that all generations on a node share."""
 
     port: ClusterPort
@@ -52,7 +52,7 @@ class Surroundings:
     client: ClientFactory | None = None  # for handlers in a handler host
     clients: Callable[[trio.Nursery], Clients] | None = None  # for handlers in this process
     built_in: Mapping[str, ClientFactory] = field(default_factory=dict)  # extra ones for a host
-    aside: Aside = trio.to_thread.run_sync  # runs blocking file writes
+    aside: RunBlocking = trio.to_thread.run_sync  # runs blocking file writes
 
 
 class Generation:
@@ -60,7 +60,7 @@ class Generation:
 
     def __init__(
         self,
-        on: Surroundings,
+        on: HookEnvironment,
         config: HooksConfig,
         *,
         boot_id: str,
@@ -95,14 +95,14 @@ class Generation:
         self._directory = Directory()
         if config.enabled:
             self._directory = read_directory(config.directory, limits)
-        self._late: LateHost | None = None  # for webhooks that are added to the cluster later
+        self._late: LazyHost | None = None  # for webhooks that are added to the cluster later
         if registry is None and config.enabled:
             if self._needs_host():
                 self.host = self._make_host(
                     config.modules, self._directory.modules, config.entry_points
                 )
             else:
-                self._late = LateHost(self._make_host())
+                self._late = LazyHost(self._make_host())
 
     def _make_host(
         self,
@@ -168,11 +168,11 @@ class Generation:
             unread = [*self._directory.problems, *(self.host.main.problems if self.host else ())]
             tables, limits = self._directory.tables, self._on.limits
             assembly = assemble(self.config, found, tables, unread, limits)
-            if fatal := assembly.fatal or self._news(assembly.problems):
+            if fatal := assembly.fatal or self._new_problems(assembly.problems):
                 raise HooksRefused([as_problem(problem) for problem in fatal])
             handlers, self.problems = assembly.handlers, assembly.problems
             self.schedules = assembly.schedules
-        self._tell(handlers)
+        self._log_problems(handlers)
         return handlers
 
     async def _serve(self, handlers: tuple[HandlerDefinition, ...], nursery: trio.Nursery) -> None:
@@ -208,7 +208,7 @@ class Generation:
             has_endpoints=self.config.enabled and sends_webhooks,
         )
 
-    def _news(self, problems: Iterable[LoadProblem]) -> list[LoadProblem]:
+    def _new_problems(self, problems: Iterable[LoadProblem]) -> list[LoadProblem]:
         """Return the problems that this reload introduced.
 
         Such a mistake was only just made, and must not take down handlers that are running.
@@ -218,7 +218,7 @@ class Generation:
         known = {(problem.name, problem.text) for problem in self._predecessor.problems}
         return [problem for problem in problems if (problem.name, problem.text) not in known]
 
-    def _tell(self, handlers: Iterable[HandlerDefinition]) -> None:
+    def _log_problems(self, handlers: Iterable[HandlerDefinition]) -> None:
         log = self._on.port.log
         for problem in self.problems:
             log.error("not loaded", handler=problem.name, reason=str(problem))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from hooks.control.metrics import HandlerMetrics
-from hooks.execution.attempt import Attempt, Failed, NotYet, Outcome, bounded
+from hooks.execution.attempt import Attempt, Failed, Outcome, Postponed, bounded
 from hooks.limits import HookLimits
 
 DONE: Final = "done"
@@ -63,7 +63,7 @@ class History:
         limits = self._limits
         failed = outcome if isinstance(outcome, Failed) else None
         kind = CANCELLED if outcome is None else DONE if failed is None else failed.kind.value
-        if isinstance(outcome, NotYet):
+        if isinstance(outcome, Postponed):
             kind = NOT_YET
         past = self._past.get(attempt.handler.name)
         if past is None:

@@ -16,7 +16,7 @@ from enum import Enum
 from hooks.configuration.definition import HandlerDefinition
 from hooks.execution.partition import Item, State
 from hooks.execution.progress import Progress
-from hooks.execution.roster import Place
+from hooks.execution.roster import Placement
 from hooks.execution.work import HandlerWork
 from pubsub.groups import Assignment
 
@@ -34,7 +34,7 @@ class Membership(Enum):
 class Lane:
     """One handler on one node."""
 
-    def __init__(self, place: Place, work: HandlerWork, progress: Progress) -> None:
+    def __init__(self, place: Placement, work: HandlerWork, progress: Progress) -> None:
         self.place = place
         self.work = work
         self.progress = progress

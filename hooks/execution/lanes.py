@@ -11,7 +11,7 @@ from hooks.execution.history import History
 from hooks.execution.lane import Lane, Membership
 from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
-from hooks.execution.roster import Here, InForce, Place, others_to_put_out, place
+from hooks.execution.roster import ActiveConfig, NodeInfo, Placement, members_to_evict, place
 from hooks.execution.session import MemberSession
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.limits import HookLimits
@@ -57,7 +57,7 @@ class Lanes:
         self._leads = False
         self._renew: list[HandlerDefinition] = []  # their groups still have an old pattern
 
-    def place(self, in_force: InForce, here: Here) -> None:
+    def place(self, in_force: ActiveConfig, here: NodeInfo) -> None:
         """Create, update and drop lanes to match the cluster's registrations."""
         self._leads = here.leads
         self.all = [lane for lane in self.all if not lane.is_gone]
@@ -65,7 +65,7 @@ class Lanes:
         for handler in self.handlers:
             placed = place(handler, in_force, here)
             if problem := self._problems.get(handler.name):
-                placed = Place(
+                placed = Placement(
                     definition=placed.definition,
                     group=placed.group,
                     is_member=False,
@@ -129,20 +129,20 @@ class Lanes:
                     elif lane.definition.scope is Scope.LEADER and (
                         has_looked or lane.rivals_since_ms is not None
                     ):
-                        due.append(self._put_out_rivals(lane, now_ms, nursery))
+                        due.append(self._evict_rivals(lane, now_ms, nursery))
                 case Membership.DRAINING:
                     due.append(self._drain(lane, now_ms, nursery, stop))
                 case _:
                     pass  # waiting for the response
         return min((ms for ms in due if ms is not None), default=None)
 
-    def _open(self, placed: Place) -> Lane:
+    def _open(self, placed: Placement) -> Lane:
         share = self._limits.buffered_bytes_max // max(1, len(self.handlers))
         work = HandlerWork(placed.definition, self._limits, share, self._decide_filter)
         work.metrics = self._history.metrics_of(placed.definition.name)
         return Lane(placed, work, Progress(work, self._limits, self._port.monotonic_ms()))
 
-    def _update(self, lane: Lane, placed: Place) -> None:
+    def _update(self, lane: Lane, placed: Placement) -> None:
         """Apply a change to the active policy or to the handler's placement on this node."""
         before = lane.definition
         if placed == lane.place:
@@ -212,7 +212,7 @@ class Lanes:
             stop(lane.running())
         return None
 
-    def _put_out_rivals(self, lane: Lane, now_ms: int, nursery: trio.Nursery) -> int | None:
+    def _evict_rivals(self, lane: Lane, now_ms: int, nursery: trio.Nursery) -> int | None:
         """Evict other members from a leader-scoped group if they do not leave in time.
 
         Only the leader's node may run such a handler. The fencing token rejects any later
@@ -223,7 +223,7 @@ class Lanes:
         session = self._session
         described = groups.describe(self._port.connection, lane.place.group)
         members = [] if described is None else [each["member"] for each in described["members"]]
-        rivals = others_to_put_out(members, session.member, session.predecessor)
+        rivals = members_to_evict(members, session.member, session.predecessor)
         if not rivals:
             lane.rivals_since_ms = None
             return None
@@ -239,7 +239,7 @@ class Lanes:
                         handler=lane.name,
                         member=rival,
                     )
-                    nursery.start_soon(session.put_out, lane.place.group, rival)
+                    nursery.start_soon(session.remove_member, lane.place.group, rival)
             lane.rivals_since_ms = None
             return None
         return due_ms

@@ -16,7 +16,7 @@ import apsw
 from hooks.configuration.definition import HandlerDefinition
 from hooks.delivery import Delivery
 from hooks.execution.partition import Item
-from hooks.execution.roster import InForce
+from hooks.execution.roster import ActiveConfig
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.routing import Verdict, decide_topic
 from pubsub import groups
@@ -33,7 +33,7 @@ class Predecessors:
         self._topics: tuple[str, ...] = ()
         self._circular: frozenset[str] = frozenset()
 
-    def learn(self, in_force: InForce, works: Iterable[HandlerWork]) -> None:
+    def learn(self, in_force: ActiveConfig, works: Iterable[HandlerWork]) -> None:
         """Update from the cluster's registrations and this node's `works`."""
         self._works = {work.definition.name: work for work in works}
         self._topics = in_force.publish_topics

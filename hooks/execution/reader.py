@@ -22,7 +22,7 @@ from pubsub.log import has_gap
 from pubsub.retention import compacted
 
 
-class Reading:
+class EventReader:
     """Offers the events of the log to the handlers of one node."""
 
     def __init__(self, port: ClusterPort, limits: HookLimits, filters: Filters) -> None:
@@ -78,7 +78,7 @@ class Reading:
                 found = found[:count]
                 break
         if has_gap(found, position + 1):
-            self._tell_lost(readers, found)
+            self._report_lost(readers, found)
         for work in readers:
             work.advance(found[-1].revision if found else position)
         return bool(found)
@@ -120,7 +120,7 @@ class Reading:
         found = self._port.read_events(revision, 1, 1)
         return found[0] if found and found[0].revision == revision else None
 
-    def _tell_lost(self, readers: Sequence[HandlerWork], found: Sequence[Event]) -> None:
+    def _report_lost(self, readers: Sequence[HandlerWork], found: Sequence[Event]) -> None:
         """Report events that retention deleted before the handlers read them.
 
         This happens if their groups are not protected, or if the log's overall cap overrode that.

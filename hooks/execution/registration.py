@@ -20,7 +20,7 @@ from pubsub.topics import Pattern
 _UNKNOWN: Final = "unknown_operation"  # returned by a leader that writes version 1 entries
 
 
-class Registering:
+class Registrar:
     """Registers one node's handlers and the cluster settings from its configuration file."""
 
     def __init__(
@@ -71,19 +71,19 @@ class Registering:
         """Stop registering, because another service now represents this node."""
         self._scope.cancel()
 
-    def tell(self, problems: Mapping[str, str]) -> None:
+    def set_problems(self, problems: Mapping[str, str]) -> None:
         """Set the reasons, found at run time, why handlers do not run on this node."""
         problems = {**self._load_problems, **problems}
         if problems != self.problems:
             self.problems = problems
             self._changed.set()
 
-    def take(self, handlers: Sequence[HandlerDefinition]) -> None:
+    def set_handlers(self, handlers: Sequence[HandlerDefinition]) -> None:
         """Replace the node's list of handlers."""
         self._handlers = handlers
         self._changed.set()
 
-    def look_again(self) -> None:
+    def recheck(self) -> None:
         """Recheck the registration, because the cluster state may have changed."""
         self._changed.set()
 

@@ -23,14 +23,14 @@ from hooks.replicated.registrations import Registration
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class InForce:
+class ActiveConfig:
     """The cluster's active handlers and settings."""
 
     registered: Mapping[str, Registration]
     publish_topics: tuple[str, ...]  # the topics that reach handlers; empty means all
 
     @classmethod
-    def load(cls, connection: apsw.Connection) -> "InForce":
+    def load(cls, connection: apsw.Connection) -> "ActiveConfig":
         """Read them from the replicated state."""
         return cls(
             registered=registrations.load(connection),
@@ -39,7 +39,7 @@ class InForce:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Here:
+class NodeInfo:
     """The properties of a node that determine which handlers it runs."""
 
     name: str
@@ -49,7 +49,7 @@ class Here:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class Placement:
     """A handler's placement on one node."""
 
     definition: HandlerDefinition  # this node's code with the active policy
@@ -58,7 +58,7 @@ class Place:
     does_jobs: bool = False  # whether this node runs the handler's jobs
     problem: str | None = None  # why this node cannot run the handler
 
-    def continues(self, other: "Place") -> bool:
+    def continues(self, other: "Placement") -> bool:
         """Return whether the in-flight events of `other` remain valid under this placement."""
         mine, others = self.definition, other.definition
         return (
@@ -68,13 +68,13 @@ class Place:
         )
 
 
-def place(handler: HandlerDefinition, in_force: InForce, here: Here) -> Place:
+def place(handler: HandlerDefinition, in_force: ActiveConfig, here: NodeInfo) -> Placement:
     """Return the placement of a handler that this node has code for."""
     registration = in_force.registered.get(handler.name)
     problem: str | None = None
     definition = handler
     if registration is None:
-        return Place(definition=handler, group=handler.group_of(here.name), is_member=False)
+        return Placement(definition=handler, group=handler.group_of(here.name), is_member=False)
     there, own = registration.policy["type"], handler.registered_type.value
     if there != own:
         problem = f'it is registered as a handler of type "{there}", not "{own}"'
@@ -83,10 +83,10 @@ def place(handler: HandlerDefinition, in_force: InForce, here: Here) -> Place:
             definition = handler.with_policy(registration.policy)
         except (ValueError, TypeError, KeyError) as error:
             problem = f"its registered policy needs a newer release: {error}"
-    fits = problem is None and takes_part(definition, here)
+    fits = problem is None and is_in_scope(definition, here)
     # events wait until jobs are supported
     fits = fits and (here.has_jobs or definition.queue is None)
-    return Place(
+    return Placement(
         definition=definition,
         group=definition.group_of(here.name),
         is_member=fits and definition.gets_events,
@@ -95,7 +95,7 @@ def place(handler: HandlerDefinition, in_force: InForce, here: Here) -> Place:
     )
 
 
-def takes_part(definition: HandlerDefinition, here: Here) -> bool:
+def is_in_scope(definition: HandlerDefinition, here: NodeInfo) -> bool:
     """Return whether the handler's scope includes this node."""
     if definition.scope is Scope.LEADER:
         return here.leads
@@ -104,7 +104,7 @@ def takes_part(definition: HandlerDefinition, here: Here) -> bool:
     return True
 
 
-def others_to_put_out(members: Iterable[str], own: str, predecessor: str | None) -> dict[str, bool]:
+def members_to_evict(members: Iterable[str], own: str, predecessor: str | None) -> dict[str, bool]:
     """Return the members that a new leader evicts from a leader-scoped group.
 
     The value is True for an immediate eviction. An earlier member on this same node is dead, while

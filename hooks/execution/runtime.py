@@ -18,7 +18,7 @@ import trio
 
 from hooks.configuration.config import HooksConfig, LoadProblem
 from hooks.configuration.definition import HandlerType
-from hooks.execution.generation import Generation, HooksRefused, Surroundings
+from hooks.execution.generation import Generation, HookEnvironment, HooksRefused
 from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
 from hooks.handlers.host import Host, HostNotStarted
@@ -33,7 +33,7 @@ class HookRuntime:
 
     def __init__(
         self,
-        on: Surroundings,
+        on: HookEnvironment,
         config: HooksConfig,
         *,
         boot_id: str,

@@ -25,9 +25,9 @@ from hooks.execution.history import History
 from hooks.execution.lane import Lane
 from hooks.execution.lanes import Lanes
 from hooks.execution.predecessors import Predecessors
-from hooks.execution.reader import Reading
-from hooks.execution.registration import Registering
-from hooks.execution.roster import Here, InForce, missing_types
+from hooks.execution.reader import EventReader
+from hooks.execution.registration import Registrar
+from hooks.execution.roster import ActiveConfig, NodeInfo, missing_types
 from hooks.execution.runner import Runner
 from hooks.execution.session import MemberSession
 from hooks.execution.work import HandlerWork
@@ -70,13 +70,13 @@ class HookService:
         self.limits = limits
         self.history: History = History(limits) if predecessor is None else predecessor.history
         problems = {**missing_types(self.handlers, runners), **(load_problems or {})}
-        self.registering = Registering(
+        self.registering = Registrar(
             port,
             self.handlers,
             limits,
             publish_topics=publish_topics,
             load_problems=problems,
-            on_change=self._look_again,
+            on_change=self._poll_soon,
         )
         self.session = self._make_session(predecessor)
         self.router, self._filters = Router(port.evaluator), Filters(port.evaluator, self._wake)
@@ -95,15 +95,15 @@ class HookService:
         self._workers: Workers = Workers(port, runners, limits, self.history, draining)
         self._checkpoints = Checkpoints(
             port, self.member, limits, self.history,
-            on_fenced=self._on_fenced, on_answer=self._look_again,
+            on_fenced=self._on_fenced, on_answer=self._poll_soon,
         )  # fmt: skip
-        self._reading = Reading(port, limits, self._filters)
+        self._reading = EventReader(port, limits, self._filters)
         self._predecessors = Predecessors(port.node, self._filters.decide_and_keep)
         self._noted: dict[str, str] = {}  # see `note_problem`
         self._blocked: dict[str, Blocked] = {}
         self._seen: tuple[object, ...] | None = None  # the cluster state at the last placement
-        self._look_due_ms = 0
-        self._is_unread = True  # an entry was applied since the last `_look`
+        self._poll_due_ms = 0
+        self._is_unread = True  # an entry was applied since the last `_poll_cluster`
         self._stopping = self._flushing = False
         self._idle = trio.Event()  # stopping, and no attempt is running
         self._settled = trio.Event()  # idle, and everything is checkpointed
@@ -111,7 +111,9 @@ class HookService:
         self._wakeup = trio.Event()
         self.changed = trio.Event()  # set and replaced whenever a lane may have changed
         self._nursery: trio.Nursery | None = None
-        self._place(InForce(registered={}, publish_topics=()))  # until the cluster state is read
+        self._place(
+            ActiveConfig(registered={}, publish_topics=())
+        )  # until the cluster state is read
 
     def _make_session(self, predecessor: "HookService | None") -> MemberSession:
         return MemberSession(
@@ -121,7 +123,7 @@ class HookService:
             predecessor=None if predecessor is None else predecessor.member,
             on_lease_end=self._stop_attempts,
             on_session_end=self._lose,
-            on_change=self._look_again,
+            on_change=self._poll_soon,
         )
 
     @property
@@ -185,7 +187,7 @@ class HookService:
         self._noted.pop(name, None)
         if problem is not None:
             self._noted[name] = problem
-        self._look_again()
+        self._poll_soon()
 
     def retire(self) -> None:
         """Stop joining groups and registering, because another service is replacing this one."""
@@ -221,7 +223,7 @@ class HookService:
 
     async def _serve(self, nursery: trio.Nursery) -> None:
         while True:
-            has_looked = self._look()
+            has_looked = self._poll_cluster()
             due_ms: list[int | None] = []
             if not self._stopping:
                 due_ms.append(
@@ -236,7 +238,7 @@ class HookService:
                 await trio.lowlevel.checkpoint()  # let Raft run between slices
                 continue
             if self._is_unread:
-                due_ms.append(self._look_due_ms)
+                due_ms.append(self._poll_due_ms)
             due = [ms for ms in due_ms if ms is not None]
             timeout = float("inf")
             if due:
@@ -247,15 +249,15 @@ class HookService:
 
     # Cluster state
 
-    def _look(self) -> bool:
+    def _poll_cluster(self) -> bool:
         """Apply changes to registrations, leadership and assignments, a few times a second.
 
         Return False if it is too early to check again.
         """
         now_ms = self.port.monotonic_ms()
-        if now_ms < self._look_due_ms:
+        if now_ms < self._poll_due_ms:
             return False
-        self._look_due_ms = now_ms + self.limits.assignments_poll_ms
+        self._poll_due_ms = now_ms + self.limits.assignments_poll_ms
         self._is_unread = False
         connection = self.port.connection
         registering = self.registering
@@ -264,14 +266,14 @@ class HookService:
             if seen != self._seen or self._lanes.has_gone():
                 self._seen = seen
                 self._follow_endpoints()
-                self._place(InForce.load(connection))
+                self._place(ActiveConfig.load(connection))
                 assert self._nursery is not None, "it runs"
                 jobs = [lane.definition for lane in self.lanes if lane.place.does_jobs]
                 self._workers.follow(jobs, self._nursery)
                 self._lanes.may_join = True
-                registering.look_again()
+                registering.recheck()
             unplaced = {lane.name: lane.problem for lane in self.lanes if lane.problem}
-            registering.tell({**self._noted, **unplaced})
+            registering.set_problems({**self._noted, **unplaced})
         self._attempts.stop(self._reading.follow(self.member, self.lanes))
         self.changed.set()
         self.changed = trio.Event()
@@ -285,12 +287,14 @@ class HookService:
         handlers = self._all_handlers()
         if handlers != self.handlers:
             self.handlers = self._lanes.handlers = handlers
-            self.registering.take(handlers)
+            self.registering.set_handlers(handlers)
 
-    def _place(self, in_force: InForce) -> None:
+    def _place(self, in_force: ActiveConfig) -> None:
         """Place every handler according to the active registrations."""
         port = self.port
-        here = Here(name=port.node, labels=port.labels, leads=port.leads, has_jobs=port.has_jobs)
+        here = NodeInfo(
+            name=port.node, labels=port.labels, leads=port.leads, has_jobs=port.has_jobs
+        )
         self._lanes.place(in_force, here)
         works = self._lanes.works
         self._reading.route_to(works, in_force.publish_topics)
@@ -302,17 +306,17 @@ class HookService:
             if work.definition.after
         }
 
-    def _look_again(self) -> None:
-        self._look_due_ms = 0
+    def _poll_soon(self) -> None:
+        self._poll_due_ms = 0
         self._wake()
 
     def _read_again(self) -> None:
         self._reading.is_stale = True
-        self._look_again()
+        self._poll_soon()
 
     def _on_fenced(self) -> None:
-        self._look_due_ms = 0
-        self._look()
+        self._poll_due_ms = 0
+        self._poll_cluster()
 
     def _lose(self, groups: Sequence[str]) -> None:
         self._attempts.stop(self._lanes.lose(groups))

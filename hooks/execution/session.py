@@ -48,7 +48,7 @@ class MemberSession:
         self._on_change = on_change
         self._groups: dict[str, None] = {}
         self._memberships = 0  # counts joins, to recognize a stale keepalive rejection
-        self._has_asked = False  # whether a join was ever sent
+        self._has_sent_join = False  # whether a join was ever sent
         self._lease = Lease(limits.member_ttl_ms - limits.lease_margin_ms)
         self._renewed = trio.Event()
         self._scope = trio.CancelScope()
@@ -74,7 +74,7 @@ class MemberSession:
             try:
                 result: object = await self.define(definition)
                 if not isinstance(result, Rejection):
-                    self._has_asked = True
+                    self._has_sent_join = True
                     sent_ms = self._port.monotonic_ms()
                     result = await self._port.submit("group.join", self._joining(group))
             except Unavailable:
@@ -109,11 +109,11 @@ class MemberSession:
     async def leave(self, group: str) -> None:
         """Leave one group. Its partitions are reassigned immediately."""
         self._groups.pop(group, None)  # first, so that a keepalive does not report it as lost
-        await self.put_out(group, self.member)
+        await self.remove_member(group, self.member)
         if not self._groups:
             self._lease.end()
 
-    async def put_out(self, group: str, member: str) -> None:
+    async def remove_member(self, group: str, member: str) -> None:
         """Remove a member from a group. Retry until the cluster responds."""
         while True:
             try:
@@ -129,7 +129,7 @@ class MemberSession:
         """
         self._scope.cancel()
         self._lease.end()
-        if not self._has_asked:  # the cluster has never heard of this member
+        if not self._has_sent_join:  # the cluster has never heard of this member
             return True
         try:
             await self._port.submit("group.leave", [self.member])

@@ -18,7 +18,7 @@ from hooks.limits import HookLimits
 Blocked = Callable[[Item], bool]
 
 
-class Starts:
+class StartQueue:
     """The events of one handler that may start now or later."""
 
     def __init__(self, definition: HandlerDefinition, limits: HookLimits) -> None:
@@ -34,7 +34,7 @@ class Starts:
         self._tickets = 0
         self._behind: deque[Item] = deque()  # waiting for another handler
         self._arrived: list[Item] = []  # their arrival time is not recorded yet
-        self._rate_told_ms: int | None = None  # the last rate-limit wait counted in the metrics
+        self._rate_counted_ms: int | None = None  # the last rate-limit wait counted in the metrics
 
     def update(self, definition: HandlerDefinition, owned: int) -> None:
         """Switch to a new policy. `owned` is the number of partitions that this node owns."""
@@ -52,7 +52,7 @@ class Starts:
         if self.shaping is not None:
             self.shaping.own(partitions)
 
-    def came(self, item: Item) -> None:
+    def note_arrival(self, item: Item) -> None:
         """Note a new event, or one that replaced another. `wake` records its arrival time."""
         self._arrived.append(item)
         if item.partition.unfinished >= self.definition.batch_max:  # full, unless some are running
@@ -73,7 +73,7 @@ class Starts:
         else:
             self.ready.append(item)
 
-    def put_aside(self, item: Item, state: State, due_ms: int) -> None:
+    def delay(self, item: Item, state: State, due_ms: int) -> None:
         """Delay an event until `due_ms`."""
         self._tickets += 1
         item.state, item.due_ms, item.ticket = state, due_ms, self._tickets
@@ -186,7 +186,7 @@ class Starts:
         self.metrics.throttled += held is Held.THROTTLE
         self.metrics.rate_limited += held is Held.KEY_RATE
         item.held = held
-        self.put_aside(item, State.HELD, due_ms)
+        self.delay(item, State.HELD, due_ms)
         return True
 
     def _gather(self, head: Item, now_ms: int, blocked: Blocked | None) -> list[Item]:
@@ -204,7 +204,7 @@ class Starts:
             due_ms = batches.due_ms(batch, self.definition.batch_wait_ms)
             if due_ms is not None and due_ms > now_ms:
                 head.held = Held.BATCH
-                self.put_aside(head, State.HELD, due_ms)
+                self.delay(head, State.HELD, due_ms)
                 partition.batch_head = head
                 return []
         if head not in batch:  # older events filled the batch
@@ -222,8 +222,8 @@ class Starts:
         return items
 
     def _count_wait(self, held: Held, due_ms: int | None) -> None:
-        if held is Held.RATE and due_ms != self._rate_told_ms:
-            self._rate_told_ms = due_ms
+        if held is Held.RATE and due_ms != self._rate_counted_ms:
+            self._rate_counted_ms = due_ms
             self.metrics.rate_limited += 1
 
 

@@ -25,10 +25,10 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import OnFailure, OrderBy
 from hooks.control.metrics import HandlerMetrics
 from hooks.delivery import Delivery
-from hooks.execution.attempt import Failed, FailureKind, NotYet, Outcome, bounded
+from hooks.execution.attempt import Failed, FailureKind, Outcome, Postponed, bounded
 from hooks.execution.partition import Held, Item, PartitionWork, State
 from hooks.execution.retry import JITTER, backoff_ms, is_last
-from hooks.execution.start_queue import Blocked, Starts
+from hooks.execution.start_queue import Blocked, StartQueue
 from hooks.limits import HookLimits
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.groups import Assignment
@@ -64,12 +64,12 @@ class HandlerWork:
         self._decide_filter = decide_filter
         self._bytes_max = bytes_max
         self._partition_bytes_max = max(1, bytes_max // 4)
-        self._starts = Starts(definition, limits)
+        self._starts = StartQueue(definition, limits)
         self._partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
         self._in_pass = False
-        self._room = 0
-        self._bytes_room = 0
+        self._events_left = 0
+        self._bytes_left = 0
         self._stopped_at: int | None = None  # the first event that this pass could not accept
 
     @property
@@ -142,12 +142,12 @@ class HandlerWork:
             return False
         reading = [partition for partition in self.partitions.values() if partition.reading]
         unfinished = sum(partition.unfinished for partition in reading)
-        self._room = self._limits.handler_events_max - unfinished
-        self._bytes_room = self._bytes_max - sum(partition.bytes for partition in reading)
+        self._events_left = self._limits.handler_events_max - unfinished
+        self._bytes_left = self._bytes_max - sum(partition.bytes for partition in reading)
         # Wait until half of the buffer is free: an event that does not fit must be reread.
         has_capacity = (
-            2 * self._room >= self._limits.handler_events_max
-            and 2 * self._bytes_room >= self._bytes_max
+            2 * self._events_left >= self._limits.handler_events_max
+            and 2 * self._bytes_left >= self._bytes_max
             and len(self.finished) < 2 * self._limits.unsettled_events_max  # some never run
         )
         if not has_capacity and not self._starts.is_full:
@@ -182,9 +182,9 @@ class HandlerWork:
             self.metrics.partitions_parked += 1
             self._starts.hurry(partition)
         elif (
-            self._room <= 0
-            or self._bytes_room <= 0
-            or not self._take_in_hand(delivery, partition, "" if self._by_handler else key)
+            self._events_left <= 0
+            or self._bytes_left <= 0
+            or not self._accept(delivery, partition, "" if self._by_handler else key)
         ):
             self._stopped_at = revision
             self._in_pass = False
@@ -208,7 +208,7 @@ class HandlerWork:
     def wake(self, now_ms: int) -> int | None:
         """Make ready the events that waited for a timer or another handler. Return `due_ms`."""
         for item in reversed(self._starts.wake(now_ms)):
-            self._judge_again(item, now_ms)
+            self._refilter(item, now_ms)
         if self.finished and self.finished_since_ms is None:
             self.finished_since_ms = now_ms
         return self.due_ms(now_ms)
@@ -257,7 +257,7 @@ class HandlerWork:
         if newest.state is State.GONE:
             return
         if not isinstance(outcome, Failed):
-            assert not isinstance(outcome, NotYet), "only a job is put off"
+            assert not isinstance(outcome, Postponed), "only a job is put off"
             newest.effects = outcome.effects
             newest.effects_bytes = sum(effect.size_bytes for effect in outcome.effects)
             if self.definition.report_executions:
@@ -335,7 +335,7 @@ class HandlerWork:
 
     # Private
 
-    def _judge(self, decision: routing.Decision) -> tuple[bool, Failed | None]:
+    def _classify(self, decision: routing.Decision) -> tuple[bool, Failed | None]:
         """Return whether to accept an event, and its failure. A filter error is accepted as one."""
         if decision.kind is not routing.Verdict.ERROR:
             self.metrics.filtered += not decision.matches
@@ -344,7 +344,7 @@ class HandlerWork:
         error = bounded(f"filter: {decision.detail}", self._limits.error_bytes_max)
         return True, Failed(FailureKind.FILTER, error, final=True)
 
-    def _judge_again(self, item: Item, now_ms: int) -> None:
+    def _refilter(self, item: Item, now_ms: int) -> None:
         """Evaluate the current filter again for an event that blocks its key.
 
         The event is blocked because this filter or an earlier one failed on it.
@@ -352,21 +352,21 @@ class HandlerWork:
         assert item.delivery is not None
         decision = self._decide_filter(self.definition, item.delivery)
         if decision is None:
-            self._starts.put_aside(item, State.WAITING, now_ms + FILTER_POLL_MS)
+            self._starts.delay(item, State.WAITING, now_ms + FILTER_POLL_MS)
             return
-        is_wanted, item.failure = self._judge(decision)
+        is_wanted, item.failure = self._classify(decision)
         if is_wanted:
             self._starts.make_ready(item, first=True)
         else:
             self._finish([item], now_ms)
 
-    def _take_in_hand(self, delivery: Delivery, partition: PartitionWork, key: str) -> bool:
+    def _accept(self, delivery: Delivery, partition: PartitionWork, key: str) -> bool:
         """Accept or skip an event. Returns False if its filter has no decision yet."""
         shaped, failure = self._starts.shaping, None
         if self.definition.filter is not None:
             if (decision := self._decide_filter(self.definition, delivery)) is None:
                 return False
-            is_wanted, failure = self._judge(decision)
+            is_wanted, failure = self._classify(decision)
             if not is_wanted:
                 return True
         if shaped is not None and shaped.coalesces and failure is None:
@@ -375,24 +375,24 @@ class HandlerWork:
                 self._coalesce(queue[-1], delivery)
                 return True
         item = Item(delivery, partition, key)
-        self._room -= 1
-        self._bytes_room -= item.size_bytes
+        self._events_left -= 1
+        self._bytes_left -= item.size_bytes
         if failure is not None:
             item.failure = failure
         if partition.add(item):
             self._starts.make_ready(item)
         if shaped is not None:
-            self._starts.came(item)
+            self._starts.note_arrival(item)
         return True
 
     def _coalesce(self, item: Item, delivery: Delivery) -> None:
         size_bytes = item.size_bytes
         self.finished.append(item.partition.supersede(item, delivery))
-        self._bytes_room -= item.size_bytes - size_bytes
+        self._bytes_left -= item.size_bytes - size_bytes
         self.metrics.coalesced += 1
         if item.arrived_ms is not None:
             item.arrived_ms = None
-            self._starts.came(item)
+            self._starts.note_arrival(item)
 
     def _take_over(self, assignment: Assignment, completed: Sequence[int]) -> None:
         number, token, floor = assignment.partition, assignment.token, assignment.floor
@@ -448,7 +448,7 @@ class HandlerWork:
             else:
                 item.attempt += 1
             if item.is_first:
-                self._starts.put_aside(item, State.WAITING, due_ms)
+                self._starts.delay(item, State.WAITING, due_ms)
             else:
                 item.state = State.QUEUED
 

@@ -9,7 +9,7 @@ from hooks.execution.attempt import Attempt
 
 
 @asynccontextmanager
-async def asking(attempt: Attempt, ask: Callable[[], object]) -> AsyncIterator[None]:
+async def forward_cancellation(attempt: Attempt, ask: Callable[[], object]) -> AsyncIterator[None]:
     """Call `ask` if the attempt's job is cancelled while the block runs.
 
     The attempt may take its time to stop. A caller that cannot wait cancels `execute`.

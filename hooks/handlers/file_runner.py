@@ -22,14 +22,16 @@ from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import ClusterPort
 from pubsub import groups
 
-Aside = Callable[..., Awaitable[Any]]  # runs function(*arguments) where it may block on disk I/O
+RunBlocking = Callable[
+    ..., Awaitable[Any]
+]  # runs function(*arguments) where it may block on disk I/O
 
 Note = Callable[[str, str | None], None]  # reports a handler's problem on this node; None clears it
 
 _LEFT_OUT_SHOWN: Final = 10
 
 
-class TooMuch(Exception):
+class SourceTooLarge(Exception):
     """The source data exceeds the limits for a rendered file."""
 
 
@@ -41,16 +43,16 @@ class FileRunner(Runner):
         port: ClusterPort,
         *,
         limits: HookLimits = DEFAULT_LIMITS,
-        aside: Aside = trio.to_thread.run_sync,
+        aside: RunBlocking = trio.to_thread.run_sync,
     ) -> None:
         self._port = port
         self._limits = limits
         self._aside = aside
-        self._turns: dict[str, trio.Lock] = {}  # one writer per path
+        self._locks: dict[str, trio.Lock] = {}  # one writer per path
         self._failing: dict[str, None] = {}  # handlers whose initial render failed
         self._note: Note = lambda handler, problem: None
         # the last omissions logged, by handler
-        self._told: dict[str, tuple[tuple[str, str], ...]] = {}
+        self._logged_omissions: dict[str, tuple[tuple[str, str], ...]] = {}
 
     async def start(self, handlers: Iterable[HandlerDefinition], note: Note) -> None:
         """Render the files of the file handlers among `handlers`.
@@ -63,7 +65,7 @@ class FileRunner(Runner):
         """
         self._note = note
         files = [handler for handler in handlers if handler.type is HandlerType.FILE]
-        new = [handler for handler in files if not self._has_place(handler)]
+        new = [handler for handler in files if not self._has_group(handler)]
         for handler in files:
             await self._render_first(handler)
         applied = trio.Event()
@@ -72,7 +74,7 @@ class FileRunner(Runner):
         again_at = trio.current_time() + pause_s
         try:
             while new or self._failing:
-                due = [handler for handler in new if self._has_place(handler)]
+                due = [handler for handler in new if self._has_group(handler)]
                 new = [handler for handler in new if handler not in due]
                 if trio.current_time() >= again_at:
                     again_at = trio.current_time() + pause_s
@@ -86,7 +88,7 @@ class FileRunner(Runner):
         finally:
             unwatch()
 
-    def _has_place(self, handler: HandlerDefinition) -> bool:
+    def _has_group(self, handler: HandlerDefinition) -> bool:
         group = handler.group_of(self._port.node)
         return groups.describe(self._port.connection, group) is not None
 
@@ -107,11 +109,11 @@ class FileRunner(Runner):
         """Bring the file up to date."""
         settings = FileSettings.of(handler.settings)
         path = str(settings.path)
-        async with self._turns.setdefault(path, trio.Lock()):
+        async with self._locks.setdefault(path, trio.Lock()):
             try:
                 with trio.fail_after(handler.timeout_ms / 1000):
                     entries = await self._entries(settings)
-            except TooMuch as problem:
+            except SourceTooLarge as problem:
                 return self._failed(f"{path}: {problem}")
             except trio.TooSlowError:
                 text = f"the state was not read within {handler.timeout_ms} ms"
@@ -128,7 +130,7 @@ class FileRunner(Runner):
         if handler.name in self._failing:
             del self._failing[handler.name]
             self._note(handler.name, None)
-        self._tell(handler, rendering.left_out)
+        self._log_omissions(handler, rendering.left_out)
         done = f"{len(content)} bytes written" if written else "unchanged"
         lines = [f"{done}, {rendering.entries} entries"]
         lines += [f"left out: {name}: {reason}" for name, reason in rendering.left_out]
@@ -153,15 +155,17 @@ class FileRunner(Runner):
         bytes_max = self._limits.rendered_bytes_max
         found = await self._port.read_prefix(settings.source, keys_max, bytes_max)
         if found is None:
-            raise TooMuch(
+            raise SourceTooLarge(
                 f'more than {keys_max} keys or {bytes_max} bytes below "{settings.source}"'
             )
         skipped = len(settings.source)
         return [Entry(key[skipped:], value) for key, value in found]
 
-    def _tell(self, handler: HandlerDefinition, left_out: tuple[tuple[str, str], ...]) -> None:
+    def _log_omissions(
+        self, handler: HandlerDefinition, left_out: tuple[tuple[str, str], ...]
+    ) -> None:
         """Log the omitted entries, unless they are the same as last time."""
-        if left_out and self._told.get(handler.name) != left_out:
+        if left_out and self._logged_omissions.get(handler.name) != left_out:
             descriptions = [f"{name}: {reason}" for name, reason in left_out[:_LEFT_OUT_SHOWN]]
             self._port.log.warning(
                 "left out of a rendered file",
@@ -169,7 +173,7 @@ class FileRunner(Runner):
                 count=len(left_out),
                 entries="; ".join(descriptions),
             )
-        self._told[handler.name] = left_out
+        self._logged_omissions[handler.name] = left_out
 
     def _failed(self, text: str) -> Failed:
         return Failed(FailureKind.ERROR, bounded(text, self._limits.error_bytes_max))

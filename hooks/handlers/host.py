@@ -35,7 +35,7 @@ class HostNotStarted(Exception):
     """The configured modules failed to load, or the interpreter failed to start."""
 
 
-NO_MORE: Final[Mapping[str, ClientFactory]] = {}
+NO_BUILT_INS: Final[Mapping[str, ClientFactory]] = {}
 
 
 class Host(Runner):
@@ -53,7 +53,7 @@ class Host(Runner):
         limits: HookLimits = DEFAULT_LIMITS,
         spawn: Spawn = trio.lowlevel.open_process,
         client: ClientFactory | None = None,
-        built_in: Mapping[str, ClientFactory] = NO_MORE,
+        built_in: Mapping[str, ClientFactory] = NO_BUILT_INS,
     ) -> None:
         """`paths` are searched for modules after the interpreter's own path.
 
@@ -105,15 +105,15 @@ class Host(Runner):
 
     async def execute(self, attempt: Attempt) -> Outcome:
         """Run an attempt, and rerun it if another attempt brings down the process."""
-        return await self.make_again(Interrupted(suspect=False), attempt)
+        return await self.rerun(Interrupted(suspect=False), attempt)
 
     def begin(self, attempt: Attempt, tasks: Tasks, on_end: OnEnd) -> Stop:
         """Start an attempt. It needs a task only if its process fails. Hot path."""
         if not self.main.is_ready or handler_id_of(attempt) in self._isolated:
             return super().begin(attempt, tasks, on_end)
-        return _Begun(self, attempt, tasks, on_end).stop
+        return _TasklessAttempt(self, attempt, tasks, on_end).stop
 
-    async def make_again(self, last: Interrupted, attempt: Attempt) -> Outcome:
+    async def rerun(self, last: Interrupted, attempt: Attempt) -> Outcome:
         """Rerun an interrupted attempt until it has an outcome."""
         handler_id = handler_id_of(attempt)
         while not last.suspect and handler_id not in self._isolated:
@@ -138,7 +138,7 @@ class Host(Runner):
         return outcome
 
 
-class _Begun:
+class _TasklessAttempt:
     """An attempt started without a task. It gets one if its process dies."""
 
     __slots__ = ("_attempt", "_flight", "_host", "_on_end", "_stop", "_tasks")
@@ -159,7 +159,7 @@ class _Begun:
 
     def _land(self, result: Outcome | Interrupted) -> None:
         if isinstance(result, Interrupted):
-            make_again = partial(self._host.make_again, result)
+            make_again = partial(self._host.rerun, result)
             self._stop = self._tasks.start(make_again, self._attempt, self._on_end)
         else:
             self._on_end(result)

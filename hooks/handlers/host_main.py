@@ -28,7 +28,7 @@ from hooks.callables import is_async
 from hooks.configuration.discovery import load_code
 from hooks.configuration.sections import CodeSources
 from hooks.delivery import Delivery
-from hooks.execution.attempt import Exchange, Function, NotYet, Outcome, Succeeded, bounded
+from hooks.execution.attempt import Exchange, Function, Outcome, Postponed, Succeeded, bounded
 from hooks.handlers import frames
 from hooks.handlers.inprocess import call_async, call_sync, failed, no_function, resumed
 from hooks.handlers.threads import Threads
@@ -91,10 +91,10 @@ class _Pipes:
                 while sent < len(packed):
                     sent += os.write(self._out, memoryview(packed)[sent:])
             except BrokenPipeError:
-                _leave()
+                _exit()
 
 
-class _Answers:
+class _ResultBuffer:
     """Buffers the results of async attempts, and sends those of one loop iteration together.
 
     This halves the node's cost per attempt.
@@ -251,7 +251,7 @@ class _Server:
             handler_id: (function, is_async(function))
             for handler_id, function in registry.functions.items()
         }
-        self._answers = _Answers(pipes)
+        self._answers = _ResultBuffer(pipes)
         self._starting: deque[tuple[Function, tuple[Any, ...]]] = deque()  # async attempts
         self._task_comes = False  # a task for `_starting` is scheduled but has not begun
         self._scopes: dict[int, trio.CancelScope] = {}  # for running async attempts
@@ -397,7 +397,7 @@ class _Server:
                 return frames.pack(frames.DONE, identifier, effects, outcome.result, last)
             except (ValueError, TypeError, OverflowError, RecursionError) as error:
                 outcome = failed(error, self._limits)
-        if isinstance(outcome, NotYet):
+        if isinstance(outcome, Postponed):
             return frames.pack(frames.NOT_YET, identifier, outcome.delay_ms)
         fields = (outcome.kind.value, outcome.error, outcome.final)
         pauses = (outcome.pause_ms, outcome.holds_ms)
@@ -462,10 +462,10 @@ def _read_forever(pipes: _Pipes, reader: frames.FrameReader, on_messages: Any) -
             if messages := list(reader.feed(data)):
                 on_messages(messages)
     finally:
-        _leave()
+        _exit()
 
 
-def _leave() -> None:
+def _exit() -> None:
     """Kill this process and all that its handlers started, without any cleanup."""
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)

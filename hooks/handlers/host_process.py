@@ -23,20 +23,20 @@ from hooks.execution.attempt import (
     Attempt,
     Failed,
     FailureKind,
-    Note,
-    NotYet,
+    JobOutput,
     Outcome,
+    Postponed,
     Succeeded,
 )
 from hooks.handlers import frames
-from hooks.handlers.cancellation import asking
-from hooks.handlers.output_capture import Printed, line_of
+from hooks.handlers.cancellation import forward_cancellation
+from hooks.handlers.output_capture import OutputForwarder, line_of
 from hooks.limits import HookLimits
 from hooks.ports import Log, Spawn
 
 _READ_BYTES: Final = 64 * 1024
-_WORDLESS: Final = "it ended without a word"
-_LAST_WORDS_SECONDS: Final = 0.5  # time to read the remaining output of a dead process
+_NO_MESSAGE: Final = "it ended without a word"
+_DRAIN_SECONDS: Final = 0.5  # time to read the remaining output of a dead process
 
 
 class Interrupted(NamedTuple):
@@ -62,7 +62,7 @@ class Flight:
         self.overdue_at = overdue_at
         self.is_abandoned = False  # its caller is no longer waiting
         self._land = land
-        self.note: Note | None = None  # jobs only
+        self.note: JobOutput | None = None  # jobs only
         self.output = ""  # the tail of its log
 
     def land(self, result: Outcome | Interrupted) -> None:
@@ -96,7 +96,7 @@ class HostProcess:
         # The child imports from this interpreter's path, never from its working directory.
         self._environment = {**environment, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         self._log = log
-        self._printed = Printed(log, name, limits)
+        self._printed = OutputForwarder(log, name, limits)
         self._limits = limits
         self._spawn = spawn
         self._on_guilty = on_guilty
@@ -153,7 +153,9 @@ class HostProcess:
 
         flight = self.launch(attempt, land)
         try:
-            async with asking(attempt, partial(self._send, frames.CANCEL, flight.identifier)):
+            async with forward_cancellation(
+                attempt, partial(self._send, frames.CANCEL, flight.identifier)
+            ):
                 await landed.wait()
         finally:
             self.abandon(flight)
@@ -202,7 +204,7 @@ class HostProcess:
 
     async def _live(self) -> None:
         """Run the process once, from spawning it to reaping it."""
-        self._problem = _WORDLESS
+        self._problem = _NO_MESSAGE
         self._loading = ""
         self._blamed, self._overdue = None, False
         self._outbox = []
@@ -228,7 +230,7 @@ class HostProcess:
                 nursery.start_soon(self._write, process.stdin)
                 await self._read(process.stdout)
                 signal_group(process)
-                with trio.move_on_after(_LAST_WORDS_SECONDS):
+                with trio.move_on_after(_DRAIN_SECONDS):
                     await printed_all.wait()
                 ended_by_itself = True
                 nursery.cancel_scope.cancel()
@@ -299,10 +301,10 @@ class HostProcess:
             self._note(*message[1:])
         elif kind == frames.NOT_YET:
             if flight := self._flights.pop(message[1], None):
-                flight.land(NotYet(message[2], flight.output))
+                flight.land(Postponed(message[2], flight.output))
         elif kind == frames.LOADING:
             self._loading = f": it was at {message[1]}"
-            self._problem = _WORDLESS + self._loading
+            self._problem = _NO_MESSAGE + self._loading
         elif kind == frames.READY:
             self.functions = [
                 RegisteredFunction(

@@ -21,19 +21,19 @@ from hooks.callables import NotRun, call_blocking, is_async, resolve
 from hooks.configuration.definition import BUILT_IN
 from hooks.configuration.python_settings import PythonSettings
 from hooks.execution.attempt import (
-    Asked,
     Attempt,
+    CancelSignal,
     Failed,
     FailureKind,
     Function,
-    Note,
-    NotYet,
+    JobOutput,
     Outcome,
+    Postponed,
     Succeeded,
     bounded,
 )
 from hooks.execution.runner import Runner
-from hooks.handlers.cancellation import asking
+from hooks.handlers.cancellation import forward_cancellation
 from hooks.handlers.output_capture import JobLog
 from hooks.jobs.options import as_json
 from hooks.limits import DEFAULT_LIMITS, HookLimits
@@ -99,9 +99,9 @@ class InlineRunner(Runner):
             function = resumed(outcome, context, trio.CancelScope(deadline=due))
         # The handler may move the deadline of its own scope, but not of this one.
         with trio.move_on_at(due):
-            async with asking(attempt, context.cancel_scope.cancel):
+            async with forward_cancellation(attempt, context.cancel_scope.cancel):
                 ended = await call_async(function, context, timeout_ms, self._limits, _CTRL_C)
-                if context.exchange and not isinstance(ended, NotYet):
+                if context.exchange and not isinstance(ended, Postponed):
                     return replace(ended, exchange=context.exchange[-1])
                 return ended
         return timed_out(timeout_ms)
@@ -110,7 +110,7 @@ class InlineRunner(Runner):
 class _Line:
     """Implements `JobLine` for a handler that runs in the node's process."""
 
-    def __init__(self, note: Note, asked: Asked | None) -> None:
+    def __init__(self, note: JobOutput, asked: CancelSignal | None) -> None:
         self._note = note
         self._asked = asked
 
@@ -218,7 +218,7 @@ def _raised(error: BaseException, context: HookContext, limits: HookLimits) -> O
     errors = list(_leaves(error))
     delays = [each.delay_ms for each in errors if isinstance(each, Snooze)]
     if context.job is not None and len(delays) == len(errors):
-        return NotYet(max(delays))
+        return Postponed(max(delays))
     return failed(error, limits)
 
 

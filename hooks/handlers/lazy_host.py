@@ -9,7 +9,7 @@ from hooks.execution.runner import OnEnd, Runner, Stop, Tasks
 from hooks.handlers.host import Host
 
 
-class LateHost(Runner):
+class LazyHost(Runner):
     """Runs attempts in a host that loads no modules and can therefore start at any time."""
 
     def __init__(self, host: Host) -> None:

@@ -78,7 +78,7 @@ def keep(target: Target, content: bytes) -> bool:
                 remedies += ", or `block = true` to keep only the handler's lines in it"
             raise OSError(f"no handler made what is there: {remedies}")
         if not (target.has_mark or target.is_block or target.overwrites):
-            _leave_note(target)
+            _create_marker(target)
         mode = target.mode or (MODE_DEFAULT if found is None else found.mode)
         if found is not None and found.content == wanted and found.mode == mode:
             return False
@@ -95,21 +95,21 @@ def _is_ours(target: Target, found: bytes, content: bytes) -> bool:
         return True
     if found.startswith(MARK):
         return True
-    if _ONE_LIST.match(found) and os.path.lexists(_note_of(target.path)):
+    if _ONE_LIST.match(found) and os.path.lexists(_marker_path(target.path)):
         return True
     return target.was_bare and is_bare_file_sd(found)
 
 
-def _note_of(path: str) -> str:
+def _marker_path(path: str) -> str:
     folder, name = os.path.split(path)
     return os.path.join(folder, f".{name}.tremula")
 
 
-def _leave_note(target: Target) -> None:
+def _create_marker(target: Target) -> None:
     """Create the marker file that shows a handler owns the file. Only its existence matters."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     try:
-        descriptor = os.open(_note_of(target.path), flags, MODE_DEFAULT)
+        descriptor = os.open(_marker_path(target.path), flags, MODE_DEFAULT)
     except FileExistsError:
         return
     with open(descriptor, "w") as file:

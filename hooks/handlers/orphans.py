@@ -34,7 +34,7 @@ from hooks.ports import Log
 
 MARK_VARIABLE: Final = "TREMULA_HOOK_MARK"  # set for every process started here
 _SET_CHILD_SUBREAPER: Final = 36  # a prctl option
-_LOOK_SECONDS: Final = 5.0  # the scan interval when idle
+_IDLE_SECONDS: Final = 5.0  # the scan interval when idle
 _BUSY_SECONDS: Final = 0.5  # the interval while a command runs or a stray is known
 _PAUSE_SECONDS: Final = 0.1  # the minimum time between scans
 _STAT_BYTES_MAX: Final = 4096
@@ -69,7 +69,7 @@ class _Orphan:
 
     serial: int  # the serial of the last process started before it was first seen
     is_stray: bool = False
-    is_told: bool = False
+    is_logged: bool = False
     is_out_of_reach: bool = False  # it now belongs to another user
 
 
@@ -80,7 +80,7 @@ class Strays:
         self.killed = 0
         self._log = log
         self._mark = secrets.token_hex(8)
-        self._has_strangers = True
+        self._has_foreign_orphans = True
         self._started: dict[int, _Started] = {}  # by serial
         self._serial = 0
         self._orphans: dict[_Child, _Orphan] = {}
@@ -93,7 +93,7 @@ class Strays:
         """
         try:
             # A process without children has no descendants at all.
-            self._has_strangers = os.getpid() == 1 or bool(_children())
+            self._has_foreign_orphans = os.getpid() == 1 or bool(_children())
             return bool(ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0)
         except (AttributeError, OSError):
             return False
@@ -121,14 +121,14 @@ class Strays:
         """Scan for strays until cancelled."""
         try:
             while True:
-                with trio.move_on_after(_BUSY_SECONDS if self._is_busy else _LOOK_SECONDS):
+                with trio.move_on_after(_BUSY_SECONDS if self._is_busy else _IDLE_SECONDS):
                     await self._wanted.wait()
                 self._wanted = trio.Event()
-                self._look(await trio.to_thread.run_sync(_children_if_any))
+                self._scan(await trio.to_thread.run_sync(_children_if_any))
                 await trio.sleep(_PAUSE_SECONDS)
         finally:
             self._started = {}  # the hooks have stopped, so no stray is needed any more
-            self._look(_children_if_any())
+            self._scan(_children_if_any())
 
     @property
     def _is_busy(self) -> bool:
@@ -137,9 +137,9 @@ class Strays:
             orphan.is_stray and not orphan.is_out_of_reach for orphan in self._orphans.values()
         )
 
-    def _look(self, children: set[_Child]) -> None:
+    def _scan(self, children: set[_Child]) -> None:
         """Kill the strays that are due, and reap dead orphans. `children` may be out of date."""
-        running = {n: s for n, s in self._started.items() if not _is_over(s.process)}
+        running = {n: s for n, s in self._started.items() if not _is_reaped(s.process)}
         before, self._started = self._started, running
         known = {each.process.pid for each in before.values() if each.process is not None}
         self._orphans = {
@@ -152,12 +152,12 @@ class Strays:
         starting = min((n for n, s in running.items() if s.process is None), default=inf)
         underway = min((n for n, s in running.items() if s.is_underway), default=inf)
         for child, orphan in self._orphans.items():
-            fields = _facts(child.pid)
+            fields = _stat_fields(child.pid)
             if fields is None or not _is_child(fields) or fields[19] != child.born:
                 continue
             if fields[0] == b"Z":
                 if starting > orphan.serial:
-                    _bury(child.pid)
+                    _reap(child.pid)
                 continue
             # Remember a match, because a later exec may clear the environment.
             orphan.is_stray = orphan.is_stray or self._is_stray(child.pid)
@@ -165,7 +165,7 @@ class Strays:
                 self._end(child.pid, orphan)
 
     def _is_stray(self, pid: int) -> bool:
-        return not self._has_strangers or _variable(pid, MARK_VARIABLE) == self._mark
+        return not self._has_foreign_orphans or _variable(pid, MARK_VARIABLE) == self._mark
 
     def _end(self, pid: int, orphan: _Orphan) -> None:
         fields = {"pid": pid, "command": _command(pid), "handler": _variable(pid, HANDLER_VARIABLE)}
@@ -178,23 +178,23 @@ class Strays:
             return
         except PermissionError:
             orphan.is_out_of_reach = True
-        if not orphan.is_told:
-            orphan.is_told = True
+        if not orphan.is_logged:
+            orphan.is_logged = True
             if orphan.is_out_of_reach:
                 message = "a process that a handler left behind belongs to another user: it runs on"
             else:
                 message = "a process that a handler left behind is killed"
                 self.killed += 1
             self._log.warning(message, **fields)
-        _bury(pid)  # if it has not exited yet, the next scan reaps it
+        _reap(pid)  # if it has not exited yet, the next scan reaps it
 
 
-def _is_over(process: trio.Process | None) -> bool:
+def _is_reaped(process: trio.Process | None) -> bool:
     """Return whether the process has been reaped, so that its pid may have been reused."""
     return process is not None and process.returncode is not None
 
 
-def _bury(pid: int) -> None:
+def _reap(pid: int) -> None:
     try:
         os.waitpid(pid, os.WNOHANG)
     except ChildProcessError:
@@ -213,7 +213,7 @@ def _children() -> set[_Child]:
     """Return this process's children. Only some kernels list them, so scan all processes."""
     found = set()
     for name in os.listdir("/proc"):
-        if name.isdigit() and (fields := _facts(int(name))) and _is_child(fields):
+        if name.isdigit() and (fields := _stat_fields(int(name))) and _is_child(fields):
             found.add(_Child(int(name), fields[19]))
     return found
 
@@ -222,7 +222,7 @@ def _is_child(fields: list[bytes]) -> bool:
     return int(fields[1]) == os.getpid()
 
 
-def _facts(pid: int) -> list[bytes] | None:
+def _stat_fields(pid: int) -> list[bytes] | None:
     """Read /proc/PID/stat after the name: state, parent, ..., start time at 19. Hot path."""
     try:
         descriptor = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)

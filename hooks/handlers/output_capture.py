@@ -10,16 +10,16 @@ from typing import Final
 
 import trio
 
-from hooks.execution.attempt import Note
+from hooks.execution.attempt import JobOutput
 from hooks.limits import HookLimits
 from hooks.ports import Log
 from pubsub.encoding import shorten
 
 _READ_BYTES: Final = 64 * 1024
-_HEAD_BYTES: Final = 100  # overhead per log line: time, level, node, term and message
+_LINE_OVERHEAD_BYTES: Final = 100  # overhead per log line: time, level, node, term and message
 
 
-class Printed:
+class OutputForwarder:
     """The rate-limited output of one host process."""
 
     def __init__(self, log: Log, host: str, limits: HookLimits, what: str = "handler") -> None:
@@ -36,7 +36,7 @@ class Printed:
     def write(self, level: str, message: str, fields: dict[str, object]) -> None:
         """Log a handler's line, unless the rate limit is exceeded."""
         size = len(message) + sum(len(str(value)) for value in fields.values())
-        if self._has_room(size):
+        if self._admit(size):
             write = {"debug": self._log.debug, "info": self._log.info, "error": self._log.error}
             write.get(level, self._log.warning)(message, **fields)
 
@@ -63,16 +63,16 @@ class Printed:
             self._tell()
 
     def _take(self, line: bytes) -> None:
-        if line.strip() and self._has_room(len(line)):
+        if line.strip() and self._admit(len(line)):
             text = shorten(line.decode(errors="replace"), self._line_bytes_max)
             self._log.info(f"{self._what} printed", host=self._host, line=text)
 
-    def _has_room(self, size: int) -> bool:
+    def _admit(self, size: int) -> bool:
         now = trio.current_time()
         if now >= self._second_ends:
             self._tell()
             self._second_ends, self._bytes = now + 1.0, 0
-        self._bytes += size + _HEAD_BYTES
+        self._bytes += size + _LINE_OVERHEAD_BYTES
         if self._bytes <= self._second_bytes_max:
             return True
         self._left_out += 1
@@ -95,7 +95,7 @@ def line_of(message: str, fields: Mapping[str, object]) -> str:
 class JobLog:
     """A logger for an in-process handler that writes to both the node's log and the job's."""
 
-    def __init__(self, log: Log, note: Note) -> None:
+    def __init__(self, log: Log, note: JobOutput) -> None:
         self._log = log
         self._note = note
 

@@ -44,7 +44,7 @@ class Rendering(NamedTuple):
     entries: int  # how many were included
 
 
-class _Unfit(ValueError):
+class _InvalidEntry(ValueError):
     """An entry is invalid. The message has the reason."""
 
 
@@ -56,7 +56,7 @@ def render(handler: HandlerDefinition, entries: Iterable[Entry]) -> Rendering:
     return _file_sd(settings, sorted(entries))
 
 
-def _sorted_out(
+def _split_valid(
     entries: Sequence[Entry], read: Callable[[Entry], T]
 ) -> tuple[list[T], tuple[tuple[str, str], ...]]:
     """Return the entries that `read` accepts, and the name and reason for each of the others."""
@@ -65,7 +65,7 @@ def _sorted_out(
     for entry in entries:
         try:
             fit.append(read(entry))
-        except _Unfit as reason:
+        except _InvalidEntry as reason:
             left_out.append((entry.name, str(reason)))
     return fit, tuple(left_out)
 
@@ -76,7 +76,7 @@ def _hosts(handler: str, settings: FileSettings, entries: Sequence[Entry]) -> Re
     lines = [f"{MARK.decode()}{name}: changes are overwritten."]
     if settings.block:
         lines = [f"# Begin of the handler {name}: changes up to its end are overwritten."]
-    fit, left_out = _sorted_out(entries, partial(_host, settings))
+    fit, left_out = _split_valid(entries, partial(_host, settings))
     lines += [f"{address}\t{' '.join(names)}" for address, names in fit]
     if settings.block:
         lines.append(f"# End of the handler {name}.")
@@ -115,9 +115,9 @@ def _host(settings: FileSettings, entry: Entry) -> tuple[str, list[str]]:
         address = _text(entry).strip()
     plain = _plain_address(address) if isinstance(address, str) else None
     if plain is None:
-        raise _Unfit(f"{_shown(address)} is no IP address")
+        raise _InvalidEntry(f"{_shown(address)} is no IP address")
     if not isinstance(names, list) or not 0 < len(names) <= _NAMES_MAX:
-        raise _Unfit(f"names: a list of 1 to {_NAMES_MAX} names is expected")
+        raise _InvalidEntry(f"names: a list of 1 to {_NAMES_MAX} names is expected")
     suffix = "" if settings.domain is None else f".{settings.domain.strip('.')}"
     return plain, [_host_name(name, suffix) for name in names]
 
@@ -126,14 +126,14 @@ def _host_name(name: object, suffix: str) -> str:
     whole = f"{name}{suffix}"
     fits = isinstance(name, str) and len(whole.encode(errors="replace")) <= _HOST_BYTES_MAX
     if not fits or not all(_HOST_LABEL.fullmatch(part) for part in whole.split(".")):
-        raise _Unfit(f"{_shown(name)} is no host name")
+        raise _InvalidEntry(f"{_shown(name)} is no host name")
     return whole
 
 
 def _file_sd(settings: FileSettings, entries: Sequence[Entry]) -> Rendering:
     """Render Prometheus targets as JSON, with one group per label set, sorted by labels."""
     groups: dict[tuple[tuple[str, str], ...], list[str]] = {}
-    fit, left_out = _sorted_out(entries, partial(_targets, settings))
+    fit, left_out = _split_valid(entries, partial(_targets, settings))
     for targets, labels in fit:
         groups.setdefault(labels, []).extend(targets)
     return Rendering(_document(groups), left_out, len(fit))
@@ -170,14 +170,16 @@ def _targets(settings: FileSettings, entry: Entry) -> tuple[list[str], tuple[tup
     else:
         targets = [_text(entry).strip()]
     if not isinstance(targets, list) or not targets:
-        raise _Unfit("targets: a list of HOST:PORT is expected")
+        raise _InvalidEntry("targets: a list of HOST:PORT is expected")
     if not isinstance(labels, dict) or len(labels) > _LABELS_MAX:
-        raise _Unfit(f"labels: a map of at most {_LABELS_MAX} is expected")
+        raise _InvalidEntry(f"labels: a map of at most {_LABELS_MAX} is expected")
     for name, value in labels.items():
         if not _METRIC_LABEL.fullmatch(name):
-            raise _Unfit(f"{_shown(name)} is no name of a label")
+            raise _InvalidEntry(f"{_shown(name)} is no name of a label")
         if not isinstance(value, str) or len(value.encode(errors="replace")) > _LABEL_BYTES_MAX:
-            raise _Unfit(f"label {name}: a text of at most {_LABEL_BYTES_MAX} bytes is expected")
+            raise _InvalidEntry(
+                f"label {name}: a text of at most {_LABEL_BYTES_MAX} bytes is expected"
+            )
         _encoded(value)
     merged = {**labels, **dict(settings.labels)}
     return [_target(settings, target) for target in targets], tuple(sorted(merged.items()))
@@ -185,12 +187,12 @@ def _targets(settings: FileSettings, entry: Entry) -> tuple[list[str], tuple[tup
 
 def _target(settings: FileSettings, target: object) -> str:
     if not isinstance(target, str):
-        raise _Unfit(f"{_shown(target)} is no HOST:PORT")
+        raise _InvalidEntry(f"{_shown(target)} is no HOST:PORT")
     host, port = split_address(target)
     if port is None:
         port = settings.port
     if port is None:
-        raise _Unfit(f"{_shown(target)} names no port, and the handler has none either")
+        raise _InvalidEntry(f"{_shown(target)} names no port, and the handler has none either")
     bare = host.removeprefix("[").removesuffix("]")
     if _plain_address(bare) is None:
         _host_name(host, "")
@@ -204,7 +206,7 @@ def split_address(address: str) -> tuple[str, int | None]:
         return address.removeprefix("[").removesuffix("]"), None
     fits = port.isascii() and port.isdigit() and len(port) <= len(str(_PORT_MAX))
     if not fits or not 0 < int(port) <= _PORT_MAX:
-        raise _Unfit(f"{_shown(address)} is no HOST:PORT")
+        raise _InvalidEntry(f"{_shown(address)} is no HOST:PORT")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -222,7 +224,7 @@ def _text(entry: Entry) -> str:
     try:
         return entry.value.decode()
     except UnicodeDecodeError:
-        raise _Unfit("its value is not text") from None
+        raise _InvalidEntry("its value is not text") from None
 
 
 def _json(entry: Entry, keys: tuple[str, ...]) -> dict[str, Any] | None:
@@ -232,11 +234,11 @@ def _json(entry: Entry, keys: tuple[str, ...]) -> dict[str, Any] | None:
     try:
         found = json.loads(entry.value)
     except (ValueError, RecursionError):
-        raise _Unfit("its value begins as a JSON object and is none") from None
+        raise _InvalidEntry("its value begins as a JSON object and is none") from None
     assert isinstance(found, dict), "it begins with a brace"
     for key in found:
         if key not in keys:
-            raise _Unfit(f"{_shown(key)}: only {' and '.join(keys)} are expected")
+            raise _InvalidEntry(f"{_shown(key)}: only {' and '.join(keys)} are expected")
     return found
 
 
@@ -244,7 +246,7 @@ def _encoded(text: str) -> None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise _Unfit("a text in it is not Unicode") from None
+        raise _InvalidEntry("a text in it is not Unicode") from None
 
 
 def _shown(value: object) -> str:

@@ -28,14 +28,14 @@ from hooks.execution.attempt import (
     Attempt,
     Failed,
     FailureKind,
-    Note,
-    NotYet,
+    JobOutput,
     Outcome,
+    Postponed,
     Succeeded,
     bounded,
 )
 from hooks.execution.runner import Runner
-from hooks.handlers.cancellation import asking
+from hooks.handlers.cancellation import forward_cancellation
 from hooks.handlers.host_process import describe_status, signal_group
 from hooks.jobs import commands
 from hooks.limits import DEFAULT_LIMITS, HookLimits
@@ -80,7 +80,7 @@ class ShellRunner(Runner):
         started_at = trio.current_time()
         try:
             process = await self._spawn(
-                [*limiting(settings), *command_line(settings)],
+                [*ulimit_prefix(settings), *command_line(settings)],
                 stdin=PIPE,
                 stdout=PIPE,
                 stderr=PIPE,
@@ -95,7 +95,7 @@ class ShellRunner(Runner):
         errors = _Output(settings.output_bytes_max)
         stopped: bool | None = None
         try:
-            stopped = await self._attend(process, documents(attempt), printed, errors, attempt)
+            stopped = await self._communicate(process, documents(attempt), printed, errors, attempt)
         finally:
             if stopped is None:  # cancelled: another node may be about to run it
                 signal_group(process)
@@ -123,11 +123,11 @@ class ShellRunner(Runner):
         if status != 0:
             final = status in ShellSettings.of(attempt.handler.settings).final_exit_codes
             if status == commands.NOT_YET and attempt.is_at_job and not final:
-                return NotYet(commands.delay_ms(errors.text(), printed.text()), output)
+                return Postponed(commands.delay_ms(errors.text(), printed.text()), output)
             return self._failed(FailureKind.ERROR, describe_status(status), errors, output, final)
         return Succeeded(output=output)
 
-    async def _attend(
+    async def _communicate(
         self,
         process: trio.Process,
         document: bytes,
@@ -146,7 +146,9 @@ class ShellRunner(Runner):
             nursery.start_soon(printed.drain, process.stdout, drained[0], attempt.note)
             nursery.start_soon(errors.drain, process.stderr, drained[1], attempt.note)
             with trio.move_on_after(attempt.timeout_seconds):
-                async with asking(attempt, partial(signal_group, process, signal.SIGTERM)):
+                async with forward_cancellation(
+                    attempt, partial(signal_group, process, signal.SIGTERM)
+                ):
                     await process.wait()
             if process.returncode is None:
                 stopped = True
@@ -233,7 +235,7 @@ def missing(handler: HandlerDefinition, available: Mapping[str, str]) -> str | N
     return f"command {program} is not there or not executable{searched}"
 
 
-def limiting(settings: ShellSettings) -> list[str]:
+def ulimit_prefix(settings: ShellSettings) -> list[str]:
     """Return the prefix that applies resource limits: a shell that runs `ulimit` and `exec`.
 
     The script contains only numbers, nothing from the event. Setting the limits between fork and
@@ -299,7 +301,7 @@ class _Output:
         self,
         stream: trio.abc.ReceiveStream,
         ended: trio.Event,
-        note: Note | None,
+        note: JobOutput | None,
     ) -> None:
         """Read until EOF, and pass all output to `note` as it arrives."""
         decoder = getincrementaldecoder("utf-8")("replace")

@@ -16,15 +16,15 @@ from typing import Final
 import trio
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
-from hooks.execution.attempt import Attempt, Failed, FailureKind, NotYet, Outcome, Succeeded
+from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
 from hooks.execution.history import History
 from hooks.execution.runner import Runner
-from hooks.jobs.progress_reports import Notes
+from hooks.jobs.progress_reports import ProgressReporter
 from hooks.jobs.submission import delivery_of
 from hooks.limits import HookLimits
-from hooks.ports import ClusterPort, JobInHand, JobLost, JobRefused
+from hooks.ports import ClaimedJob, ClusterPort, JobLost, JobRefused
 
-NOBODY_MS: Final = 10_000
+NO_HANDLER_DELAY_MS: Final = 10_000
 """The redelivery delay for a job with no handler on this node. Another node may have one."""
 
 
@@ -45,14 +45,14 @@ class JobAttempts:
 
     async def make(
         self,
-        job: JobInHand,
+        job: ClaimedJob,
         handler: HandlerDefinition | None,
         free: Mapping[str, trio.CapacityLimiter],
         scope: trio.CancelScope,
     ) -> None:
         """Run an attempt once its handler has a slot in `free`. Cancelling `scope` stops it."""
         outcome: Outcome | None = None
-        notes = Notes(job.note)
+        notes = ProgressReporter(job.note)
         with scope:
             if handler is not None:
                 async with free[handler.name], trio.open_nursery() as nursery:
@@ -75,7 +75,9 @@ class JobAttempts:
                 "effects refused", handler=handler.name, job=job.id, reason=str(error)
             )
 
-    async def _run(self, job: JobInHand, handler: HandlerDefinition, notes: Notes) -> Outcome:
+    async def _run(
+        self, job: ClaimedJob, handler: HandlerDefinition, notes: ProgressReporter
+    ) -> Outcome:
         port, metrics = self._port, self._history.metrics_of(handler.name)
         try:
             delivery, coalesced = delivery_of(job.event)
@@ -118,7 +120,7 @@ class JobAttempts:
         return outcome
 
     async def _tell(
-        self, job: JobInHand, handler: HandlerDefinition | None, outcome: Outcome | None
+        self, job: ClaimedJob, handler: HandlerDefinition | None, outcome: Outcome | None
     ) -> None:
         if isinstance(outcome, Succeeded):
             result = outcome.result
@@ -126,9 +128,9 @@ class JobAttempts:
             await job.complete(value, outcome.effects)
             if handler is not None:
                 self._history.metrics_of(handler.name).completed += 1
-        elif isinstance(outcome, NotYet):
+        elif isinstance(outcome, Postponed):
             await job.put_off(outcome.delay_ms)
         elif outcome is None:
-            await job.put_off(NOBODY_MS if handler is None else 0)
+            await job.put_off(NO_HANDLER_DELAY_MS if handler is None else 0)
         else:
             await job.fail(outcome.error, final=outcome.final)

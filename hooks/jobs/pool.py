@@ -12,14 +12,14 @@ import trio
 
 from hooks.configuration.definition import HandlerDefinition
 from hooks.jobs.attempts import JobAttempts
-from hooks.ports import ClusterPort, JobInHand, JobLost, JobsOfQueue
+from hooks.ports import ClaimedJob, ClusterPort, JobLost, JobStream
 from pubsub.jobs import tables
 
-AGAIN_S: Final = 5.0
+RETRY_S: Final = 5.0
 """The retry interval for a queue that was removed, or that an older release does not know."""
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 """How often a pool checks that its jobs should still run on this node."""
-LOST_S: Final = 0.1
+LEASE_MARGIN_S: Final = 0.1
 """A job is stopped when its lease has only this much time left.
 
 The shortest lease is 0.5 s, and a lease is extended when half of it has passed.
@@ -41,7 +41,7 @@ class Pool:
         """`free` limits each handler's attempts across this pool and any draining pools."""
         self.queue = queue
         self.handlers = tuple(handlers)
-        self.in_hand: dict[JobInHand, trio.CancelScope] = {}
+        self.in_flight: dict[ClaimedJob, trio.CancelScope] = {}
         self.ended = trio.Event()
         self._port = port
         self._attempts = attempts
@@ -60,7 +60,7 @@ class Pool:
                 if problem not in (None, logged):
                     self._port.log.warning("no jobs for now", queue=self.queue, reason=problem)
                     logged = problem
-                with trio.move_on_after(AGAIN_S):
+                with trio.move_on_after(RETRY_S):
                     await self._retired.wait()
         finally:
             self.ended.set()
@@ -76,7 +76,7 @@ class Pool:
 
     def stop(self) -> None:
         """Stop the running jobs and return them to the queue."""
-        for scope in self.in_hand.values():
+        for scope in self.in_flight.values():
             scope.cancel()
 
     async def _work(self) -> str | None:
@@ -92,29 +92,29 @@ class Pool:
             nursery.cancel_scope.cancel()
         return problem
 
-    async def _take(self, jobs: JobsOfQueue, nursery: trio.Nursery) -> str:
+    async def _take(self, jobs: JobStream, nursery: trio.Nursery) -> str:
         while True:
             await self._wait_until_fewer(self._places)
             try:
                 job = await anext(jobs)
             except JobLost as error:
                 return str(error)
-            self.in_hand[job] = trio.CancelScope()
+            self.in_flight[job] = trio.CancelScope()
             nursery.start_soon(self._do, job)
 
-    async def _do(self, job: JobInHand) -> None:
+    async def _do(self, job: ClaimedJob) -> None:
         name = job.event.topic
         handler = next(
             (each for each in self.handlers if each.job and each.job.matches(name)), None
         )
         try:
-            await self._attempts.make(job, handler, self._free, self.in_hand[job])
+            await self._attempts.make(job, handler, self._free, self.in_flight[job])
         finally:
-            del self.in_hand[job]
+            del self.in_flight[job]
             self._changed.set()
 
     async def _wait_until_fewer(self, jobs: int) -> None:
-        while len(self.in_hand) >= jobs:
+        while len(self.in_flight) >= jobs:
             self._changed = trio.Event()
             await self._changed.wait()
 
@@ -122,11 +122,11 @@ class Pool:
         """Signal cancelled jobs, and stop expiring ones before another node can take them."""
         while True:
             now = trio.current_time()
-            next_end = min((job.until for job in self.in_hand), default=now + LOOK_S)
-            await trio.sleep(min(max(next_end - LOST_S - now, LOST_S / 2), LOOK_S))
-            for job, scope in self.in_hand.items():
+            next_end = min((job.until for job in self.in_flight), default=now + POLL_S)
+            await trio.sleep(min(max(next_end - LEASE_MARGIN_S - now, LEASE_MARGIN_S / 2), POLL_S))
+            for job, scope in self.in_flight.items():
                 is_running, is_cancelling = tables.standing(self._port.connection, job.id)
                 if is_cancelling:
                     job.cancelling.set()
-                if not is_running or job.until <= trio.current_time() + LOST_S:
+                if not is_running or job.until <= trio.current_time() + LEASE_MARGIN_S:
                     scope.cancel()

@@ -7,11 +7,11 @@ import trio
 
 from pubsub.limits import JOB_LOG_BYTES_MAX
 
-TELL_S: Final = 1.0
+REPORT_EVERY_S: Final = 1.0
 """How often new output is appended to a job's log. Each append is a Raft entry."""
 
 
-class Notes:
+class ProgressReporter:
     """Buffers the tail of the output that is not in the job's log yet."""
 
     def __init__(self, tell: Callable[[str, int | None], Awaitable[object]]) -> None:
@@ -29,17 +29,17 @@ class Notes:
     async def run(self) -> None:
         """Send complete lines and progress periodically, until cancelled."""
         while True:
-            await trio.sleep(TELL_S)
+            await trio.sleep(REPORT_EVERY_S)
             lines, end, rest = self._text.rpartition("\n")
             self._text = rest
-            await self._say(lines + end)
+            await self._send(lines + end)
 
     async def flush(self) -> None:
         """Send everything that is buffered, after the job has ended."""
         text, self._text = self._text, ""
-        await self._say(text)
+        await self._send(text)
 
-    async def _say(self, text: str) -> None:
+    async def _send(self, text: str) -> None:
         percent, self._percent = self._percent, None
         if text or percent is not None:
             await self._tell(text.removesuffix("\n"), percent)

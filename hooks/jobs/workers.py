@@ -39,7 +39,7 @@ class Workers:
     @property
     def under_way(self) -> int:
         """The number of jobs in flight."""
-        return sum(len(pool.in_hand) for pool in self._pools)
+        return sum(len(pool.in_flight) for pool in self._pools)
 
     def running(self) -> Counter[str]:
         """Return the number of running jobs per handler, including idle handlers."""

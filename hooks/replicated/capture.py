@@ -112,7 +112,7 @@ def listing(connection: apsw.Connection) -> list[Rule]:
     return [Rule(*row) for row in rows]
 
 
-def is_told(connection: apsw.Connection) -> bool:
+def is_configured(connection: apsw.Connection) -> bool:
     """Return whether rules were ever set. After that, configuration files cannot change them."""
     return connection.execute("SELECT told FROM capture_origin").get is not None
 
@@ -152,7 +152,7 @@ def set_rule(apply: Capturing, prefix: Any, mode: Any, bytes_kept: Any = None) -
             "limit_exceeded", f"a cluster has at most {CAPTURE_RULES_MAX} rules of capture"
         )
     rule = complete(prefix, mode, bytes_kept)
-    _tell(apply.connection)
+    _mark_configured(apply.connection)
     if known.get(prefix) == rule:
         return False
     _store(apply, rule)
@@ -167,7 +167,7 @@ def delete_rule(apply: Capturing, prefix: Any) -> bool | Rejection:
             return malformed("prefix: a text is needed")
         detail = f'there is no rule of capture for "{prefix}"{did_you_mean(prefix, known)}'
         return Rejection("unknown_rule", detail)
-    _tell(apply.connection)
+    _mark_configured(apply.connection)
     apply.connection.execute("DELETE FROM capture_rules WHERE prefix = ?", (prefix,))
     _changed(apply, Rule(prefix, FULL))
     return True
@@ -188,8 +188,8 @@ def seed(apply: Capturing, rules: Any) -> list[str] | Rejection:
         if problem is not None:
             return malformed(problem)
         wanted.append(complete(*row))
-    if not is_told(apply.connection) and wanted:
-        _tell(apply.connection)
+    if not is_configured(apply.connection) and wanted:
+        _mark_configured(apply.connection)
         for rule in wanted:
             _store(apply, rule)
     return differing(apply.connection, wanted)
@@ -230,5 +230,5 @@ def _changed(apply: Capturing, rule: Rule) -> None:
     apply.emit(SYSTEM_SETTINGS_CHANGED, None, (SETTING, value, actor), apply.meta)
 
 
-def _tell(connection: apsw.Connection) -> None:
+def _mark_configured(connection: apsw.Connection) -> None:
     connection.execute("INSERT OR IGNORE INTO capture_origin VALUES(0, 1)")

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from hooks.configuration.definition import handler_of
 from hooks.delivery import Delivery, deliver, deliver_again
-from hooks.events.catalogue import ABOUT_HOOKS
+from hooks.events.catalogue import HOOK_TOPIC_PREFIX
 from hooks.webhooks import attempt_log
 from pubsub.apply import Apply
 from pubsub.consumer_groups import checkpoint as checkpoints
@@ -47,17 +47,19 @@ def checkpoint(
         failed += [(dead_letter, SKIPPED) for dead_letter in outcome.skipped]
         for dead_letter, verdict in sorted(failed):
             failure = (dead_letter.attempts, cut_error(dead_letter.error), node, verdict)
-            _tell(apply, HOOK_FAILED, group, dead_letter.revision, failure)
+            _emit_outcome(apply, HOOK_FAILED, group, dead_letter.revision, failure)
         for revision, attempts, duration_ms, events in sorted(outcome.executed):
             execution = (attempts, events, node, duration_ms)
-            _tell(apply, HOOK_EXECUTED, group, revision, execution)
+            _emit_outcome(apply, HOOK_EXECUTED, group, revision, execution)
     return outcome.refused
 
 
-def _tell(apply: Apply, topic: int, group: str, revision: int, details: tuple[Any, ...]) -> None:
+def _emit_outcome(
+    apply: Apply, topic: int, group: str, revision: int, details: tuple[Any, ...]
+) -> None:
     """Emit an event about the outcome of another event, unless that one is about hooks."""
     delivery = _delivery(apply, group, revision)
-    if delivery is None or delivery.topic.startswith(ABOUT_HOOKS):
+    if delivery is None or delivery.topic.startswith(HOOK_TOPIC_PREFIX):
         return
     data = (handler_of(group), revision, delivery.topic, delivery.event.key, *details)
     # Record the event as the cause, so that a chain of such events and effects is bounded.

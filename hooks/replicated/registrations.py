@@ -232,12 +232,12 @@ def take(apply: Apply, node: str, item: Reported, own_groups: list[str]) -> list
     row = find(connection, item.name)
     if item.policy is None:
         if row is not None and row.removed:
-            _bring_back(apply, node, row)
+            _restore(apply, node, row)
         return [item.name, 0 if row is None else row.version, KEPT, item.problem]
     assert item.packed is not None
     version, scope = item.policy["version"], item.policy["scope"]
     if row is None:
-        revision = _tell(apply, item.name, version, node, "registered")
+        revision = _emit_registered(apply, item.name, version, node, "registered")
         connection.execute(
             "INSERT INTO hooks VALUES(?, ?, ?, ?, ?, NULL, 0, ?)",
             (item.name, version, item.packed, scope, int(item.enabled), revision),
@@ -250,7 +250,7 @@ def take(apply: Apply, node: str, item: Reported, own_groups: list[str]) -> list
         reason = _why_kept(connection, row, item.policy, own_groups)
         if reason is None:
             change = "back" if row.removed else "changed"
-            revision = _tell(apply, item.name, version, node, change)
+            revision = _emit_registered(apply, item.name, version, node, change)
             connection.execute(
                 "UPDATE hooks SET version = ?, policy = ?, scope = ?, removed = 0, revision = ?"
                 " WHERE name = ?",
@@ -258,7 +258,7 @@ def take(apply: Apply, node: str, item: Reported, own_groups: list[str]) -> list
             )
             return [item.name, version, REGISTERED, None]
     if row.removed:
-        _bring_back(apply, node, row)
+        _restore(apply, node, row)
         if reason is None:
             return [item.name, row.version, REGISTERED, None]
     return [item.name, row.version, SAME if reason is None else KEPT, reason]
@@ -279,9 +279,9 @@ def _why_kept(
     return None
 
 
-def _bring_back(apply: Apply, node: str, row: Stored) -> None:
+def _restore(apply: Apply, node: str, row: Stored) -> None:
     """Restore a removed handler that a node has reported again."""
-    _tell(apply, row.name, row.version, node, "back")
+    _emit_registered(apply, row.name, row.version, node, "back")
     apply.connection.execute("UPDATE hooks SET removed = 0 WHERE name = ?", (row.name,))
 
 
@@ -317,7 +317,7 @@ def _is_deleted(connection: apsw.Connection, item: Reported) -> bool:
     return of_cluster and not _is_endpoint(connection, item.name)
 
 
-def _tell(apply: Apply, name: str, version: int, node: str, change: str) -> int:
+def _emit_registered(apply: Apply, name: str, version: int, node: str, change: str) -> int:
     return apply.emit(HOOK_REGISTERED, None, (name, version, node, change), apply.meta)
 
 

@@ -36,8 +36,8 @@ from hooks.limits import (
     HookLimits,
 )
 from hooks.vetoes.rule import (
-    ASKS,
     CONDITION,
+    DEFINING_FIELDS,
     PREFIX_BYTES_MAX,
     PRIORITY_MAX,
     Mode,
@@ -162,7 +162,9 @@ def parse_veto(
         return None, reader.problems
     values = {key: value for key, value in reader.values.items() if key in _RULE_KEYS}
     settings = {key: value for key, value in reader.values.items() if key in _TYPE_OF_KEY}
-    rule_type = kind or next((each for each, key in ASKS.items() if key in values), CONDITION)
+    rule_type = kind or next(
+        (each for each, key in DEFINING_FIELDS.items() if key in values), CONDITION
+    )
     rule = rule_of(values | {"type": str(rule_type)})
     if isinstance(rule, str):
         key = next((key for key in values if rule.startswith(f"{key} ")), "name")
@@ -185,11 +187,13 @@ VETOES: Final = TableArray("[[hooks.veto]]", KEYS, _parse_and_compile, lambda li
 def _find_code_type(reader: TableReader) -> HandlerType | None:
     """Return the handler type of the rule's code, or None if the rule has no code."""
     code_keys = [kind.settings.required_key for kind in CODE_TYPES]
-    given = [key for key in (*code_keys, *ASKS.values()) if key in reader.table]
+    given = [key for key in (*code_keys, *DEFINING_FIELDS.values()) if key in reader.table]
     if len(given) > 1:
         reader.problem(given[0], f"cannot be combined with {given[1]}: a rule has only one check")
     if not given:
-        reader.problem("require", f"set one of {', '.join((*ASKS.values(), *code_keys))}")
+        reader.problem(
+            "require", f"set one of {', '.join((*DEFINING_FIELDS.values(), *code_keys))}"
+        )
     return next((kind for kind in CODE_TYPES if kind.settings.required_key in given), None)
 
 
@@ -232,4 +236,6 @@ def _build_handler(rule: Rule, kind: HandlerType, settings: dict[str, Any]) -> H
     )
 
 
-assert not ASKS.keys() & set(HandlerType), "rule types and handler types share one namespace"
+assert not DEFINING_FIELDS.keys() & set(HandlerType), (
+    "rule types and handler types share one namespace"
+)

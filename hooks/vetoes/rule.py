@@ -27,9 +27,9 @@ from pubsub.topics import Pattern, is_reserved, validate_name, validate_pattern,
 CONDITION: Final = "condition"
 SUBSCRIBER: Final = "subscriber"
 JSON_SCHEMA: Final = "schema"
-ASKS: Final = {CONDITION: "require", JSON_SCHEMA: "schema", SUBSCRIBER: "ask"}
+DEFINING_FIELDS: Final = {CONDITION: "require", JSON_SCHEMA: "schema", SUBSCRIBER: "ask"}
 """The rule types that every node can evaluate, and the field that defines each."""
-IN_PLACE: Final = (CONDITION, JSON_SCHEMA)
+LOCAL_TYPES: Final = (CONDITION, JSON_SCHEMA)
 """The rule types that a node evaluates itself, without calling other code."""
 PREFIX_BYTES_MAX: Final = 1_024  # the same as for a key
 PRIORITY_MAX: Final = 1_000
@@ -111,8 +111,8 @@ def rule_of(table: Any) -> Rule | str:
             return f"{key} of a veto rule has a wrong type or value"
     if "name" not in table or "operations" not in table:
         return "a veto rule needs a name and operations"
-    needed = ASKS.get(table.get("type", CONDITION))
-    if [key for key in ASKS.values() if key in table] != [needed] * (needed is not None):
+    needed = DEFINING_FIELDS.get(table.get("type", CONDITION))
+    if [key for key in DEFINING_FIELDS.values() if key in table] != [needed] * (needed is not None):
         return "a veto rule asks one of a condition, a schema, subscribers and code"
     return Rule(**{key: _BUILDERS.get(key, _same)(value) for key, value in table.items()})
 

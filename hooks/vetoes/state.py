@@ -30,7 +30,7 @@ from hooks.limits import (
     VETO_REASON_BYTES_MAX,
     VETOES_MAX,
 )
-from hooks.vetoes.rule import ASKS, IN_PLACE, Mode, Rule, rule_of
+from hooks.vetoes.rule import DEFINING_FIELDS, LOCAL_TYPES, Mode, Rule, rule_of
 from pubsub.arguments import malformed
 from pubsub.events import VETO_CHANGED, VETO_REFUSED, Meta
 from pubsub.rejection import Rejection
@@ -65,7 +65,7 @@ VETOED: Final = "vetoed"
 """The rejection code. The detail is the rule's name, a colon and the reason."""
 
 
-class Standing(NamedTuple):
+class ActiveRules(NamedTuple):
     """One version of the active rules."""
 
     version: int
@@ -82,7 +82,7 @@ class Objection(NamedTuple):
     reason: str
 
 
-class Shown(NamedTuple):
+class RuleStatus(NamedTuple):
     """A rule with its status and statistics, for listings."""
 
     rule: Rule
@@ -94,30 +94,30 @@ class Shown(NamedTuple):
     differing: tuple[str, ...]  # those whose definition differs from the active one
 
 
-class Judged(Protocol):
+class VetoContext(Protocol):
     """The parts of the entry being applied that the operations use."""
 
     connection: apsw.Connection
     meta: Meta | None
     steady_ms: int
     elapsed_ms: int
-    vetoes: Standing | None
+    vetoes: ActiveRules | None
 
     def emit(self, topic: int | str, key: str | None, data: object, meta: Meta | None) -> int: ...
 
 
-def load(connection: apsw.Connection) -> Standing | None:
+def load(connection: apsw.Connection) -> ActiveRules | None:
     """Return the active rules, or None if there never were any, so writes can skip the check."""
     version = connection.execute("SELECT version FROM veto_state").get
     if version is None:
         return None
     rows = connection.execute("SELECT rule FROM veto_rules WHERE enabled ORDER BY name")
-    rules = sorted((_unpacked(packed) for (packed,) in rows), key=_place)
+    rules = sorted((_unpacked(packed) for (packed,) in rows), key=_evaluation_order)
     operations = frozenset(each for rule in rules for each in rule.operations)
-    return Standing(int(version), tuple(rules), operations)
+    return ActiveRules(int(version), tuple(rules), operations)
 
 
-def listing(connection: apsw.Connection) -> list[Shown]:
+def listing(connection: apsw.Connection) -> list[RuleStatus]:
     """Return all rules, sorted by name."""
     sources: dict[str, list[tuple[str, bytes]]] = {}
     for name, node, packed in connection.execute("SELECT * FROM veto_sources ORDER BY name, node"):
@@ -128,7 +128,7 @@ def listing(connection: apsw.Connection) -> list[Shown]:
     ):
         at = sources.get(name, [])
         found.append(
-            Shown(
+            RuleStatus(
                 rule=_unpacked(packed),
                 enabled=bool(enabled),
                 refused=refused,
@@ -150,7 +150,7 @@ def declared(connection: apsw.Connection, node: str) -> list[dict[str, Any]]:
 # --- operations ---
 
 
-def define(apply: Judged, table: Any) -> bool | Rejection:
+def define(apply: VetoContext, table: Any) -> bool | Rejection:
     """Apply `veto.define`, and return whether the active rule changed.
 
     Rules with code are rejected, because code comes only from configuration files.
@@ -158,7 +158,7 @@ def define(apply: Judged, table: Any) -> bool | Rejection:
     rule = rule_of(table)
     if isinstance(rule, str):
         return malformed(f"veto.define: {rule}")
-    if rule.type not in ASKS:
+    if rule.type not in DEFINING_FIELDS:
         return malformed("veto.define: a rule with code comes from the file of a node")
     if problem := _fits(apply.connection, [rule]):
         return problem
@@ -168,7 +168,7 @@ def define(apply: Judged, table: Any) -> bool | Rejection:
     return _take(apply, BY_REQUEST, rule)
 
 
-def remove(apply: Judged, name: Any) -> bool | Rejection:
+def remove(apply: VetoContext, name: Any) -> bool | Rejection:
     """Apply `veto.remove` to a rule that was defined by a request."""
     unknown = _unknown(apply.connection, name)
     if unknown is not None:
@@ -178,22 +178,22 @@ def remove(apply: Judged, name: Any) -> bool | Rejection:
     if BY_REQUEST not in nodes:
         detail = f'"{name}" stands in the file of {", ".join(sorted(nodes))}: remove it there, or'
         return Rejection("unknown_rule", f"{detail} disable it")
-    _let_go(apply, BY_REQUEST, name)
+    _remove_source(apply, BY_REQUEST, name)
     _changed(apply)
     return True
 
 
-def enable(apply: Judged, name: Any) -> bool | Rejection:
+def enable(apply: VetoContext, name: Any) -> bool | Rejection:
     """Apply `veto.enable`, and return whether that changed anything."""
     return _switch(apply, name, True)
 
 
-def disable(apply: Judged, name: Any) -> bool | Rejection:
+def disable(apply: VetoContext, name: Any) -> bool | Rejection:
     """Apply `veto.disable`. The rule is not evaluated until it is enabled again."""
     return _switch(apply, name, False)
 
 
-def declare(apply: Judged, node: Any, tables: Any) -> list[str] | Rejection:
+def declare(apply: VetoContext, node: Any, tables: Any) -> list[str] | Rejection:
     """Apply `veto.declare`: replace all rules from a node's configuration file.
 
     Return the names of the rules for which a different definition is active.
@@ -215,7 +215,7 @@ def declare(apply: Judged, node: Any, tables: Any) -> list[str] | Rejection:
     rows = apply.connection.execute("SELECT name FROM veto_sources WHERE node = ?", (node,))
     gone = sorted({str(name) for (name,) in rows} - set(rules))
     for name in gone:
-        _let_go(apply, node, name)
+        _remove_source(apply, node, name)
     changed = [_take(apply, node, rule) for rule in rules.values()]
     if gone and not any(changed):
         _changed(apply)
@@ -223,17 +223,17 @@ def declare(apply: Judged, node: Any, tables: Any) -> list[str] | Rejection:
     return [name for name in rules if node in active[name].differing]
 
 
-def forget_node(apply: Judged, node: str) -> None:
+def forget_node(apply: VetoContext, node: str) -> None:
     """Drop the rule definitions of a member that was removed."""
     rows = apply.connection.execute("SELECT name FROM veto_sources WHERE node = ?", (node,))
     names = sorted(str(name) for (name,) in rows)
     for name in names:
-        _let_go(apply, node, name)
+        _remove_source(apply, node, name)
     if names:
         _changed(apply)
 
 
-def refuse(apply: Judged, rule: Any, operation: Any, about: Any, reason: Any) -> Rejection:
+def refuse(apply: VetoContext, rule: Any, operation: Any, about: Any, reason: Any) -> Rejection:
     """Apply `veto.refuse`, which a node proposes in place of a request that a rule rejected.
 
     The rejection goes through the log, so that a retry of an already applied request gets its
@@ -256,13 +256,13 @@ def objection_of(values: Any) -> Objection | None:
     return Objection(rule, operation, about, cut(reason))
 
 
-def note_all(apply: Judged, notes: Sequence[tuple[str, Objection]]) -> None:
+def note_all(apply: VetoContext, notes: Sequence[tuple[str, Objection]]) -> None:
     """Count the objections of rules in warn or audit mode."""
     for mode, objection in notes:
         note(apply, objection, mode)
 
 
-def note(apply: Judged, objection: Objection, mode: str) -> None:
+def note(apply: VetoContext, objection: Objection, mode: str) -> None:
     """Count an objection and emit a rate-limited event, unless the rule no longer exists."""
     connection = apply.connection
     row = connection.execute(
@@ -302,12 +302,12 @@ def _unpacked(packed: bytes) -> Rule:
     return rule
 
 
-def _place(rule: Rule) -> tuple[bool, int, bool]:
+def _evaluation_order(rule: Rule) -> tuple[bool, int, bool]:
     """Return the sort key: transforms first, then by priority, then local rules before code."""
-    return not rule.transform, rule.priority, rule.type not in IN_PLACE
+    return not rule.transform, rule.priority, rule.type not in LOCAL_TYPES
 
 
-def _take(apply: Judged, node: str, rule: Rule) -> bool:
+def _take(apply: VetoContext, node: str, rule: Rule) -> bool:
     """Record a source's definition, activate it if it is new, and return whether it was."""
     connection, packed = apply.connection, _packed(rule)
     before = connection.execute(
@@ -324,16 +324,16 @@ def _take(apply: Judged, node: str, rule: Rule) -> bool:
             "INSERT INTO veto_rules VALUES(?, ?, ?, 1, 0, 0, NULL, NULL, 0)",
             (rule.name, packed, rule.version),
         )
-    elif rule.version < version or _in_force(connection, rule.name) == packed:
+    elif rule.version < version or _active_rule(connection, rule.name) == packed:
         return False
     else:
-        _put_in_force(connection, rule)
-    _tell(apply, rule.name, "set", node)
+        _activate(connection, rule)
+    _emit_change(apply, rule.name, "set", node)
     _changed(apply)
     return True
 
 
-def _let_go(apply: Judged, node: str, name: str) -> None:
+def _remove_source(apply: VetoContext, node: str, name: str) -> None:
     """Remove a source's definition of a rule.
 
     If no source has the active definition any more, activate the remaining one with the highest
@@ -346,21 +346,21 @@ def _let_go(apply: Judged, node: str, name: str) -> None:
     ).fetchall()
     if not left:
         connection.execute("DELETE FROM veto_rules WHERE name = ?", (name,))
-        _tell(apply, name, "removed", node)
-    elif _in_force(connection, name) not in [packed for packed, _ in left]:
+        _emit_change(apply, name, "removed", node)
+    elif _active_rule(connection, name) not in [packed for packed, _ in left]:
         newest, source = max(left, key=lambda each: _unpacked(each[0]).version)
-        _put_in_force(connection, _unpacked(newest))
-        _tell(apply, name, "set", str(source))
+        _activate(connection, _unpacked(newest))
+        _emit_change(apply, name, "set", str(source))
 
 
-def _put_in_force(connection: apsw.Connection, rule: Rule) -> None:
+def _activate(connection: apsw.Connection, rule: Rule) -> None:
     connection.execute(
         "UPDATE veto_rules SET rule = ?, version = ? WHERE name = ?",
         (_packed(rule), rule.version, rule.name),
     )
 
 
-def _switch(apply: Judged, name: Any, enabled: bool) -> bool | Rejection:
+def _switch(apply: VetoContext, name: Any, enabled: bool) -> bool | Rejection:
     unknown = _unknown(apply.connection, name)
     if unknown is not None:
         return unknown
@@ -370,7 +370,7 @@ def _switch(apply: Judged, name: Any, enabled: bool) -> bool | Rejection:
     apply.connection.execute(
         "UPDATE veto_rules SET enabled = ? WHERE name = ?", (int(enabled), name)
     )
-    _tell(apply, name, "enabled" if enabled else "disabled", BY_REQUEST)
+    _emit_change(apply, name, "enabled" if enabled else "disabled", BY_REQUEST)
     _changed(apply)
     return True
 
@@ -399,15 +399,15 @@ def _version(connection: apsw.Connection, name: str) -> int | None:
     return None if found is None else int(found)
 
 
-def _in_force(connection: apsw.Connection, name: str) -> object:
+def _active_rule(connection: apsw.Connection, name: str) -> object:
     return connection.execute("SELECT rule FROM veto_rules WHERE name = ?", (name,)).get
 
 
-def _tell(apply: Judged, name: str, change: str, node: str) -> None:
+def _emit_change(apply: VetoContext, name: str, change: str, node: str) -> None:
     apply.emit(VETO_CHANGED, None, (name, change, node or None), apply.meta)
 
 
-def _changed(apply: Judged) -> None:
+def _changed(apply: VetoContext) -> None:
     """Increment the version and reload the rules, so that the rest of this entry uses them."""
     apply.connection.execute(
         "INSERT INTO veto_state VALUES(0, 1) ON CONFLICT(id) DO UPDATE SET version = version + 1"

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from hooks.conditions.clauses import EVENT_FIELDS
-from hooks.conditions.variables import Facts
+from hooks.conditions.variables import Variables
 from hooks.delivery import Delivery
 from hooks.registry import Refused
 from hooks.webhooks.settings import BODY_BYTES_MAX
@@ -59,7 +59,7 @@ def fill(template: object, delivery: Delivery, given: Mapping[str, str | None]) 
     `given` has the event's id and url, and the receiver's token. Raises Refused as soon as the
     inserted values exceed the body limit.
     """
-    facts = Facts(delivery)
+    facts = Variables(delivery)
     own = {
         **given,
         "time": cloudevents.timestamp(delivery.event.wall_ms),
@@ -71,7 +71,7 @@ def fill(template: object, delivery: Delivery, given: Mapping[str, str | None]) 
 class _Filler:
     """Fills the placeholders for one event, and counts how much it inserts."""
 
-    def __init__(self, facts: Facts, own: Mapping[str, object]) -> None:
+    def __init__(self, facts: Variables, own: Mapping[str, object]) -> None:
         self._facts = facts
         self._own = own
         self._values: dict[str, tuple[object, str]] = {}  # by name: the value and its text

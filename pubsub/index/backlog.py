@@ -49,15 +49,15 @@ def backlog(
     for first, last, source in ranges(parts, low, newest, descending=False):
         topics = None if source is None else source.topics()
         if source is None or topics is None:
-            found = _looked_through(state, group, matches, first, last)
+            found = _count_scanned(state, group, matches, first, last)
         else:
-            found = _looked_up(state, source, topics, group, matches, first, last)
+            found = _count_indexed(state, source, topics, group, matches, first, last)
         count += found.events
         oldest = oldest or found.oldest
     return Backlog(count, oldest)
 
 
-def _looked_up(
+def _count_indexed(
     state: apsw.Connection,
     source: Source,
     topics: Sequence[str],
@@ -82,7 +82,7 @@ def _looked_up(
     return Backlog(count, oldest) if count else NOTHING
 
 
-def _looked_through(
+def _count_scanned(
     state: apsw.Connection, group: str, matches: Callable[[str], bool], first: int, last: int
 ) -> Backlog:
     count, oldest, examined = 0, None, 0

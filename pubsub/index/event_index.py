@@ -284,7 +284,7 @@ def append(connection: apsw.Connection, run: Run, postings: list[int]) -> Run:
     return longer
 
 
-def bury(connection: apsw.Connection, ids: Iterable[int]) -> None:
+def mark_dead(connection: apsw.Connection, ids: Iterable[int]) -> None:
     rows = [(DEAD, each) for each in ids]
     connection.executemany("UPDATE runs SET state = ? WHERE id = ?", rows)
 

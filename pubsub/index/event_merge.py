@@ -21,7 +21,7 @@ from pubsub.index.event_index import (
     Stretch,
     append,
     block_of,
-    bury,
+    mark_dead,
     new_run,
     read_block,
 )
@@ -53,16 +53,16 @@ class Merger:
                 "SELECT id FROM runs WHERE state = ? ORDER BY id", (DEAD,)
             )
         ]
-        self._look = True  # the runs changed since the last check for merges
+        self._needs_check = True  # the runs changed since the last check for merges
 
     @property
     def has_work(self) -> bool:
         """Whether a step may do something."""
-        return bool(self._look or self._merges or self._dead)
+        return bool(self._needs_check or self._merges or self._dead)
 
     def flushed(self) -> None:
         """Note that a new run was written."""
-        self._look = True
+        self._needs_check = True
 
     def trimmed(self, first_revision: int) -> None:
         """Drop the runs that end before `first_revision`, the new start of the log."""
@@ -73,7 +73,7 @@ class Merger:
         ]
         if gone:
             with self._connection:
-                bury(self._connection, gone)
+                mark_dead(self._connection, gone)
             self._dead += gone
 
     def step(self, first_revision: int) -> int:
@@ -81,9 +81,9 @@ class Merger:
 
         Postings below `first_revision` are dropped, because their events were removed.
         """
-        if self._look:
+        if self._needs_check:
             self._start_merges()
-            self._look = False
+            self._needs_check = False
         if not self._merges:
             if self._dead:
                 self._delete()
@@ -93,11 +93,11 @@ class Merger:
         with self._connection:
             written, inputs = merge.step(first_revision)
             if inputs:
-                bury(self._connection, inputs)
+                mark_dead(self._connection, inputs)
         if inputs:
             del self._merges[level]
             self._dead += inputs
-            self._look = True
+            self._needs_check = True
         return written
 
     def _start_merges(self) -> None:
@@ -160,11 +160,11 @@ class _Merge:
         written = -1
         if target.blocks:
             written = read_block(connection, target.id, target.blocks - 1)[-1]
-        self._readers: list[_Reader | _Posted] = [
+        self._readers: list[_Reader | _StretchReader] = [
             _Reader(connection, run, written) for run in self._inputs
         ]
         left = set(_joined(self._inputs)).difference(target.stretches)
-        self._readers += [_Posted(stretch, written) for stretch in left]
+        self._readers += [_StretchReader(stretch, written) for stretch in left]
 
     def covers(self, run: Run) -> bool:
         first, last = self._target.first_revision, self._target.last_revision
@@ -243,7 +243,7 @@ def _joined(runs: Sequence[Run]) -> list[Stretch]:
     return sorted(joined, key=lambda each: (each.first_revision - each.last_revision, each))
 
 
-class _Posted:
+class _StretchReader:
     """Generates postings for a stretch that exceeds the new run's limit of stretches."""
 
     __slots__ = ("_end", "_next", "last")

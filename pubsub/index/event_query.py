@@ -31,7 +31,7 @@ _CHUNK_BYTES: Final = 256 * 1024
 
 # Events in order, each with the number examined since the previous one. None means that the
 # examined events yielded nothing.
-Looked = Iterator[tuple[Event | None, int]]
+Examined = Iterator[tuple[Event | None, int]]
 
 
 class Filter(NamedTuple):
@@ -211,7 +211,7 @@ def _found(
     high: int,
     limit: int,
     descending: bool,
-) -> Iterator[tuple[Looked, int, int]]:
+) -> Iterator[tuple[Examined, int, int]]:
     """Yield (candidate events, revision up to which they are complete, lookup cost in events)."""
     exact = wanted.terms()
     for first, last, source in ranges(parts, low, high, descending=descending):
@@ -301,7 +301,7 @@ def _candidates(
             found.update(dict.fromkeys(some))
             if len(some) >= batch:  # the index may have more, so end this batch here
                 low, high = (some[-1], high) if descending else (low, some[-1])
-        candidates = _left(state, sorted(each for each in found if low <= each <= high))
+        candidates = _retained(state, sorted(each for each in found if low <= each <= high))
         for terms in others:
             if candidates:
                 candidates = _narrowed(source, terms, candidates)
@@ -315,7 +315,7 @@ def _candidates(
         batch = min(2 * batch, _BATCH_MAX)
 
 
-def _left(state: apsw.Connection, ascending: list[int]) -> list[int]:
+def _retained(state: apsw.Connection, ascending: list[int]) -> list[int]:
     """Keep only the revisions whose batch still exists.
 
     The index drops a run only when its last event is removed. Until then, the run may list
@@ -348,7 +348,7 @@ def _estimate(source: Source, terms: list[Term], low: int, high: int) -> int:
     return sum(source.estimate(term, low, high) for term in terms)
 
 
-def _scan(state: apsw.Connection, low: int, high: int, descending: bool) -> Looked:
+def _scan(state: apsw.Connection, low: int, high: int, descending: bool) -> Examined:
     """Yield every event in the range."""
     size = _CHUNK_MIN
     while low <= high:
@@ -372,7 +372,7 @@ def _scan(state: apsw.Connection, low: int, high: int, descending: bool) -> Look
         size = _next_size(size, events)
 
 
-def _read(state: apsw.Connection, candidates: Sequence[int], descending: bool) -> Looked:
+def _read(state: apsw.Connection, candidates: Sequence[int], descending: bool) -> Examined:
     """Yield the candidates' events that still exist, in the given order."""
     at, size = 0, _CHUNK_MIN
     while at < len(candidates):

@@ -71,7 +71,7 @@ class Recent:
         for kind, values in enumerate((names, keys, *_fields(metas))):
             first = values[0]
             if values.count(first) < len(values):
-                self._part(kind)
+                self._expand_shared_term(kind)
                 self._postings[kind] += self._postings_of(kind, values, revisions)
             else:  # the common case: adjacent events share the value
                 self._note_all(kind, None if first is None else _hash(kind, first), revisions)
@@ -101,12 +101,12 @@ class Recent:
         if not self._revisions:
             self.everywhere[kind] = number
         elif number != self.everywhere[kind]:
-            self._part(kind)
+            self._expand_shared_term(kind)
             if number is not None:
                 offset = self._offset(number)
                 self._postings[kind] += [offset + revision for revision in revisions]
 
-    def _part(self, kind: int) -> None:
+    def _expand_shared_term(self, kind: int) -> None:
         """Convert the shared term of this kind, if any, to explicit postings."""
         number = self.everywhere[kind]
         if number is not None:
@@ -151,7 +151,7 @@ class Recent:
         share."""
         if self.last_revision - self.first_revision + 1 != len(self._revisions):
             for kind in range(_KINDS):  # there are gaps, and a stretch would cover them
-                self._part(kind)
+                self._expand_shared_term(kind)
         everywhere = {number for number in self.everywhere if number is not None}
         every = [posting for postings in self._postings for posting in postings]
         every.sort()

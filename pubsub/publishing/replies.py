@@ -53,7 +53,7 @@ class Wait(NamedTuple):
     reply: list[Any] | None
 
 
-def room_problem(apply: Apply, timeout_ms: object) -> Rejection | None:
+def check_capacity(apply: Apply, timeout_ms: object) -> Rejection | None:
     """Return a rejection if the timeout is invalid or too many requests are waiting."""
     if not is_count(timeout_ms, 1) or timeout_ms > REPLY_MS_MAX:  # type: ignore[operator]
         return malformed(f"emit: the time for a reply is from 1 to {REPLY_MS_MAX} ms")

@@ -23,7 +23,7 @@ from simulation.history import History
 from simulation.invariants import Invariants
 from simulation.options import Options
 from simulation.trace import Trace, kind_of
-from simulation.true_time import EPOCH_MS, Sky
+from simulation.true_time import EPOCH_MS, TrueTime
 
 REDIAL_S = 0.05
 
@@ -55,7 +55,7 @@ class Hosts:
         self.history = History()
         self.trace = trace or Trace()
         self.platters: dict[str, Platter] = {}  # uid -> disk, of wiped directories as well
-        self.sky = Sky()
+        self.sky = TrueTime()
         self.invariants = Invariants(self.platters, lambda: self.now, EPOCH_MS, self.note, self.sky)
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0

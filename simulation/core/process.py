@@ -26,7 +26,7 @@ from simulation.core.toy import ToyState
 from simulation.faults import Faults
 from simulation.invariants import Invariants
 from simulation.options import Options
-from simulation.true_time import EPOCH_MS, Sky
+from simulation.true_time import EPOCH_MS, TrueTime
 
 
 class Surroundings(Protocol):
@@ -42,7 +42,7 @@ class Surroundings(Protocol):
     options: Options
     platters: dict[str, Platter]
     random: Random
-    sky: Sky
+    sky: TrueTime
     timing: Timing
 
     def at(self, time: float, action: Callable[[], None]) -> None: ...

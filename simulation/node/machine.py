@@ -32,7 +32,7 @@ from simulation.node.links import Links
 from simulation.node.sqlite_disk import DISK_BYTES, SimulatedDisks
 from simulation.options import Options
 from simulation.trace import Trace
-from simulation.true_time import EPOCH_MS, Sky
+from simulation.true_time import EPOCH_MS, TrueTime
 from simulation.violation import Violation
 
 RESERVE_BYTES = 8 << 20  # per disk; small, so that a disk fills up soon
@@ -45,7 +45,7 @@ Arguments = TypeVarTuple("Arguments")
 class Watcher(Protocol):
     """Checks the nodes of a run."""
 
-    sky: Sky
+    sky: TrueTime
 
     def watch(self, machine: Machine) -> None: ...
 

@@ -29,7 +29,7 @@ from simulation.node import apply_cost
 from simulation.node.archive import Archive
 from simulation.node.cursors import Cursors
 from simulation.node.machine import Machine
-from simulation.true_time import EPOCH_MS, Sky
+from simulation.true_time import EPOCH_MS, TrueTime
 from simulation.violation import Violation
 
 
@@ -104,7 +104,7 @@ class Observer:
         self._lives: dict[str, Life] = {}  # by name, the newest
         self._digests: dict[int, bytes] = {}  # of the state, by log index
         self._cursors = Cursors()
-        self.sky = Sky()
+        self.sky = TrueTime()
         self.archive = Archive(lambda: trio.current_time() + self.sky.slept_ms / 1000)
         self.invariants = Invariants(self._disks, trio.current_time, EPOCH_MS, note, self.sky)
 

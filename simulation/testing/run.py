@@ -22,7 +22,7 @@ from cluster.client import Client
 from cluster.errors import sole
 from hooks.configuration.definition import HandlerDefinition
 from hooks.delivery import deliver
-from hooks.execution.roster import Here, takes_part
+from hooks.execution.roster import NodeInfo, is_in_scope
 from pubsub import groups
 from pubsub.events import Event
 from pubsub.jobs import queues
@@ -211,8 +211,8 @@ class Run(Hosts):
         members = dict.fromkeys(self._groups(handler), 0)
         for name, labels in self.labels.items():
             leads = leader is not None and leader.name == name
-            here = Here(name=name, labels=labels, leads=leads)
-            members[handler.group_of(name)] += takes_part(handler, here)
+            here = NodeInfo(name=name, labels=labels, leads=leads)
+            members[handler.group_of(name)] += is_in_scope(handler, here)
         described = self._described(handler)
         return len(described) == len(members) and all(
             len(group["members"]) == members[group["name"]]
@@ -225,7 +225,7 @@ class Run(Hosts):
 
     def _has_workers(self, handler: HandlerDefinition, queue: str) -> bool:
         wanted = sum(
-            takes_part(handler, Here(name=name, labels=labels, leads=False))
+            is_in_scope(handler, NodeInfo(name=name, labels=labels, leads=False))
             for name, labels in self.labels.items()
         )
         group = groups.describe(self._connection(), QUEUE_PREFIX + queue)

@@ -137,7 +137,7 @@ def test_what_was_taken_out_is_passed_over(
     kept = {event.revision for event in left}
     for batch in list(log.batches(connection, 1)):
         places = log.places(batch)
-        log.take_out(connection, batch, [place for place in places if place.revision in kept])
+        log.remove_events(connection, batch, [place for place in places if place.revision in kept])
 
     found = log.read(connection, start, events_max, bytes_max)
 

@@ -28,7 +28,7 @@ def test_an_event_that_retention_took_is_not_found() -> None:
     assert known.event_at(machine.connection, 1) is not None
     (batch,) = log.batches(machine.connection, 1)
 
-    log.take_out(machine.connection, batch, log.places(batch)[1:])
+    log.remove_events(machine.connection, batch, log.places(batch)[1:])
 
     left = known.event_at(machine.connection, 2)
     assert known.event_at(machine.connection, 1) is None
@@ -41,13 +41,13 @@ def test_neighbours_cost_one_look_into_their_batch(monkeypatch: pytest.MonkeyPat
     machine = SmallMachine()
     machine.publish(*map(str, range(500)))
     opened: list[int] = []
-    places = lookup._places
+    places = lookup._offsets
 
     def counted(blob: bytes) -> list[int]:
         opened.append(len(blob))
         return places(blob)
 
-    monkeypatch.setattr(lookup, "_places", counted)
+    monkeypatch.setattr(lookup, "_offsets", counted)
     known = Lookup()
 
     keys = [known.event_at(machine.connection, 1 + n) for n in range(500)]

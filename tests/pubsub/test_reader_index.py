@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pubsub.reader_index import Interests
+from pubsub.reader_index import ReaderIndex
 from pubsub.topics import Pattern
 from tests.pubsub.test_topics import patterns, topics
 
@@ -19,7 +19,7 @@ def test_each_reader_is_found_once(
     readers: list[tuple[tuple[str, str], bool]], events: list[tuple[str, str | None]]
 ) -> None:
     """As by asking each of them, also after some have gone."""
-    interests: Interests[int] = Interests()
+    interests: ReaderIndex[int] = ReaderIndex()
     for number, ((pattern, prefix), _) in enumerate(readers):
         interests.add(number, Pattern(pattern), prefix)
 

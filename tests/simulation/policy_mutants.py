@@ -5,7 +5,7 @@ from __future__ import annotations
 from hooks.execution import batches, coalescing, retry, roster
 from hooks.execution.predecessors import Predecessors
 from hooks.execution.rates import KeyRate
-from hooks.execution.start_queue import Starts
+from hooks.execution.start_queue import StartQueue
 from hooks.execution.work import HandlerWork
 from tests.simulation.mutant import Mutant, edit
 from tests.simulation.webhook_mutants import QUIET
@@ -21,7 +21,7 @@ POLICY_MUTANTS = [
          "+ throttle_ms", "+ throttle_ms // 2", "ignores the throttle"),
         ("a_key_has_no_rate", KeyRate.due_ms, "excess > 0", "False", "the rate of its key"),
         ("a_batch_does_not_wait", batches.due_ms, " + wait_ms", "", "batched: .* did not wait"),
-        ("a_batch_has_one_more", Starts._gather,
+        ("a_batch_has_one_more", StartQueue._gather,
          "found[: shaped.batch_max]", "found[: shaped.batch_max + 1]", "not a valid batch"),
         ("concurrency_admits_one_more", HandlerWork.take,
          "self.running >=", "self.running >", "exceeds concurrency"),
@@ -35,7 +35,7 @@ POLICY_MUTANTS = [
          "on_failure is OnFailure.BLOCK", "False", "blocking gave up wrongly"),
         ("after_does_not_wait", Predecessors.is_blocked,
          "delivery is None or", "True or", "did not wait for strict"),
-        ("a_selector_is_ignored", roster.takes_part,
+        ("a_selector_is_ignored", roster.is_in_scope,
          "definition.scope is Scope.SELECTOR", "False", "ignores the selector"),
     )
 ]  # fmt: skip

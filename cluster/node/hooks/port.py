@@ -18,7 +18,7 @@ from cluster.machine import kv
 from cluster.net.network import Network
 from cluster.node.hooks import client
 from cluster.node.hooks.reload import HookReload
-from cluster.node.local_client import OwnClient
+from cluster.node.local_client import LocalClient
 from cluster.node.replica import Replica
 from cluster.node.reporting import Reporting
 from cluster.protocol import prefix_range
@@ -29,7 +29,7 @@ from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
 from hooks.configuration.config import HooksConfig
 from hooks.control.failing import failing
 from hooks.control.waiters import Waiters
-from hooks.execution.generation import Surroundings
+from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime
 from hooks.ports import ClientFactory, Clients, Spawn
 from hooks.registry import Registry
@@ -67,7 +67,7 @@ class HookPort:
         config: NodeConfig,
         host: Host,
         replica: Replica,
-        local_client: OwnClient,
+        local_client: LocalClient,
         token: str,
         log: NodeLog,
     ) -> None:
@@ -90,7 +90,7 @@ class HookPort:
         self.waits = trio.CapacityLimiter(limits.waits_max)
         self.waiters = Waiters(self)
         self.backtests = trio.CapacityLimiter(limits.backtests_max)
-        surroundings = Surroundings(
+        surroundings = HookEnvironment(
             port=self,
             environment=host.environment,
             module_paths=(str(config.folder),),  # modules are next to the configuration file

@@ -72,7 +72,10 @@ def publish_state(metrics: NodeMetrics, replica: Replica, room: DiskSpace) -> No
     sample("tremula_requests_waiting", query(lambda state: replies.totals(state)[0]))
     sample("tremula_replies_bytes", query(lambda state: replies.totals(state)[1]))
     sample("tremula_log_first_revision", query(log.first_revision))
-    sample("tremula_log_lost_groups", query(lambda state: len(retention.told_losers(state))))
+    sample(
+        "tremula_log_lost_groups",
+        query(lambda state: len(retention.reported_lagging_groups(state))),
+    )
     sample("tremula_state_bytes", lambda: {(): replica.directory.state_path.stat().st_size})
     sample("tremula_state_free_bytes", lambda: {(): room.reusable_bytes})
     sample("tremula_disk_free_bytes", lambda: {(): room.disk.free_bytes})

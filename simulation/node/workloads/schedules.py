@@ -248,7 +248,7 @@ class SchedulesClient(RoundsClient[Schedules]):
         arguments = [name, {**definition, "timing": when}, *times]
         for _ in range(self.random.choice((1, 1, 2))):  # the second time, no slot may fire again
             with trio.move_on_after(1), suppress(TremulaError):
-                await node.client.deed("operator", "schedule.define", arguments)
+                await node.client.submit_as("operator", "schedule.define", arguments)
             await trio.sleep(0.1)
 
     def _earliest_now_ms(self) -> int:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from hooks.events.catalogue import ABOUT_HOOKS
+from hooks.events.catalogue import HOOK_TOPIC_PREFIX
 from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.violation import Violation
@@ -76,7 +76,7 @@ class Submissions:
         about handlers.
         """
         name = event.correlation_id
-        if event.topic.startswith(ABOUT_HOOKS):
+        if event.topic.startswith(HOOK_TOPIC_PREFIX):
             return None
         if event.hops == 0 and isinstance(name, str) and name.startswith(self._prefix):
             return name

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from cluster.access import state as access_state
-from cluster.access.secrets import take_apart
+from cluster.access.secrets import parse_token
 from cluster.errors import TremulaError
 from pubsub.events import Event
 from simulation.history import Outcome
@@ -100,10 +100,10 @@ class Tokens(ClientsWorkload):
         for connection in [] if node.server is None else list(node.server.connections):
             self._judge(connection, standing)
 
-    def _judge(self, connection: Caller, standing: access_state.Standing) -> None:
+    def _judge(self, connection: Caller, standing: access_state.AccessSnapshot) -> None:
         """What serves somebody whose token is good no more, and goes on doing so."""
         shown = connection.shown.token
-        presented = None if shown is None else take_apart(shown)
+        presented = None if shown is None else parse_token(shown)
         if presented is None or connection.rights is None or connection.is_leaving:
             return
         holder = standing.tokens.get(presented.id)

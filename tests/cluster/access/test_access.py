@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.access import state as access_state
-from cluster.access.state import Holder, Standing
+from cluster.access.state import AccessSnapshot, Holder
 from cluster.limits import GRANTS_BYTES_MAX, GRANTS_MAX, ROLES_MAX, TOKENS_KEPT_MS, TOKENS_MAX
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
@@ -34,7 +34,7 @@ def create(driver: Driver, name: str = "ci", **changed: Any) -> Any:
     return driver.do("access.create", name, *given.values(), actor="anna")
 
 
-def standing(driver: Driver) -> Standing:
+def standing(driver: Driver) -> AccessSnapshot:
     """As a node reads it."""
     return access_state.standing(driver.connection)
 

@@ -25,7 +25,7 @@ def commit_elsewhere(port: Port, name: str, *args: Any) -> None:
 
 
 def create(port: Port, *grants: str, name: str = "t", token: str = TOKEN) -> None:
-    presented = secrets.take_apart(token)
+    presented = secrets.parse_token(token)
     assert presented is not None
     commit_elsewhere(port, "access.create", name, *presented, list(grants), [], 0)
 

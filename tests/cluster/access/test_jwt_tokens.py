@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from cluster.access.jwt_tokens import Provider, Visitor
+from cluster.access.jwt_tokens import JwtCaller, Provider
 from cluster.client import ClientOptions, open_client
 from cluster.errors import Forbidden, Unauthorized
 from tests.cluster.served_node import served
@@ -96,7 +96,7 @@ def test_keys_may_change_and_may_be_many(tmp_path: Path) -> None:
     found.keys.write_text(json.dumps({"keys": keys}))
     claims = {**CLAIMS, "exp": int(time.time()) + 600}
     token = jwt.encode(claims, other, algorithm="ES256", headers={"kid": "two"})
-    assert isinstance(found.check(token), Visitor)
+    assert isinstance(found.check(token), JwtCaller)
     found.keys.write_text(json.dumps({"keys": keys[:1]}))
     assert found.check(token) is None
 

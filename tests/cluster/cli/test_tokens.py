@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.access.secrets import take_apart
+from cluster.access.secrets import parse_token
 from cluster.client import ClientOptions, blocking
 from cluster.errors import Malformed
 from tests.cluster.cli_node import Ran, run, running_node
@@ -27,7 +27,7 @@ def test_the_secret_stands_alone_on_standard_output(endpoint: str) -> None:
     """A script can capture it. Notes go to standard error."""
     made = _on(endpoint, "token", "create", "ci", "--grant", "keys.read:app")
     assert made.code == 0, made.err
-    assert take_apart(made.out.removesuffix("\n")) is not None
+    assert parse_token(made.out.removesuffix("\n")) is not None
     assert "cannot be shown again" in made.err
     assert "use keys.read:app/" in made.err
     assert "operator-token" in made.err
@@ -47,7 +47,7 @@ def test_the_life_of_a_token(endpoint: str) -> None:
     made = ask(*create).json
     assert (made["is_first"], made["state"], made["roles"]) == (False, "valid", ["deploys"])
     rotated = ask("token", "rotate", "ci", "--overlap", "1h", "--json").json
-    before, after = take_apart(made["token"]), take_apart(rotated["token"])
+    before, after = parse_token(made["token"]), parse_token(rotated["token"])
     assert before is not None
     assert after is not None
     assert before.id == after.id

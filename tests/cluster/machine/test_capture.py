@@ -163,7 +163,7 @@ def test_the_first_file_counts_and_no_later_one() -> None:
     """What a file says holds while nobody has said anything; then its node hears what differs."""
     driver = Driver()
     assert driver.do("capture.seed", []) == []
-    assert not capture.is_told(driver.connection)
+    assert not capture.is_configured(driver.connection)
     assert driver.do("capture.seed", [["s/", "none", None], ["t/", "truncated", None]]) == []
     assert capture.listing(driver.connection) == [
         Rule("s/", "none"),
@@ -193,7 +193,7 @@ def test_a_file_that_makes_no_sense_seeds_nothing(rules: Any) -> None:
     """Neither a part of it, nor the right of a later one to be the first."""
     driver = Driver()
     assert isinstance(driver.do("capture.seed", rules), Rejection)
-    assert not capture.is_told(driver.connection)
+    assert not capture.is_configured(driver.connection)
 
 
 def test_entries_of_an_older_release_know_no_rules() -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.node.counters import EVERY_S, TOLD_APART_MAX, Count, Tallies
+from cluster.node.counters import EVERY_S, TOLD_APART_MAX, Count, RateLimitedCounters
 
 
 def test_the_first_is_told_at_once_and_the_rest_together() -> None:
     """What comes within the minute is one more count, told when the minute is over."""
-    tallies = Tallies[str]()
+    tallies = RateLimitedCounters[str]()
     tallies.note("a", example="x")
     assert tallies.due(0.0) == [("a", Count(1, example="x"))]
     for number in range(5):
@@ -25,7 +25,7 @@ def test_the_first_is_told_at_once_and_the_rest_together() -> None:
 @given(st.lists(st.tuples(st.integers(0, 100), st.integers(0, 20)), max_size=200))
 def test_nothing_is_lost_and_little_is_told(happened: list[tuple[int, int]]) -> None:
     """Each is counted once, whatever it was; a minute tells no more than so many things."""
-    tallies, now, told = Tallies[int](), 0, []
+    tallies, now, told = RateLimitedCounters[int](), 0, []
     for subject, pause in happened:
         now += pause
         tallies.note(subject)

@@ -13,7 +13,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cluster.node.nonblocking_output import WAITING_BYTES_MAX, Outlet, Outlets
+from cluster.node.nonblocking_output import WAITING_BYTES_MAX, NonBlockingStream, NonBlockingStreams
 
 LINE = b"x" * 99 + b"\n"
 MANY = 3 * WAITING_BYTES_MAX // len(LINE)
@@ -43,7 +43,7 @@ def pipe() -> Iterator[tuple[int, int]]:
 
 def test_a_reader_that_does_not_read_holds_nobody_up(pipe: tuple[int, int]) -> None:
     """What fits waits for it and arrives in order and whole; the rest is counted."""
-    outlet = Outlet(pipe[1])
+    outlet = NonBlockingStream(pipe[1])
     for _ in range(MANY):
         assert outlet.write(LINE) == len(LINE)
     assert 0 < outlet.lost < MANY
@@ -58,7 +58,7 @@ def test_a_reader_that_does_not_read_holds_nobody_up(pipe: tuple[int, int]) -> N
 
 def test_lines_without_a_reader_are_counted(pipe: tuple[int, int]) -> None:
     """Writing into a pipe whose reader has ended is no error."""
-    outlet = Outlet(pipe[1])
+    outlet = NonBlockingStream(pipe[1])
     os.close(pipe[0])
     outlet.write(LINE)
     outlet.write(LINE + LINE)
@@ -76,7 +76,7 @@ async def test_what_was_lost_is_told_when_somebody_reads_again(
     with path.open("w") as writer:
         monkeypatch.setattr(sys, "stderr", writer)
         monkeypatch.setattr(sys, "stdout", io.StringIO())
-        outlets = Outlets()
+        outlets = NonBlockingStreams()
         told: list[tuple[int, str]] = []
         os.close(reader)
         print("one\ntwo", file=sys.stderr)
@@ -96,7 +96,7 @@ async def test_what_was_lost_is_told_when_somebody_reads_again(
 def test_lines_wait_for_room_on_the_disk() -> None:
     """They are lost only when there are too many."""
     disk = os.open("/dev/full", os.O_WRONLY)
-    outlet = Outlet(disk)
+    outlet = NonBlockingStream(disk)
     outlet.write(LINE)
     assert (outlet.lost, outlet.problem) == (0, "No space left on device")
     for _ in range(MANY):

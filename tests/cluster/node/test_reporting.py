@@ -14,7 +14,7 @@ import trio.testing
 from cluster.errors import LeaderChanged, NoLeader
 from cluster.logs import NodeLog
 from cluster.members.reachability import HEALTHY_AFTER_S, UNREACHABLE_AFTER_S
-from cluster.node.local_client import ATTEMPT_S, OwnClient
+from cluster.node.local_client import ATTEMPT_S, LocalClient
 from cluster.node.reporting import LOOK_EVERY_S, SNAPSHOT_EVERY_S, STOP_S, Reporting
 from hooks.events.publisher import payload
 from hooks.replicated import capture
@@ -61,7 +61,7 @@ class Node:
         log = NodeLog(self.text, node="a", level="info", format="text", wall_ms=lambda: 0)
         self.reporting = Reporting(
             "a", 7, core=self.core, machine=lambda: self.driver.machine,  # type: ignore[arg-type]
-            client=OwnClient("a", self.propose, Random(0)), log=log,
+            client=LocalClient("a", self.propose, Random(0)), log=log,
         )  # fmt: skip
 
     def propose(self, operation: bytes, done: Done) -> None:

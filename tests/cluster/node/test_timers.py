@@ -11,8 +11,8 @@ import trio.testing
 
 from cluster.errors import NotLeader
 from cluster.machine.operations import pack, unpack
-from cluster.node.local_client import OwnClient
-from cluster.node.timers import LOOK_EVERY_S, LOOK_MIN_S, SLICE, Timekeeper
+from cluster.node.local_client import LocalClient
+from cluster.node.timers import LOOK_EVERY_S, LOOK_MIN_S, SLICE, LeaderTimers
 from pubsub.limits import MESSAGE_ID_WINDOW_MS
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver, put
@@ -45,9 +45,9 @@ class Node:
             (result,) = self.driver.entry(payload).results
             done(self.answer(result))
 
-    def keeper(self) -> Timekeeper:
-        client = OwnClient("a", self.submit, Random(0))
-        return Timekeeper(lambda: self.driver.machine, self, client, self.lost.append)
+    def keeper(self) -> LeaderTimers:
+        client = LocalClient("a", self.submit, Random(0))
+        return LeaderTimers(lambda: self.driver.machine, self, client, self.lost.append)
 
     def names(self) -> list[str]:
         return [name for name, _ in self.proposed]

@@ -45,7 +45,7 @@ async def apply(cluster: Cluster, name: str, *args: Any) -> Any:
 async def token_with(cluster: Cluster, *grants: str, name: str = "t") -> str:
     """A new token's text."""
     text = secrets.make(bytes)  # of as many zeros
-    presented = secrets.take_apart(text)
+    presented = secrets.parse_token(text)
     assert presented is not None
     await apply(cluster, "access.create", name, presented.id, presented.hash, list(grants), [], 0)
     return text

@@ -23,13 +23,13 @@ def node_that_loses_its_leader(driver: Driver, commits: int) -> Any:
     """Return a node that commits this many operations, and refuses the rest."""
     allowed = iter(range(commits))
 
-    async def deed(principal: str, name: str, arguments: list[Any]) -> Any:
+    async def submit_as(principal: str, name: str, arguments: list[Any]) -> Any:
         await checkpoint()
         if next(allowed, None) is None:
             raise NoLeader
         return driver.do(name, *arguments)
 
-    return SimpleNamespace(machine=driver.machine, client=SimpleNamespace(deed=deed))
+    return SimpleNamespace(machine=driver.machine, client=SimpleNamespace(submit_as=submit_as))
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from hooks.control import queries as control_queries
-from hooks.control.failing import FAILURES_TOLD, failing
+from hooks.control.failing import FAILURES_MIN, failing
 from hooks.registry import HookContext
 from pubsub.rejection import Rejection
 from tests.hooks.fleet import a_fleet, at_once
@@ -89,10 +89,10 @@ async def test_what_fails_again_and_again_is_named(clock: MockClock) -> None:
         await until(lambda: a.service.works[0].partitions)
         fleet.cluster.put("k")
         assert list(failing(a.service)) == []
-        await until(lambda: len(fleet.begun) > FAILURES_TOLD)
+        await until(lambda: len(fleet.begun) > FAILURES_MIN)
         (found,) = failing(a.service)
         assert (found.handler, found.revision) == ("h", 1)
-        assert found.failures >= FAILURES_TOLD
+        assert found.failures >= FAILURES_MIN
         assert str(found.error).startswith("ValueError: no such file")
         broken = False
         await fleet.until_done("h")

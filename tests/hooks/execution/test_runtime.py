@@ -13,7 +13,7 @@ import trio
 
 from hooks.configuration.config import LoadProblem, parse_hooks
 from hooks.control.queries import list_handlers
-from hooks.execution.generation import Surroundings, by_name
+from hooks.execution.generation import HookEnvironment, by_name
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.limits import HookLimits
 from hooks.registry import HookContext, Registry, hook
@@ -33,7 +33,7 @@ def runtime(cluster: FakeCluster, table: dict[str, Any], **options: Any) -> Hook
     assert config is not None, problems
     registry = options.pop("registry", None)
     options = {"environment": os.environ, "limits": LIMITS, **options}
-    surroundings = Surroundings(port=FakePort(cluster, "a"), **options)
+    surroundings = HookEnvironment(port=FakePort(cluster, "a"), **options)
     return HookRuntime(surroundings, config, boot_id="1", registry=registry)
 
 

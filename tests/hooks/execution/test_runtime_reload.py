@@ -9,7 +9,7 @@ import trio
 
 from hooks.configuration.config import HooksConfig, parse_hooks
 from hooks.execution import file_watch
-from hooks.execution.generation import Surroundings
+from hooks.execution.generation import HookEnvironment
 from hooks.execution.runtime import HookRuntime, HooksRefused
 from hooks.limits import HookLimits
 from tests.hooks.fake_cluster import FakeCluster, FakePort
@@ -41,7 +41,7 @@ def write_module(folder: Path, edition: str, more: str = "") -> None:
 
 def runtime(cluster: FakeCluster, first: HooksConfig, folder: Path) -> HookRuntime:
     """The hooks of node a, whose modules lie in the folder."""
-    surroundings = Surroundings(
+    surroundings = HookEnvironment(
         port=FakePort(cluster, "a"),
         environment=os.environ,
         module_paths=(str(folder),),

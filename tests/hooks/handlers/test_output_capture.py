@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 from trio.testing import MockClock, memory_stream_one_way_pair
 
-from hooks.handlers.output_capture import Printed
+from hooks.handlers.output_capture import OutputForwarder
 from hooks.limits import HookLimits
 from tests.hooks.workbench import ListLog
 
@@ -17,7 +17,7 @@ async def test_a_flood_is_cut_each_second_and_the_log_says_by_how_much(
 ) -> None:
     """Each line is in the log or counted there, also when nothing follows the flood."""
     log = ListLog()
-    printed = Printed(log, "host", LIMITS)
+    printed = OutputForwarder(log, "host", LIMITS)
     sending, receiving = memory_stream_one_way_pair()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(printed.follow, receiving, trio.Event())
@@ -41,7 +41,7 @@ async def test_a_line_that_is_cut_says_so() -> None:
     sending, receiving = memory_stream_one_way_pair()
     await sending.send_all(b"12345678\n123456789\n")
     await sending.aclose()
-    await Printed(log, "host", HookLimits(host_log_line_bytes_max=8)).follow(
+    await OutputForwarder(log, "host", HookLimits(host_log_line_bytes_max=8)).follow(
         receiving, trio.Event()
     )
     assert [fields["line"] for _, _, fields in log.lines] == ["12345678", "12345..."]

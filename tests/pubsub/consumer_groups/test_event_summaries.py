@@ -46,7 +46,7 @@ def test_a_batch_that_lost_an_event_is_looked_at_again() -> None:
     assert None not in remembered.of_batch(machine.connection, 1, sizes[0])
     (batch,) = log.batches(machine.connection, 1)
 
-    log.take_out(machine.connection, batch, log.places(batch)[1:])
+    log.remove_events(machine.connection, batch, log.places(batch)[1:])
 
     sizes.append(machine.connection.execute("SELECT length(events) FROM event_batches").get)
     assert remembered.of_batch(machine.connection, 1, sizes[1])[0] is None

@@ -112,7 +112,7 @@ def test_steps_of_any_size_hand_out_the_same(
     last = machine.revision
     for batch in list(log.batches(machine.connection, 1)):
         kept = [p for p in log.places(batch) if p.revision not in gone or p.revision == last]
-        log.take_out(machine.connection, batch, kept)
+        log.remove_events(machine.connection, batch, kept)
     result = machine.do(replays.start, "g", start, None, None)
     if start > last:
         assert code(result) == "malformed"

@@ -112,7 +112,7 @@ class Home:
             places = log.places(batch)
             kept = [place for place in places if place.revision not in gone]
             if len(kept) < len(places):
-                log.take_out(self.state, batch, kept)
+                log.remove_events(self.state, batch, kept)
         first = log.first_revision(self.state)
         self.merger.trimmed(first)
         if first > self.recent.last_revision + 1:
