@@ -23,7 +23,7 @@ HOOK_TOPIC_PREFIX: Final = "hooks.hook."
 AUDIT_TOPIC_PREFIX: Final = "hooks.audit."
 
 _KEY: Final = Field("string", "The key.")
-_REVISION_BEFORE: Final = Field("integer", "The revision that the key was at before.")
+_REVISION_BEFORE: Final = Field("integer", "The key's previous revision.")
 _NODE: Final = Field("string", "The node's name.")
 _HANDLER: Final = Field("string", "The handler's name.")
 _VOTERS: Final = Field("array", "The names of the voters.", items="string")
@@ -35,49 +35,49 @@ _KV: Final = (
         "A key was written, by a put, a batch or a transaction.",
         {
             "key": _KEY,
-            "value": Field("string|null", "The value, or what a rule of capture left of it."),
+            "value": Field("string|null", "The value, or the part that its capture rule keeps."),
             "value_encoding": Field(
-                "string|null", "How the text stands for the bytes.", ("utf-8", "base64")
+                "string|null", "How `value` encodes the bytes.", ("utf-8", "base64")
             ),
             "value_size_bytes": Field("integer", "The size of the value that was written."),
             "is_create": Field("boolean", "Whether the key did not exist before."),
-            "version": Field("integer", "How many puts made this key: 1 for a new one."),
-            "create_revision": Field("integer", "The revision at which the key came to be."),
+            "version": Field("integer", "The number of puts to this key; 1 if it is new."),
+            "create_revision": Field("integer", "The revision at which the key was created."),
             "previous_revision": Field(
-                "integer|null", "The revision that the key was at before, if it existed."
+                "integer|null", "The key's previous revision, if it existed."
             ),
             "expires_ms": Field(
                 "integer|null", "When it expires, in milliseconds on the cluster's wall clock."
             ),
             "value_capture": Field(
                 "string",
-                "What the log has of the value, by the rule for the key's prefix.",
+                "How much of the value is kept, set by the capture rule for the key's prefix.",
                 ("full", "truncated", "hash", "none"),
             ),
             "value_sha256": Field(
-                "string|null", "SHA-256 of the whole value in hexadecimal: hash and truncated."
+                "string|null", "SHA-256 of the whole value in hex, for `hash` and `truncated`."
             ),
         },
         version=2,
     ),
     EventType(
         "hooks.kv.delete_committed",
-        "A key that existed was deleted. Deleting a key that does not exist is no event.",
+        "A key was deleted. Deleting a key that does not exist emits no event.",
         {
             "key": _KEY,
             "existed": Field("boolean", "Always true."),
             "previous_revision": _REVISION_BEFORE,
-            "version": Field("integer", "How many puts the key had."),
+            "version": Field("integer", "The number of puts to the key."),
         },
     ),
     EventType(
         "hooks.kv.ttl_expired",
-        "A key was removed because its time to live was over on the cluster's clock.",
+        "A key was removed because its TTL expired on the cluster's clock.",
         {
             "key": _KEY,
             "previous_revision": _REVISION_BEFORE,
-            "version": Field("integer", "How many puts the key had."),
-            "expires_ms": Field("integer", "When its time was over."),
+            "version": Field("integer", "The number of puts to the key."),
+            "expires_ms": Field("integer", "When it expired."),
         },
     ),
 )
@@ -88,7 +88,7 @@ _CLUSTER: Final = (
         "A node became leader; once per term that had a leader.",
         {
             "new_leader": Field("string", "The node that leads in this term."),
-            "previous_leader": Field("string|null", "Who led before, if anybody ever did."),
+            "previous_leader": Field("string|null", "The previous leader, if there was one."),
             "term": Field("integer", "The term."),
             "voters": _VOTERS,
             "learners": _LEARNERS,
@@ -100,10 +100,10 @@ _CLUSTER: Final = (
         {
             "voters": _VOTERS,
             "learners": _LEARNERS,
-            "affected_node": Field("string", "Who was added, promoted or removed, or has moved."),
+            "affected_node": Field("string", "The node that the change applies to."),
             "change_type": Field(
                 "string",
-                "What happened to it.",
+                "The kind of change.",
                 ("added_learner", "added_voter", "promoted", "removed", "moved"),
             ),
         },
@@ -113,8 +113,8 @@ _CLUSTER: Final = (
         "A node became a member of the cluster.",
         {
             "node": _NODE,
-            "address": Field("string", "Where its peers reach it."),
-            "role": Field("string", "As what it was added.", ("learner", "voter")),
+            "address": Field("string", "Its peer address."),
+            "role": Field("string", "Its initial role.", ("learner", "voter")),
         },
     ),
     EventType(
@@ -127,75 +127,73 @@ _CLUSTER: Final = (
 _SYSTEM: Final = (
     EventType(
         "hooks.system.retention_capped",
-        "The cap of the whole log took events that a protected group had not dealt with.",
+        "The log's size cap deleted events that a protected group had not processed.",
         {
-            "first_revision": Field("integer", "The oldest event that is left."),
-            "groups": Field("array", "The groups that lost some.", items="string"),
+            "first_revision": Field("integer", "The oldest remaining revision."),
+            "groups": Field("array", "The groups that lost events.", items="string"),
         },
     ),
     EventType(
         "hooks.system.snapshot_created",
-        "A node made its state durable and let go of the Raft log before it.",
+        "A node made its state durable and compacted its Raft log.",
         {
             "node": _NODE,
-            "index": Field("integer", "The Raft log is gone up to this index."),
+            "index": Field("integer", "The Raft log is compacted up to this index."),
             "term": Field("integer", "The term of the entry at that index."),
             "size_bytes": Field("integer", "The size of the state."),
         },
     ),
     EventType(
         "hooks.system.snapshot_installed",
-        "A node that was too far behind took over a copy of another node's state.",
+        "A node that lagged too far installed a snapshot from another node.",
         {
             "node": _NODE,
-            "index": Field("integer", "The copy has everything up to this index."),
+            "index": Field("integer", "The last log index in the snapshot."),
             "term": Field("integer", "The term of the entry at that index."),
-            "size_bytes": Field("integer", "The size of the copy."),
-            "from": Field("string|null", "The node that sent it, where it is known."),
+            "size_bytes": Field("integer", "The size of the snapshot."),
+            "from": Field("string|null", "The node that sent it, if known."),
         },
     ),
     EventType(
         "hooks.system.health_changed",
-        "The leader cannot reach a member any more, or reaches it again.",
+        "A member became unreachable for the leader, or reachable again.",
         {
             "node": _NODE,
-            "previous": Field("string", "How it was before.", ("healthy", "unreachable")),
-            "current": Field("string", "How it is from now on.", ("healthy", "unreachable")),
-            "reason": Field("string|null", "What the leader saw."),
+            "previous": Field("string", "The previous state.", ("healthy", "unreachable")),
+            "current": Field("string", "The new state.", ("healthy", "unreachable")),
+            "reason": Field("string|null", "What the leader observed."),
         },
     ),
     EventType(
         "hooks.system.node_started",
-        "A node started and serves. Handlers of node scope can bring up to date what they keep.",
+        "A node started serving. Handlers with node scope can use this to refresh local state.",
         {
             "node": _NODE,
             "version": Field("string", "The release that it runs."),
-            "uid": Field("string", "The identity of its data directory."),
+            "uid": Field("string", "The uid of its data directory."),
         },
     ),
     EventType(
         "hooks.system.node_stopped",
-        "A node is about to stop because it was asked to. One that dies says nothing.",
+        "A node is shutting down cleanly. A crash emits no event.",
         {"node": _NODE, "reason": Field("string|null", "Why it stops.")},
     ),
     EventType(
         "hooks.system.config_reloaded",
-        "A node read its configuration again.",
+        "A node reloaded its configuration.",
         {
             "node": _NODE,
-            "accepted": Field("boolean", "Whether it goes by it from now on."),
-            "changes": Field("array", "What is different.", items="string"),
-            "problems": Field(
-                "array", "What is wrong with it, or takes a restart.", items="string"
-            ),
+            "accepted": Field("boolean", "Whether the new configuration is active."),
+            "changes": Field("array", "What changed.", items="string"),
+            "problems": Field("array", "Errors, and changes that need a restart.", items="string"),
         },
     ),
     EventType(
         "hooks.system.settings_changed",
-        "A setting of the whole cluster has another value.",
+        "A cluster-wide setting changed.",
         {
             "name": Field("string", "The setting."),
-            "value": Field("any", "Its value from now on."),
+            "value": Field("any", "The new value."),
             "actor": Field("string|null", "Who changed it."),
         },
     ),
@@ -204,64 +202,60 @@ _SYSTEM: Final = (
 _HOOK: Final = (
     EventType(
         TRIGGERED,
-        "Somebody made an event by hand. Handlers get it under the topic that it imitates.",
+        "An event was triggered manually. Handlers get it under the topic that it imitates.",
         {
             "topic": Field("string", "The topic that it imitates."),
             "key": Field("string|null", "The key that was given."),
-            "payload": Field(
-                "any", "The payload that was given; bytes that are no text as base64."
-            ),
+            "payload": Field("any", "The payload that was given, in base64 if it is not text."),
         },
     ),
     EventType(
         "hooks.hook.registered",
-        "A handler is new to the cluster, or its policy is another from now on.",
+        "A handler was registered, or its policy changed.",
         {
             "handler": _HANDLER,
-            "version": Field("integer", "The version of the policy in force."),
+            "version": Field("integer", "The version of the active policy."),
             "node": Field("string", "The node that registered it."),
             "change": Field(
                 "string",
-                "What is new about it: a new handler, another policy, or one that was removed.",
+                "Whether the handler is new, has a new policy, or returns after its removal.",
                 ("registered", "changed", "back"),
             ),
         },
     ),
     EventType(
         "hooks.hook.failed",
-        "A handler has given up on an event. Of events below `hooks.hook.` this is not said.",
+        "A handler ran out of attempts. Not emitted for events under `hooks.hook.`.",
         {
             "handler": _HANDLER,
-            "revision": Field("integer", "The event."),
+            "revision": Field("integer", "The event's revision."),
             "topic": Field("string|null", "The event's topic."),
             "key": Field("string|null", "The event's key."),
-            "attempts": Field("integer", "How often it was tried."),
-            "error": Field("string|null", "What the last attempt said."),
-            "node": Field("string|null", "Where the last attempt was made."),
-            "verdict": Field("string", "What became of it.", ("dead_letter", "skipped")),
+            "attempts": Field("integer", "The number of attempts."),
+            "error": Field("string|null", "The error of the last attempt."),
+            "node": Field("string|null", "The node of the last attempt."),
+            "verdict": Field("string", "What happened to the event.", ("dead_letter", "skipped")),
         },
     ),
     EventType(
         "hooks.hook.executed",
-        "A handler with `report_executions` has handled an event, and its effects are committed. Of"
-        " events below `hooks.hook.` this is not said.",
+        "A handler with `report_executions` has handled an event, and its effects are committed. "
+        "Not emitted for events under `hooks.hook.`.",
         {
             "handler": _HANDLER,
-            "revision": Field("integer", "The event; of a batch the newest."),
+            "revision": Field("integer", "The event's revision, or a batch's newest."),
             "topic": Field("string", "The event's topic."),
             "key": Field("string|null", "The event's key."),
-            "attempts": Field("integer", "How often it was tried, the last time with success."),
-            "events": Field(
-                "integer", "How many events the attempt was at: 1, and of a batch more."
-            ),
-            "node": Field("string|null", "Where it was handled."),
+            "attempts": Field("integer", "The number of attempts, including the successful one."),
+            "events": Field("integer", "The number of events in the attempt; 1 without batches."),
+            "node": Field("string|null", "The node that handled it."),
             "duration_ms": Field("integer", "How long the last attempt took."),
         },
     ),
     EventType(
         "hooks.hook.disabled",
         "A handler was disabled on every node. Its events wait.",
-        {"handler": _HANDLER, "reason": Field("string|null", "Why, as it was said.")},
+        {"handler": _HANDLER, "reason": Field("string|null", "The reason that was given.")},
     ),
     EventType(
         "hooks.hook.enabled",
@@ -277,7 +271,7 @@ _HOOK: Final = (
         "hooks.hook.load_failed",
         "A node cannot load the code of a handler, and runs without it.",
         {
-            "handler": Field("string", "The handler, or the module or file that it should be in."),
+            "handler": Field("string", "The handler, or its module or file."),
             "node": _NODE,
             "problem": Field("string", "What is wrong."),
         },
@@ -287,28 +281,28 @@ _HOOK: Final = (
 _GROUP: Final = (
     EventType(
         "hooks.group.event_replayed",
-        "A consumer group gets an event of the past again, because a replay was asked for.",
+        "A replay delivers an earlier event to a consumer group again.",
         {
             "group": Field("string", "The group."),
-            "revision": Field("integer", "The event that it gets again."),
+            "revision": Field("integer", "The revision of the original event."),
         },
     ),
     EventType(
         "hooks.group.event_redriven",
-        "A consumer group gets a dead letter again, as it was or as it was edited.",
+        "A dead letter was redriven to its consumer group.",
         {
             "group": Field("string", "The group."),
-            "revision": Field("integer", "The event that it gets again."),
+            "revision": Field("integer", "The revision of the original event."),
             "topic": Field("string", "Its topic."),
-            "data": Field("array", "Its data, as it was or as it was edited."),
-            "redrives": Field("integer", "How often it came back out of the dead letters."),
+            "data": Field("array", "Its data, including any edits."),
+            "redrives": Field("integer", "How often it has been redriven."),
         },
     ),
 )
 
 _JOB_FIELDS: Final = {
     "queue": Field("string", "The queue."),
-    "id": Field("integer", "The job: the revision of its submission."),
+    "id": Field("integer", "The job id, which is the revision of its submission."),
     "name": Field("string", "Its name."),
 }
 _ATTEMPT: Final = Field("integer", "How many attempts were counted.")
@@ -316,12 +310,12 @@ _JOB: Final = (
     EventType("hooks.job.submitted", "A job was submitted.", _JOB_FIELDS),
     EventType(
         "hooks.job.completed",
-        "A job is done, and what it returned is committed.",
+        "A job completed, and its result and effects are committed.",
         {**_JOB_FIELDS, "attempt": _ATTEMPT},
     ),
     EventType(
         "hooks.job.dead",
-        "A job failed for the last time: it is a dead letter of its queue.",
+        "A job ran out of attempts and became a dead letter of its queue.",
         {
             **_JOB_FIELDS,
             "attempt": _ATTEMPT,
@@ -330,53 +324,53 @@ _JOB: Final = (
     ),
     EventType(
         "hooks.job.cancelled",
-        "A job that was cancelled is over.",
+        "A cancelled job has ended.",
         {**_JOB_FIELDS, "attempt": _ATTEMPT},
     ),
     EventType(
         "hooks.job.cancelling",
-        "Somebody cancelled a job that runs: its worker is to stop.",
+        "A running job was cancelled, and its worker must stop.",
         _JOB_FIELDS,
     ),
     EventType(
         "hooks.job.moved",
-        "A job was given to another queue.",
-        {**_JOB_FIELDS, "previous_queue": Field("string", "Where it was.")},
+        "A job was moved to another queue.",
+        {**_JOB_FIELDS, "previous_queue": Field("string", "The previous queue.")},
     ),
 )
 
 _AUDIT: Final = (
     EventType(
         "hooks.audit.changed",
-        "Somebody changed how the cluster works: the event's actor. Names stand here, and neither"
-        " values nor secrets.",
+        "The event's actor made an administrative change. Only names are recorded, never values or "
+        "secrets.",
         {
-            "node": Field("string|null", "The node that did it, where it was not the cluster."),
-            "request": Field("string", "What was asked for, such as `token.revoke`."),
-            "name": Field("string|null", "What it was about: a token, a rule, a handler, a queue."),
+            "node": Field("string|null", "The node, if the change was local to one."),
+            "request": Field("string", "The request, such as `token.revoke`."),
+            "name": Field("string|null", "The affected token, rule, handler or queue."),
         },
     ),
     EventType(
         "hooks.audit.refused",
-        "A node refused requests, because whoever sent them lacks a grant.",
+        "A node refused requests because their sender lacks a grant.",
         {
             "node": _NODE,
-            "principal": Field("string|null", "Who sent them; null: more than are told apart."),
+            "principal": Field("string|null", "The sender; null if too many to list."),
             "grant": Field(
                 "string|null",
-                "The grant that would have done; null: for who is unknown to the cluster.",
+                "The missing grant; null if the sender is not authenticated.",
             ),
-            "requests": Field("integer", "How many since the last such event about them."),
+            "requests": Field("integer", "The number since the last such event."),
         },
     ),
     EventType(
         "hooks.audit.commands_ran",
-        "Commands of a handler ended on a node. Of commands for events below `hooks.hook.` and"
-        " `hooks.audit.` this is not said.",
+        "A handler's commands ran on a node. Not emitted for events under `hooks.hook.` or "
+        "`hooks.audit.`.",
         {
             "node": _NODE,
-            "handler": Field("string|null", "The handler; null: more than are told apart."),
-            "commands": Field("integer", "How many since the last such event about it."),
+            "handler": Field("string|null", "The handler; null if too many to list."),
+            "commands": Field("integer", "The number since the last such event."),
             "failed": Field("integer", "How many of them failed."),
         },
     ),
@@ -385,12 +379,12 @@ _AUDIT: Final = (
 _WEBHOOK: Final = (
     EventType(
         "hooks.webhook.disabling",
-        "A receiver has failed for long. Its handler will be disabled unless an attempt succeeds.",
+        "A receiver keeps failing. Its webhook will be disabled unless an attempt succeeds.",
         {
             "handler": _HANDLER,
-            "since_ms": Field("integer", "Since when it has failed."),
+            "since_ms": Field("integer", "When the failures began."),
             "until_ms": Field("integer", "The earliest time at which it is disabled."),
-            "error": Field("string", "What the last attempt said."),
+            "error": Field("string", "The error of the last attempt."),
         },
     ),
 )
@@ -403,35 +397,35 @@ _VETO: Final = (
             "rule": Field("string", "The rule's name."),
             "operation": Field(
                 "string",
-                "What was asked for.",
+                "The kind of write.",
                 ("put", "delete", "publish", "respond", "job", "member"),
             ),
             "about": Field("string", "The key, the topic, the queue or the new member."),
-            "reason": Field("string", "What the rule has against it."),
+            "reason": Field("string", "The rule's reason."),
             "mode": Field(
-                "string", "enforce: it was refused. warn: it was done.", ("enforce", "warn")
+                "string", "`enforce` refused the request; `warn` allowed it.", ("enforce", "warn")
             ),
             "times": Field("integer", "How often the rule objected since the last such event."),
         },
     ),
     EventType(
         "hooks.veto.changed",
-        "The cluster has a veto rule from now on, or no longer, or has it otherwise.",
+        "A veto rule was added, changed or removed.",
         {
             "rule": Field("string", "The rule's name."),
             "change": Field(
-                "string", "What became of it.", ("set", "removed", "enabled", "disabled")
+                "string", "The kind of change.", ("set", "removed", "enabled", "disabled")
             ),
-            "node": Field("string|null", "The node whose file said so; null: somebody's request."),
+            "node": Field("string|null", "The node that declared it; null for a request."),
         },
     ),
     EventType(
         "hooks.veto.overridden",
-        "Somebody had something done without asking the veto rules: the event's actor.",
+        "The event's actor bypassed the veto rules for a request.",
         {
-            "request": Field("string", "What was done, such as `put`."),
+            "request": Field("string", "The request, such as `put`."),
             "about": Field("string|null", "The key, the topic, the queue or the new member."),
-            "reason": Field("string", "Why, in the words of whoever did it."),
+            "reason": Field("string", "The reason that the actor gave."),
         },
     ),
 )
