@@ -1,4 +1,4 @@
-"""What conditions can cost and what they survive: bounds by sizes and operations, not clocks."""
+"""Cost limits and robustness of conditions, checked by sizes and operation counts, not by time."""
 
 import json
 import subprocess
@@ -34,12 +34,12 @@ def clause(text: str) -> Clause:
 
 
 def cost(text: str, size: int, length: int = 0) -> int:
-    """Of a clause that names values of `size` bytes, in lists of `length` elements."""
+    """Estimate the cost of a clause for values of `size` bytes and lists of `length` elements."""
     return clause(text).cost(lambda read: size, lambda path: length)
 
 
 def estimated(text: str, sizes: Mapping[str, int], length: int) -> int:
-    """The same where each field has a size of its own."""
+    """Estimate the cost of a clause, given a separate size for each field."""
     return clause(text).cost(lambda read: sizes[str(read.field)], lambda path: length)
 
 
@@ -66,37 +66,37 @@ def estimated(text: str, sizes: Mapping[str, int], length: int) -> int:
         "\ud800" * MANY,
     ],
 )
-def test_long_texts_are_refused_before_they_are_parsed(text: str) -> None:
-    """Each of them would have ended the process, or held it up."""
+def test_long_conditions_are_rejected_before_parsing(text: str) -> None:
+    """The length limit rejects conditions that could crash or stall the parser."""
     assert f"at most {CONDITION_BYTES_MAX}" in str(problem(text))
 
 
 def _chains() -> list[str]:
-    words = CONDITION_TOKENS_MAX
+    tokens = CONDITION_TOKENS_MAX
     deep = CONDITION_DEPTH_MAX
     return [
-        "!" * (words - 1) + "true",
-        "-" * (words - 3) + "1 == 1",
-        "1" + "+1" * (words // 2 - 2) + " == 1",
-        "true" + "&&true" * (words // 2 - 1),
-        "false" + "||true" * (words // 2 - 1),
-        "1" + "==1" * (words // 2 - 1),
-        "json" + ".a" * (words // 2 - 1),
-        "json" + "[0]" * (words // 3 - 1),
-        "true?true:" * (words // 4 - 1) + "true",
+        "!" * (tokens - 1) + "true",
+        "-" * (tokens - 3) + "1 == 1",
+        "1" + "+1" * (tokens // 2 - 2) + " == 1",
+        "true" + "&&true" * (tokens // 2 - 1),
+        "false" + "||true" * (tokens // 2 - 1),
+        "1" + "==1" * (tokens // 2 - 1),
+        "json" + ".a" * (tokens // 2 - 1),
+        "json" + "[0]" * (tokens // 3 - 1),
+        "true?true:" * (tokens // 4 - 1) + "true",
         "true?" * 60 + "true" + ":true" * 60,
         "(" * deep + "true" + ")" * deep,
         "[" * deep + "]" * deep,
         "{1:" * deep + "1" + "}" * deep,
         "!(" * deep + "true" + ")" * deep,
         "size(" * deep + "json" + ")" * deep,
-        "json" + ".size()" * (words // 4 - 1),
+        "json" + ".size()" * (tokens // 4 - 1),
         "(" * deep + "json.a.all(x, x" + "-x" * 200 + " > 1)" + ")" * (deep - 1),
     ]
 
 
 def test_the_longest_chains_need_little_stack() -> None:
-    """A process with an eighth of the usual stack reads and evaluates all that is taken."""
+    """The longest allowed conditions are parsed and evaluated with an eighth of the usual stack."""
     program = (
         "import json, sys, threading\n"
         "from hooks.conditions.condition import Condition\n"
@@ -115,17 +115,17 @@ def test_the_longest_chains_need_little_stack() -> None:
         "thread.join()\n"
         "print(json.dumps(answers))\n"
     )
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", program],
         input=json.dumps(_chains()), capture_output=True, text=True, check=True,
     )  # fmt: skip
-    answers = json.loads(done.stdout)
-    assert len(answers) == len(_chains())
-    assert "True" in answers
+    results = json.loads(process.stdout)
+    assert len(results) == len(_chains())
+    assert "True" in results
 
 
-def test_one_more_than_allowed_is_refused() -> None:
-    """Each bound of a text, by one."""
+def test_condition_just_over_a_limit_is_rejected() -> None:
+    """Exceeding the depth, token, macro or regex limit by one makes a condition invalid."""
     deep = CONDITION_DEPTH_MAX + 1
     assert "deep" in str(problem("(" * deep + "true" + ")" * deep))
     assert problem("true" + "&&true" * (CONDITION_TOKENS_MAX // 2 - 1)) is None
@@ -163,8 +163,8 @@ def test_one_more_than_allowed_is_refused() -> None:
         "x{99999999999999999999}",
     ],
 )
-def test_regular_expressions_that_grow_are_refused(pattern: str) -> None:
-    """Each would take too long to compile or to match."""
+def test_expensive_regexes_are_rejected(pattern: str) -> None:
+    """A regex that would take too long to compile or match exceeds the weight limit."""
     assert regex_weight(pattern) > REGEX_WEIGHT_MAX
     assert "has the weight" in str(problem(f"data.key.matches(r'{pattern}')"))
 
@@ -182,20 +182,20 @@ def test_regular_expressions_that_grow_are_refused(pattern: str) -> None:
         r"[]\]^[:alpha:]-]{2}\{[^]]",
     ],
 )
-def test_ordinary_regular_expressions_are_taken(pattern: str) -> None:
-    """Nested quantifiers too: the library's time is linear, it never goes back."""
+def test_ordinary_regexes_are_accepted(pattern: str) -> None:
+    """Ordinary regexes pass, even with nested quantifiers, as the library never backtracks."""
     assert problem(f"data.key.matches(r'{pattern}')") is None
 
 
 @pytest.mark.parametrize("pattern", [r"[\w[a]]{200}", "(?x)a {200}", "(?ix) a", "["])
-def test_what_cannot_be_weighed_is_refused(pattern: str) -> None:
-    """Where a repetition repeats something else than it seems to."""
+def test_regex_of_unknown_weight_is_rejected(pattern: str) -> None:
+    """A regex is rejected if its syntax hides what a quantifier repeats."""
     assert "regular expression" in str(problem(f"data.key.matches(r'{pattern}')"))
 
 
-def test_text_that_doubles_itself_costs_its_sum() -> None:
-    """There are neither variables nor lists that are made: a text of n places is n times as long,
-    and the cost of putting it together, place by place, is in the estimate."""
+def test_string_concatenation_is_included_in_the_cost() -> None:
+    """The estimate covers each step of a concatenation, and the macros that could make a string
+    grow faster than linearly are rejected."""
     text = " + ".join(["data.value"] * 9) + ' == ""'
     assert cost(text, 1_000) >= 9 * 9 * 1_000
     assert cost(text, 1 << 20) > CONDITION_COST_MAX
@@ -209,9 +209,9 @@ def test_text_that_doubles_itself_costs_its_sum() -> None:
         assert "is not taken" in str(problem(doubling))
 
 
-def test_the_cost_grows_with_what_is_looked_at() -> None:
-    """Linear in the sizes outside of lists, and inside of them when only the element is named;
-    with something from outside it is their product."""
+def test_cost_grows_with_the_data_read() -> None:
+    """Cost is linear in the data size, unless a macro reads a value from outside its list, which
+    multiplies that value's size by the list's length."""
     near = "json.items.all(item, item.n > 1)"
     far = "json.items.all(item, item.n > json.main)"
     assert cost('data.value.contains("x")', 2_000_000) < 2.1 * cost(
@@ -222,9 +222,8 @@ def test_the_cost_grows_with_what_is_looked_at() -> None:
     assert cost(far, 10_000, 1_000) > 10_000 * 1_000
 
 
-def test_what_an_evaluation_may_touch_is_within_the_estimate() -> None:
-    """A dumb count of the comparisons of a list with a value from outside, byte by byte, never
-    exceeds what was estimated: the estimate is an upper bound."""
+def test_cost_estimate_is_an_upper_bound() -> None:
+    """Comparing each list element with an outside value never touches more bytes than estimated."""
     text = "json.items.exists(item, item == json.main && item.size() == json.main.size())"
     random = Random(5)
     for _ in range(50):
@@ -235,8 +234,8 @@ def test_what_an_evaluation_may_touch_is_within_the_estimate() -> None:
         assert estimated(text, sizes, len(items)) >= touched
 
 
-def test_a_condition_too_costly_for_an_event_fails_and_says_so() -> None:
-    """The product of a long list and a long text; on a small value the same condition is asked."""
+def test_condition_fails_on_an_event_that_costs_too_much() -> None:
+    """A condition that fails for its cost on a long list and string still works on small values."""
     text = "json.items.exists(item, item == json.main && json.main.contains(item))"
     large = {"items": ["x"] * 5_000, "main": "y" * 20_000}
     found = str(asked(text, written(large)))
@@ -245,8 +244,8 @@ def test_a_condition_too_costly_for_an_event_fails_and_says_so() -> None:
     assert asked(f'data.key == "other" && {text}', written(large)) is False
 
 
-def test_all_clauses_together_have_one_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Many clauses that are each affordable are not affordable without end."""
+def test_clauses_share_one_cost_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clauses that each fit the cost limit fail when their total exceeds it."""
     one = '!json.a.contains("b")'
     delivery = written({"a": "x" * 10_000})
     monkeypatch.setattr(facts, "CONDITION_COST_MAX", 5 * cost(one, 10_000))
@@ -255,8 +254,8 @@ def test_all_clauses_together_have_one_budget(monkeypatch: pytest.MonkeyPatch) -
     assert "costs too much" in str(asked(" && ".join([one] * 6), delivery))
 
 
-def test_only_what_is_named_is_handed_over() -> None:
-    """A condition on the key does not pay for a large value beside it."""
+def test_only_referenced_fields_are_passed_to_the_library() -> None:
+    """A condition on the key is not charged for the event's large value."""
     large = written(b"x" * (1 << 20))
     assert clause("data.key == 'a' || has(data.value)").reads == [
         Read("data", "key"),
@@ -266,8 +265,8 @@ def test_only_what_is_named_is_handed_over() -> None:
     assert asked('data.key.contains("orders") && data.version == 1', large) is True
 
 
-def test_a_panic_of_the_library_is_a_failed_condition(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Panics are no exceptions of the ordinary kind; what ends a task or a process passes."""
+def test_library_panic_fails_the_condition(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A library panic (a `BaseException`) becomes an error, but an interrupt propagates."""
 
     class PanicException(BaseException):
         pass
@@ -294,8 +293,10 @@ def test_a_panic_of_the_library_is_a_failed_condition(monkeypatch: pytest.Monkey
     assert problem("data.is_broken") == "parser"
 
 
-def test_names_that_only_the_library_sees_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Were it to read a text otherwise than we do, none of our bounds would hold."""
+def test_variables_that_only_the_library_finds_are_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A condition is rejected if the library parses it differently, because no limit would hold."""
 
     class Other:
         def variables(self) -> list[str]:
@@ -305,17 +306,17 @@ def test_names_that_only_the_library_sees_are_refused(monkeypatch: pytest.Monkey
     assert problem("data.is_hidden") == "the name 'hidden' is unknown"
 
 
-def test_threads_may_ask_the_same_condition() -> None:
-    """A condition keeps nothing of an event."""
-    asking = Condition("json.n == event.revision * 0 + json.twin && json.items.all(i, i == json.n)")
+def test_threads_can_share_a_condition() -> None:
+    """A condition keeps no state between events, so several threads can evaluate it at once."""
+    shared = Condition("json.n == event.revision * 0 + json.twin && json.items.all(i, i == json.n)")
     deliveries = [
         written({"n": number, "twin": number, "items": [number] * 50}) for number in range(40)
     ]
     wrong = written({"n": 1, "twin": 2, "items": []})
 
-    def ask(number: int) -> list[bool | ConditionFailed]:
-        return [asking.decide(delivery) for delivery in [*deliveries, wrong]]
+    def evaluate(number: int) -> list[bool | ConditionFailed]:
+        return [shared.decide(delivery) for delivery in [*deliveries, wrong]]
 
     with ThreadPoolExecutor(4) as pool:
-        answers = list(pool.map(ask, range(8)))
-    assert answers == [[*[True] * 40, False]] * 8
+        results = list(pool.map(evaluate, range(8)))
+    assert results == [[*[True] * 40, False]] * 8

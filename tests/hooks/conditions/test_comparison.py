@@ -1,4 +1,7 @@
-"""Clauses that are compared without the library say what it says: in brackets it is its turn."""
+"""The Python fast path for simple comparisons agrees with the CEL library.
+
+A clause in parentheses is always evaluated by the library, which gives the expected result.
+"""
 
 import pytest
 
@@ -23,10 +26,10 @@ PLAIN = ["json.there", "json.absent", *METHODS]
 
 
 def said(text: str) -> list[bool | str]:
-    """What a condition says of each value."""
-    asked = Condition(text)
-    found = [asked.decide(written({"there": value})) for value in VALUES]
-    return ["failed" if isinstance(each, ConditionFailed) else each for each in found]
+    """Return the condition's result for each of `VALUES`."""
+    condition = Condition(text)
+    results = [condition.decide(written({"there": value})) for value in VALUES]
+    return ["failed" if isinstance(each, ConditionFailed) else each for each in results]
 
 
 def is_taken(text: str) -> bool:
@@ -45,8 +48,8 @@ def is_taken(text: str) -> bool:
     ],
     ids=["comparisons", "sizes", "methods", "either", "either_method"],
 )
-def test_a_comparison_says_what_the_library_says(texts: list[str]) -> None:
-    """Whatever is written, and whatever it is compared with."""
+def test_fast_path_agrees_with_the_library(texts: list[str]) -> None:
+    """The fast path returns the library's result for every combination of literal and value."""
     for text in texts:
         if problem(text) is None:
             assert said(text) == said(f"({text})"), text
@@ -66,8 +69,8 @@ def test_a_comparison_says_what_the_library_says(texts: list[str]) -> None:
         "size(data.value) < 1000",
     ],
 )
-def test_the_commonest_clauses_are_compared_here(text: str) -> None:
-    """One field beside a value that is written out."""
+def test_common_clauses_use_the_fast_path(text: str) -> None:
+    """Boolean fields and comparisons of one field with a literal are evaluated in Python."""
     assert is_taken(text)
 
 
@@ -94,6 +97,6 @@ def test_the_commonest_clauses_are_compared_here(text: str) -> None:
         "json",
     ],
 )
-def test_all_else_is_the_librarys(text: str) -> None:
-    """What only looks like a comparison is handed over."""
+def test_other_clauses_use_the_library(text: str) -> None:
+    """A clause that only resembles a simple comparison is left to the library."""
     assert not is_taken(text)

@@ -1,4 +1,4 @@
-"""What conditions say of events, and what they say of themselves when they are wrong."""
+"""Evaluating conditions against events, and the error messages for invalid conditions."""
 
 import json
 from typing import Any
@@ -14,15 +14,15 @@ ORDER = {"total": 120, "main": "b", "items": [{"sku": "a", "n": 1}, {"sku": "b",
 
 
 def written(value: object = ORDER, key: str = "orders/1", **fields: Any) -> Delivery:
-    """The delivery of a write whose value is `value` as JSON, or as the bytes that it is."""
+    """Return the delivery of a write of `value`, which is encoded as JSON unless it is bytes."""
     stored = value if isinstance(value, bytes) else json.dumps(value).encode()
     return deliver(write_event(7, key, stored, **fields))
 
 
 def asked(text: str, delivery: Delivery | None = None) -> bool | str:
-    """What a condition says of an event; a text is its error."""
-    found = Condition(text).decide(delivery or written())
-    return found.text if isinstance(found, ConditionFailed) else found
+    """Evaluate a condition, and return its result or its error message."""
+    result = Condition(text).decide(delivery or written())
+    return result.text if isinstance(result, ConditionFailed) else result
 
 
 @pytest.mark.parametrize(
@@ -46,8 +46,8 @@ def asked(text: str, delivery: Delivery | None = None) -> bool | str:
         '!(data.key in ["orders/2", "orders/3"])',
     ],
 )
-def test_conditions_that_hold(text: str) -> None:
-    """Every variable and every function of the documented part."""
+def test_documented_variables_and_functions_work(text: str) -> None:
+    """Conditions on the documented variables and functions hold, and their negations do not."""
     assert asked(text, written(correlation_id="c", causation_id=5)) is True
     assert asked(f"!({text})", written(correlation_id="c", causation_id=5)) is False
 
@@ -69,15 +69,15 @@ def test_conditions_that_hold(text: str) -> None:
         ("json.exists(name, name == 'a')", "json is a map; all, exists and exists_one go over"),
     ],
 )
-def test_what_cannot_be_evaluated_is_an_error(text: str, error: str) -> None:
-    """It is never a silent no, and never an exception."""
-    found = problem(text) or asked(text)
-    assert isinstance(found, str)
-    assert error in found
+def test_evaluation_failure_is_reported_as_an_error(text: str, error: str) -> None:
+    """A condition that cannot be evaluated gives an error instead of being false or raising."""
+    result = problem(text) or asked(text)
+    assert isinstance(result, str)
+    assert error in result
 
 
-def test_a_false_clause_decides_whatever_else_fails() -> None:
-    """In each order: `false` and an error is false, `true` or an error is true."""
+def test_deciding_operand_overrides_an_error() -> None:
+    """In either order, `false && error` is false and `true || error` is true."""
     fails = "data.nothing == 1"
     for text in (f"{fails} && false", f"false && {fails}", f"({fails} && false)"):
         assert asked(text) is False
@@ -87,8 +87,8 @@ def test_a_false_clause_decides_whatever_else_fails() -> None:
         assert 'there is no "nothing"' in str(asked(text))
 
 
-def test_json_is_only_read_where_a_clause_comes_to_it() -> None:
-    """A handler of many keys is not failed by values that its condition has ruled out."""
+def test_json_is_parsed_only_when_a_clause_needs_it() -> None:
+    """A value that is not JSON causes no error if a clause on the key decides the result."""
     other = written(b"\xff not JSON", key="images/1")
     assert asked('data.key.startsWith("orders/") && json.total > 1', other) is False
     assert asked('data.key.startsWith("images/") || json.total > 1', other) is True
@@ -112,23 +112,23 @@ def test_json_is_only_read_where_a_clause_comes_to_it() -> None:
         ('"' + "\u00e9" * 40_000 + '"', "more than 65536 bytes"),
     ],
 )
-def test_values_that_are_no_json(value: bytes | str, error: str) -> None:
-    """Each fails with its reason, and what does not need it is not disturbed."""
+def test_invalid_json_fails_with_its_reason(value: bytes | str, error: str) -> None:
+    """An invalid JSON value gives a specific error, unless another operand decides the result."""
     delivery = written(value if isinstance(value, bytes) else value.encode())
     assert error in str(asked("json.total == 1", delivery))
     assert asked('json.total == 1 || data.key == "orders/1"', delivery) is True
 
 
-def test_a_value_that_the_log_does_not_have() -> None:
-    """Where a rule of capture kept it out, a condition says so."""
+def test_uncaptured_value_is_null_and_has_no_json() -> None:
+    """If a capture rule kept a value out of the log, it is null and reading `json` is an error."""
     data = (None, 7, 1, 0, None, ["none", 12, None])
     delivery = deliver(write_event(7, "orders/1", data=data))
     assert asked("data.value == null", delivery) is True
     assert "the log does not have the value" in str(asked("json.total > 1", delivery))
 
 
-def test_numbers_of_64_bits_are_exact() -> None:
-    """Both signs to their ends; what is larger is compared as a floating-point number."""
+def test_64_bit_integers_are_exact() -> None:
+    """Signed and unsigned 64-bit integers compare exactly, and larger ones compare as floats."""
     delivery = written({"n": 2**63, "m": -(2**63), "d": 1.0, "large": 2**70})
     assert asked("json.n > 9223372036854775807", delivery) is True
     assert asked("json.n == 9223372036854775808u", delivery) is True
@@ -137,8 +137,8 @@ def test_numbers_of_64_bits_are_exact() -> None:
     assert asked("json.large > 1e21", delivery) is True
 
 
-def test_events_of_users_and_events_without_a_value() -> None:
-    """A published payload is read as JSON; a deletion has none."""
+def test_published_events_have_json_and_deletions_do_not() -> None:
+    """A published payload is available as `json`, whereas reading `json` of a deletion fails."""
     data = (b'{"total": 5}', "application/json", {"shop": "north"})
     event = Event(7, "orders.created", None, data, None, None, None, 0, None, 0, 5, 0, 30)
     assert asked('json.total == 5 && data.headers.shop == "north"', deliver(event)) is True
@@ -153,8 +153,8 @@ def _triggered(payload: bytes, topic: str = "hooks.kv.write_committed") -> Deliv
     return deliver(write_event(7, "k", topic=TRIGGER_TOPIC, data=data))
 
 
-def test_a_triggered_event_is_asked_for_what_a_person_gave() -> None:
-    """Under the topic that it imitates, and with a payload of any form."""
+def test_triggered_event_uses_the_given_topic_and_payload() -> None:
+    """A triggered event has the topic that it imitates, and a malformed payload gives an error."""
     delivery = _triggered(b'{"value": "{\\"total\\": 5}"}')
     text = 'event.triggered && event.topic == "hooks.kv.write_committed" && json.total == 5'
     assert asked(text, delivery) is True
@@ -163,8 +163,8 @@ def test_a_triggered_event_is_asked_for_what_a_person_gave() -> None:
         assert isinstance(asked("json.total == 5", _triggered(payload)), str)
 
 
-def test_a_triggered_topic_of_users_has_json_as_if_it_were_published() -> None:
-    """What a person gave is the payload, whatever it looks like."""
+def test_triggered_user_event_has_json_like_a_published_one() -> None:
+    """For a triggered user topic, `json` is the whole given payload, whatever its shape."""
     triggered = _triggered(b'{"total": 5}', "orders.created")
     assert asked("json.total == 5 && data.payload_size_bytes == 12", triggered) is True
     nested = _triggered(b'{"payload": "{}"}', "orders.created")
@@ -218,17 +218,17 @@ def test_a_triggered_topic_of_users_has_json_as_if_it_were_published() -> None:
         ("true && 'yes'", "is a text, neither true nor false"),
     ],
 )
-def test_problems_name_the_place_and_what_was_meant(text: str, wrong: str) -> None:
-    """All that can be told without an event is told when a configuration is read."""
-    found = problem(text)
-    assert found is not None
-    assert wrong in found
+def test_invalid_conditions_get_helpful_messages(text: str, wrong: str) -> None:
+    """Every mistake that can be found without an event is reported when the condition is parsed."""
+    message = problem(text)
+    assert message is not None
+    assert wrong in message
     with pytest.raises(ValueError, match=r"."):
         Condition(text)
 
 
-def test_every_clause_says_what_it_found() -> None:
-    """The parts of the outermost `&&`, in their order, each asked alone."""
+def test_each_clause_reports_its_own_result() -> None:
+    """The operands of the outermost `&&` are evaluated separately and reported in order."""
     text = 'data.key.startsWith("orders/") && (json.total > 500 || false) && json.nothing == 1'
     assert Condition(text).clauses(written()) == [
         ('data.key.startsWith("orders/")', True),
@@ -248,22 +248,22 @@ def test_every_clause_says_what_it_found() -> None:
         r"""data.key != r'\' """,
     ],
 )
-def test_what_binds_less_than_and_is_one_clause(text: str) -> None:
-    """Texts, brackets, `||` and `? :` are not cut."""
+def test_only_a_top_level_and_splits_clauses(text: str) -> None:
+    """A condition is not split inside strings, parentheses, `||` or `? :`."""
     assert len(Condition(text).clauses(written())) == 1
 
 
-def test_a_registered_condition_that_this_release_refuses_is_an_error() -> None:
-    """It came out of the replicated state, so nobody can be asked to correct it here."""
+def test_unsupported_registered_condition_is_an_error() -> None:
+    """A replicated condition that this release cannot parse gives a failure instead of raising."""
     assert condition("true") is condition("true")
     refused = condition("data.key.ofTheFuture()")
     assert isinstance(refused, ConditionFailed)
     assert "not a condition for this release" in refused.text
 
 
-def test_errors_are_short() -> None:
-    """They stand in dead letters, and quote what they were given."""
+def test_error_messages_are_truncated() -> None:
+    """Errors are cut to 512 bytes, because they quote input and are stored in dead letters."""
     delivery = written(b'{"a": "' + b"x" * 60_000 + b'"}')
-    found = str(asked('json["' + "y" * 1_000 + '"] == 1 && int(json.a) == 1', delivery))
-    assert len(found.encode()) <= 512
-    assert found.endswith("...")
+    message = str(asked('json["' + "y" * 1_000 + '"] == 1 && int(json.a) == 1', delivery))
+    assert len(message.encode()) <= 512
+    assert message.endswith("...")

@@ -1,4 +1,4 @@
-"""Which evaluations leave the event loop, and how the worker and handlers deal with them."""
+"""Which evaluations move from the event loop to the worker process, and how handlers use them."""
 
 import json
 import os
@@ -68,21 +68,21 @@ ORDINARY: list[tuple[Any, object]] = [
 
 
 @pytest.mark.parametrize(("rule", "value"), COSTLY, ids=range(len(COSTLY)))
-def test_what_may_take_long_is_not_evaluated_in_the_loop(rule: Any, value: object) -> None:
-    """Each is the worst case of one cost estimate."""
+def test_costly_rules_are_not_evaluated_in_the_event_loop(rule: Any, value: object) -> None:
+    """The worst case of each cost estimate raises `Costly` when it is evaluated inline."""
     with pytest.raises(Costly):
         evaluation(rule, value).run(inline=True)
 
 
 @pytest.mark.parametrize(("rule", "value"), ORDINARY, ids=range(len(ORDINARY)))
 def test_ordinary_rules_need_no_worker(rule: Any, value: object) -> None:
-    """Not even for fairly large values."""
+    """Ordinary conditions and schemas are evaluated inline, even for fairly large values."""
     (cheap := evaluation(rule, value)).run(inline=True)
     assert cheap.result is True
 
 
 def test_a_pattern_is_compiled_once() -> None:
-    """However many events a condition is evaluated for."""
+    """Each regex of a condition is compiled once, however many events are evaluated."""
     patterns._matcher.cache_clear()
     condition = Condition(MAIL)
     for number in range(10):
@@ -92,7 +92,7 @@ def test_a_pattern_is_compiled_once() -> None:
 
 @asynccontextmanager
 async def a_worker() -> AsyncIterator[tuple[WorkerEvaluator, list[trio.Process]]]:
-    """Run an evaluator; the list has the processes that it started, and all are gone afterwards."""
+    """Yield a running evaluator and its processes, and check afterwards that all have exited."""
     processes: list[trio.Process] = []
 
     async def spawn(command: list[str], **options: Any) -> trio.Process:
@@ -108,21 +108,21 @@ async def a_worker() -> AsyncIterator[tuple[WorkerEvaluator, list[trio.Process]]
 
 
 async def test_the_worker_gives_the_same_results() -> None:
-    """Also after it was killed."""
+    """The worker agrees with in-process evaluation, and is restarted if it is killed."""
     cases = [(FOLDED, b"a"), (FOLDED, b"a b"), ("json.x", {}), ({"type": "string"}, 1), ({}, 1)]
     async with a_worker() as (worker, processes):
         for rule, value in cases * 2:
-            here, there = evaluation(rule, value), evaluation(rule, value)
-            here.run()
-            await worker.evaluate(there)
-            assert (type(there.result), there.result) == (type(here.result), here.result)
+            local, remote = evaluation(rule, value), evaluation(rule, value)
+            local.run()
+            await worker.evaluate(remote)
+            assert (type(remote.result), remote.result) == (type(local.result), local.result)
         processes[0].kill()
         await worker.evaluate(again := evaluation(FOLDED, b"a"))
         assert (again.result, len(processes)) == (True, 2)
 
 
 async def test_an_evaluation_that_exceeds_its_time_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next one gets a new worker."""
+    """An evaluation that exceeds the CPU time limit fails, and the next one gets a new worker."""
     endless = evaluation({"items": {"enum": [n + 0.5 for n in range(1_000)] + [0]}}, [0] * 30_000)
     async with a_worker() as (worker, _):
         with monkeypatch.context() as patch:
@@ -134,7 +134,7 @@ async def test_an_evaluation_that_exceeds_its_time_fails(monkeypatch: pytest.Mon
 
 
 async def test_handlers_get_their_events_through_costly_filters(clock: MockClock) -> None:
-    """In order, also a handler that comes `after` them; explain and back-tests agree."""
+    """A filter in the worker preserves order and `after`, and explain and backtest agree."""
     async with a_fleet() as fleet:
         fleet.handle("costly", takes_10_ms, filter=FOLDED)
         fleet.handle("later", at_once, after=["costly"])
@@ -152,15 +152,15 @@ async def test_handlers_get_their_events_through_costly_filters(clock: MockClock
         async def published(topic: str, revision: int) -> list[Any]:
             return []
 
-        question = {"revision": revisions[1], "handler": "costly"}
-        (row,) = (await explain.explain(node.service, question, published))["handlers"]
+        query = {"revision": revisions[1], "handler": "costly"}
+        (row,) = (await explain.explain(node.service, query, published))["handlers"]
         assert row["clauses"] == [[FOLDED, False]]
 
 
 async def test_many_filters_are_evaluated_in_slices(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Here each evaluation uses up a slice; every handler still gets each of its events once."""
+    """Every handler gets each of its events once, even if each evaluation uses up a time slice."""
     decide = filters.routing.decide_filter
     turns: list[int] = []
     turn = 0

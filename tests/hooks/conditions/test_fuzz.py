@@ -1,6 +1,8 @@
-"""Seeded fuzzing of conditions, schemas and rule tables. A longer run:
+"""Seeded fuzzing of conditions, schemas and rule tables.
 
-TREMULA_FUZZ_SEEDS=100:400 pytest tests/hooks/conditions/test_fuzz.py
+For a longer run:
+
+    TREMULA_FUZZ_SEEDS=100:400 pytest tests/hooks/conditions/test_fuzz.py
 """
 
 import json
@@ -66,7 +68,7 @@ WORDS = [
 
 
 def value(random: Random, depth: int = 2) -> Any:
-    """Draw a JSON value."""
+    """Return a random JSON value."""
     kind, count = random.randrange(5) if depth else 0, random.randrange(3)
     if kind == 3:
         return [value(random, depth - 1) for _ in range(count)]
@@ -76,24 +78,24 @@ def value(random: Random, depth: int = 2) -> Any:
 
 
 def pattern(random: Random) -> str:
-    """Draw a regular expression, which may be invalid."""
+    """Return a random regular expression, which may be invalid."""
     return "".join(random.choices(REGEX_PARTS, k=random.randint(1, 4)))
 
 
 def clause(random: Random, depth: int = 2) -> str:
-    """Draw a well-formed expression, which may have type errors."""
+    """Return a random well-formed expression, which may have type errors."""
     field, literal = random.choice(VALUES), random.choice(LITERALS)
-    sign = random.choice(["==", "!=", "<", "<=", ">", ">=", "in"])
+    operator = random.choice(["==", "!=", "<", "<=", ">", ">=", "in"])
     simple = [
         field,
         f"!{field}",
         f"has({field})",
-        f"{field} {sign} {literal}",
-        f"size({field}) {sign} {literal}",
+        f"{field} {operator} {literal}",
+        f"size({field}) {operator} {literal}",
         f"{field}.{random.choice(['startsWith', 'endsWith', 'contains'])}({literal})",
         f"{field}.matches(r'{pattern(random)}')",
-        f"{random.choice(['int', 'string', 'double', 'duration'])}({field}) {sign} {literal}",
-        f"{field}.{random.choice(['all', 'exists', 'exists_one'])}(x, x {sign} {literal})",
+        f"{random.choice(['int', 'string', 'double', 'duration'])}({field}) {operator} {literal}",
+        f"{field}.{random.choice(['all', 'exists', 'exists_one'])}(x, x {operator} {literal})",
     ]
     if not depth or random.random() < 0.5:
         return random.choice(simple)
@@ -102,7 +104,7 @@ def clause(random: Random, depth: int = 2) -> str:
 
 
 def subschema(random: Random, depth: int = 3) -> Any:
-    """Draw a schema, whose keywords may have values of any type."""
+    """Return a random schema, whose keywords may have values of any type."""
 
     def argument(keyword: str) -> Any:
         if not depth or random.random() < 0.15:
@@ -121,18 +123,18 @@ def subschema(random: Random, depth: int = 3) -> Any:
 def both_ways(kind: Kind, text: str, document: object) -> Any:
     """Evaluate as the worker does, and check that the event loop would agree."""
     delivery = written(document)
-    (there := Evaluation(kind, text, delivery)).run()
+    (in_worker := Evaluation(kind, text, delivery)).run()
     try:
-        (here := Evaluation(kind, text, delivery)).run(inline=True)
+        (inline := Evaluation(kind, text, delivery)).run(inline=True)
     except Costly:
-        return there.result
-    assert here.result == there.result, (text, document)
-    return there.result
+        return in_worker.result
+    assert inline.result == in_worker.result, (text, document)
+    return in_worker.result
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_damaged_conditions_are_refused_or_evaluated(seed: int) -> None:
-    """Nothing else is raised, and each message can be stored."""
+def test_corrupted_conditions_are_rejected_or_evaluated(seed: int) -> None:
+    """A corrupted condition never raises, and its evaluation errors fit the size limit."""
     random = Random(seed)
     for _ in range(CASES):
         text = clause(random)
@@ -170,8 +172,8 @@ def test_shortcuts_agree_with_the_library(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_pattern_is_valid_with_or_without_case_folding(seed: int) -> None:
-    """The quick check of a pattern accepts what the library accepts."""
+def test_removing_case_folding_preserves_regex_validity(seed: int) -> None:
+    """The quick check of a regex without case folding accepts exactly what the library accepts."""
     random, program = Random(seed), cel.compile('"".matches(pattern)')
 
     def is_valid(text: str) -> bool:
@@ -187,29 +189,29 @@ def test_a_pattern_is_valid_with_or_without_case_folding(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_schemas_are_refused_or_evaluated(seed: int) -> None:
-    """Nothing is raised, and the event loop and the worker agree."""
+def test_random_schemas_are_rejected_or_evaluated(seed: int) -> None:
+    """A random schema never raises, and the event loop and the worker agree on its result."""
     random = Random(seed)
     for _ in range(CASES):
         text = json.dumps(subschema(random))
-        if (wrong := schema_problem(text)) is not None:
-            assert len(wrong.encode()) <= CONDITION_ERROR_BYTES_MAX
+        if (error := schema_problem(text)) is not None:
+            assert len(error.encode()) <= CONDITION_ERROR_BYTES_MAX
             continue
         for _ in range(3):
             assert both_ways(Kind.SCHEMA, text, value(random)) is not False
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_rule_tables_are_refused_or_accepted(seed: int) -> None:
-    """Any key may have any value that a request can carry."""
+def test_random_rule_tables_are_rejected_or_accepted(seed: int) -> None:
+    """Parsing a veto rule with arbitrary values returns either a rule or a list of problems."""
     random = Random(seed)
     deep: Any = {}
     for _ in range(1_000):
         deep = {"not": deep}
-    strange = [b"bytes", {1: 2}, {b"a": b""}, [["put"]], ["put"], float("nan"), deep, *WORDS]
+    unusual = [b"bytes", {1: 2}, {b"a": b""}, [["put"]], ["put"], float("nan"), deep, *WORDS]
     for _ in range(CASES):
         table = {"name": "r", "keys": "k", random.choice(["require", "schema"]): "true"}
         for key in random.sample([*KEYS, "timeout", "type", ""], random.randint(1, 3)):
-            table[key] = random.choice([value(random), random.choice(strange), subschema(random)])
+            table[key] = random.choice([value(random), random.choice(unusual), subschema(random)])
         declared, problems = parse_veto(table)
         assert (declared is None) == bool([str(each) for each in problems])

@@ -1,4 +1,4 @@
-"""Conditions against a dumb model: the same expressions, computed in Python with three values."""
+"""Conditions compared with a simple Python model of three-valued logic: true, false and error."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -15,7 +15,7 @@ Facts = dict[str, Value]
 
 
 class Expression(NamedTuple):
-    """A text of the language, and what it means."""
+    """The source text of an expression, and a function that computes its expected value."""
 
     text: str
     meaning: Callable[[Facts], object]  # a value, or ERROR
@@ -132,9 +132,9 @@ EXPRESSIONS = st.recursive(
 
 @settings(max_examples=400)
 @given(EXPRESSIONS, FACTS)
-def test_conditions_mean_what_the_model_means(expression: Expression, facts: Facts) -> None:
-    """True, false and failed, with errors beside `&&` and `||`, in any nesting."""
-    # whatever is not a truth value is an error, told at once when there is nothing to ask
+def test_conditions_agree_with_the_model(expression: Expression, facts: Facts) -> None:
+    """Nested expressions are true, false or an error exactly when they are in the model."""
+    # A non-boolean result is an error, which is found at parse time if no variable is used.
     expected = expression.meaning(facts)
     if problem(expression.text) is not None:
         assert not isinstance(expected, bool)
@@ -149,15 +149,15 @@ def test_conditions_mean_what_the_model_means(expression: Expression, facts: Fac
 
 @settings(max_examples=200)
 @given(st.lists(EXPRESSIONS, min_size=1, max_size=4), FACTS)
-def test_cutting_at_and_changes_nothing(parts: list[Expression], facts: Facts) -> None:
-    """A condition that is asked clause by clause says what it says as one clause in brackets."""
+def test_splitting_into_clauses_preserves_the_result(parts: list[Expression], facts: Facts) -> None:
+    """Evaluating a condition clause by clause gives the same result as evaluating it as a whole."""
     text = " && ".join(f"({part.text})" for part in parts)
     if problem(text) is not None:
         return
-    cut, whole = Condition(text), Condition(f"({text})")
-    assert len(cut.clauses(written(facts))) == len(parts)
+    split, whole = Condition(text), Condition(f"({text})")
+    assert len(split.clauses(written(facts))) == len(parts)
     assert len(whole.clauses(written(facts))) == 1
-    one, other = cut.decide(written(facts)), whole.decide(written(facts))
+    one, other = split.decide(written(facts)), whole.decide(written(facts))
     assert [isinstance(found, ConditionFailed) for found in (one, other)] in ([0, 0], [1, 1])
     if isinstance(one, bool):
         assert one is other
@@ -165,8 +165,8 @@ def test_cutting_at_and_changes_nothing(parts: list[Expression], facts: Facts) -
 
 @settings(max_examples=300)
 @given(st.text(st.sampled_from("dataj son.event(){}[]\"'\\&|!=<>?:,+-*/%01rbu\n#`_é"), max_size=40))
-def test_any_text_is_a_condition_or_has_a_problem(text: str) -> None:
-    """Nothing that is typed raises anything but what is said of it, and what is taken answers."""
+def test_any_string_is_rejected_or_evaluated(text: str) -> None:
+    """An arbitrary string is either reported as invalid or evaluated without raising."""
     if problem(text) is None:
         assert isinstance(Condition(text).decide(written()), bool | ConditionFailed)
 
@@ -177,7 +177,7 @@ def test_any_text_is_a_condition_or_has_a_problem(text: str) -> None:
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=3), inner),
     max_leaves=20,
 ))  # fmt: skip
-def test_any_value_is_answered(value: object) -> None:
-    """Whatever stands in the log, there is an answer."""
+def test_any_value_can_be_evaluated(value: object) -> None:
+    """Evaluating a condition on an arbitrary stored value returns a result and never raises."""
     for text in ("json == json", "size(json) > 1", "json.a.b == 1", "json.exists(x, x == 1)"):
         assert isinstance(Condition(text).decide(written(value)), bool | ConditionFailed)
