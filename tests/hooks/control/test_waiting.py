@@ -1,4 +1,4 @@
-"""Waiting until a handler is done with an event, on a fake cluster."""
+"""Waiting for a handler to finish an event, on a fake cluster."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -17,14 +17,14 @@ from tests.hooks.fleet import Fleet, Node, a_fleet, at_once, takes_10_ms
 
 
 async def fails(context: HookContext) -> None:
-    """A handler that cannot."""
+    """Fail on every event."""
     raise ValueError("no such thing")
 
 
 async def waited(
     fleet: Fleet, node: Node, name: str, revision: int, timeout_ms: int = 10_000
 ) -> dict[str, Any] | Rejection:
-    """What one node answers."""
+    """Wait on `node` for the handler to finish the event, and return the response."""
 
     async def published(topic: str, first: int) -> Sequence[Event]:
         return [
@@ -34,9 +34,9 @@ async def waited(
     waiters = Waiters(node.port)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(waiters.run)
-        answer = await waiting.wait(node.service, waiters, name, revision, timeout_ms, published)
+        response = await waiting.wait(node.service, waiters, name, revision, timeout_ms, published)
         nursery.cancel_scope.cancel()
-    return answer
+    return response
 
 
 @pytest.mark.parametrize(
@@ -49,31 +49,31 @@ async def waited(
         ({"pattern": "orders.*"}, "no_match"),
     ],
 )
-async def test_a_wait_ends_with_how_the_handler_dealt_with_the_event(
+async def test_wait_returns_the_handlers_outcome(
     keys: dict[str, Any], end: str, clock: MockClock
 ) -> None:
-    """On the node that handles it and on another one, before the end and after it."""
+    """Every node reports the same outcome, both while the handler runs and afterwards."""
     async with a_fleet() as fleet:
         fleet.handle("h", fails if "retry_count" in keys else takes_10_ms, **keys)
         a, b = await fleet.start("a", "b")
         await trio.sleep(2)
-        ends: list[Any] = []
+        outcomes: list[Any] = []
 
         async def wait(node: Node, revision: int) -> None:
-            ends.append(await waited(fleet, node, "h", revision))
+            outcomes.append(await waited(fleet, node, "h", revision))
 
         async with trio.open_nursery() as nursery:
             revision = fleet.cluster.put("k")
             nursery.start_soon(wait, a, revision)
             nursery.start_soon(wait, b, revision)
         await wait(a, revision)
-        assert [answer["state"] for answer in ends] == [end] * 3
+        assert [response["state"] for response in outcomes] == [end] * 3
         if end != "done":
-            assert all(answer["because"] for answer in ends)
+            assert all(response["because"] for response in outcomes)
 
 
-async def test_a_wait_does_not_say_more_than_its_node_has_applied(clock: MockClock) -> None:
-    """A node that is cut off answers that it does not know; once it catches up, it does."""
+async def test_wait_reports_only_what_its_node_has_applied(clock: MockClock) -> None:
+    """A disconnected node reports `pending`, and reports `done` once it has caught up."""
     async with a_fleet() as fleet:
         fleet.handle("h", at_once)
         a, b = await fleet.start("a", "b")
@@ -92,8 +92,8 @@ async def test_a_wait_does_not_say_more_than_its_node_has_applied(clock: MockClo
         assert caught_up["state"] == "done"
 
 
-async def test_a_wait_for_a_disabled_handler_says_so(clock: MockClock) -> None:
-    """It may be enabled meanwhile, so it is waited for; the answer names the reason."""
+async def test_wait_for_a_disabled_handler_stays_pending(clock: MockClock) -> None:
+    """A wait for a disabled handler is pending, with that reason, as it may be enabled later."""
     async with a_fleet() as fleet:
         fleet.handle("h", at_once)
         (a,) = await fleet.start("a")
@@ -111,8 +111,8 @@ async def test_a_wait_for_a_disabled_handler_says_so(clock: MockClock) -> None:
         assert fleet.revisions("h") == [revision]
 
 
-async def test_a_wait_for_every_node_ends_with_the_last_one(clock: MockClock) -> None:
-    """A handler with scope node is done when all its nodes are."""
+async def test_wait_for_a_node_scoped_handler_includes_every_node(clock: MockClock) -> None:
+    """A handler with scope `node` is done only when it is done on all of its nodes."""
     release = trio.Event()
 
     async def waits(context: HookContext) -> None:
@@ -133,8 +133,9 @@ async def test_a_wait_for_every_node_ends_with_the_last_one(clock: MockClock) ->
         assert done["state"] == "done"
 
 
-async def test_a_wait_for_an_event_that_comes_again_is_for_who_gets_what(clock: MockClock) -> None:
-    """The handler that it is for gets the original, one of such facts the fact, others nothing."""
+async def test_wait_for_a_replay_is_done_only_for_its_recipients(clock: MockClock) -> None:
+    """A replay event is `done` for the target handler and for handlers of replay events, and
+    `no_match` for the others."""
     async with a_fleet() as fleet:
         fleet.handle("h", at_once)
         fleet.handle("other", at_once)
@@ -144,32 +145,33 @@ async def test_a_wait_for_an_event_that_comes_again_is_for_who_gets_what(clock: 
         await fleet.until_done("h")
         replay = fleet.cluster.do("replay.start", "hook.h", 1, 1)
         fleet.cluster.do("replay.step", replay, 10)
-        fact = fleet.cluster.revision
-        ends = {}
+        replay_revision = fleet.cluster.revision
+        outcomes = {}
         for name in ("h", "watcher", "other"):
-            answer = await waited(fleet, a, name, fact)
-            assert isinstance(answer, dict), answer
-            ends[name] = answer["state"]
-        assert ends == {"h": "done", "watcher": "done", "other": "no_match"}
+            response = await waited(fleet, a, name, replay_revision)
+            assert isinstance(response, dict), response
+            outcomes[name] = response["state"]
+        assert outcomes == {"h": "done", "watcher": "done", "other": "no_match"}
 
 
 @pytest.mark.parametrize(
     ("on_failure", "end"), [("dead_letter", "dead_letter"), ("skip", "skipped")]
 )
-async def test_a_wait_for_what_comes_again_is_for_every_group_that_it_concerns(
+async def test_wait_for_a_replay_includes_every_affected_group(
     on_failure: str, end: str, clock: MockClock
 ) -> None:
-    """One node's group gets the original again, the other one's the fact, which it matches."""
+    """A wait covers both the group that gets the original again and another node's group whose
+    pattern matches the replay event."""
     release = trio.Event()
 
-    async def fails_at_the_fact(context: HookContext) -> None:
+    async def fails_on_replay_event(context: HookContext) -> None:
         if context.topic == REPLAYED:
             await release.wait()
             raise ValueError("no such thing")
 
     async with a_fleet() as fleet:
         fleet.handle(
-            "h", fails_at_the_fact, scope="node", pattern="hooks.>", retry_count=0,
+            "h", fails_on_replay_event, scope="node", pattern="hooks.>", retry_count=0,
             on_failure=on_failure, timeout_ms=30_000,
         )  # fmt: skip
         a, _ = await fleet.start("a", "b")
@@ -178,26 +180,26 @@ async def test_a_wait_for_what_comes_again_is_for_every_group_that_it_concerns(
         await trio.sleep(2)
         replay = fleet.cluster.do("replay.start", "hook.h@a", first, first)
         fleet.cluster.do("replay.step", replay, 10)
-        fact = fleet.cluster.revision
+        replay_revision = fleet.cluster.revision
         await trio.sleep(2)
-        pending = await waited(fleet, a, "h", fact, 500)
+        pending = await waited(fleet, a, "h", replay_revision, 500)
         assert isinstance(pending, dict)
         assert pending["state"] == "pending"
         release.set()
-        ended = await waited(fleet, a, "h", fact)
+        ended = await waited(fleet, a, "h", replay_revision)
         assert isinstance(ended, dict)
         assert ended["state"] == end
 
 
-async def test_who_waits_is_woken_only_by_what_concerns_him(
+async def test_waiters_are_not_woken_by_unrelated_events(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Entries about other events cost nothing per waiter, and all are answered in the end."""
-    looks: list[str] = []
+    """Entries about other events cause no work per waiter, and every waiter finishes in the end."""
+    checks: list[str] = []
     release = trio.Event()
 
     def places(service: Any, handler: Any, *more: Any) -> Any:
-        looks.append(handler.name)
+        checks.append(handler.name)
         return group_state.places(service, handler, *more)
 
     async def waits(context: HookContext) -> None:
@@ -210,31 +212,31 @@ async def test_who_waits_is_woken_only_by_what_concerns_him(
         await trio.sleep(2)
         waiters = Waiters(a.port)
         fleet.nursery.start_soon(waiters.run)
-        ends: list[Any] = []
+        outcomes: list[Any] = []
 
         async def wait(revision: int) -> None:
-            ends.append(await waiting.wait(a.service, waiters, "h", revision, 10_000, nothing))
+            outcomes.append(await waiting.wait(a.service, waiters, "h", revision, 10_000, nothing))
 
         async with trio.open_nursery() as nursery:
             for revision in [fleet.cluster.put(f"k{number}") for number in range(50)]:
                 nursery.start_soon(wait, revision)
             await trio.sleep(0.1)
-            before = len(looks)
+            before = len(checks)
             for _ in range(50):
                 fleet.cluster.put("other")
                 await trio.sleep(0.01)
-            assert len(looks) == before
+            assert len(checks) == before
             release.set()
-        assert [answer["state"] for answer in ends] == ["done"] * 50
+        assert [response["state"] for response in outcomes] == ["done"] * 50
 
 
 async def nothing(topic: str, first: int) -> Sequence[Event]:
-    """No events of any topic."""
+    """Return no events for any topic."""
     return []
 
 
-async def test_what_cannot_be_waited_for_is_refused(clock: MockClock) -> None:
-    """A name that no handler has, an event that retention took, a revision that cannot be."""
+async def test_invalid_waits_are_rejected(clock: MockClock) -> None:
+    """A wait is rejected for an unknown handler, a trimmed event or an invalid revision."""
     async with a_fleet() as fleet:
         fleet.handle("audit", at_once)
         (a,) = await fleet.start("a")
@@ -243,12 +245,12 @@ async def test_what_cannot_be_waited_for_is_refused(clock: MockClock) -> None:
         await fleet.until_done("audit")
         fleet.cluster.trim(2)
         unknown = await waited(fleet, a, "adit", 3)
-        gone = await waited(fleet, a, "audit", 1)
-        wrong = await waited(fleet, a, "audit", 0)
+        trimmed = await waited(fleet, a, "audit", 1)
+        invalid = await waited(fleet, a, "audit", 0)
         assert isinstance(unknown, Rejection)
-        assert isinstance(gone, Rejection)
-        assert isinstance(wrong, Rejection)
-        assert [unknown.code, gone.code, wrong.code] == [
+        assert isinstance(trimmed, Rejection)
+        assert isinstance(invalid, Rejection)
+        assert [unknown.code, trimmed.code, invalid.code] == [
             "unknown_handler", "unknown_event", "malformed",
         ]  # fmt: skip
         assert 'did you mean "audit"' in unknown.detail
