@@ -1,4 +1,4 @@
-"""What a committed event looks like to people, programs and other systems."""
+"""How a committed event is presented as a JSON payload and as a CloudEvent."""
 
 import base64
 import json
@@ -67,9 +67,8 @@ def user_event(body: bytes, content_type: str | None = None, headers: Any = None
 
 
 @pytest.mark.parametrize("topic", sorted(SYSTEM_DATA))
-def test_payloads_fit_their_schemas(topic: str) -> None:
-    """A payload has exactly the catalogue's fields, and an implementation of JSON Schema that
-    knows nothing of us accepts it."""
+def test_payloads_match_their_schemas(topic: str) -> None:
+    """A payload has exactly the catalogue's fields and passes a third-party schema validator."""
     found = payload(make_event(topic, SYSTEM_DATA[topic]))
     schema = CATALOGUE[topic].json_schema()
 
@@ -80,8 +79,8 @@ def test_payloads_fit_their_schemas(topic: str) -> None:
 
 
 @pytest.mark.parametrize("topic", sorted(SYSTEM_DATA))
-def test_a_schema_refuses_what_is_missing(topic: str) -> None:
-    """Without one of its fields a payload does not fit its schema."""
+def test_schemas_require_every_field(topic: str) -> None:
+    """A payload that lacks any one of its fields fails validation."""
     found = payload(make_event(topic, SYSTEM_DATA[topic]))
     validator = Draft202012Validator(CATALOGUE[topic].json_schema())
 
@@ -89,15 +88,15 @@ def test_a_schema_refuses_what_is_missing(topic: str) -> None:
         assert not validator.is_valid({key: found[key] for key in found if key != name})
 
 
-def test_an_item_that_an_older_release_did_not_store_is_null() -> None:
-    """A field that was appended to a type is there for events from before, too."""
+def test_field_missing_from_an_older_event_is_null() -> None:
+    """A field that was added to an event type is null in events stored before the addition."""
     found = payload(make_event("hooks.hook.removed", ("mail",)))
 
     assert found == {"handler": "mail", "node": None}
 
 
 def test_a_first_write_is_a_create() -> None:
-    """A key that did not exist is created, and has no previous revision."""
+    """The first write of a key has `is_create` set and no previous revision."""
     found = payload(make_event("hooks.kv.write_committed", ("é".encode(), 9, 1, 0, 12_000)))
 
     assert found == {
@@ -125,8 +124,10 @@ def test_a_first_write_is_a_create() -> None:
         (b"v", None, ("v", "utf-8", 1, "full", None)),
     ],
 )
-def test_a_value_that_was_not_captured(kept: bytes | None, captured: Any, expected: Any) -> None:
-    """A write says what the log has of its value, and always how large it is."""
+def test_write_payload_describes_the_captured_value(
+    kept: bytes | None, captured: Any, expected: Any
+) -> None:
+    """A write's payload shows how much of the value the log holds, and always its full size."""
     found = payload(make_event("hooks.kv.write_committed", (kept, 3, 2, 5, None, captured)))
 
     names = ("value", "value_encoding", "value_size_bytes", "value_capture", "value_sha256")
@@ -134,25 +135,25 @@ def test_a_value_that_was_not_captured(kept: bytes | None, captured: Any, expect
     Draft202012Validator(CATALOGUE["hooks.kv.write_committed"].json_schema()).validate(found)
 
 
-def test_a_trigger_shows_what_it_imitates() -> None:
-    """Who looks at the log itself sees the topic and the payload that somebody gave."""
+def test_trigger_payload_shows_the_imitated_event() -> None:
+    """A trigger event in the log shows the topic and the payload that the caller supplied."""
     event = make_event("hooks.hook.triggered", SYSTEM_DATA["hooks.hook.triggered"], key="k")
-    spoilt = event._replace(data=(b"{", *event.data[1:]))
+    corrupted = event._replace(data=(b"{", *event.data[1:]))
 
     assert payload(event) == {"topic": "orders.new", "key": "k", "payload": {"a": [1]}}
-    assert payload(spoilt)["payload"] == "{"
+    assert payload(corrupted)["payload"] == "{"
 
 
-def test_a_later_write_is_none() -> None:
-    """A key that existed is updated, and names the revision that it replaced."""
+def test_later_write_is_not_a_create() -> None:
+    """A write to an existing key is an update and names the revision that it replaced."""
     found = payload(make_event("hooks.kv.write_committed", (b"v", 3, 2, 5, None)))
 
     assert (found["is_create"], found["previous_revision"]) == (False, 5)
 
 
 @given(st.binary(max_size=40))
-def test_values_survive(value: bytes) -> None:
-    """Text stays text and any other value comes as base64: its bytes can always be restored."""
+def test_values_round_trip(value: bytes) -> None:
+    """A value appears as text or as base64, so that its bytes can always be restored."""
     found = payload(make_event("hooks.kv.write_committed", (value, 3, 2, 5, None)))
 
     if found["value_encoding"] == "base64":
@@ -162,8 +163,8 @@ def test_values_survive(value: bytes) -> None:
     assert len(value) == found["value_size_bytes"]
 
 
-def test_newer_fields_are_left_out() -> None:
-    """A field that a newer release appended to the stored data disturbs nobody."""
+def test_fields_from_a_newer_release_are_ignored() -> None:
+    """A field that a newer release appended to the stored data does not change the payload."""
     whole = SYSTEM_DATA["hooks.kv.write_committed"] + (None,)
     for topic, data in {**SYSTEM_DATA, "hooks.kv.write_committed": whole}.items():
         newer = payload(make_event(topic, (*data, "new")))
@@ -171,15 +172,15 @@ def test_newer_fields_are_left_out() -> None:
 
 
 def test_an_unknown_event_type_is_shown_as_stored() -> None:
-    """An event of a newer release can be looked at, though nobody here knows its fields."""
+    """An event type from a newer release is shown as raw data, because its fields are unknown."""
     assert payload(make_event("hooks.unknown.99", ((b"a", {b"b": b"\xff"}), 1))) == {
         "key": None,
         "data": [["a", {"b": "/w=="}], 1],
     }
 
 
-def test_a_user_event() -> None:
-    """A user's payload and headers are shown with encoding, size and content type."""
+def test_user_event_payload_includes_its_metadata() -> None:
+    """A user event is shown with its payload's encoding, size and content type, and its headers."""
     assert payload(user_event(b"\xff", "image/png", {"source": "shop"})) == {
         "key": "k",
         "payload": "/w==",
@@ -190,8 +191,8 @@ def test_a_user_event() -> None:
     }
 
 
-def test_a_cloud_event_of_the_cluster() -> None:
-    """The envelope has a stable id, the log's order, and the whole causation."""
+def test_system_event_becomes_a_cloud_event() -> None:
+    """The CloudEvent has a stable ID, a sequence in log order and all causation attributes."""
     event = make_event(
         "hooks.kv.delete_committed",
         (5, 2),
@@ -222,8 +223,8 @@ def test_a_cloud_event_of_the_cluster() -> None:
     }
 
 
-def test_the_binary_mode_says_the_same() -> None:
-    """Attributes become headers, and the body is the data alone."""
+def test_binary_mode_matches_structured_mode() -> None:
+    """In binary mode the attributes become headers, and the body holds only the data."""
     event = make_event("hooks.cluster.node_removed", ("c",))
     headers, body = binary_cloud_event(event, "c1")
     structured = cloud_event(event, "c1")
@@ -234,8 +235,8 @@ def test_the_binary_mode_says_the_same() -> None:
     assert binary_cloud_event(user_event(b"\x00\xff"), "c1")[1] == b"\x00\xff"
 
 
-def test_absent_attributes_are_absent() -> None:
-    """CloudEvents knows no empty attributes: what an event does not have is left out."""
+def test_unset_attributes_are_omitted() -> None:
+    """Attributes that an event lacks are omitted, because CloudEvents has no empty attributes."""
     found = cloud_event(make_event("hooks.cluster.node_removed", ("c",)), "c1")
 
     assert sorted(found) == sorted(
@@ -263,8 +264,10 @@ DEEP = b"[" * 200 + b"]" * 200
         (b"[" * 10**5, "application/json", {"data_base64": None}),
     ],
 )
-def test_the_data_of_a_user_event(body: bytes, content_type: str | None, expected: Any) -> None:
-    """JSON comes as JSON, text as text, and all that is neither as base64."""
+def test_user_event_data_is_json_text_or_base64(
+    body: bytes, content_type: str | None, expected: Any
+) -> None:
+    """A CloudEvent carries a JSON payload as JSON, text as a string and anything else as base64."""
     found = cloud_event(user_event(body, content_type), "c1")
 
     data = {name: value for name, value in found.items() if name.startswith("data")}
@@ -275,7 +278,7 @@ def test_the_data_of_a_user_event(body: bytes, content_type: str | None, expecte
 
 
 def test_headers_of_a_user_event_are_one_attribute() -> None:
-    """Headers may have any names, so they come as JSON text in one extension attribute."""
+    """User headers can have any name, so they are sent as JSON in one extension attribute."""
     found = cloud_event(user_event(b"a", None, {"X-Shop": "1"}), "c1")
 
     assert json.loads(found["headers"]) == {"X-Shop": "1"}
@@ -300,8 +303,8 @@ def test_headers_of_a_user_event_are_one_attribute() -> None:
         ("hooks..kv", "segment 2 is empty"),
     ],
 )
-def test_a_pattern_that_can_never_fire(pattern: str, complaint: str | None) -> None:
-    """A misspelt pattern is refused with the nearest spelling instead of staying silent."""
+def test_pattern_that_can_never_match_is_rejected(pattern: str, complaint: str | None) -> None:
+    """A misspelt pattern is rejected with a suggestion instead of silently never matching."""
     problem = pattern_problem(pattern)
 
     if complaint is None:
@@ -312,6 +315,6 @@ def test_a_pattern_that_can_never_fire(pattern: str, complaint: str | None) -> N
 
 
 def test_times_are_rfc_3339() -> None:
-    """Times of the cluster clock are UTC to the millisecond, also at a whole second."""
+    """Timestamps are in UTC and always include milliseconds, even at a whole second."""
     assert timestamp(0) == "1970-01-01T00:00:00.000Z"
     assert timestamp(253_402_300_799_999) == "9999-12-31T23:59:59.999Z"
