@@ -1,4 +1,4 @@
-"""Events that a handler gets again: out of its dead letters, or by a replay."""
+"""Redelivering events to a handler, by redriving its dead letters or by a replay."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ def event(revision: int, topic: str, data: tuple[Any, ...], key: str | None = "k
 
 
 async def test_a_redriven_event_runs_its_handler_again_and_no_other(clock: MockClock) -> None:
-    """With the original's revision, topic and payload, marked; the letter is gone."""
+    """A redrive removes the dead letter and delivers the original event, marked as replayed."""
     seen: list[tuple[int, str, bool, int]] = []
 
     async def fails_once(context: HookContext) -> None:
@@ -44,7 +44,7 @@ async def test_a_redriven_event_runs_its_handler_again_and_no_other(clock: MockC
 
 
 async def test_a_replay_runs_a_handler_again_in_order(clock: MockClock) -> None:
-    """Every event of the range once more, each key in order, and nobody else's."""
+    """A replay delivers each event in its range once more, and only to the target handler."""
     async with a_fleet() as fleet:
         fleet.handle("h", at_once)
         fleet.handle("other", at_once)
@@ -64,16 +64,16 @@ async def test_a_replay_runs_a_handler_again_in_order(clock: MockClock) -> None:
         assert len(fleet.revisions("other")) == 6
 
 
-async def test_a_handler_of_such_facts_gets_the_plain_fact(clock: MockClock) -> None:
-    """Who asks for replays as such is told of them; the handler that it is for gets the event."""
+async def test_handler_of_replay_events_gets_the_replay_event(clock: MockClock) -> None:
+    """A handler of `hooks.group.>` gets the replay event, while the target gets the original."""
     seen: dict[str, list[str]] = {"h": [], "watcher": []}
 
-    async def note(context: HookContext) -> None:
+    async def record(context: HookContext) -> None:
         seen[context.handler].append(context.topic)
 
     async with a_fleet() as fleet:
-        fleet.handle("h", note)
-        fleet.handle("watcher", note, pattern="hooks.group.>")
+        fleet.handle("h", record)
+        fleet.handle("watcher", record, pattern="hooks.group.>")
         await fleet.start("a")
         fleet.cluster.put("k")
         await fleet.until_done("h")
@@ -85,7 +85,7 @@ async def test_a_handler_of_such_facts_gets_the_plain_fact(clock: MockClock) -> 
 
 
 async def test_effects_of_a_replay_are_caused_by_it(clock: MockClock) -> None:
-    """They are applied again, once, with the replay as their cause: that is what it is for."""
+    """A replayed event's effects are applied once more, with the replay event as their cause."""
 
     async def writes(context: HookContext) -> object:
         return [put(f"seen/{context.key}", b"x")] if context.key == "k" else None
@@ -102,12 +102,13 @@ async def test_effects_of_a_replay_are_caused_by_it(clock: MockClock) -> None:
         assert [(e.causation_id, e.correlation_id) for e in written] == [(1, 1), (3, 1)]
 
 
-def test_a_delivery_counts_by_the_fact_and_shows_the_original() -> None:
-    """Also on its way to the handler host; a CloudEvent says that it is not new."""
+def test_replayed_delivery_has_a_new_revision_and_the_original_event() -> None:
+    """A replayed delivery has the replay's revision and the original event, survives serialization
+    for the handler host, and is marked as replayed in its CloudEvent."""
     original = event(3, "orders.created", (b"{}", "application/json", None))
-    fact = event(9, REPLAYED, ("g", 3))
+    replay_event = event(9, REPLAYED, ("g", 3))
 
-    delivery = deliver_again(fact, lambda revision: original if revision == 3 else None)
+    delivery = deliver_again(replay_event, lambda revision: original if revision == 3 else None)
 
     assert delivery is not None
     assert (delivery.revision, delivery.event, delivery.topic) == (9, original, "orders.created")
@@ -115,11 +116,11 @@ def test_a_delivery_counts_by_the_fact_and_shows_the_original() -> None:
     document = delivery.cloud_event("c")
     assert (document["id"], document["replayed"]) == ("c-3", True)
     assert "redrives" not in document
-    assert deliver_again(fact, lambda revision: None) is None
+    assert deliver_again(replay_event, lambda revision: None) is None
 
 
 def test_a_redriven_event_needs_no_log() -> None:
-    """It carries the original; also one without a key keeps its order among those of its topic."""
+    """A redrive event contains the original, which is ordered by its topic if it has no key."""
     data = ("g", 3, "orders.created", (b"mended", None, None), 2, 77, ["ann", "c-1"])
     delivery = deliver_again(event(9, REDRIVEN, data, key=None), lambda revision: None)
 

@@ -1,4 +1,4 @@
-"""What holds events back, one rule at a time: conditions, debounce, throttle, rates, batches."""
+"""The rules that delay or drop events: conditions, debounce, throttle, rate limits and batches."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -21,14 +21,14 @@ MINE = Assignment(GROUP, 0, 1, 0, False)
 
 
 def one_partition(**keys: object) -> HandlerWork:
-    """A handler whose only partition is owned from the start of the log."""
+    """Return the work of a handler that owns its only partition from the start of the log."""
     work = HandlerWork(definition(**{"partitions": 1, "concurrency": 9, **keys}), LIMITS, 1 << 20)
     work.assign([MINE], lambda _: ())
     return work
 
 
 def read(work: HandlerWork, *events: tuple[int, str], now_ms: int = 0) -> None:
-    """Read some (revision, key) pairs, and look at the clock."""
+    """Offer events, given as (revision, key) pairs, and wake the handler at `now_ms`."""
     assert work.wants(events[-1][0])
     for revision, key in events:
         work.offer(deliver(write_event(revision, key)))
@@ -37,7 +37,10 @@ def read(work: HandlerWork, *events: tuple[int, str], now_ms: int = 0) -> None:
 
 
 def take(work: HandlerWork, now_ms: int = 0) -> list[int]:
-    """The revisions of everything that may start now; what can succeed does."""
+    """Run everything that can start now, and return the revisions.
+
+    Each attempt succeeds unless its item already has a failure.
+    """
     revisions: list[int] = []
     for items in take_all(work, now_ms):
         revisions += [item.revision for item in items]
@@ -54,7 +57,7 @@ def take_all(work: HandlerWork, now_ms: int = 0) -> list[Sequence[Item]]:
 
 
 def rows(progress: Progress) -> list[list[object]]:
-    """The rows of a checkpoint of everything, which is confirmed."""
+    """Build and confirm a checkpoint of all progress, and return its rows."""
     checkpoint = progress.build(0, flush=True)
     assert checkpoint is not None
     progress.confirmed(0)
@@ -64,8 +67,8 @@ def rows(progress: Progress) -> list[list[object]]:
 # Conditions
 
 
-def test_what_the_condition_is_false_for_is_passed_over() -> None:
-    """It takes no place, the floor passes it, and it is counted."""
+def test_filtered_event_is_skipped() -> None:
+    """An event whose condition is false never runs, is passed by the floor and is counted."""
     work = one_partition(filter='event.key == "a"')
     read(work, (1, "b"), (2, "a"), (3, "b"))
     assert take(work) == [2]
@@ -73,21 +76,21 @@ def test_what_the_condition_is_false_for_is_passed_over() -> None:
     assert work.metrics.filtered == 2
 
 
-def test_a_condition_that_fails_is_a_failed_attempt() -> None:
-    """The event becomes a dead letter, without another attempt and without a run."""
+def test_condition_error_dead_letters_the_event() -> None:
+    """An event whose condition fails becomes a dead letter without being run or retried."""
     work = one_partition(filter="data.no_such_field == 1", retry_count=3)
     read(work, (1, "a"))
     ((item,),) = take_all(work)
     assert item.failure is not None
     assert (item.failure.kind, item.failure.final) == (FailureKind.FILTER, True)
     work.end([item], item.failure, 0, 0.0)
-    ((*_, letters),) = rows(Progress(work, LIMITS, 0))
-    assert [letter[:2] for letter in letters] == [[1, 1]]  # type: ignore[attr-defined]
+    ((*_, dead_letters),) = rows(Progress(work, LIMITS, 0))
+    assert [letter[:2] for letter in dead_letters] == [[1, 1]]  # type: ignore[attr-defined]
     assert work.metrics.filter_failures == 1
 
 
-def test_a_blocking_failure_of_the_condition_is_mended_by_another() -> None:
-    """on_failure = "block" holds the key until a condition is in force that can tell."""
+def test_new_condition_unblocks_a_blocked_key() -> None:
+    """With `on_failure = "block"`, a failing condition blocks the key until it is replaced."""
     work = one_partition(filter="data.no_such_field == 1", on_failure="block")
     read(work, (1, "a"), (2, "a"), (3, "b"))
     assert take(work) == [1, 3]
@@ -100,8 +103,8 @@ def test_a_blocking_failure_of_the_condition_is_mended_by_another() -> None:
     assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 3, [], False, 3, []]]
 
 
-def test_a_final_failure_is_not_tried_again() -> None:
-    """What cannot be mended becomes a dead letter at once."""
+def test_final_failure_is_not_retried() -> None:
+    """A final failure makes the event a dead letter at once, even if retries remain."""
     work = one_partition(retry_count=5)
     read(work, (1, "a"))
     (items,) = take_all(work)
@@ -110,8 +113,8 @@ def test_a_final_failure_is_not_tried_again() -> None:
     assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 1, [], False, 0, [[1, 1, "no use"]]]]
 
 
-def test_skipped_events_are_told() -> None:
-    """As an eighth item of the row."""
+def test_skipped_events_are_reported_in_the_checkpoint() -> None:
+    """A checkpoint lists skipped events as the eighth item of the partition's row."""
     work = one_partition(retry_count=0, on_failure="skip")
     read(work, (1, "a"))
     (items,) = take_all(work)
@@ -123,8 +126,8 @@ def test_skipped_events_are_told() -> None:
 # Debounce and throttle
 
 
-def test_debounce_waits_for_calm_and_handles_the_newest() -> None:
-    """The wait begins anew with each event; the others are completed with it in hand."""
+def test_debounce_waits_for_a_quiet_period_and_runs_the_newest() -> None:
+    """Each event restarts its key's debounce timer, and the newest absorbs the older ones."""
     work = one_partition(debounce_ms=100)
     read(work, (1, "a"), now_ms=0)
     read(work, (2, "a"), (3, "b"), now_ms=60)
@@ -136,8 +139,8 @@ def test_debounce_waits_for_calm_and_handles_the_newest() -> None:
     assert work.metrics.coalesced == 1
 
 
-def test_debounce_does_not_wait_for_ever() -> None:
-    """What keeps coming is handled at the latest so long after the first."""
+def test_debounce_has_a_maximum_delay() -> None:
+    """A key that keeps getting events runs at most `debounce_ms_max` after the first one."""
     work = one_partition(debounce_ms=100, debounce_ms_max=250)
     for revision, now_ms in enumerate(range(0, 250, 50), 1):
         read(work, (revision, "a"), now_ms=now_ms)
@@ -147,7 +150,7 @@ def test_debounce_does_not_wait_for_ever() -> None:
 
 
 def test_a_floor_stays_below_a_held_event() -> None:
-    """What it stands for is written down, itself never; a release lets go of it."""
+    """Checkpoints complete coalesced events but not the held one, which the next owner gets."""
     work = one_partition(debounce_ms=100)
     progress = Progress(work, LIMITS, 0)
     read(work, (1, "a"), (2, "b"), (3, "a"))
@@ -165,8 +168,8 @@ def test_a_floor_stays_below_a_held_event() -> None:
     assert take(successor, 100) == [4, 5]
 
 
-def test_what_was_let_go_of_is_not_handled_after_something_newer() -> None:
-    """A pause drops the newest; the older one that it stands for does not come back without it."""
+def test_coalesced_event_does_not_run_after_a_pause() -> None:
+    """When a pause drops a held event, the older event coalesced into it is not run separately."""
     work = one_partition(debounce_ms=100)
     read(work, (1, "z"), (2, "a"), (3, "a"))
     work.assign([MINE._replace(paused=True)], lambda _: ())
@@ -176,7 +179,7 @@ def test_what_was_let_go_of_is_not_handled_after_something_newer() -> None:
 
 
 def test_an_event_that_has_started_is_not_coalesced() -> None:
-    """Neither while it runs nor while it waits to be tried again; what comes after it is."""
+    """An event that is running or awaiting a retry is not coalesced, but later events are."""
     work = one_partition(debounce_ms=100, retry_count=1)
     read(work, (1, "a"))
     (items,) = take_all(work, 100)
@@ -188,8 +191,8 @@ def test_an_event_that_has_started_is_not_coalesced() -> None:
     assert take(work, 210) == [4]
 
 
-def test_an_event_whose_attempt_was_stopped_is_not_coalesced() -> None:
-    """It was under way through no fault of its own, and goes on at once."""
+def test_event_whose_attempt_was_cancelled_is_not_coalesced() -> None:
+    """An event whose attempt was cancelled restarts at once, neither throttled nor coalesced."""
     work = one_partition(throttle_ms=1_000)
     read(work, (1, "a"))
     (items,) = take_all(work)
@@ -199,8 +202,8 @@ def test_an_event_whose_attempt_was_stopped_is_not_coalesced() -> None:
     assert take(work, 1_010) == [3]
 
 
-def test_a_partition_full_of_held_events_goes_on() -> None:
-    """When everything is held nothing is read; what is held starts in time, and makes room."""
+def test_partition_full_of_held_events_makes_progress() -> None:
+    """A partition that is full of held events resumes reading once they become due and run."""
     work = one_partition(debounce_ms=100)
     progress = Progress(work, LIMITS, 0)
     keys = [f"k{number % 7}" for number in range(40)]
@@ -219,8 +222,8 @@ def test_a_partition_full_of_held_events_goes_on() -> None:
     assert work.partitions[0].floor == len(keys)
 
 
-def test_a_successor_takes_the_oldest_event_whatever_is_completed_above_it() -> None:
-    """The bound of completions does not keep the one event from being read that would help."""
+def test_new_owner_reads_the_oldest_event_despite_the_completion_limit() -> None:
+    """The limit on completions above the floor never blocks the event that would raise it."""
     work = HandlerWork(definition(partitions=1), LIMITS, 1 << 20)
     work.assign([MINE], lambda _: range(2, 2 + LIMITS.completed_ahead_max))
     read(work, *((revision, f"k{revision}") for revision in range(1, 10)))
@@ -229,7 +232,7 @@ def test_a_successor_takes_the_oldest_event_whatever_is_completed_above_it() -> 
 
 
 def test_throttle_starts_at_once_and_then_holds_the_newest() -> None:
-    """One start in so long; retries do not count, and other keys go by."""
+    """Throttling starts a key once per interval, not counting retries, and delays no other key."""
     work = one_partition(throttle_ms=1_000)
     read(work, (1, "a"))
     assert take(work, 0) == [1]
@@ -241,11 +244,11 @@ def test_throttle_starts_at_once_and_then_holds_the_newest() -> None:
     assert (work.metrics.coalesced, work.metrics.throttled) == (1, 1)
 
 
-# Rates and the breaker
+# Rate limits and the circuit breaker
 
 
-def test_a_key_over_its_rate_holds_nobody_else() -> None:
-    """It starts again as the rate allows."""
+def test_rate_limited_key_does_not_delay_other_keys() -> None:
+    """A key over its rate limit waits until the rate allows a start, while other keys proceed."""
     work = one_partition(rate_limit_per_key="2/s")
     read(work, (1, "a"), (2, "a"), (3, "a"), (4, "b"))
     assert take(work, 0) == [1, 4]
@@ -257,8 +260,8 @@ def test_a_key_over_its_rate_holds_nobody_else() -> None:
     assert work.metrics.rate_limited == 1
 
 
-def test_a_node_starts_its_share_of_a_rate() -> None:
-    """As many of sixteen partitions as it owns; with one start in hand when it begins."""
+def test_node_gets_its_share_of_a_rate_limit() -> None:
+    """A node gets one initial start, and then a rate in proportion to the partitions it owns."""
     work = HandlerWork(definition(partitions=4, rate_limit="8/s", concurrency=9), LIMITS, 1 << 20)
     work.assign([MINE, Assignment(GROUP, 1, 1, 0, False)], lambda _: ())
     keys = [f"k{number}" for number in range(200)]
@@ -271,8 +274,8 @@ def test_a_node_starts_its_share_of_a_rate() -> None:
     assert started[:3] == [0, 250, 500]
 
 
-def test_a_rate_never_grows_by_a_move() -> None:
-    """Partitions that come do not bring starts that were not used while they were elsewhere."""
+def test_moving_a_partition_does_not_raise_the_rate() -> None:
+    """A node earns no starts for the time during which it did not own a partition."""
     work = HandlerWork(definition(partitions=1, rate_limit="1/s"), LIMITS, 1 << 20)
     work.assign([MINE], lambda _: ())
     read(work, (1, "a"), (2, "b"), (3, "c"))
@@ -286,7 +289,8 @@ def test_a_rate_never_grows_by_a_move() -> None:
 
 
 def test_an_open_breaker_starts_one_probe() -> None:
-    """Failures in a row open it; those that run meanwhile have no say; a success closes it."""
+    """Consecutive failures open the breaker, attempts that were already running do not affect it,
+    and only a successful probe closes it."""
     work = one_partition(breaker_failures=2, breaker_open_ms=1_000, retry_count=0)
     read(work, *((revision, f"k{revision}") for revision in range(1, 6)))
     running = [work.take(0) for _ in range(3)]
@@ -308,8 +312,8 @@ def test_an_open_breaker_starts_one_probe() -> None:
 # Batches
 
 
-def test_a_batch_is_full_or_has_waited() -> None:
-    """Several keys of one partition, each in order, in the order of the log."""
+def test_batch_starts_when_full_or_after_its_wait() -> None:
+    """A batch holds several keys in log order, and starts when it is full or its wait ends."""
     work = one_partition(batch_max=3, batch_wait_ms=100)
     read(work, (1, "a"), (2, "b"), now_ms=0)
     assert take_all(work, 99) == []
@@ -323,8 +327,8 @@ def test_a_batch_is_full_or_has_waited() -> None:
     assert (work.metrics.batches, work.metrics.batched) == (2, 4)
 
 
-def test_a_batch_does_not_wait_for_what_finds_no_room() -> None:
-    """A partition that is parked gives what it has; it would wait for its own end."""
+def test_batch_does_not_wait_when_the_partition_is_full() -> None:
+    """A parked partition starts a partial batch at once, because it cannot read more events."""
     work = one_partition(batch_max=4, batch_wait_ms=60_000, retry_count=9)
     read(work, (1, "a"), (2, "b"), (3, "c"), (4, "d"))
     (batch,) = take_all(work)
@@ -335,8 +339,8 @@ def test_a_batch_does_not_wait_for_what_finds_no_room() -> None:
     assert [item.revision for item in batch] == [5]
 
 
-def test_a_batch_that_failed_is_tried_one_by_one() -> None:
-    """Each with all of its attempts: only the one that fails is given up."""
+def test_failed_batch_is_retried_one_by_one() -> None:
+    """Each event of a failed batch gets all its attempts, so only the bad one is dead-lettered."""
     work = one_partition(batch_max=4, retry_count=0)
     read(work, (1, "a"), (2, "a"), (3, "b"))
     (batch,) = take_all(work)
@@ -349,12 +353,13 @@ def test_a_batch_that_failed_is_tried_one_by_one() -> None:
             work.end(items, FAILURE if item.revision == 1 else Succeeded(), 0, 0.0)
     assert sorted(seen) == [1, 2, 3]
     assert seen.index(1) < seen.index(2)
-    ((*_, completed, letters),) = rows(Progress(work, LIMITS, 0))
-    assert (completed, letters) == (2, [[1, 1, "planned"]])
+    ((*_, completed, dead_letters),) = rows(Progress(work, LIMITS, 0))
+    assert (completed, dead_letters) == (2, [[1, 1, "planned"]])
 
 
-def test_effects_of_a_batch_travel_with_all_of_it() -> None:
-    """Under its newest event, which names the others; a batch is never spread over checkpoints."""
+def test_batch_and_its_effects_share_one_checkpoint() -> None:
+    """A batch is never split across checkpoints, and its effects are recorded under its newest
+    event together with the other revisions."""
     work = one_partition(batch_max=2)
     progress = Progress(work, LIMITS, 0)
     large = Succeeded((put("x", bytes(700 * 1024)),))
@@ -369,8 +374,8 @@ def test_effects_of_a_batch_travel_with_all_of_it() -> None:
         progress.confirmed(0)
 
 
-def test_a_batch_is_let_go_of_as_a_whole() -> None:
-    """Stopped for a hand-over, all of its events are read again by the next owner."""
+def test_cancelled_batch_is_released_as_a_whole() -> None:
+    """A batch that is cancelled for a handover leaves all of its events to the next owner."""
     work = one_partition(batch_max=3)
     read(work, (1, "a"), (2, "a"), (3, "b"))
     (batch,) = take_all(work)
@@ -379,11 +384,11 @@ def test_a_batch_is_let_go_of_as_a_whole() -> None:
     assert rows(Progress(work, LIMITS, 0)) == [[0, 1, 0, [], True, 0, []]]
 
 
-# After, order, policy
+# `after`, ordering and policy changes
 
 
-def test_an_event_waits_for_another_handler_and_holds_only_its_key() -> None:
-    """It is asked about again at every turn, and counted once."""
+def test_event_waiting_for_another_handler_blocks_only_its_key() -> None:
+    """An event that waits for another handler is checked on every wake-up and counted once."""
     work = one_partition()
     read(work, (1, "a"), (2, "a"), (3, "b"))
     done: set[int] = set()
@@ -396,8 +401,9 @@ def test_an_event_waits_for_another_handler_and_holds_only_its_key() -> None:
     assert work.metrics.held_by_after == 1
 
 
-def test_order_by_handler_is_one_after_the_other() -> None:
-    """All keys are one; another policy waits until nothing runs that was ordered otherwise."""
+def test_order_by_handler_runs_events_serially() -> None:
+    """With `order_by = "handler"` events run one at a time, and a new ordering takes effect only
+    after the running attempt ends."""
     work = one_partition(order_by="handler", concurrency=1)
     read(work, (1, "a"), (2, "b"), (3, "c"))
     (items,) = take_all(work)
@@ -411,8 +417,8 @@ def test_order_by_handler_is_one_after_the_other() -> None:
     assert len(take_all(work)) == 2
 
 
-def test_another_policy_lets_go_of_what_is_held() -> None:
-    """Without debounce there is nothing to wait for any more."""
+def test_removing_debounce_releases_held_events() -> None:
+    """A held event starts at once when a policy without debounce takes effect."""
     work = one_partition(debounce_ms=60_000)
     read(work, (1, "a"))
     assert take(work) == []
@@ -421,8 +427,8 @@ def test_another_policy_lets_go_of_what_is_held() -> None:
 
 
 @pytest.mark.parametrize("paused", [True, False])
-def test_it_is_known_whether_an_event_is_done(paused: bool) -> None:
-    """Handled, or not for this handler; not what is in hand, let go of, or not read yet."""
+def test_is_done_is_true_for_handled_and_filtered_events(paused: bool) -> None:
+    """Handled and filtered events are done, while pending, dropped and unread events are not."""
     work = one_partition(filter='event.key != "x"')
     read(work, (1, "a"), (2, "x"), (3, "b"))
     items = work.take(0)

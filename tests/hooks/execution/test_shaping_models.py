@@ -1,4 +1,4 @@
-"""Shaping against dumb simulations that look at every millisecond."""
+"""Event shaping compared with simple models that step through every millisecond."""
 
 from collections.abc import Sequence
 from fractions import Fraction
@@ -17,16 +17,16 @@ from hooks.limits import HookLimits
 from pubsub.groups import Assignment
 from tests.hooks.workbench import definition, write_event
 
-Started = tuple[int, list[int], int]  # when, which revisions, how many more they stand for
+Started = tuple[int, list[int], int]  # start time, revisions, number of coalesced events
 
 arrivals = st.lists(
     st.tuples(st.integers(0, 40), st.sampled_from("abc")), min_size=1, max_size=25
 ).map(sorted)
-"""When events come, and of which key; their revisions count from 1."""
+"""The arrival time and key of each event. Revisions count from 1."""
 
 
 def simulate(events: list[tuple[int, str]], takes_ms: int, **keys: object) -> list[Started]:
-    """What `HandlerWork` starts when every attempt takes so long."""
+    """Return the attempts that `HandlerWork` starts if each of them takes `takes_ms`."""
     handler = definition(partitions=1, concurrency=200, **keys)
     work = HandlerWork(handler, HookLimits(), 1 << 20)
     work.assign([Assignment("hook.h", 0, 1, 0, False)], lambda _: ())
@@ -37,11 +37,11 @@ def simulate(events: list[tuple[int, str]], takes_ms: int, **keys: object) -> li
             if until_ms == now_ms:
                 running.remove((items, until_ms))
                 work.end(items, Succeeded(), now_ms, 0.5)
-        come = [revision for revision, event in enumerate(events, 1) if event[0] == now_ms]
-        if come and work.wants(come[-1]):
-            for revision in come:
+        arrived = [revision for revision, event in enumerate(events, 1) if event[0] == now_ms]
+        if arrived and work.wants(arrived[-1]):
+            for revision in arrived:
                 work.offer(deliver(write_event(revision, events[revision - 1][1])))
-            work.advance(come[-1])
+            work.advance(arrived[-1])
         work.wake(now_ms)
         while items := work.take(now_ms):
             revisions = [item.revision for item in items]
@@ -53,9 +53,9 @@ def simulate(events: list[tuple[int, str]], takes_ms: int, **keys: object) -> li
 
 
 def of_keys(events: list[tuple[int, str]], takes_ms: int, keys: str, wait: "Wait") -> list[Started]:
-    """The dumb simulation for one event at a time: of each key, only the newest that waits."""
+    """Model debounce or throttle: start only the newest waiting event of each key."""
     started: list[Started] = []
-    pending: dict[str, list[tuple[int, int]]] = {key: [] for key in keys}  # (when, revision)
+    pending: dict[str, list[tuple[int, int]]] = {key: [] for key in keys}  # (arrival, revision)
     began: dict[str, int] = {}
     for now_ms in range(400):
         for revision, (at_ms, key) in enumerate(events, 1):
@@ -71,24 +71,24 @@ def of_keys(events: list[tuple[int, str]], takes_ms: int, keys: str, wait: "Wait
 
 
 class Wait:
-    """Whether a key's waiting events have waited long enough."""
+    """Decides whether a key's pending events have waited long enough."""
 
     def __init__(self, calm_ms: int = 0, longest_ms: int = 0, apart_ms: int = 0) -> None:
         self.calm_ms, self.longest_ms, self.apart_ms = calm_ms, longest_ms, apart_ms
 
     def __call__(self, waiting: list[tuple[int, int]], began_ms: int | None, now_ms: int) -> bool:
         if self.calm_ms:
-            is_calm = now_ms >= waiting[-1][0] + self.calm_ms
-            return is_calm or now_ms >= waiting[0][0] + self.longest_ms
+            is_quiet = now_ms >= waiting[-1][0] + self.calm_ms
+            return is_quiet or now_ms >= waiting[0][0] + self.longest_ms
         return began_ms is None or now_ms >= began_ms + self.apart_ms
 
 
 @given(arrivals, st.integers(1, 20), st.integers(1, 15), st.integers(1, 40))
 @settings(deadline=None, max_examples=150)
-def test_debounce_starts_what_a_dumb_simulation_starts(
+def test_debounce_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, calm_ms: int, more_ms: int
 ) -> None:
-    """The same events at the same time, and each stands for as many others."""
+    """Debounce matches the model in the events it starts, their times and coalesced counts."""
     longest_ms = calm_ms + more_ms
     seen = simulate(events, takes_ms, debounce_ms=calm_ms, debounce_ms_max=longest_ms)
     wait = Wait(calm_ms=calm_ms, longest_ms=longest_ms)
@@ -97,10 +97,10 @@ def test_debounce_starts_what_a_dumb_simulation_starts(
 
 @given(arrivals, st.integers(1, 20), st.integers(1, 30))
 @settings(deadline=None, max_examples=150)
-def test_throttle_starts_what_a_dumb_simulation_starts(
+def test_throttle_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, apart_ms: int
 ) -> None:
-    """The first at once, the newest of the others when so long has passed."""
+    """As in the model, a key's first event starts at once and its newest after the interval."""
     seen = simulate(events, takes_ms, throttle_ms=apart_ms)
     assert sorted(seen) == sorted(of_keys(events, takes_ms, "abc", Wait(apart_ms=apart_ms)))
 
@@ -108,10 +108,10 @@ def test_throttle_starts_what_a_dumb_simulation_starts(
 def in_batches(
     events: list[tuple[int, str]], takes_ms: int, batch_max: int, wait_ms: int
 ) -> list[Started]:
-    """The dumb simulation for batches: whatever waits of keys that are not busy."""
+    """Model batching: a batch takes the waiting events of keys that are not busy."""
     started: list[Started] = []
     pending: list[tuple[int, str, int]] = []
-    busy: list[tuple[int, str]] = []  # until when, key
+    busy: list[tuple[int, str]] = []  # (end time, key)
     for now_ms in range(400):
         busy = [each for each in busy if each[0] > now_ms]
         for revision, (at_ms, key) in enumerate(events, 1):
@@ -131,10 +131,10 @@ def in_batches(
 
 @given(arrivals, st.integers(1, 20), st.integers(2, 6), st.integers(0, 30))
 @settings(deadline=None, max_examples=200)
-def test_batches_are_those_of_a_dumb_simulation(
+def test_batching_matches_the_model(
     events: list[tuple[int, str]], takes_ms: int, batch_max: int, wait_ms: int
 ) -> None:
-    """The same events together, at the same time."""
+    """Batching starts the same batches at the same times as the model."""
     seen = simulate(events, takes_ms, batch_max=batch_max, batch_wait_ms=wait_ms)
     assert seen == in_batches(events, takes_ms, batch_max, wait_ms)
 
@@ -144,10 +144,10 @@ def test_batches_are_those_of_a_dumb_simulation(
     st.sampled_from([7, 10, 1_000]),
     st.lists(st.tuples(st.integers(0, 12), st.sampled_from("ab")), max_size=40),
 )
-def test_the_rate_of_a_key_is_that_of_a_bucket(
+def test_per_key_rate_matches_a_token_bucket(
     starts: int, period_ms: int, asked: list[tuple[int, str]]
 ) -> None:
-    """A bucket of fractions, filled at every millisecond, says the same and as early."""
+    """A per-key rate limit allows starts at the same times as a fractional token bucket."""
     rate = KeyRate(Rate(starts, period_ms), 100)
     buckets = {"a": Fraction(starts), "b": Fraction(starts)}
     now_ms = 0
@@ -170,10 +170,10 @@ def test_the_rate_of_a_key_is_that_of_a_bucket(
     st.integers(1, 6),
     st.lists(st.tuples(st.integers(0, 300), st.integers(0, 7), st.integers(0, 2)), max_size=60),
 )
-def test_a_shared_rate_is_kept_wherever_the_partitions_are(
+def test_shared_rate_holds_while_partitions_move(
     starts: int, moves: list[tuple[int, int, int]]
 ) -> None:
-    """Three nodes that start whatever they may, while partitions move between them."""
+    """Three nodes that start all they can stay within the shared rate while partitions move."""
     nodes = [SharedRate(Rate(starts, 1_000), 8) for _ in range(3)]
     owners = [0] * 8
     nodes[0].own(8)
@@ -194,7 +194,7 @@ def test_a_shared_rate_is_kept_wherever_the_partitions_are(
 def test_a_node_that_owns_everything_uses_the_whole_rate(
     partitions: int, starts: int, period_ms: int
 ) -> None:
-    """One start in hand, and then all that the rate allows."""
+    """A node that owns all partitions gets one initial start and then the full rate."""
     rate = SharedRate(Rate(starts, period_ms), partitions)
     rate.own(partitions)
     started = 0
@@ -206,9 +206,8 @@ def test_a_node_that_owns_everything_uses_the_whole_rate(
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(0, 20)), max_size=80))
-def test_recent_keys_forgets_the_oldest_only(puts: list[tuple[int, int]]) -> None:
-    """What is there is the newest number of its key; only a full table loses what still means
-    something."""
+def test_recent_keys_evicts_only_the_oldest(puts: list[tuple[int, int]]) -> None:
+    """`RecentKeys` is bounded and keeps the latest value of its newest keys until they expire."""
     recent = RecentKeys(4)
     order: dict[str, int] = {}
     for now, (key, more) in enumerate(puts, 1):
@@ -223,12 +222,12 @@ def test_recent_keys_forgets_the_oldest_only(puts: list[tuple[int, int]]) -> Non
 
 
 class DumbBreaker:
-    """Knows every attempt that began since the last change, and how the newest ended."""
+    """A model breaker that records every attempt since its last state change, and the outcomes."""
 
     def __init__(self, failures_max: int, open_ms: int) -> None:
         self.failures_max, self.open_ms = failures_max, open_ms
         self.counted: set[int] = set()
-        self.ended: list[bool] = []  # whether each failed
+        self.ended: list[bool] = []  # True for each failure
         self.open_until: int | None = None
         self.half_open = False
 
@@ -244,8 +243,8 @@ class DumbBreaker:
         if failed is None:
             return
         self.ended.append(failed)
-        in_a_row = self.ended[-self.failures_max :]
-        if failed and (self.half_open or in_a_row == [True] * self.failures_max):
+        latest = self.ended[-self.failures_max :]
+        if failed and (self.half_open or latest == [True] * self.failures_max):
             self._change()
             self.open_until = now_ms + self.open_ms
         elif self.half_open:
@@ -265,23 +264,23 @@ class DumbBreaker:
         max_size=60,
     ),
 )
-def test_a_breaker_is_that_of_a_dumb_simulation(
+def test_breaker_matches_the_model(
     failures_max: int, open_ms: int, steps: list[tuple[int, int, bool | None]]
 ) -> None:
-    """Whatever runs at once, fails, succeeds or is stopped, and however late it ends."""
-    breaker, dumb = Breaker(), DumbBreaker(failures_max, open_ms)
+    """The breaker admits the same attempts as the model, however they overlap and end."""
+    breaker, model = Breaker(), DumbBreaker(failures_max, open_ms)
     running: list[tuple[int, int]] = []  # number, epoch
     now_ms = number = 0
     for pause_ms, which, failed in steps:
         now_ms += pause_ms
-        assert breaker.admits(now_ms) == dumb.admits(now_ms)
+        assert breaker.admits(now_ms) == model.admits(now_ms)
         if breaker.admits(now_ms) and len(running) < 4:
             number += 1
-            dumb.counted.add(number)
+            model.counted.add(number)
             running.append((number, breaker.start()))
         if which < len(running):
             ended, epoch = running.pop(which)
-            dumb.end(ended, failed, now_ms)
+            model.end(ended, failed, now_ms)
             if failed is None:
                 breaker.cancel(epoch)
             else:

@@ -1,4 +1,4 @@
-"""Rules of the hook service's deciding parts, one at a time."""
+"""Individual rules of the hook service's pure logic: `HandlerWork` and `Progress`."""
 
 import pytest
 
@@ -18,14 +18,14 @@ FAILURE = Failed(FailureKind.ERROR, "planned")
 
 
 def one_partition(**keys: object) -> HandlerWork:
-    """A handler whose only partition is owned from the start of the log."""
+    """Return the work of a handler that owns its only partition from the start of the log."""
     work = HandlerWork(definition(pattern="orders.*", partitions=1, **keys), LIMITS, 1 << 20)
     work.assign([Assignment(GROUP, 0, 1, 0, False)], lambda _: ())
     return work
 
 
 def offer(work: HandlerWork, *events: tuple[int, str]) -> None:
-    """Read some (revision, key) pairs."""
+    """Offer events, given as (revision, key) pairs."""
     assert work.wants(events[-1][0])
     for revision, key in events:
         work.offer(deliver(write_event(revision, key)))
@@ -33,13 +33,13 @@ def offer(work: HandlerWork, *events: tuple[int, str]) -> None:
 
 
 def take(work: HandlerWork) -> Item | None:
-    """The next event that may start."""
+    """Take the next event that can start, if there is one."""
     items = work.take(0)
     return items[0] if items else None
 
 
 def test_reading_ahead_of_a_stuck_event_is_bounded() -> None:
-    """One event that never ends stops its partition after so many completions above the floor."""
+    """A stuck event stops its partition after `completed_ahead_max` completions above the floor."""
     work = one_partition(concurrency=2)
     progress = Progress(work, LIMITS, 0)
     offer(work, (1, "stuck"))
@@ -66,8 +66,8 @@ def test_reading_ahead_of_a_stuck_event_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("stop", ["fail", "cancel"])
-def test_a_partition_that_is_waited_for_is_not_held_by_a_retry(stop: str) -> None:
-    """What does not end by itself goes to the next owner, also when it would be tried for ever."""
+def test_retry_does_not_delay_releasing_a_partition(stop: str) -> None:
+    """A failed or cancelled event goes to the next owner, even if its retries are unlimited."""
     work = one_partition(on_failure="block")
     progress = Progress(work, LIMITS, 0)
     offer(work, (1, "k"), (2, "k"), (3, "l"))
@@ -88,7 +88,7 @@ def test_a_partition_that_is_waited_for_is_not_held_by_a_retry(stop: str) -> Non
 
 
 def test_a_paused_group_starts_nothing_new() -> None:
-    """What runs may finish and is written down; the rest is read again when the group goes on."""
+    """A paused group finishes and records running attempts, and rereads the rest on resuming."""
     work = one_partition()
     progress = Progress(work, LIMITS, 0)
     offer(work, (1, "k"), (2, "k"), (3, "l"))
@@ -113,7 +113,7 @@ def test_a_paused_group_starts_nothing_new() -> None:
 
 
 def test_a_checkpoint_is_due_by_count_or_by_time() -> None:
-    """The stated bounds: so many completions, or so many milliseconds after the first."""
+    """A checkpoint is due after enough completions, or `checkpoint_ms` after the first one."""
     work = one_partition(concurrency=8)
     progress = Progress(work, LIMITS, 0)
     offer(work, *((revision, f"k{revision}") for revision in range(1, 5)))
@@ -130,7 +130,7 @@ def test_a_checkpoint_is_due_by_count_or_by_time() -> None:
 
 
 def test_large_effects_are_spread_over_checkpoints() -> None:
-    """A command stays below its byte bound; the floor passes only what it carries."""
+    """A checkpoint stays within its byte limit, and its floor passes only its own events."""
     work = one_partition(concurrency=8)
     progress = Progress(work, LIMITS, 0)
     offer(work, (1, "a"), (2, "b"), (3, "c"))
@@ -146,8 +146,8 @@ def test_large_effects_are_spread_over_checkpoints() -> None:
     assert [len(second.effects), second.rows[0][2]] == [1, 3]
 
 
-def test_bytes_in_hand_are_bounded() -> None:
-    """Large events stop the reading like many small ones; the first always fits."""
+def test_bytes_in_flight_are_bounded() -> None:
+    """Reading stops at the byte limit, but the first event is always accepted."""
     work = HandlerWork(definition(pattern="orders.*", partitions=1), LIMITS, 1_000)
     work.assign([Assignment(GROUP, 0, 1, 0, False)], lambda _: ())
     assert work.wants(2)
@@ -163,8 +163,8 @@ def test_bytes_in_hand_are_bounded() -> None:
     assert take(work) is not None
 
 
-def test_a_checkpoint_asks_for_a_bounded_number_of_steps() -> None:
-    """Effects of many events are applied without a pause; what is too much goes with the next."""
+def test_checkpoint_has_a_bounded_number_of_steps() -> None:
+    """Effects over the step limit wait for the next checkpoint, as each is applied in one go."""
     work = one_partition(concurrency=2)
     progress = Progress(work, LIMITS, 0)
     half = tuple(put("k", b"") for _ in range(CHECKPOINT_STEPS_MAX // 2 + 1))
