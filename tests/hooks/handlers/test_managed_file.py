@@ -1,4 +1,4 @@
-"""Which files a handler may write, what of them stays, and how it writes what it cannot rename."""
+"""Which files a handler may write, what it preserves, and how it writes one it cannot replace."""
 
 import errno
 import os
@@ -22,8 +22,8 @@ def place(path: Path, **fields: object) -> Target:
 
 @pytest.mark.parametrize("found", [KEY, b'[node]\nname = "a"\n', b"127.0.0.1 localhost\n", TARGETS])
 @pytest.mark.parametrize("content", [MADE, NEWER])
-def test_a_file_of_somebody_else_is_refused(tmp_path: Path, found: bytes, content: bytes) -> None:
-    """It stays as it was, unless the handler is told to overwrite it."""
+def test_foreign_file_is_not_overwritten(tmp_path: Path, found: bytes, content: bytes) -> None:
+    """A file that no handler wrote is left unchanged, unless the handler is set to overwrite it."""
     path = tmp_path / "file"
     path.write_bytes(found)
     with pytest.raises(OSError, match="no handler made what is there"):
@@ -35,8 +35,8 @@ def test_a_file_of_somebody_else_is_refused(tmp_path: Path, found: bytes, conten
 
 
 @pytest.mark.parametrize("found", [None, b"", b" \n", b"[]\n"])
-def test_a_file_that_holds_nothing_is_written(tmp_path: Path, found: bytes | None) -> None:
-    """As one that is not there: something had to stand in its place."""
+def test_empty_file_is_written(tmp_path: Path, found: bytes | None) -> None:
+    """An empty placeholder file is treated like a missing one and is written."""
     path = tmp_path / "file"
     if found is not None:
         path.write_bytes(found)
@@ -45,8 +45,8 @@ def test_a_file_that_holds_nothing_is_written(tmp_path: Path, found: bytes | Non
     assert path.read_bytes() == MADE
 
 
-def test_json_is_known_by_the_note_beside_it(tmp_path: Path) -> None:
-    """Whatever list stands there is the handler's then; anything else took its place."""
+def test_json_file_is_recognized_by_its_marker_file(tmp_path: Path) -> None:
+    """With a marker file beside it, a JSON list is the handler's, but other content is not."""
     path = tmp_path / "file"
     bare = place(path, has_mark=False)
     assert keep(bare, TARGETS)
@@ -59,16 +59,16 @@ def test_json_is_known_by_the_note_beside_it(tmp_path: Path) -> None:
         keep(bare, TARGETS)
 
 
-def test_what_would_be_written_counts_as_made(tmp_path: Path) -> None:
-    """Several nodes on one machine may keep one file."""
+def test_file_with_the_expected_content_is_adopted(tmp_path: Path) -> None:
+    """A file with the right content is adopted, so that nodes on one machine can share it."""
     path = tmp_path / "file"
     path.write_bytes(TARGETS)
     assert not keep(place(path, has_mark=False), TARGETS)
     assert keep(place(path, has_mark=False), NEWER)
 
 
-def test_an_older_releases_file_goes_on_being_updated(tmp_path: Path) -> None:
-    """It is known by its form on a node that was upgraded, and from then on by a note."""
+def test_file_from_an_older_release_is_still_updated(tmp_path: Path) -> None:
+    """An upgraded node recognizes its old file by the format, and afterwards by the marker file."""
     path = tmp_path / "file"
     upgraded = place(path, has_mark=False, was_bare=True)
     path.write_bytes(TARGETS.replace(b"  ", b" "))
@@ -80,8 +80,8 @@ def test_an_older_releases_file_goes_on_being_updated(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [None, 0o600])
-def test_mode_and_owner_stay(tmp_path: Path, mode: int | None) -> None:
-    """Unless the handler names a mode."""
+def test_mode_and_owner_are_preserved(tmp_path: Path, mode: int | None) -> None:
+    """A rewritten file keeps its owner, and keeps its mode unless the handler sets one."""
     path = tmp_path / "file"
     path.write_bytes(MADE)
     path.chmod(0o640)
@@ -93,8 +93,8 @@ def test_mode_and_owner_stay(tmp_path: Path, mode: int | None) -> None:
     assert status.st_mode & 0o777 == (mode or 0o640)
 
 
-def test_a_block_leaves_the_lines_of_others(tmp_path: Path) -> None:
-    """It comes to the end of the file, and is replaced where it stands then."""
+def test_block_preserves_the_other_lines(tmp_path: Path) -> None:
+    """A managed block is first appended to the file and later replaced in place."""
     path = tmp_path / "hosts"
     path.write_bytes(b"127.0.0.1 localhost")
     shared = place(path, is_block=True)
@@ -110,10 +110,8 @@ def test_a_block_leaves_the_lines_of_others(tmp_path: Path) -> None:
         keep(shared, BLOCK)
 
 
-def test_what_others_write_meanwhile_is_not_lost(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A file that changed after it was read is read again."""
+def test_concurrent_change_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file that changes after the handler has read it is read again."""
     path = tmp_path / "hosts"
     path.write_bytes(b"127.0.0.1 localhost\n")
     sync = os.fsync
@@ -128,10 +126,10 @@ def test_what_others_write_meanwhile_is_not_lost(
 
 
 @pytest.mark.parametrize("content", [MADE + b"10.0.0.2\tb\n", MADE[:-11]])
-def test_a_mount_is_written_in_place(
+def test_mounted_file_is_written_in_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes
 ) -> None:
-    """Nothing can take the place of a file that is mounted: it stays the same file."""
+    """A file that is a mount point cannot be replaced by a rename, so it is written in place."""
     path = tmp_path / "file"
     path.write_bytes(MADE)
     before = path.stat().st_ino

@@ -1,4 +1,4 @@
-"""What handlers print, on its way into the log."""
+"""Capturing the output of handlers in the log."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tests.hooks.workbench import ListLog
 LIMITS = HookLimits(host_log_bytes_per_second_max=4_096)
 
 
-async def test_a_flood_is_cut_each_second_and_the_log_says_by_how_much(
+async def test_output_is_rate_limited_and_dropped_lines_are_counted(
     autojump_clock: MockClock,
 ) -> None:
-    """Each line is in the log or counted there, also when nothing follows the flood."""
+    """Every line of a flood is either logged or counted as dropped, even if no output follows."""
     log = ListLog()
     printed = OutputForwarder(log, "host", LIMITS)
     sending, receiving = memory_stream_one_way_pair()
@@ -35,8 +35,8 @@ async def test_a_flood_is_cut_each_second_and_the_log_says_by_how_much(
         await sending.aclose()
 
 
-async def test_a_line_that_is_cut_says_so() -> None:
-    """A line of exactly the limit has no mark."""
+async def test_truncated_line_is_marked() -> None:
+    """A line over the limit ends in an ellipsis, and a line of exactly the limit is unchanged."""
     log = ListLog()
     sending, receiving = memory_stream_one_way_pair()
     await sending.send_all(b"12345678\n123456789\n")
