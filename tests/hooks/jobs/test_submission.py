@@ -1,4 +1,4 @@
-"""An event that becomes a job, and the event that the handler gets of it."""
+"""Submitting an event as a job, and recovering the event from the job for the handler."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TABLE = {
 
 
 def submitted(delivery: Delivery, coalesced: int = 0, **keys: Any) -> list[Any]:
-    """The arguments of `job.submit`."""
+    """Return the arguments of the `job.submit` operation for a delivery."""
     handler, problems = parse_handler({**TABLE, **keys})
     assert handler is not None, problems
     attempt = Attempt(
@@ -40,16 +40,16 @@ def submitted(delivery: Delivery, coalesced: int = 0, **keys: Any) -> list[Any]:
 
 
 def job(arguments: list[Any]) -> Event:
-    """The job as its worker gets it from the cluster."""
+    """Submit a job, and return it as a worker would receive it."""
     driver = Driver()
-    identity, _ = driver.do(*("job.submit", *arguments))
-    found = event_of(driver.machine.connection, f"job.{arguments[0]}", identity)
+    job_id, _ = driver.do(*("job.submit", *arguments))
+    found = event_of(driver.machine.connection, f"job.{arguments[0]}", job_id)
     assert found is not None
     return found
 
 
-def test_the_keys_of_the_handler_are_the_options_of_the_job() -> None:
-    """As the source document has them; `retry_count` counts what comes after the first attempt."""
+def test_handler_settings_become_job_options() -> None:
+    """The priority and timeout carry over, and `max_attempts` is `retry_count` plus one."""
     queue, name, _, content_type, headers, options = submitted(
         deliver(write_event(key="k")), job_priority="high", timeout_ms=30_000, retry_count=5
     )
@@ -67,13 +67,13 @@ def test_the_keys_of_the_handler_are_the_options_of_the_job() -> None:
     ],
     ids=["plain", "handed out again"],
 )
-def test_the_handler_gets_the_event_as_it_was(delivery: Delivery) -> None:
-    """With all that is known of it, whatever retention took from the log meanwhile."""
+def test_handler_gets_the_original_delivery(delivery: Delivery) -> None:
+    """A job contains the complete delivery, so it does not depend on what the log still retains."""
     assert delivery_of(job(submitted(delivery, coalesced=3))) == (delivery, 3)
 
 
 def test_the_largest_event_becomes_a_job() -> None:
-    """Its payload alone fills what somebody may submit."""
+    """An event with the largest allowed payload, headers and key still fits into a job."""
     headers = {f"{number:0255}": "x" * 4096 for number in range(HEADERS_MAX)}
     data = (b"x" * PAYLOAD_BYTES_MAX, "text/plain", headers)
     event = write_event(key="k" * KEY_BYTES_MAX)._replace(topic="orders", data=data)
@@ -81,8 +81,8 @@ def test_the_largest_event_becomes_a_job() -> None:
     assert found.event == event
 
 
-def test_somebody_elses_payload_has_the_usual_limit() -> None:
-    """Only what says that it is an event may be larger."""
+def test_ordinary_job_payload_has_the_usual_limit() -> None:
+    """Only a job with the event content type may exceed the usual payload limit."""
     refused = Driver().do("job.submit", "mail", "send", b"x" * (PAYLOAD_BYTES_MAX + 1))
     assert refused.code == "limit_exceeded"
 
@@ -97,17 +97,17 @@ MADE_UP = {
 
 
 @pytest.mark.parametrize("payload", MADE_UP.values(), ids=MADE_UP)
-def test_an_event_that_somebody_made_up_is_refused(payload: bytes) -> None:
-    """As a failure of that job alone: it comes from outside."""
+def test_malformed_event_payload_is_rejected(payload: bytes) -> None:
+    """A job's payload is external input, so a malformed event in it raises `ValueError`."""
     with pytest.raises(ValueError, match="no event of the cluster"):
         delivery_of(job(["hooks", "notify", payload, EVENT_TYPE]))
 
 
-def test_events_about_jobs_become_no_jobs() -> None:
-    """A handler of everything would feed itself; in direct mode it gets them."""
-    every = {**TABLE, "pattern": "hooks.>"}
+def test_job_events_do_not_become_jobs() -> None:
+    """A handler gets job events only in direct mode, since in job mode it would loop."""
+    catch_all = {**TABLE, "pattern": "hooks.>"}
     for mode, gets_them in (("job", False), ("direct", True)):
-        handler, _ = parse_handler({**every, "execution_mode": mode})
+        handler, _ = parse_handler({**catch_all, "execution_mode": mode})
         assert handler is not None
         assert handler.matches("hooks.job.completed") is gets_them
         assert handler.matches("hooks.kv.write_committed")
