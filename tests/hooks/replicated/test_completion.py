@@ -1,4 +1,4 @@
-"""What a checkpoint says of events that a handler gave up, and of which it says nothing."""
+"""The `hooks.hook.executed` and `hooks.hook.failed` events that a checkpoint emits or omits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ REFUSED = ["put", ["guarded", b"", None, 99]]
 
 
 class Handler:
-    """A handler of one partition on node a, and what it checkpoints."""
+    """A handler with one partition, on node `a` by default, that submits checkpoints."""
 
     def __init__(
         self, driver: Driver, group: str = "hook.audit", pattern: str = ">", member: str = MEMBER
@@ -53,29 +53,29 @@ class Handler:
         )
 
     def letters(self) -> list[int]:
-        """The revisions of its dead letters."""
+        """Return the revisions of the handler's dead letters."""
         return [row["revision"] for row in groups.dead_letters(self.driver.connection, self.group)]
 
 
 def failed(driver: Driver) -> list[tuple[Any, ...]]:
-    """The data of the events about handlers that failed."""
+    """Return the data of all `hooks.hook.failed` events."""
     return [event.data for event in driver.events() if event.topic == "hooks.hook.failed"]
 
 
 def executed(driver: Driver) -> list[tuple[Any, ...]]:
-    """The data of the events about what handlers handled."""
+    """Return the data of all `hooks.hook.executed` events."""
     return [event.data for event in driver.events() if event.topic == "hooks.hook.executed"]
 
 
-def test_what_was_handled_is_told_and_belongs_to_its_event() -> None:
-    """After the effects of the event, in the entry that completes it; of a batch once."""
+def test_execution_is_reported_and_linked_to_its_event() -> None:
+    """An `executed` event follows the effects in the same log entry, once per event or batch."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"", actor="alice", meta=["corr", None, 3])
     driver.do("publish_batch", [["orders.created", "k", b""]] * 3)
     handler = Handler(driver)
     effects = [[0, 1, [["put", ["seen", b""]]]]]
-    told = [[4, 1, 9, 3], [1, 2, 7, 1]]
-    assert handler.checkpoint(4, effects=effects, executed=told) == []
+    executions = [[4, 1, 9, 3], [1, 2, 7, 1]]
+    assert handler.checkpoint(4, effects=effects, executed=executions) == []
     assert executed(driver) == [
         ("audit", 1, "orders.created", "k", 2, 1, "a", 7),
         ("audit", 4, "orders.created", "k", 1, 3, "a", 9),
@@ -86,8 +86,8 @@ def test_what_was_handled_is_told_and_belongs_to_its_event() -> None:
     assert (event.correlation_id, event.hops) == ("corr", 3)
 
 
-def test_a_checkpoint_that_is_repeated_or_refused_tells_of_no_execution() -> None:
-    """Exactly once for each: with the record that the event is completed, or not at all."""
+def test_repeated_or_rejected_checkpoint_reports_no_execution() -> None:
+    """An execution is reported exactly once, by the checkpoint that first completes the event."""
     driver = Driver()
     driver.do("publish_batch", [["orders.created", "k", b""]] * 2)
     handler = Handler(driver)
@@ -96,28 +96,28 @@ def test_a_checkpoint_that_is_repeated_or_refused_tells_of_no_execution() -> Non
     assert isinstance(refused, Rejection)
     handler.token += 1
     assert executed(driver) == []
-    for floor, told in (
+    for floor, executions in (
         (1, [[1, 1, 5, 1]]),
         (1, [[1, 1, 5, 1]]),
         (2, [[1, 1, 5, 1], [2, 1, 5, 1]]),
     ):
-        assert handler.checkpoint(floor, executed=told) == []
+        assert handler.checkpoint(floor, executed=executions) == []
     assert [data[1] for data in executed(driver)] == [1, 2]
 
 
-def test_an_event_whose_effects_are_refused_was_not_executed() -> None:
-    """It is a dead letter, and so is each of its batch."""
+def test_event_with_rejected_effects_is_not_reported_as_executed() -> None:
+    """If the effects of a batch are rejected, each of its events is reported as failed instead."""
     driver = Driver()
     driver.do("publish_batch", [["orders.created", "k", b""]] * 3)
     handler = Handler(driver)
-    told = [[2, 1, 5, 2], [3, 1, 5, 1]]
-    assert len(handler.checkpoint(3, effects=[[0, 2, [REFUSED], [1]]], executed=told)) == 2
+    executions = [[2, 1, 5, 2], [3, 1, 5, 1]]
+    assert len(handler.checkpoint(3, effects=[[0, 2, [REFUSED], [1]]], executed=executions)) == 2
     assert [data[1] for data in executed(driver)] == [3]
     assert [data[1] for data in failed(driver)] == [1, 2]
 
 
-def test_of_events_about_hooks_no_execution_is_told() -> None:
-    """Else a handler of executions, or of everything, would feed itself for ever."""
+def test_executions_of_hook_events_are_not_reported() -> None:
+    """Handling a `hooks.hook.*` event emits no `executed` event, as that could loop forever."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     handler = Handler(driver)
@@ -130,11 +130,11 @@ def test_of_events_about_hooks_no_execution_is_told() -> None:
     assert driver.machine.revision == revision
 
 
-def test_a_chain_through_executions_comes_to_an_end() -> None:
-    """A handler that reports, and another one whose effect on the report it handles again."""
+def test_loop_through_executed_events_stops_at_the_hop_limit() -> None:
+    """A loop in which each `executed` event makes another handler publish ends at the hop limit."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
-    reports, answers = (
+    reporter, responder = (
         Handler(driver, "hook.reports"),
         Handler(driver, "hook.answers", member="b/1"),
     )
@@ -142,18 +142,18 @@ def test_a_chain_through_executions_comes_to_an_end() -> None:
     while True:
         revision = driver.machine.revision
         if driver.events(revision)[0].topic == "orders.created":
-            reports.checkpoint(revision, executed=[[revision, 1, 5, 1]])
+            reporter.checkpoint(revision, executed=[[revision, 1, 5, 1]])
             assert driver.machine.revision == revision + 1
             continue
         again = [["publish", ["orders.created", "k", b""]]]
-        if answers.checkpoint(revision, effects=[[0, revision, again]]):
+        if responder.checkpoint(revision, effects=[[0, revision, again]]):
             break
         rounds += 1
     assert rounds == EFFECT_HOPS_MAX
 
 
-def test_a_dead_letter_is_told_and_belongs_to_its_event() -> None:
-    """With what the event was, the node, and a chain that can be followed."""
+def test_dead_letter_is_reported_and_linked_to_its_event() -> None:
+    """A dead letter emits a `failed` event with the original event, the node and the causation."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"", actor="alice", meta=["corr", None, 3])
     handler = Handler(driver)
@@ -167,8 +167,8 @@ def test_a_dead_letter_is_told_and_belongs_to_its_event() -> None:
     assert handler.letters() == [1]
 
 
-def test_a_skipped_event_is_told_and_is_no_dead_letter() -> None:
-    """It counts as completed."""
+def test_skipped_event_is_reported_but_not_dead_lettered() -> None:
+    """A skipped event emits a `failed` event and counts as completed, not as a dead letter."""
     driver = Driver()
     driver.do("put", "key", b"value")
     handler = Handler(driver)
@@ -184,8 +184,8 @@ def test_a_skipped_event_is_told_and_is_no_dead_letter() -> None:
     assert (described["completed"], described["dead"]) == (1, 0)
 
 
-def test_refused_effects_are_told_with_the_reason() -> None:
-    """Those of a batch for each of its events, all of which are dead letters."""
+def test_rejected_effects_are_reported_with_the_reason() -> None:
+    """When a batch's effects are rejected, each of its events is dead-lettered with the reason."""
     driver = Driver()
     driver.do("publish_batch", [["orders.created", "k", b""]] * 4)
     handler = Handler(driver)
@@ -203,8 +203,8 @@ def test_refused_effects_are_told_with_the_reason() -> None:
     assert driver.machine.get("seen") is not None
 
 
-def test_a_batch_whose_effects_are_applied_leaves_nothing() -> None:
-    """The other events of it are completed with it."""
+def test_batch_with_applied_effects_has_no_dead_letters() -> None:
+    """When a batch's effects are applied, all of its events complete without a failure."""
     driver = Driver()
     driver.do("publish_batch", [["orders.created", "k", b""]] * 2)
     handler = Handler(driver)
@@ -213,8 +213,8 @@ def test_a_batch_whose_effects_are_applied_leaves_nothing() -> None:
     assert failed(driver) == []
 
 
-def test_a_checkpoint_that_is_repeated_says_nothing_again() -> None:
-    """Neither of dead letters nor of skipped events nor of refused effects."""
+def test_repeated_checkpoint_reports_no_failure_twice() -> None:
+    """A repeated checkpoint reports no dead letter, skipped event or rejected effect again."""
     driver = Driver()
     driver.do("publish_batch", [["orders.created", "k", b""]] * 3)
     handler = Handler(driver)
@@ -226,8 +226,8 @@ def test_a_checkpoint_that_is_repeated_says_nothing_again() -> None:
     assert failed(driver) == before
 
 
-def test_of_events_about_hooks_nothing_is_said() -> None:
-    """Else a handler of failures that fails would never come to an end."""
+def test_failures_on_hook_events_are_not_reported() -> None:
+    """Failing on a `hooks.hook.*` event emits no `failed` event, as that could loop forever."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     handler = Handler(driver)
@@ -242,8 +242,8 @@ def test_of_events_about_hooks_nothing_is_said() -> None:
     ("topic", "says"),
     [("orders.created", 1), ("hooks.hook.failed", 0), ("hooks.kv.ttl_expired", 1)],
 )
-def test_a_triggered_event_is_told_as_what_it_imitates(topic: str, says: int) -> None:
-    """To trigger is about hooks; what the handler failed on is not."""
+def test_triggered_event_is_reported_under_the_imitated_topic(topic: str, says: int) -> None:
+    """For a triggered event, the imitated topic decides whether and how a failure is reported."""
     driver = Driver()
     handler = Handler(driver)
     revision, names = driver.do("hook.trigger", topic, "k", b"{}")
@@ -253,8 +253,8 @@ def test_a_triggered_event_is_told_as_what_it_imitates(topic: str, says: int) ->
     assert failed(driver) == [expected] * says
 
 
-def test_an_event_that_comes_again_is_told_as_the_original() -> None:
-    """A redriven letter that fails again: the topic is that of the event, the place is new."""
+def test_redriven_event_is_reported_under_the_original_topic() -> None:
+    """A redriven event that fails again is reported with its original topic and new revision."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     handler = Handler(driver)
@@ -264,8 +264,8 @@ def test_an_event_that_comes_again_is_told_as_the_original() -> None:
     assert failed(driver)[1][:4] == ("audit", again, "orders.created", "k")
 
 
-def test_an_event_that_comes_again_to_another_handler_is_told_as_the_fact() -> None:
-    """Who fails at what a different handler gets again has failed at that news of it."""
+def test_failure_on_another_handlers_redrive_reports_the_redrive_event() -> None:
+    """A failure on another handler's redrive is reported with the redrive event's topic."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     Handler(driver).checkpoint(1, [[1, 1, "x"]])
@@ -275,8 +275,8 @@ def test_an_event_that_comes_again_to_another_handler_is_told_as_the_fact() -> N
     assert failed(driver)[1][:4] == ("watcher", again, fact, "k")
 
 
-def test_of_an_event_that_is_gone_nothing_is_said() -> None:
-    """Nobody could tell whether it was about hooks."""
+def test_failure_on_a_trimmed_event_is_not_reported() -> None:
+    """A failure on a trimmed event is not reported, because it might have been a hook event."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     handler = Handler(driver)
@@ -290,8 +290,8 @@ def test_of_an_event_that_is_gone_nothing_is_said() -> None:
     assert handler.letters() == [1, last]
 
 
-def test_a_chain_through_failures_comes_to_an_end() -> None:
-    """A handler that fails, and another one whose effect on the failure makes it fail again."""
+def test_loop_through_failed_events_stops_at_the_hop_limit() -> None:
+    """A loop in which each `failed` event makes another handler publish ends at the hop limit."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     broken, healing = Handler(driver, "hook.broken"), Handler(driver, "hook.healing", member="b/1")
@@ -312,8 +312,8 @@ def test_a_chain_through_failures_comes_to_an_end() -> None:
 
 
 @pytest.mark.parametrize("group", ["readers", "hooks", "audit"])
-def test_groups_of_others_say_nothing(group: str) -> None:
-    """What becomes of their events is their consumers' business."""
+def test_ordinary_consumer_groups_emit_no_hook_events(group: str) -> None:
+    """A checkpoint of a group that does not belong to a handler emits no events."""
     driver = Driver()
     driver.do("publish_batch", [["orders.created", "k", b""]] * 2)
     handler = Handler(driver, group)
@@ -322,8 +322,9 @@ def test_groups_of_others_say_nothing(group: str) -> None:
     assert driver.machine.revision == 2
 
 
-def test_a_handler_with_a_group_on_each_node_is_told_by_its_name() -> None:
-    """And so is a member whose name does not say on which node it is."""
+def test_failure_names_the_handler_and_the_node_if_known() -> None:
+    """A `failed` event names the handler without the `@node` suffix, and has no node if the
+    member's name contains none."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     Handler(driver, "hook.audit@a").checkpoint(1, [[1, 1, "x"]])
@@ -331,8 +332,8 @@ def test_a_handler_with_a_group_on_each_node_is_told_by_its_name() -> None:
     assert [(data[0], data[6]) for data in failed(driver)] == [("audit", "a"), ("other", None)]
 
 
-def test_a_fenced_checkpoint_says_nothing() -> None:
-    """It is refused as a whole."""
+def test_fenced_checkpoint_emits_nothing() -> None:
+    """A checkpoint with a stale fencing token is rejected as a whole and emits no event."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     handler = Handler(driver)
@@ -374,8 +375,8 @@ DONE = [1, 1, 5, 1]
         ({"effects": [[0, 1, [], [], []]]}, "malformed"),
     ],
 )
-def test_garbage_completes_nothing(given: dict[str, Any], code: str) -> None:
-    """What is given up must be completed, once, and has no effects."""
+def test_invalid_checkpoint_changes_nothing(given: dict[str, Any], code: str) -> None:
+    """A checkpoint with malformed, contradictory or too many outcomes is rejected as a whole."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     driver.do("publish", "orders.created", "k", b"")
@@ -385,8 +386,9 @@ def test_garbage_completes_nothing(given: dict[str, Any], code: str) -> None:
     assert driver.rows() == before
 
 
-def test_an_entry_of_the_older_version_checkpoints_as_it_did() -> None:
-    """Dead letters without a word, seven items to a partition and three to an effect."""
+def test_version_1_checkpoint_keeps_its_old_behaviour() -> None:
+    """A version 1 checkpoint emits no events, and allows only seven items per partition and three
+    per effect."""
     driver = Driver()
     driver.do("publish_batch", [["orders.created", "k", b""]] * 2)
     handler = Handler(driver)

@@ -1,4 +1,4 @@
-"""What nodes register, what is in force after it, and what that does to groups and to the log."""
+"""Handler registration: which policy becomes active, and the effects on groups and the log."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ MEMBERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
 
 
 def policy(name: str = "audit", **keys: Any) -> dict[str, Any]:
-    """The policy of a handler of orders."""
+    """Return the policy of a handler, by default one for `orders.>`."""
     pattern = Pattern(keys.pop("pattern", "orders.>"))
     given = {"name": name, "pattern": pattern, "type": HandlerType.IN_PROCESS, **keys}
     return HandlerDefinition(**given).policy()
 
 
 def register(driver: Driver, node: str, *policies: dict[str, Any]) -> Any:
-    """What a node has, all of it, enabled and without a problem."""
+    """Register `policies` as the node's complete set of handlers, all enabled and loaded."""
     return driver.do("hook.register", node, [[item, True, None] for item in policies])
 
 
 def known(driver: Driver, name: str = "audit") -> Registration:
-    """A handler as it is registered."""
+    """Return a handler's registration."""
     return registrations.load(driver.connection)[name]
 
 
 def told(driver: Driver) -> list[tuple[Any, ...]]:
-    """The events about hooks: the last word of the topic, and the data."""
+    """Return each `hooks.hook.*` event as the last segment of its topic followed by its data."""
     return [
         (event.topic.removeprefix("hooks.hook."), *event.data)
         for event in driver.events()
@@ -48,25 +48,25 @@ def told(driver: Driver) -> list[tuple[Any, ...]]:
 
 
 def define(driver: Driver, group: str, partitions: int = 16) -> None:
-    """The group of a handler, as the service of a node defines it."""
+    """Define a handler's group, as a node's hook service does."""
     floor = driver.do("group.define", group, "orders.>", partitions, "latest", 0)
     assert isinstance(floor, int)
 
 
 def is_protected(driver: Driver, group: str) -> bool:
-    """Whether retention waits for a group."""
+    """Return whether retention waits for the group."""
     return group in [name for name, _, _ in groups.protected_floors(driver.connection)]
 
 
 def is_held(driver: Driver, group: str) -> bool:
-    """Whether a group hands out nothing."""
+    """Return whether delivery to the group is suspended."""
     described = groups.describe(driver.connection, group)
     assert described is not None
     return bool(described["held"])
 
 
 def test_a_handler_is_registered_once() -> None:
-    """The first node brings it and the others have the same: one event, and the policy as given."""
+    """Registering the same policy from several nodes stores it unchanged and emits one event."""
     driver = Driver()
     assert register(driver, "a", policy()) == [["audit", 1, "registered", None]]
     assert register(driver, "b", policy()) == [["audit", 1, "same", None]]
@@ -78,8 +78,8 @@ def test_a_handler_is_registered_once() -> None:
     assert told(driver) == [("registered", "audit", 1, "a", "registered")]
 
 
-def test_a_registered_policy_makes_the_definition() -> None:
-    """Whoever has other code, or none, gets the policy in force from the map alone."""
+def test_definition_can_be_rebuilt_from_the_registered_policy() -> None:
+    """A node with different code, or none, gets the active policy from the registration alone."""
     driver = Driver()
     mine = HandlerDefinition(
         name="audit", pattern=Pattern("orders.>"), type=HandlerType.SHELL, after=("other",),
@@ -91,33 +91,33 @@ def test_a_registered_policy_makes_the_definition() -> None:
     assert HandlerDefinition.of_policy(known(driver).policy).policy() == mine.policy()
 
 
-def test_changes_rise_with_what_changed_and_with_nothing_else() -> None:
-    """Whoever polls them reads everything only when there is something new."""
+def test_change_counter_rises_only_on_a_change() -> None:
+    """The change counter rises only on a change, so that pollers can skip needless reloads."""
     driver = Driver()
     seen = [registrations.changes(driver.connection)]
 
-    def look() -> bool:
+    def has_changed() -> bool:
         seen.append(registrations.changes(driver.connection))
         return seen[-1] > seen[-2]
 
     register(driver, "a", policy())
-    assert look()
+    assert has_changed()
     register(driver, "a", policy())
-    assert not look()
+    assert not has_changed()
     register(driver, "b", policy(timeout_ms=7))
-    assert look()
+    assert has_changed()
     driver.do("hook.register", "b", [[policy(timeout_ms=7), True, "no module"]])
-    assert look()
+    assert has_changed()
     assert driver.do("hook.disable", "audit")
-    assert look()
+    assert has_changed()
     assert driver.do("hook.settings", {"publish_topics": ["orders.>"]})
-    assert look()
+    assert has_changed()
     driver.do("put", "key", b"value")
-    assert not look()
+    assert not has_changed()
 
 
 def test_the_last_policy_of_a_version_wins_and_an_older_version_does_not() -> None:
-    """A node that differs is seen as such, on either side."""
+    """The latest policy wins unless its version is older, and nodes that differ are marked."""
     driver = Driver()
     register(driver, "a", policy(version=2))
     changed = register(driver, "b", policy(version=2, timeout_ms=900))
@@ -137,8 +137,8 @@ def test_the_last_policy_of_a_version_wins_and_an_older_version_does_not() -> No
     assert known(driver).revision == 3
 
 
-def test_a_node_that_knows_fewer_keys_takes_none_away() -> None:
-    """During an upgrade the nodes of both releases agree, in either order of their starts."""
+def test_older_node_does_not_remove_unknown_policy_keys() -> None:
+    """During an upgrade, nodes of both releases agree on a policy, whichever registers first."""
     driver = Driver()
     newer = {**policy(), "key_of_a_newer_release": {"deep": [1, 2]}}
     register(driver, "a", policy())
@@ -148,23 +148,23 @@ def test_a_node_that_knows_fewer_keys_takes_none_away() -> None:
     assert known(driver).nodes == {"a": (True, None), "b": (True, None)}
 
 
-def test_true_is_not_one() -> None:
-    """Values that Python holds to be equal are different policies where msgpack says so."""
+def test_true_and_one_are_different_policy_values() -> None:
+    """Values that are equal in Python but differ in msgpack make two policies different."""
     driver = Driver()
     register(driver, "a", {**policy(), "newer": 1})
     assert register(driver, "b", {**policy(), "newer": True})[0][2] == "registered"
 
 
-def test_the_order_of_keys_means_nothing() -> None:
-    """A policy that another program packed is the same."""
+def test_key_order_does_not_matter() -> None:
+    """Policies that differ only in the order of their keys are the same."""
     driver = Driver()
     register(driver, "a", {**policy(), "selector": {"x": "1", "y": "2"}})
     backwards = dict(reversed(policy().items())) | {"selector": {"y": "2", "x": "1"}}
     assert register(driver, "b", backwards)[0][2] == "same"
 
 
-def test_the_partitions_of_a_group_stay() -> None:
-    """A policy with others is kept out as long as the group is there: it could not run."""
+def test_partition_count_cannot_change_while_the_group_exists() -> None:
+    """A policy with another partition count could not run, so the existing one stays active."""
     driver = Driver()
     register(driver, "a", policy())
     define(driver, "hook.audit")
@@ -175,8 +175,9 @@ def test_the_partitions_of_a_group_stay() -> None:
     assert register(driver, "b", policy(partitions=8))[0][2] == "registered"
 
 
-def test_a_handler_that_no_node_has_lets_go_of_retention_until_it_is_back() -> None:
-    """Its place and its dead letters stay, and it is protected again."""
+def test_removed_handler_does_not_block_retention() -> None:
+    """A handler that no node has keeps its position and dead letters, but is not protected from
+    retention until it is registered again."""
     driver = Driver()
     register(driver, "a", policy())
     register(driver, "b", policy())
@@ -199,8 +200,8 @@ def test_a_handler_that_no_node_has_lets_go_of_retention_until_it_is_back() -> N
     ]
 
 
-def test_an_older_version_brings_a_removed_handler_back_as_it_was() -> None:
-    """Somebody has it again, so retention waits; what is in force is still the newest version."""
+def test_older_version_restores_a_removed_handler_with_its_newer_policy() -> None:
+    """An older version restores a removed handler, but the newest policy stays active."""
     driver = Driver()
     register(driver, "a", policy(version=2))
     define(driver, "hook.audit")
@@ -211,8 +212,8 @@ def test_an_older_version_brings_a_removed_handler_back_as_it_was() -> None:
     assert told(driver)[-1] == ("registered", "audit", 2, "a", "back")
 
 
-def test_what_an_operator_said_of_retention_stands() -> None:
-    """Only a removal and its end change whether a group is protected."""
+def test_policy_change_keeps_the_operators_retention_setting() -> None:
+    """A new policy version does not protect a group that an operator defined as unprotected."""
     driver = Driver()
     register(driver, "a", policy())
     driver.do("group.define", "hook.audit", "orders.>", 16, "latest", 1, {"protected": False})
@@ -220,8 +221,8 @@ def test_what_an_operator_said_of_retention_stands() -> None:
     assert not is_protected(driver, "hook.audit")
 
 
-def test_a_change_of_scope_changes_which_groups_count() -> None:
-    """Nobody completes anything in a group that the handler no longer uses."""
+def test_scope_change_changes_which_groups_are_protected() -> None:
+    """After a change of scope, retention ignores the groups that the handler no longer uses."""
     driver = Driver()
     register(driver, "a", policy())
     define(driver, "hook.audit")
@@ -236,8 +237,8 @@ def test_a_change_of_scope_changes_which_groups_count() -> None:
     assert not is_protected(driver, "hook.audit@b")
 
 
-def test_retention_waits_for_no_node_that_does_not_have_the_handler() -> None:
-    """With scope node: a node that has it, and one that never said, but none that dropped it."""
+def test_retention_does_not_wait_for_a_node_without_the_handler() -> None:
+    """With scope `node`, a group is protected until its node registers without the handler."""
     driver = Driver()
     each = policy(scope=Scope.NODE)
     for node in "abc":
@@ -255,8 +256,8 @@ def test_retention_waits_for_no_node_that_does_not_have_the_handler() -> None:
     assert is_protected(driver, "hook.audit@b")
 
 
-def test_a_disabled_handler_keeps_its_place_and_waits() -> None:
-    """Groups that are there and groups that come are held; enabling goes on where it was."""
+def test_disabled_handler_keeps_its_position() -> None:
+    """Disabling holds a handler's current and future groups, and enabling resumes them in place."""
     driver = Driver()
     register(driver, "a", policy(scope=Scope.NODE))
     define(driver, "hook.audit@a")
@@ -283,8 +284,8 @@ def test_a_disabled_handler_keeps_its_place_and_waits() -> None:
     assert driver.events()[1].actor == "alice"
 
 
-def test_a_disabled_handler_stays_disabled_when_it_is_changed_or_back() -> None:
-    """`enabled` in a file is what a new handler begins with, and nothing else."""
+def test_disabled_handler_stays_disabled_when_changed_or_restored() -> None:
+    """The `enabled` setting in a file applies only when a handler is first registered."""
     driver = Driver()
     driver.do("hook.register", "a", [[policy(), False, None]])
     assert not known(driver).enabled
@@ -298,8 +299,8 @@ def test_a_disabled_handler_stays_disabled_when_it_is_changed_or_back() -> None:
 
 
 @pytest.mark.parametrize(("start", "floor"), [("earliest", 0), (3, 2), ("latest", 4)])
-def test_a_handler_can_go_on_elsewhere(start: Any, floor: int) -> None:
-    """Enabling with a start moves every partition there first, the first time only."""
+def test_enabling_can_move_the_handlers_position(start: Any, floor: int) -> None:
+    """Enabling with a start position moves every partition there, unless the handler is enabled."""
     driver = Driver()
     register(driver, "a", policy())
     define(driver, "hook.audit")
@@ -316,8 +317,8 @@ def test_a_handler_can_go_on_elsewhere(start: Any, floor: int) -> None:
     assert again["token"] == token
 
 
-def test_a_start_that_cannot_be_leaves_the_handler_disabled() -> None:
-    """All of it or nothing, and no start for a handler that has no place."""
+def test_invalid_start_leaves_the_handler_disabled() -> None:
+    """Enabling changes nothing if the start is invalid or the handler has no group to move."""
     driver = Driver()
     register(driver, "a", policy(), policy("placeless"))
     define(driver, "hook.audit")
@@ -331,7 +332,7 @@ def test_a_start_that_cannot_be_leaves_the_handler_disabled() -> None:
 
 
 def test_a_removed_handler_can_be_forgotten() -> None:
-    """With its groups and their letters; one that a node has is refused."""
+    """Forgetting a handler deletes it and its groups, and is rejected while a node still has it."""
     driver = Driver()
     register(driver, "a", policy(), policy("audit.more"))
     define(driver, "hook.audit")
@@ -348,8 +349,9 @@ def test_a_removed_handler_can_be_forgotten() -> None:
     assert register(driver, "a", policy(version=0))[0][1:3] == [0, "registered"]
 
 
-def test_a_removed_member_takes_what_was_its_own_along() -> None:
-    """Its word, its groups, and the handlers that nobody else has."""
+def test_removing_a_member_removes_its_registrations() -> None:
+    """Removing a node deletes its registrations and per-node groups, and marks the handlers that
+    only it had as removed."""
     driver = Driver()
     driver.membership("added_voter", "c", "c:1", MEMBERS)
     shared, own = policy("shared", scope=Scope.NODE), policy("own")
@@ -372,8 +374,8 @@ def test_a_removed_member_takes_what_was_its_own_along() -> None:
     assert known(driver, "own").removed
 
 
-def test_a_problem_is_told_once_and_kept() -> None:
-    """As long as it lasts; a node whose code does not load still has the handler."""
+def test_load_problem_is_reported_once_and_stored() -> None:
+    """A load problem emits one event and is stored while it lasts; the node keeps the handler."""
     driver = Driver()
     for _ in range(2):
         driver.do("hook.register", "a", [[policy(), True, "no module named audit"]])
@@ -388,8 +390,8 @@ def test_a_problem_is_told_once_and_kept() -> None:
     ]
 
 
-def test_what_could_not_be_read_is_reported_by_name() -> None:
-    """A handler that is known that way is not removed; a module is a problem of its node."""
+def test_unreadable_handlers_and_modules_are_reported_by_name() -> None:
+    """An unreadable handler stays registered, and a broken module is a load problem of its node."""
     driver = Driver()
     register(driver, "a", policy())
     items = [["audit", True, "line 3: no value"], ["my hooks/broken.py", True, "SyntaxError"]]
@@ -451,8 +453,8 @@ def nested(depth: int) -> Any:
         ["a", [[policy(f"h{n}"), True, None] for n in range(HOOKS_MAX + 1)]],
     ],
 )
-def test_garbage_registers_nothing(arguments: list[Any]) -> None:
-    """It is refused as a whole, and changes nothing, whatever stands beside it."""
+def test_malformed_registration_changes_nothing(arguments: list[Any]) -> None:
+    """A registration with any malformed part is rejected as a whole."""
     driver = Driver()
     register(driver, "a", policy())
     before = driver.rows()
@@ -460,8 +462,8 @@ def test_garbage_registers_nothing(arguments: list[Any]) -> None:
     assert driver.rows() == before
 
 
-def test_what_is_too_large_registers_nothing() -> None:
-    """A policy by its bytes, and the handlers of the whole cluster, the removed ones too."""
+def test_registration_over_a_limit_changes_nothing() -> None:
+    """A registration is rejected if a policy is too large or the cluster has too many handlers."""
     driver = Driver()
     long = policy(filter="x" * POLICY_BYTES_MAX)
     assert driver.do("hook.register", "a", [[long, True, None]]).code == "limit_exceeded"
@@ -484,24 +486,27 @@ def test_what_is_too_large_registers_nothing() -> None:
         ("hook.forget", ["nobody"]),
     ],
 )
-def test_a_handler_that_is_not_there_cannot_be_switched(name: str, arguments: list[Any]) -> None:
-    """Said with its name, if it is one."""
+def test_unknown_handler_cannot_be_enabled_disabled_or_forgotten(
+    name: str, arguments: list[Any]
+) -> None:
+    """Enabling, disabling or forgetting an unknown handler is rejected with `unknown_handler`."""
     driver = Driver()
     register(driver, "a", policy())
     assert driver.do(name, *arguments).code == "unknown_handler"
 
 
 @pytest.mark.parametrize("reason", [5, "r" * (REASON_BYTES_MAX + 1)])
-def test_a_reason_is_a_sentence(reason: Any) -> None:
-    """Or nothing; and the handler stays enabled otherwise."""
+def test_disable_reason_must_be_a_short_string(reason: Any) -> None:
+    """A reason that is too long or not a string is rejected, and the handler stays enabled."""
     driver = Driver()
     register(driver, "a", policy())
     assert driver.do("hook.disable", "audit", reason).code == "malformed"
     assert known(driver).enabled
 
 
-def test_triggering_goes_by_what_is_registered() -> None:
-    """Once by name, disabled ones too, removed ones not; groups without a registration as well."""
+def test_trigger_matches_registered_handlers() -> None:
+    """A trigger lists each matching handler once, including disabled handlers and groups without a
+    registration, but not removed handlers."""
     driver = Driver()
     define(driver, "hook.older")
     define(driver, "hook.older@a")
@@ -517,8 +522,8 @@ def test_triggering_goes_by_what_is_registered() -> None:
     assert driver.events(revision)[0].topic == "hooks.hook.triggered"
 
 
-def test_a_restart_finds_what_was_registered(tmp_path: Path) -> None:
-    """It is part of the state."""
+def test_registrations_survive_a_restart(tmp_path: Path) -> None:
+    """Registrations are unchanged after the state database is reopened."""
     driver = Driver(tmp_path / "state.db")
     register(driver, "a", policy(filter='event.topic == "orders.created"'))
     driver.do("hook.disable", "audit", "for now")

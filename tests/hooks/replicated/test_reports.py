@@ -1,4 +1,4 @@
-"""What nodes report: one event per fact, however often it is said."""
+"""Node reports: each emits exactly one event, however often it is submitted."""
 
 from __future__ import annotations
 
@@ -51,15 +51,15 @@ def events(apply: Apply) -> list[Event]:
         (SYSTEM_CONFIG_RELOADED, (True, ("handler x",), ())),
     ],
 )
-def test_a_report_is_an_event(code: int, data: tuple[Any, ...]) -> None:
-    """Its data begin with the node."""
+def test_report_emits_an_event(code: int, data: tuple[Any, ...]) -> None:
+    """A report emits one event whose data starts with the node's name."""
     apply = make_apply()
     assert reports.report(apply, code, "a", 77, 1, data) == 1
     assert [event.data for event in events(apply)] == [("a", *data)]
 
 
-def test_a_repeated_report_is_no_second_event() -> None:
-    """Neither at once nor after a newer one: only a number that was never used says something."""
+def test_repeated_report_emits_no_event() -> None:
+    """A report whose number was already used is ignored, even after a newer report."""
     apply = make_apply()
     assert reports.report(apply, *STARTED) == 1
     assert reports.report(apply, *STARTED) == 0
@@ -68,8 +68,8 @@ def test_a_repeated_report_is_no_second_event() -> None:
     assert len(events(apply)) == 2
 
 
-def test_each_start_and_each_node_counts_for_itself() -> None:
-    """A restarted node begins at one again, and so does any other."""
+def test_report_numbers_are_per_node_and_per_start() -> None:
+    """Report numbers start at one for each node, and again after each restart."""
     apply = make_apply()
     code, _, _, number, data = STARTED
     revisions = [
@@ -98,8 +98,8 @@ def test_each_start_and_each_node_counts_for_itself() -> None:
         (SYSTEM_CONFIG_RELOADED, "a", 77, 1, [True, [3], []]),
     ],
 )
-def test_a_report_of_another_shape_is_refused(arguments: tuple[Any, ...]) -> None:
-    """It makes no event, and its number is not used up."""
+def test_malformed_report_is_rejected(arguments: tuple[Any, ...]) -> None:
+    """A malformed report is rejected without emitting an event or using up its number."""
     apply = make_apply()
     assert isinstance(reports.report(apply, *arguments), Rejection)
     assert reports.report(apply, *STARTED) == 1
@@ -113,20 +113,18 @@ any_value = st.recursive(
 
 
 @given(st.tuples(*[any_value] * 5), st.tuples(*[any_value] * 3))
-def test_garbage_is_refused_and_never_raises(
-    report: tuple[Any, ...], health: tuple[Any, ...]
-) -> None:
-    """Whatever the arguments are: an answer, and an event only for what makes sense."""
+def test_arbitrary_arguments_never_raise(report: tuple[Any, ...], health: tuple[Any, ...]) -> None:
+    """Arbitrary arguments produce a revision or a rejection, never an exception."""
     apply = make_apply()
     for result in (reports.report(apply, *report), reports.health(apply, *health)):
         assert isinstance(result, int | Rejection)
 
 
-def test_only_a_change_of_health_is_an_event() -> None:
-    """A node is healthy until somebody says otherwise; then it is so until the opposite is said."""
+def test_health_report_emits_an_event_only_on_a_change() -> None:
+    """A node starts out healthy, and only a report that changes its health emits an event."""
     apply = make_apply()
-    said = [HEALTHY, UNREACHABLE, UNREACHABLE, HEALTHY, HEALTHY, UNREACHABLE]
-    revisions = [reports.health(apply, "a", state, "why") for state in said]
+    states = [HEALTHY, UNREACHABLE, UNREACHABLE, HEALTHY, HEALTHY, UNREACHABLE]
+    revisions = [reports.health(apply, "a", state, "why") for state in states]
     assert revisions == [0, 1, 0, 2, 0, 3]
     assert [event.data for event in events(apply)] == [
         ("a", HEALTHY, UNREACHABLE, "why"),
@@ -137,13 +135,13 @@ def test_only_a_change_of_health_is_an_event() -> None:
 
 
 @pytest.mark.parametrize("arguments", [("", HEALTHY), ("a", "ill"), ("a", 3), ("a", HEALTHY, 3)])
-def test_health_of_another_shape_is_refused(arguments: tuple[Any, ...]) -> None:
-    """A state that is not known is none."""
+def test_malformed_health_report_is_rejected(arguments: tuple[Any, ...]) -> None:
+    """A health report with an invalid node, state or reason is rejected."""
     assert isinstance(reports.health(make_apply(), *arguments), Rejection)
 
 
 def test_a_removed_node_is_forgotten() -> None:
-    """If it comes back it is healthy, and its numbers begin anew."""
+    """A removed node that returns is healthy, and its report numbers start again."""
     apply = make_apply()
     reports.report(apply, *STARTED)
     reports.health(apply, "a", UNREACHABLE)
@@ -152,8 +150,8 @@ def test_a_removed_node_is_forgotten() -> None:
     assert reports.report(apply, *STARTED) == 3
 
 
-def test_there_is_a_most_of_nodes() -> None:
-    """The tables stay small even if every name in the world reported."""
+def test_number_of_reporting_nodes_is_limited() -> None:
+    """Reports from new nodes are rejected at the limit, which keeps the tables small."""
     apply = make_apply()
     for number in range(REPORTING_NODES_MAX):
         reports.report(apply, SYSTEM_NODE_STOPPED, f"n{number}", 1, 1, [None])

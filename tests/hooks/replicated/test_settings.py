@@ -1,4 +1,4 @@
-"""Settings of the hooks of the whole cluster: who decides, and which node's file says otherwise."""
+"""Cluster-wide hook settings: which value wins, and which nodes' configuration files differ."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from tests.cluster.entries import Driver
 
 
 def changed(driver: Driver) -> list[tuple[Any, ...]]:
-    """The data of the events about settings."""
+    """Return the data of all `hooks.system.settings_changed` events."""
     return [
         event.data for event in driver.events() if event.topic == "hooks.system.settings_changed"
     ]
 
 
-def test_without_a_word_every_topic_is_published() -> None:
-    """The default of a new cluster."""
+def test_every_topic_is_published_by_default() -> None:
+    """A new cluster has an empty `publish_topics`, which means all topics."""
     driver = Driver()
     assert settings.publish_topics(driver.connection) == ()
     assert settings.load(driver.connection) == {"publish_topics": []}
 
 
-def test_the_first_node_decides_and_the_others_are_reported() -> None:
-    """Until an operator sets it; a node that says nothing has nothing to differ in."""
+def test_first_node_sets_the_value_and_differing_nodes_are_reported() -> None:
+    """The first node's value holds until an operator sets one, and differing nodes are listed."""
     driver = Driver()
     assert driver.do("hook.settings", {}, "a") == []
     first = driver.do("hook.settings", {"publish_topics": ["b.>", "a.*", "b.>"]}, "b")
@@ -36,8 +36,8 @@ def test_the_first_node_decides_and_the_others_are_reported() -> None:
     assert kept == [["publish_topics", ["a.*", "b.>"], "kept"]]
     assert settings.publish_topics(driver.connection) == ("a.*", "b.>")
     assert settings.differing(driver.connection) == [("d", "publish_topics", ["x"])]
-    set_by_hand = driver.do("hook.settings", {"publish_topics": ["x"]}, actor="alice")
-    assert set_by_hand == [["publish_topics", ["x"], "set"]]
+    set_by_operator = driver.do("hook.settings", {"publish_topics": ["x"]}, actor="alice")
+    assert set_by_operator == [["publish_topics", ["x"], "set"]]
     assert [item.node for item in settings.differing(driver.connection)] == ["b", "c"]
     assert changed(driver) == [
         ("publish_topics", ("a.*", "b.>"), None),
@@ -45,8 +45,8 @@ def test_the_first_node_decides_and_the_others_are_reported() -> None:
     ]
 
 
-def test_an_operator_who_says_all_topics_has_decided() -> None:
-    """No node takes it back, and nothing has changed that would be an event."""
+def test_operator_can_fix_the_default_value() -> None:
+    """Setting the default explicitly emits no event, but stops nodes from overriding it."""
     driver = Driver()
     assert driver.do("hook.settings", {"publish_topics": []})[0][2] == "same"
     assert driver.do("hook.settings", {"publish_topics": ["x"]}, "a")[0][2] == "kept"
@@ -54,8 +54,8 @@ def test_an_operator_who_says_all_topics_has_decided() -> None:
     assert changed(driver) == []
 
 
-def test_what_a_node_says_replaces_what_it_said() -> None:
-    """A file that no longer differs is no longer reported."""
+def test_new_node_report_replaces_the_previous_one() -> None:
+    """A node is no longer listed as differing once its configuration drops the setting."""
     driver = Driver()
     driver.do("hook.settings", {"publish_topics": ["x"]})
     driver.do("hook.settings", {"publish_topics": ["y"]}, "a")
@@ -80,8 +80,8 @@ def test_what_a_node_says_replaces_what_it_said() -> None:
         [{"publish_topics": ["x" * 250 + f".{n}" for n in range(PUBLISH_TOPICS_MAX)]}],
     ],
 )
-def test_garbage_sets_nothing(arguments: list[Any]) -> None:
-    """Unknown names, and what is no list of patterns."""
+def test_malformed_settings_change_nothing(arguments: list[Any]) -> None:
+    """Unknown settings, invalid node names and invalid pattern lists are rejected."""
     driver = Driver()
     driver.do("put", "key", b"value")
     before = driver.rows()

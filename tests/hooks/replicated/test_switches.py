@@ -1,4 +1,4 @@
-"""Two reasons for a handler to stand still, and in whose name an operator does what."""
+"""Pausing a group versus disabling its handler, and the actor recorded for operator actions."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from tests.hooks.replicated.test_registrations import define, policy, register
 
 
 def reasons(driver: Driver, group: str = "hook.audit") -> tuple[bool, bool]:
-    """Whether a group is paused, and whether it is held."""
+    """Return whether the group is paused and whether it is held."""
     described = groups.describe(driver.connection, group)
     assert described is not None
     return described["paused"], described["held"]
 
 
 def works(driver: Driver) -> bool:
-    """Whether the member of the handler's group may start anything."""
+    """Return whether the member of the handler's group may start attempts."""
     return not any(own.paused for own in groups.assignments(driver.connection, "a/1"))
 
 
 def a_working_handler() -> Driver:
-    """One handler with a group and a member."""
+    """Return a driver with one running handler, its group and one member."""
     driver = Driver()
     register(driver, "a", policy())
     define(driver, "hook.audit")
@@ -37,18 +37,16 @@ def a_working_handler() -> Driver:
 
 @pytest.mark.parametrize("paused_first", [True, False])
 @pytest.mark.parametrize("resumed_first", [True, False])
-def test_a_pause_and_a_disabled_handler_are_two_reasons(
-    paused_first: bool, resumed_first: bool
-) -> None:
-    """In any order: its group runs when neither is there any more."""
+def test_pausing_and_disabling_are_independent(paused_first: bool, resumed_first: bool) -> None:
+    """A paused and disabled handler runs only once it is resumed and enabled, in either order."""
     driver = a_working_handler()
     stops = [("group.pause", "hook.audit"), ("hook.disable", "audit")]
-    goes_on = [("group.resume", "hook.audit"), ("hook.enable", "audit")]
+    resumes = [("group.resume", "hook.audit"), ("hook.enable", "audit")]
     for stop in stops if paused_first else reversed(stops):
         assert driver.do(*stop) is True
         assert not works(driver)
     assert reasons(driver) == (True, True)
-    first, second = goes_on if resumed_first else reversed(goes_on)
+    first, second = resumes if resumed_first else reversed(resumes)
     assert driver.do(*first) is True
     assert reasons(driver) == ((False, True) if resumed_first else (True, False))
     assert not works(driver)
@@ -56,8 +54,8 @@ def test_a_pause_and_a_disabled_handler_are_two_reasons(
     assert works(driver)
 
 
-def test_a_hold_is_forgotten_with_its_group() -> None:
-    """A group that comes later under a number of the state begins without it."""
+def test_removing_a_group_removes_its_hold() -> None:
+    """Removing a group deletes its hold, so a later group with the same ID does not inherit it."""
     driver = a_working_handler()
     driver.do("hook.disable", "audit")
     driver.do("group.leave", "a/1")
@@ -77,19 +75,20 @@ def test_a_hold_is_forgotten_with_its_group() -> None:
         ("replay.step", [1, 10]),
     ],
 )
-def test_what_a_client_changes_is_told_in_its_name(name: str, arguments: list[Any]) -> None:
-    """The actor of every event of it is whoever asked, as that of a write."""
+def test_events_name_the_client_as_their_actor(name: str, arguments: list[Any]) -> None:
+    """As with a write, the actor of every event is the client that requested the operation."""
     driver = a_working_handler()
     driver.do("publish", "orders.created", "k", b"")
     if name == "hook.enable":
         driver.do("hook.disable", "audit")
     if name == "capture.delete":
         driver.do("capture.set", "a/", "none")
-    asked_by = "alice"
-    if name == "replay.step":  # which the leader does on behalf of whoever started the replay
+    actor = "alice"
+    # the leader does this on behalf of the client that started the replay
+    if name == "replay.step":
         driver.do("replay.start", "hook.audit", 1, actor="alice")
-        asked_by = "the leader"
+        actor = "the leader"
     before = driver.machine.revision
-    result = driver.do(name, *arguments, actor=asked_by)
+    result = driver.do(name, *arguments, actor=actor)
     assert not isinstance(result, Rejection), result
     assert {event.actor for event in driver.events(before + 1)} == {"alice"}

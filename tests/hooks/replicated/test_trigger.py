@@ -1,4 +1,4 @@
-"""A triggered event of a user's topic is to its handlers what a published one is."""
+"""To handlers, a triggered event on a user topic looks like a published event."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PAYLOADS = [
 
 
 def with_handler() -> Driver:
-    """A handler of the topics below, with its group."""
+    """Return a driver with a registered handler for `orders.>` and its group."""
     driver = Driver()
     register(driver, "a", policy())
     define(driver, "hook.audit")
@@ -32,7 +32,7 @@ def with_handler() -> Driver:
 
 
 def both(key: str | None, payload: bytes, content_type: str | None) -> tuple[Delivery, Delivery]:
-    """One event published and one triggered, by the same person."""
+    """Return the deliveries of the same event, once published and once triggered by one actor."""
     driver = with_handler()
     event = ("orders.created", key, payload, content_type)
     published = driver.do("publish", *event, actor="alice")
@@ -42,30 +42,30 @@ def both(key: str | None, payload: bytes, content_type: str | None) -> tuple[Del
 
 
 @pytest.mark.parametrize(("payload", "content_type"), PAYLOADS)
-def test_a_trigger_has_the_shape_of_what_is_published(
+def test_triggered_event_has_the_shape_of_a_published_one(
     payload: bytes, content_type: str | None
 ) -> None:
-    """Of the event itself, its payload and its CloudEvent; only marked."""
+    """A triggered event differs from a published one only in its position and `triggered` flag."""
     real, triggered = both("k", payload, content_type)
     assert placeless(triggered.event) == placeless(real.event)
     assert (triggered.topic, triggered.triggered) == (real.topic, True)
     assert triggered.payload() == real.payload()
-    shown = triggered.cloud_event(CLUSTER_ID)
-    assert shown.pop("triggered") is True
+    document = triggered.cloud_event(CLUSTER_ID)
+    assert document.pop("triggered") is True
     own = ("id", "sequence")
     expected = {n: v for n, v in real.cloud_event(CLUSTER_ID).items() if n not in own}
-    assert {n: v for n, v in shown.items() if n not in own} == expected
+    assert {n: v for n, v in document.items() if n not in own} == expected
     again = Delivery.from_wire(json_of(triggered.to_wire()))
     assert again.payload() == real.payload()
 
 
 def placeless(event: Event) -> Event:
-    """All that an event says but for where it stands."""
+    """Return the event with its log position and stored size set to zero."""
     return event._replace(revision=0, log_index=0, ordinal=0, size_bytes=0)
 
 
 def json_of(wire: list[Any]) -> list[Any]:
-    """What a handler host gets: lists in the place of tuples."""
+    """Return a delivery as the handler host receives it, with a list instead of a tuple."""
     return [list(wire[0]), *wire[1:]]
 
 
@@ -79,24 +79,24 @@ def json_of(wire: list[Any]) -> list[Any]:
         "size(data.headers) == 0",
     ],
 )
-def test_a_condition_says_the_same_of_a_trigger(text: str) -> None:
-    """Of the data, of the JSON in it, and of the event."""
-    asked = condition(text)
-    assert not isinstance(asked, tuple), asked
+def test_conditions_treat_triggered_and_published_events_alike(text: str) -> None:
+    """Conditions on `data`, `json` and `event` hold for triggered and published events alike."""
+    parsed = condition(text)
+    assert not isinstance(parsed, tuple), parsed
     real, triggered = both(None, b'{"total": 5}', "application/json")
-    assert asked.decide(real) is True
-    assert asked.decide(triggered) is True
+    assert parsed.decide(real) is True
+    assert parsed.decide(triggered) is True
 
 
-def test_a_trigger_without_a_key_is_handled_in_the_partition_of_its_place_in_the_log() -> None:
-    """Nodes of a release before this one go by that place, too."""
+def test_keyless_trigger_is_partitioned_by_the_trigger_topic() -> None:
+    """A trigger without a key is ordered by the topic it is logged under, as on older nodes."""
     _, triggered = both(None, b"", None)
     assert triggered.order_key == TRIGGER_TOPIC
     assert both("k", b"", None)[1].order_key == "k"
 
 
-def test_what_an_older_release_logged_is_read() -> None:
-    """It had JSON for every topic, and said so."""
+def test_trigger_logged_by_an_older_release_is_readable() -> None:
+    """A trigger from an older release, which stored JSON for every topic, is still delivered."""
     data = (b'{"total": 5}', "application/json", {TRIGGER_HEADER: "orders.created"})
     event = Event(7, TRIGGER_TOPIC, "k", data, None, None, None, 0, None, 0, 5, 0, 30)
     payload = deliver(event).payload()
@@ -104,10 +104,10 @@ def test_what_an_older_release_logged_is_read() -> None:
     assert publisher.payload(event)["payload"] == {"total": 5}
 
 
-def test_who_reads_the_log_sees_what_was_given() -> None:
-    """JSON as JSON, text as text, whatever it looks like."""
+def test_log_shows_the_trigger_payload_by_its_content_type() -> None:
+    """The log shows a trigger's payload as JSON only if it is valid and has a JSON type."""
     driver = with_handler()
-    for payload, content_type, shown in (
+    for payload, content_type, expected in (
         (b"5", "application/json", 5),
         (b"5", "text/plain", "5"),
         (b"\xff", "image/png", "/w=="),
@@ -115,8 +115,8 @@ def test_who_reads_the_log_sees_what_was_given() -> None:
         (b"1.50", "application/json", 1.5),
     ):
         revision, _ = driver.do("hook.trigger", "orders.a", None, payload, content_type)
-        told = publisher.payload(driver.events(revision)[0])
-        assert told == {"topic": "orders.a", "key": None, "payload": shown}
+        logged = publisher.payload(driver.events(revision)[0])
+        assert logged == {"topic": "orders.a", "key": None, "payload": expected}
     read = publisher.cloud_event(driver.events(revision)[0], CLUSTER_ID)["data"]["payload"]
     assert str(read) == "1.50"
 
@@ -133,28 +133,28 @@ def test_who_reads_the_log_sees_what_was_given() -> None:
         ("hooks.kv.write_committed", b'{"key":"k"}', b'{"key": "k"}'),
     ],
 )
-def test_what_may_be_given_as_a_payload(topic: str, payload: object, expected: bytes) -> None:
-    """Of a user's topic anything; of the cluster's own data or the bytes of JSON."""
+def test_accepted_trigger_payloads(topic: str, payload: object, expected: bytes) -> None:
+    """A user topic accepts any payload, and a system topic accepts a JSON value or JSON bytes."""
     assert payload_bytes(topic, payload) == expected
 
 
 @pytest.mark.parametrize(
     "payload", [b"{no json", b"\xff", b"NaN", b"[" * 100_000, object(), float("nan")]
 )
-def test_a_topic_of_the_cluster_takes_json_alone(payload: object) -> None:
-    """Refused before there is an event of it."""
+def test_system_topic_accepts_only_json(payload: object) -> None:
+    """A payload for a system topic that is not JSON is rejected before an event is created."""
     with pytest.raises((ValueError, TypeError)):
         payload_bytes("hooks.kv.write_committed", payload)
 
 
-def test_json_in_the_bytes_of_a_trigger_keeps_its_numbers() -> None:
-    """Larger ones than the protocol could carry, and as they were written."""
+def test_trigger_payload_preserves_json_numbers() -> None:
+    """JSON bytes keep their numbers as written, even those too large for the protocol."""
     numbers = b"[%d, 10.00, 1e400]" % 10**30
     assert payload_bytes("hooks.kv.ttl_expired", numbers) == numbers
 
 
-def test_a_trigger_keeps_what_would_be_published() -> None:
-    """Bytes of any kind with their content type, in the name of whoever asked."""
+def test_trigger_stores_its_payload_content_type_and_actor() -> None:
+    """A trigger stores arbitrary bytes with their content type, and the caller as the actor."""
     driver = with_handler()
     trigger = ("hook.trigger", "orders.created", "k", b"\xff\x00")
     revision, _ = driver.do(*trigger, "image/png", actor="alice")
@@ -162,5 +162,5 @@ def test_a_trigger_keeps_what_would_be_published() -> None:
     assert (event.data[:2], event.actor) == ((b"\xff\x00", "image/png"), "alice")
     revision, _ = driver.do(*trigger, None)
     assert driver.events(revision)[0].data[1] is None
-    for wrong in (5, "t" * 257):
-        assert driver.do(*trigger, wrong).code == "malformed"
+    for invalid in (5, "t" * 257):
+        assert driver.do(*trigger, invalid).code == "malformed"
