@@ -1,8 +1,8 @@
-"""What other implementations of cron agree on, as tables of results.
+"""Tables of results on which other cron implementations agree.
 
-The facts are those of cronsim (changes of the clocks), of the Open Cron Pattern Specification and
-of robfig/cron (the calendar), where they follow the rules of Debian. Where these differ from each
-other, `test_schedule_timing` says which one holds here.
+The cases come from cronsim (daylight saving time), the Open Cron Pattern Specification and
+robfig/cron (the calendar), where they follow Debian's rules. Where these sources disagree,
+`test_timing.py` shows which behaviour applies here.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ RIGA = ZoneInfo("Europe/Riga")
 EVERY_HOUR = ",".join(map(str, range(24)))
 ODD_HOURS = ",".join(map(str, range(1, 24, 2)))
 
-# The next slots from 1:30 on. At 3:00 the clocks go to 4:00.
+# The next slots after 1:30. At 3:00 the clocks go forward to 4:00.
 SPRING = {
     "0 * * * *": "02:00 04:00 05:00",
     "*/30 * * * *": "02:00 02:30 04:00 04:30",
@@ -36,7 +36,7 @@ SPRING = {
     "0 1-5 * * *": "02:00 04:00 05:00",
     "59 1-6 * * *": "01:59 02:59 04:00 04:59",
 }
-# The same day in autumn. At 4:00 they go back to 3:00; "+" is the second time.
+# The same in autumn. At 4:00 the clocks go back to 3:00; "+" marks the repeated hour.
 AUTUMN = {
     "0 * * * *": "02:00 03:00 03:00+ 04:00",
     "*/30 * * * *": "02:00 02:30 03:00 03:30 03:00+ 03:30+ 04:00",
@@ -56,7 +56,7 @@ AUTUMN = {
 CHANGES = [(datetime(2021, 3, 28, 1, 30, tzinfo=RIGA), *row) for row in SPRING.items()]
 CHANGES += [(datetime(2021, 10, 31, 1, 30, tzinfo=RIGA), *row) for row in AUTUMN.items()]
 
-# Expression, times that are slots, and times that are none.
+# Columns: the expression, times that are slots, and times that are not.
 CALENDAR = """
 15 10 * * *        2025-03-10T10:15                   2025-03-10T10:14
 30 8 * jan Mon     2025-01-06T08:30                   2025-02-03T08:30
@@ -96,17 +96,17 @@ REFUSED = """
 
 
 @pytest.mark.parametrize(("start", "cron", "expected"), CHANGES)
-def test_changes_of_the_clocks(start: datetime, cron: str, expected: str) -> None:
-    """Riga in 2021, as its clocks show the slots."""
+def test_slots_across_daylight_saving_changes(start: datetime, cron: str, expected: str) -> None:
+    """Slots fall on the expected local times across both of Riga's clock changes in 2021."""
     timing = parse({"cron": cron, "zone": "Europe/Riga"})
     slots = upcoming(timing, int(start.timestamp() * 1000), len(expected.split()))
-    shown = [datetime.fromtimestamp(slot // 1000, RIGA) for slot in slots]
-    assert " ".join(f"{each:%H:%M}{'+' * each.fold}" for each in shown) == expected
+    local_times = [datetime.fromtimestamp(slot // 1000, RIGA) for slot in slots]
+    assert " ".join(f"{each:%H:%M}{'+' * each.fold}" for each in local_times) == expected
 
 
 @pytest.mark.parametrize("row", CALENDAR.strip().splitlines())
-def test_the_calendar(row: str) -> None:
-    """A slot is the first one after the second before it."""
+def test_slots_fall_on_the_expected_dates(row: str) -> None:
+    """Each expression has a slot at the times listed as slots, and none at the other times."""
     *cron, slots, others = row.split()
     timing = parse({"cron": " ".join(cron)})
     for texts, is_slot in ((slots, True), (others, False)):
@@ -116,7 +116,7 @@ def test_the_calendar(row: str) -> None:
 
 
 @pytest.mark.parametrize("cron", REFUSED.strip().replace("\n", "|").split("|"))
-def test_what_is_no_cron(cron: str) -> None:
-    """Or never comes."""
+def test_invalid_cron_expression_is_rejected(cron: str) -> None:
+    """An expression that is malformed or can never fire is rejected."""
     with pytest.raises(ValueError, match="cron: "):
         parse({"cron": cron})

@@ -1,4 +1,4 @@
-"""Crontabs as people have them: what each line becomes, and what its handler runs."""
+"""Reading real-world crontabs: the schedule for each line, and the command its handler runs."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def read(text: str) -> Crontab:
     return read_crontab(text)
 
 
-def test_the_crontab_of_debian_has_a_column_of_users() -> None:
-    """It is found by itself."""
+def test_user_column_is_detected() -> None:
+    """The user column of Debian's system crontab is detected automatically."""
     found = read(DEBIAN)
     assert found.has_users
     assert [(entry.line, entry.name, entry.timing.cron, entry.user) for entry in found.entries] == [
@@ -47,10 +47,10 @@ def test_the_crontab_of_debian_has_a_column_of_users() -> None:
     assert found.entries[0].command == "cd / && run-parts --report /etc/cron.hourly"
 
 
-def test_a_crontab_of_a_user() -> None:
-    """Variables hold for the lines below them; a % begins the input."""
-    found = read(OWN)
-    dump, mail = found.entries
+def test_user_crontab_is_parsed() -> None:
+    """Variables apply to the lines below them, `%` starts the input, and bad lines are reported."""
+    crontab = read(OWN)
+    dump, mail = crontab.entries
     assert (dump.name, dump.timing.zone, dump.timing.jitter_ms) == (
         "cron.pg_dump",
         "Europe/Riga",
@@ -59,7 +59,7 @@ def test_a_crontab_of_a_user() -> None:
     assert dump.command.endswith("shop-$(date +%F).gz")
     assert (mail.command, mail.input) == ('mail -s "100% sure" team', "Dear all,\n\nthe end.")
     assert (mail.timing.jitter_ms, mail.environment) == (300_000, {"NAME": "Ann Lee"})
-    problems = [(remark.line, remark.text) for remark in found.remarks if remark.is_problem]
+    problems = [(remark.line, remark.text) for remark in crontab.remarks if remark.is_problem]
     assert [line for line, _ in problems] == [7, 8]
     assert "hooks.system.node_started" in problems[0][1]
 
@@ -71,8 +71,8 @@ def test_a_crontab_of_a_user() -> None:
         OWN.replace("\n", "  \n\n"), f"   {OWN}",
     ],
 )  # fmt: skip
-def test_files_are_read_as_people_save_them(typed: str) -> None:
-    """The same schedules come out."""
+def test_line_endings_and_whitespace_do_not_matter(typed: str) -> None:
+    """Other line endings, non-breaking spaces and extra whitespace produce the same entries."""
     expected = [(entry.name, entry.command, entry.input) for entry in read(OWN).entries]
     assert [(entry.name, entry.command, entry.input) for entry in read(typed).entries] == expected
 
@@ -87,8 +87,8 @@ def test_files_are_read_as_people_save_them(typed: str) -> None:
         ("0 0 * * fri-sun x", "day-of-week"),
     ],
 )
-def test_a_line_that_never_fires_is_named(line: str, told: str) -> None:
-    """With the reason."""
+def test_line_that_can_never_fire_is_reported(line: str, told: str) -> None:
+    """A line that can never fire gets a remark that gives the reason."""
     (remark,) = read(line).remarks
     assert told in remark.text
 
@@ -108,19 +108,19 @@ def test_a_line_that_never_fires_is_named(line: str, told: str) -> None:
         ("", "line"),
     ],
 )
-def test_schedules_are_called_after_programs(command: str, name: str) -> None:
-    """The same name each time, and a short one."""
+def test_schedules_are_named_after_their_programs(command: str, name: str) -> None:
+    """A schedule gets a short, stable name from the main program of its command."""
     assert program_of(command) == name
 
 
-def test_two_lines_of_one_program_have_two_names() -> None:
-    """In the order of the lines."""
-    found = read("0 1 * * * tidy a\n0 2 * * * tidy b")
-    assert [entry.name for entry in found.entries] == ["cron.tidy", "cron.tidy-2"]
+def test_lines_with_the_same_program_get_distinct_names() -> None:
+    """Lines that run the same program are numbered in file order."""
+    crontab = read("0 1 * * * tidy a\n0 2 * * * tidy b")
+    assert [entry.name for entry in crontab.entries] == ["cron.tidy", "cron.tidy-2"]
 
 
 def test_handlers_run_commands_as_cron_does(tmp_path: Path) -> None:
-    """In the home folder, with the variables, the input and the shell of the crontab."""
+    """A command runs in the home directory, with the crontab's variables, input and shell."""
     crontab = (
         f"HOME={tmp_path}\nWHO='it''s'\n"
         '* * * * * printf "\\%s|$WHO|$(pwd)|$(cat)"%one%END%two\n'
@@ -135,18 +135,20 @@ def test_handlers_run_commands_as_cron_does(tmp_path: Path) -> None:
     for row in tomli.loads(text)["hooks"]["handlers"]:
         command = row["command"]
         arguments = ["/bin/sh", "-c", command] if row.get("shell") else command
-        ran = subprocess.run(arguments, input="event", capture_output=True, text=True, check=True)
-        printed.append(ran.stdout)
+        result = subprocess.run(
+            arguments, input="event", capture_output=True, text=True, check=True
+        )
+        printed.append(result.stdout)
     assert printed == [f"|it''s|{tmp_path}|one\nEND\ntwo", "x", "bash"]
 
 
-def test_a_user_that_is_also_a_program_is_not_guessed() -> None:
-    """Debian has users called mail, backup and sync."""
+def test_ambiguous_user_column_is_not_guessed() -> None:
+    """A word that is both a user and a program, like Debian's `mail`, needs an explicit flag."""
     with pytest.raises(ValueError, match="--users or --no-users"):
         read_crontab("@daily mail -s hi", is_user=lambda _: True, is_program=lambda _: True)
 
 
 def test_a_command_keeps_its_last_backslash() -> None:
-    """It is not mistaken for the start of the input."""
+    """A trailing backslash stays in the command and is not mistaken for the start of the input."""
     (entry,) = read("@daily echo \\").entries
     assert (entry.command, entry.input) == ("echo \\", None)

@@ -1,4 +1,4 @@
-"""Whatever is edited between imports, a schedule runs the command of its own line or nothing."""
+"""However a crontab changes between imports, a schedule runs its own line's command or nothing."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ def _import(schedules: Schedules, *lines: str, source: str = "/crontab") -> Plan
 
 @seed(30)
 @given(st.lists(st.lists(st.sampled_from(LINES), max_size=7), min_size=2, max_size=5))
-def test_no_handlers_file_runs_another_command(versions: list[list[str]]) -> None:
-    """The first version is imported under positional job names, as earlier releases did."""
+def test_job_name_never_maps_to_two_commands(versions: list[list[str]]) -> None:
+    """No job name is reused for another command, even after an import that used the positional job
+    names of earlier releases."""
     schedules: Schedules = {}
     commands: dict[str, set[str]] = {}  # by job name, in every handlers file ever written
     for entry in read_crontab("\n".join(versions[0])).entries:
@@ -64,7 +65,7 @@ def test_no_handlers_file_runs_another_command(versions: list[list[str]]) -> Non
 
 
 def test_a_line_keeps_its_schedule_wherever_it_moves() -> None:
-    """Its paused state and its counters stay with it."""
+    """A moved line keeps its schedule's name, and with it the paused state and the counters."""
     schedules: Schedules = {}
     _import(schedules, PURGE, MAIL)
     plan = _import(schedules, "@daily php artisan new", "A=1", MAIL, PURGE.replace("3", "5"))
@@ -73,8 +74,8 @@ def test_a_line_keeps_its_schedule_wherever_it_moves() -> None:
     assert [old.name for old in _import(schedules, MAIL).gone] == ["cron.artisan", "cron.artisan-3"]
 
 
-def test_two_crontabs_in_one_queue() -> None:
-    """A second file leaves the first alone, a renamed file replaces it, and doubt is refused."""
+def test_two_crontabs_can_share_a_queue() -> None:
+    """A second file leaves the first alone, a renamed one replaces it, and a conflict fails."""
     schedules: Schedules = {}
     _import(schedules, PURGE, "@daily backup", source="/a")
     assert _import(schedules, "@daily tidy", source="/b").gone == []
@@ -93,8 +94,8 @@ def test_two_crontabs_in_one_queue() -> None:
         submission("other", "tidy", {"command": "tidy"}, None),
     ],
 )
-def test_a_hand_made_schedule_is_neither_changed_nor_removed(effect: effects.Effect) -> None:
-    """Not even if it submits a job of the same name to the same queue."""
+def test_manually_created_schedule_is_neither_changed_nor_removed(effect: effects.Effect) -> None:
+    """An import leaves a manually created schedule alone, even one with the same job and queue."""
     (entry,) = read_crontab("@daily tidy").entries
     row = _row("cron.tidy", entry, effect)
     schedules = {"cron.tidy": row}

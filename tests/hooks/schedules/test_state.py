@@ -1,4 +1,5 @@
-"""A slot fires once, whoever proposes it; what was missed is made up for as asked."""
+"""Schedule state: a slot fires once, whichever leader proposes it, and missed slots follow the
+schedule's `missed` policy."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ PUBLISH = ["publish", ["ticks", None, b"x"]]
 
 
 def defined(effects: list[Any] | None = None, every_ms: int = SECOND, **options: Any) -> Driver:
-    """A cluster with the schedule "s", whose first slot is a second from now."""
+    """Return a driver with the schedule "s", whose first slot is `every_ms` from now."""
     driver = Driver()
     timing = {"every_ms": every_ms, "from_ms": driver.wall_ms}
     definition = {"timing": timing, "effects": effects or [PUBLISH], **options}
@@ -35,14 +36,14 @@ def state(driver: Driver) -> schedule_state.Schedule:
 
 
 def later(driver: Driver, seconds: int) -> int:
-    """Let time pass, and the leader look once; how many firings it proposed."""
+    """Advance the clock and run one round of the leader; return the number of firings applied."""
     driver.wall_ms += seconds * SECOND
     planned = firings(driver.connection, driver.wall_ms)
     return int(driver.do("schedule.fire", planned)) if planned else 0
 
 
 def test_a_slot_that_two_leaders_propose_fires_once() -> None:
-    """The second finds another slot in its place."""
+    """The second proposal of a slot is ignored, because the schedule has already moved on."""
     driver = defined()
     driver.wall_ms += SECOND
     planned = firings(driver.connection, driver.wall_ms)
@@ -54,8 +55,8 @@ def test_a_slot_that_two_leaders_propose_fires_once() -> None:
     assert state(driver).slot_ms == driver.wall_ms + SECOND
 
 
-def test_a_slot_that_is_over_does_not_come_back() -> None:
-    """Somebody defines the schedule again, at a node whose clock is behind."""
+def test_fired_slot_does_not_fire_again() -> None:
+    """Redefining a schedule from a node whose clock is behind does not repeat a fired slot."""
     driver = defined()
     assert later(driver, 1) == 1
     slot_ms, definition = driver.wall_ms, state(driver).definition
@@ -65,7 +66,7 @@ def test_a_slot_that_is_over_does_not_come_back() -> None:
 
 
 def test_no_slot_fires_before_its_time() -> None:
-    """Whatever the proposer says."""
+    """A slot does not fire before it is due, even if it is proposed."""
     driver = defined()
     slot_ms = driver.wall_ms + SECOND
     assert driver.do("schedule.fire", [["s", slot_ms, slot_ms, 0, None, None, None]]) == 0
@@ -76,8 +77,8 @@ def test_no_slot_fires_before_its_time() -> None:
 @pytest.mark.parametrize(
     ("missed", "fired", "skipped"), [("latest", 1, 299), ("all", 300, 0), ("none", 1, 299)]
 )
-def test_missed_slots_are_made_up_for_as_asked(missed: str, fired: int, skipped: int) -> None:
-    """The cluster had no leader for five minutes; the newest slot is not late."""
+def test_missed_slots_follow_the_missed_policy(missed: str, fired: int, skipped: int) -> None:
+    """After five minutes without a leader, the newest slot fires and `missed` decides the rest."""
     driver = defined(missed=missed)
     while later(driver, 0 if state(driver).fired else 300):
         pass
@@ -86,16 +87,16 @@ def test_missed_slots_are_made_up_for_as_asked(missed: str, fired: int, skipped:
 
 
 @pytest.mark.parametrize("missed", ["latest", "all", "none"])
-def test_a_clock_that_was_years_behind_brings_no_flood(missed: str) -> None:
-    """The next slot is the first one after now."""
+def test_clock_jump_of_years_fires_no_missed_slots(missed: str) -> None:
+    """When the clock jumps forward by years, the schedule continues with the next future slot."""
     driver = defined(missed=missed)
     assert later(driver, 50 * 365 * 86_400) == 1
     assert driver.events() == []
     assert state(driver).slot_ms == driver.wall_ms + SECOND
 
 
-def test_a_slot_that_is_late_may_be_left_out() -> None:
-    """An hourly one, ten minutes after its time; the next one comes in its time."""
+def test_late_slot_is_skipped_if_missed_is_none() -> None:
+    """With `missed="none"`, an hourly slot ten minutes late is skipped and the next one fires."""
     driver = defined(every_ms=3600 * SECOND, missed="none")
     assert later(driver, 4200) == 1
     assert (state(driver).fired, state(driver).skipped) == (0, 1)
@@ -103,15 +104,15 @@ def test_a_slot_that_is_late_may_be_left_out() -> None:
     assert state(driver).fired == 1
 
 
-def test_a_schedule_ends_after_so_many_times() -> None:
-    """A slot that was left out does not count."""
+def test_schedule_ends_after_firing_the_given_number_of_times() -> None:
+    """A schedule ends after `times` firings, and skipped slots do not count towards them."""
     driver = defined(times=2)
     assert [later(driver, seconds) for seconds in (1, 5, 5)] == [1, 1, 0]
     assert (state(driver).fired, state(driver).skipped, state(driver).slot_ms) == (2, 4, None)
 
 
-def test_a_schedule_that_is_over_can_be_added_again() -> None:
-    """Its times count anew; to pause and resume it brings nothing back."""
+def test_finished_schedule_can_be_defined_again() -> None:
+    """Redefining a finished schedule resets its count, whereas pausing and resuming it does not."""
     driver = defined(times=1)
     later(driver, 1)
     driver.do("schedule.pause", "s")
@@ -127,7 +128,7 @@ def test_a_schedule_that_is_over_can_be_added_again() -> None:
 
 
 def test_large_events_fire_in_several_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """None is lost: what one entry has no room for is due still."""
+    """Slots that exceed one entry's byte limit stay due and fire in later entries."""
     monkeypatch.setattr(schedule_state, "FIRED_BYTES_MAX", 2_000)
     monkeypatch.setattr(schedule_state, "READ_BYTES_MAX", 1_000)
     driver = defined([["publish", ["ticks", None, b"x" * 1_000]]], missed="all")
@@ -139,8 +140,8 @@ def test_large_events_fire_in_several_entries(monkeypatch: pytest.MonkeyPatch) -
     assert [schedule.name for schedule in schedule_state.page(driver.connection, "s")] == ["t"]
 
 
-def test_what_is_refused_is_told_and_may_pause_it() -> None:
-    """All that it does is one unit: nothing of a refused one is left."""
+def test_rejected_effects_are_recorded_and_can_pause_the_schedule() -> None:
+    """A rejected firing applies none of its effects and counts towards `pause_after`."""
     effects = [["put", ["k", b"1"]], ["put", ["new", b"1", None, 7]]]
     driver = defined(effects, pause_after=2)
     later(driver, 1)
@@ -155,19 +156,20 @@ def test_what_is_refused_is_told_and_may_pause_it() -> None:
     assert driver.events() == []
 
 
-def test_jobs_that_die_pause_it_and_one_that_is_done_sets_the_count_back() -> None:
-    """To submit them is no success yet. What a job itself submits counts for nothing."""
+def test_dead_jobs_pause_the_schedule_and_a_completed_job_resets_the_count() -> None:
+    """The failure count follows the outcome of the schedule's own jobs, not their submission or the
+    jobs that they submit."""
     options = {"max_attempts": 1}
     driver = defined([["job.submit", ["q", "export", b"", None, None, options]]], pause_after=2)
     for queue in ("q", "other"):
         driver.do("queue.define", queue)
         driver.do("group.join", f"job.{queue}", "w", 1_000_000)
 
-    def run(*answer: Any, effects: Any = ()) -> int:
+    def run(*outcome: Any, effects: Any = ()) -> int:
         later(driver, 1)
         token, _, ((job, _),) = driver.do("group.fetch", "job.q", "w", 1, 1_000)
-        told = [[job, effects]] if effects else []
-        assert driver.do("group.settle", "job.q", "w", [[job, token, *answer]], told) == []
+        job_effects = [[job, effects]] if effects else []
+        assert driver.do("group.settle", "job.q", "w", [[job, token, *outcome]], job_effects) == []
         return state(driver).failures
 
     assert run("nack", [None, "disk full"]) == 1
@@ -182,7 +184,7 @@ def test_jobs_that_die_pause_it_and_one_that_is_done_sets_the_count_back() -> No
 
 
 def test_a_paused_schedule_does_nothing_until_it_is_restarted() -> None:
-    """Also when somebody defines it anew meanwhile."""
+    """A paused schedule does not fire until it is restarted, even if it is redefined."""
     driver = defined()
     assert [driver.do("schedule.pause", "s") for _ in range(2)] == [True, False]
     definition, now_ms = state(driver).definition, driver.wall_ms
@@ -194,18 +196,18 @@ def test_a_paused_schedule_does_nothing_until_it_is_restarted() -> None:
 
 
 def test_leaders_with_other_time_zone_data_fire_once_a_day() -> None:
-    """One had the clocks of Riga an hour ahead: whoever leads next moves the slot before it is due,
-    and after it goes on with the day after."""
+    """If the old leader had Riga an hour ahead, the new one moves a slot that is not yet due, and
+    after a due slot continues with the next day."""
     riga = {"cron": "0 3 * * *", "zone": "Europe/Riga"}
     day = 86_400 * SECOND
     for is_due in (False, True):
         driver = Driver()
         midnight = driver.wall_ms - driver.wall_ms % day + 30 * day
         offset = (shown_ms(parse(riga), midnight) or 0) - midnight
-        now, shown = midnight + 3 * 3600 * SECOND - offset, midnight + 3 * 3600 * SECOND
+        now, local_ms = midnight + 3 * 3600 * SECOND - offset, midnight + 3 * 3600 * SECOND
         other = now - 3600 * SECOND
         definition = {"timing": riga, "effects": [PUBLISH]}
-        driver.do("schedule.define", "s", definition, other, other, shown)
+        driver.do("schedule.define", "s", definition, other, other, local_ms)
         driver.wall_ms = other if is_due else other - 1
         planned, last = moves(driver.connection, "", driver.wall_ms)
         assert (len(planned), last) == (0 if is_due else 1, "s")
@@ -219,16 +221,16 @@ def test_leaders_with_other_time_zone_data_fire_once_a_day() -> None:
 
 
 @pytest.mark.parametrize(("options", "jobs"), [({}, 3), ({"unique_key": "r"}, 1)])
-def test_a_job_that_is_not_over_may_stand_for_the_next(options: JobOptions, jobs: int) -> None:
-    """As its options say; the slot has fired in any case."""
+def test_unique_key_deduplicates_scheduled_jobs(options: JobOptions, jobs: int) -> None:
+    """With a `unique_key`, an unfinished job prevents new ones, but each slot counts as fired."""
     driver = defined([submit("q", "r", 1, **options).to_wire()])
     assert [later(driver, 1) for _ in range(3)] == [1, 1, 1]
     assert driver.connection.execute("SELECT count(*) FROM jobs").get == jobs
     assert (state(driver).fired, state(driver).error) == (3, None)
 
 
-def test_a_schedule_acts_out_of_its_turn() -> None:
-    """Once for each time that is named; what comes next stays."""
+def test_schedule_can_be_run_on_demand() -> None:
+    """`schedule.act` fires once for each given time and leaves the next slot unchanged."""
     driver = defined()
     slot_ms = state(driver).slot_ms
     assert driver.do("schedule.act", "s", [5, 6]) == 2
@@ -236,19 +238,19 @@ def test_a_schedule_acts_out_of_its_turn() -> None:
     assert state(driver).slot_ms == slot_ms
 
 
-def test_bad_input_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By name, and changes nothing."""
+def test_invalid_schedule_operations_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Malformed definitions, unknown schedules and too many schedules have distinct errors."""
     driver = defined()
-    good = {"timing": {}, "effects": [PUBLISH]}
+    valid = {"timing": {}, "effects": [PUBLISH]}
     for arguments in (
-        ["a b", good, 1, 1], ["t", {}, 1, 1], ["t", good, -1, 1], ["t", {"effects": 5}, 1, 1],
-        ["t", {"effects": [["put"]]}, 1, 1], ["t", {**good, "times": "two"}, 1, 1],
+        ["a b", valid, 1, 1], ["t", {}, 1, 1], ["t", valid, -1, 1], ["t", {"effects": 5}, 1, 1],
+        ["t", {"effects": [["put"]]}, 1, 1], ["t", {**valid, "times": "two"}, 1, 1],
     ):  # fmt: skip
         assert driver.do("schedule.define", *arguments).code == "malformed"
     for name in ("pause", "remove"):
         assert driver.do(f"schedule.{name}", "t").code == "unknown_schedule"
     monkeypatch.setattr(schedule_state, "SCHEDULES_MAX", 1)
-    refused = driver.do("schedule.define", "t", good, 1, 1)
+    refused = driver.do("schedule.define", "t", valid, 1, 1)
     assert isinstance(refused, Rejection)
     assert refused.code == "limit_exceeded"
     assert driver.do("schedule.remove", "s") is True
@@ -256,7 +258,7 @@ def test_bad_input_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_stored_expression_above_the_length_limit_still_fires() -> None:
-    """Earlier releases had no limit."""
+    """A stored cron expression that predates the length limit still fires."""
     driver = Driver()
     definition = {"timing": {"cron": "*," * 5_000 + "* * * * *"}, "effects": [PUBLISH]}
     first_ms = driver.wall_ms + SECOND
@@ -276,6 +278,6 @@ def test_catching_up_is_planned_in_slices() -> None:
 
 
 def test_one_entry_fires_few_schedules_with_many_effects() -> None:
-    """Deletes of missing keys make no events, so the size of the events does not bound them."""
+    """The number of effects per entry is limited, even for deletes that emit no events."""
     driver = defined([["batch", [[["delete", "missing"]] * 1_000]]], missed="all")
     assert [later(driver, seconds) for seconds in (5, 0, 0, 0)] == [2, 2, 1, 0]

@@ -1,4 +1,4 @@
-"""When schedules fire: Debian's rules for cron, and what is refused."""
+"""When schedules fire: Debian's rules for cron, and which timings are rejected."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hooks.schedules.timing import (
 
 
 def ms(text: str) -> int:
-    """The instant of an ISO time with its offset."""
+    """Convert an ISO time with an offset to Unix milliseconds."""
     return int(datetime.fromisoformat(text).timestamp() * 1000)
 
 
@@ -30,7 +30,7 @@ def utc(instant_ms: int) -> str:
 @pytest.mark.parametrize(
     ("cron", "zone", "after", "expected"),
     [
-        # the clocks go forward: what is skipped runs at the first minute after the gap, once
+        # Clocks go forward: a skipped time runs once, at the first minute after the gap.
         ("30 2 * * *", "America/New_York", "2026-03-08T00:00-05:00",
          ["2026-03-08T07:00", "2026-03-09T06:30"]),
         ("0 3 * * *", "Europe/Riga", "2021-03-28T00:00+02:00", ["2021-03-28T01:00"]),
@@ -38,7 +38,7 @@ def utc(instant_ms: int) -> str:
          ["2021-03-28T00:30", "2021-03-28T01:00", "2021-03-28T01:30"]),
         ("0 0 * * *", "Africa/Cairo", "2025-04-24T12:00+02:00",
          ["2025-04-24T22:00", "2025-04-25T21:00"]),
-        # back: a time that comes twice runs once, what follows real time runs in both hours
+        # Clocks go back: a fixed time runs once, and a wildcard hour runs in both hours.
         ("30 1 * * *", "America/New_York", "2026-11-01T00:00-04:00",
          ["2026-11-01T05:30", "2026-11-02T06:30"]),
         ("30 1 * * *", "America/New_York", "2026-11-01T01:10-05:00", ["2026-11-02T06:30"]),
@@ -46,11 +46,11 @@ def utc(instant_ms: int) -> str:
          ["2026-11-01T05:30", "2026-11-01T06:30", "2026-11-01T07:30"]),
         ("0 * * * *", "Europe/Riga", "2021-10-31T02:30+03:00",
          ["2021-10-31T00:00", "2021-10-31T01:00"]),
-        # half an hour, and a day that does not exist
+        # A change by half an hour, and a day that does not exist.
         ("*/30 * * * *", "Australia/Lord_Howe", "2026-04-04T14:00+00:00",
          ["2026-04-04T14:30", "2026-04-04T15:00", "2026-04-04T15:30"]),
         ("0 12 * * *", "Pacific/Apia", "2011-12-30T22:00+00:00", ["2011-12-31T22:00"]),
-        # the calendar
+        # Calendar rules.
         ("0 0 29 2 *", "UTC", "2027-01-01T00:00+00:00", ["2028-02-29T00:00", "2032-02-29T00:00"]),
         ("0 0 31 * *", "UTC", "2026-01-31T00:00+00:00", ["2026-03-31T00:00", "2026-05-31T00:00"]),
         ("0 0 L * *", "UTC", "2025-02-01T00:00+00:00", ["2025-02-28T00:00"]),
@@ -64,10 +64,8 @@ def utc(instant_ms: int) -> str:
         ("@daily", "UTC", "2026-01-01T00:00+00:00", ["2026-01-02T00:00"]),
     ],
 )  # fmt: skip
-def test_cron_is_read_as_debian_reads_it(
-    cron: str, zone: str, after: str, expected: list[str]
-) -> None:
-    """Each slot is an instant, however often its label stands on the clock."""
+def test_cron_follows_debians_rules(cron: str, zone: str, after: str, expected: list[str]) -> None:
+    """Slots follow Debian's cron rules, including for local times that are skipped or repeated."""
     timing = parse({"cron": cron, "zone": zone})
     assert [utc(slot) for slot in upcoming(timing, ms(after), len(expected))] == expected
 
@@ -90,8 +88,8 @@ def test_cron_is_read_as_debian_reads_it(
         ({"corn": "@daily"}, "a schedule has when, cron"),
     ],
 )
-def test_what_is_no_schedule_is_refused(fields: dict[str, Any], told: str) -> None:
-    """With a sentence that names the right thing."""
+def test_invalid_timing_is_rejected(fields: dict[str, Any], told: str) -> None:
+    """An invalid timing is rejected with a message that points to the mistake."""
     with pytest.raises(ValueError, match=told):
         parse(fields)
 
@@ -105,43 +103,43 @@ def test_what_is_no_schedule_is_refused(fields: dict[str, Any], told: str) -> No
         ("2027-01-15T09:00+00:00", {"at_ms": ms("2027-01-15T09:00+00:00")}),
     ],
 )
-def test_people_write_when_in_one_text(when: str, expected: dict[str, Any]) -> None:
-    """A time without an offset is one of the zone."""
+def test_when_accepts_cron_an_interval_or_a_time(when: str, expected: dict[str, Any]) -> None:
+    """`when` is a cron expression, an interval or a time, which is local if it has no offset."""
     found = parse({"when": when, "zone": "Europe/Riga"})
     assert found.to_wire() == {**expected, "zone": "Europe/Riga"}
 
 
-def test_an_interval_counts_from_its_beginning() -> None:
-    """Whatever the moment of asking is."""
+def test_interval_counts_from_its_start() -> None:
+    """The slots of an interval are aligned to `from_ms`, not to the time of the query."""
     timing = parse({"every_ms": 5_000, "from_ms": 1_000})
     assert upcoming(timing, 0, 3) == [6_000, 11_000, 16_000]
     assert following(timing, 11_000) == 16_000
 
 
-def test_one_time_comes_once() -> None:
-    """And never again."""
+def test_one_off_time_has_a_single_slot() -> None:
+    """A timing with `at_ms` has one slot and none after it."""
     timing = parse({"at_ms": 5_000})
     assert upcoming(timing, 4_999, 3) == [5_000]
     assert following(timing, 5_000) is None
 
 
-def test_excluded_days_are_those_of_the_zone() -> None:
-    """In Riga the 24th begins two hours before that of UTC."""
+def test_excluded_days_use_the_schedules_time_zone() -> None:
+    """An excluded day begins and ends at midnight in the schedule's time zone, not in UTC."""
     fields = {"cron": "0 */12 * * *", "zone": "Europe/Riga", "excluded": ["2026-12-24"]}
     slots = upcoming(parse(fields), ms("2026-12-23T11:00+02:00"), 2)
     assert [utc(slot) for slot in slots] == ["2026-12-23T10:00", "2026-12-24T22:00"]
 
 
-def test_jitter_is_the_same_wherever_it_is_computed() -> None:
-    """It depends on the name and the slot alone, and stays within its bound."""
+def test_jitter_is_deterministic_and_bounded() -> None:
+    """Jitter depends only on the schedule's name and the slot, and never exceeds `jitter_ms`."""
     timing = parse({"every_ms": 60_000, "jitter_ms": 10_000})
     late = [due_ms("a", timing, slot) - slot for slot in upcoming(timing, 0, 50)]
     assert late == [due_ms("a", timing, slot) - slot for slot in upcoming(timing, 0, 50)]
     assert 0 <= min(late) < 2_000 < 8_000 < max(late) <= 10_000
 
 
-def test_people_are_told_of_changes_of_the_clocks() -> None:
-    """Where a slot was moved, and where its hour comes twice."""
+def test_slots_affected_by_daylight_saving_get_a_remark() -> None:
+    """A slot gets a remark if a clock change moved it or if its hour occurs twice."""
     timing = parse({"cron": "30 2 * * *", "zone": "America/New_York"})
     assert "skip" in str(remark(timing, ms("2026-03-08T07:00+00:00")))
     assert remark(timing, ms("2026-03-09T06:30+00:00")) is None
@@ -149,10 +147,10 @@ def test_people_are_told_of_changes_of_the_clocks() -> None:
     assert "twice" in str(remark(timing, ms("2026-11-01T05:30+00:00")))
 
 
-def test_a_slot_stays_at_its_time_when_the_rules_of_its_zone_change() -> None:
-    """It was computed when Riga's clocks were an hour ahead of where they are now. What fired is
-    over for that day, and what follows real time goes on from now."""
-    three = ms("2026-01-10T03:00+00:00")  # shown by the clocks, as if it were UTC
+def test_slot_keeps_its_local_time_when_zone_rules_change() -> None:
+    """After a zone's rules change, a pending slot keeps its local time, a fired one does not repeat
+    that day, and an hourly schedule continues from now."""
+    three = ms("2026-01-10T03:00+00:00")  # the local time, encoded as if it were UTC
     then, now = ms("2026-01-10T03:00+03:00"), ms("2026-01-10T03:00+02:00")
     nightly = parse({"cron": "0 3 * * *", "zone": "Europe/Riga"})
     assert shown_ms(nightly, now) == three
@@ -166,16 +164,16 @@ def test_a_slot_stays_at_its_time_when_the_rules_of_its_zone_change() -> None:
     assert shown_ms(parse({"every_ms": 5_000, "zone": "Europe/Riga"}), now) is None
 
 
-def test_a_timing_travels_whole() -> None:
-    """What says nothing is left out."""
+def test_timing_round_trips_through_its_wire_form() -> None:
+    """The wire form of a timing preserves all fields and omits those with default values."""
     timing = parse({"cron": "@hourly", "excluded": ["2026-12-24"], "jitter_ms": 5})
     assert parse(timing.to_wire()) == timing
     assert parse({"at_ms": 5}).to_wire() == {"at_ms": 5}
 
 
 @pytest.mark.parametrize("when", [{"cron": "0 0 * * *"}, {"every_ms": 2**62}, {"at_ms": 2**62}])
-def test_there_is_an_end_of_time(when: dict[str, Any]) -> None:
-    """Who asks for what comes after it is told that nothing does."""
+def test_no_slots_follow_the_latest_supported_time(when: dict[str, Any]) -> None:
+    """A query beyond the latest supported time returns no slots instead of raising."""
     timing = parse({**when, "zone": "Europe/Riga"})
     assert upcoming(timing, 2**63 - 1, 3) == []
     assert following(timing, 2**60) is None
