@@ -1,4 +1,4 @@
-"""Where webhooks may go: addresses are judged, and nothing is sent to any of them here."""
+"""Which addresses webhooks may connect to. These tests only check addresses and send nothing."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ INSIDE = (
     "169.254.169.254", "100.64.0.1", "0.0.0.0", "198.18.0.1", "224.0.0.1", "255.255.255.255",
     "192.0.0.170", "::", "::1", "fe80::1", "fe80::1%eth0", "fd00::1", "fc00::1", "ff02::1",
     "2001:db8::1",
-    # an IPv4 address inside: mapped, compatible, NAT64, its local prefix, 6to4, Teredo
+    # Embedded IPv4 addresses: mapped, compatible, NAT64, its local prefix, 6to4 and Teredo.
     "::ffff:127.0.0.1", "::127.0.0.1", "64:ff9b::7f00:1", "64:ff9b:1::7f00:1", "2002:7f00:1::",
     "2001:0:7f00:1::",
 )  # fmt: skip
@@ -22,25 +22,25 @@ OUTSIDE = (
 
 
 @pytest.mark.parametrize("address", INSIDE)
-def test_what_is_inside_is_closed(address: str) -> None:
-    """Private, local, shared, reserved, and whatever leads there."""
+def test_internal_addresses_are_blocked(address: str) -> None:
+    """Private, local, shared and reserved addresses are blocked, also when embedded in IPv6."""
     assert refusal(address) is not None
 
 
 @pytest.mark.parametrize("address", OUTSIDE)
-def test_the_internet_is_open(address: str) -> None:
-    """Also beside the closed networks, and through a translator."""
+def test_public_addresses_are_allowed(address: str) -> None:
+    """Public addresses are allowed, including translated ones and those next to blocked ranges."""
     assert refusal(address) is None
 
 
-def test_one_setting_opens_networks_by_name() -> None:
-    """For people whose receivers are inside; the others stay closed."""
-    opened = networks(["127.0.0.0/8", "fd00::/8"])
-    assert refusal("127.0.0.1", opened) is None
-    assert refusal("::ffff:127.0.0.1", opened) is None
-    assert refusal("fd00::1", opened) is None
-    assert refusal("10.0.0.1", opened) is not None
-    assert refusal("::1", opened) is not None
+def test_allowed_networks_override_the_block() -> None:
+    """Listing a network allows internal receivers in it, while other networks stay blocked."""
+    allowed = networks(["127.0.0.0/8", "fd00::/8"])
+    assert refusal("127.0.0.1", allowed) is None
+    assert refusal("::ffff:127.0.0.1", allowed) is None
+    assert refusal("fd00::1", allowed) is None
+    assert refusal("10.0.0.1", allowed) is not None
+    assert refusal("::1", allowed) is not None
 
 
 @pytest.mark.parametrize(
@@ -48,9 +48,9 @@ def test_one_setting_opens_networks_by_name() -> None:
     ["::ffff:10.0.0.1", "::10.0.0.1", "64:ff9b::a00:1", "64:ff9b:1::a00:1", "2002:a00:1::",
      "2001:0:a00:1:0:0:fefe:fefe", "2001:0:101:101:0:0:f5ff:fffe"],
 )  # fmt: skip
-def test_no_ipv6_network_opens_the_way_to_an_ipv4_one(address: str) -> None:
-    """Mapped, compatible, both NAT64, 6to4, and Teredo by its server and its client: whoever opens
-    all of IPv6 has not opened 10.0.0.0/8."""
+def test_allowing_ipv6_does_not_allow_embedded_ipv4(address: str) -> None:
+    """Allowing all of IPv6 does not allow 10.0.0.0/8 through a mapped, compatible, NAT64, 6to4 or
+    Teredo (server or client) address."""
     everything = networks(["::/0"])
     assert refusal("fd00::1", everything) is None
     assert refusal("::1", everything) is None
@@ -59,7 +59,7 @@ def test_no_ipv6_network_opens_the_way_to_an_ipv4_one(address: str) -> None:
     assert refusal(address, networks(["::/0", "10.0.0.0/8"])) is None
 
 
-def test_what_resolvers_answer_is_judged() -> None:
-    """Addresses in other letters, and with a zone."""
+def test_alternative_address_spellings_are_blocked() -> None:
+    """Internal addresses are also blocked in upper case, uncompressed or with a zone ID."""
     for address in ("FE80::1%en0", "::FFFF:7F00:1", "0:0:0:0:0:ffff:169.254.169.254", "FD00::1"):
         assert refusal(address) is not None

@@ -1,5 +1,7 @@
-"""Names of receivers, looked up by a resolver of the test's own: all that it answers is on
-loopback, and one address of that is opened."""
+"""Resolving the host names of receivers.
+
+A fake resolver returns only loopback addresses, of which 127.0.0.1 is the only one allowed.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ NAME = "receiver.test"
 
 
 class Names(trio.abc.HostnameResolver):
-    """Answers each question with the next list of addresses, and the last one for ever."""
+    """A resolver that returns the next list of addresses for each query and repeats the last."""
 
     def __init__(self, *answers: Sequence[str]) -> None:
         self.answers = list(answers)
@@ -41,22 +43,21 @@ class Names(trio.abc.HostnameResolver):
 
 @contextmanager
 def answered(*answers: Sequence[str]) -> Iterator[Names]:
-    """For the time of the block these are all names that there are."""
+    """Resolve every name with a `Names` resolver for the duration of the block."""
     names = Names(*answers)
-    before = trio.socket.set_custom_hostname_resolver(names)
+    previous = trio.socket.set_custom_hostname_resolver(names)
     try:
         yield names
     finally:
-        trio.socket.set_custom_hostname_resolver(before)
+        trio.socket.set_custom_hostname_resolver(previous)
 
 
 def _at_name(url: str) -> str:
     return url.replace("127.0.0.1", NAME)
 
 
-async def test_a_name_is_looked_up_once_and_its_address_asked() -> None:
-    """What it means a moment later changes nothing: not for a request, nor for the next one on the
-    same connection."""
+async def test_name_is_resolved_once_per_connection() -> None:
+    """A changed DNS record affects neither a request nor the next one on the same connection."""
     with receiving() as receiver, answered(["127.0.0.1"], ["127.0.0.2"]) as names:
         sender = Sender(OPENED)
         for _ in range(2):
@@ -69,8 +70,8 @@ async def test_a_name_is_looked_up_once_and_its_address_asked() -> None:
 @pytest.mark.parametrize(
     "addresses", [["127.0.0.2"], ["127.0.0.1", "127.0.0.2"], ["127.0.0.2", "127.0.0.1"]]
 )
-async def test_one_closed_address_closes_a_name(addresses: list[str]) -> None:
-    """Wherever it stands among the others: nothing is sent to any."""
+async def test_one_blocked_address_blocks_the_name(addresses: list[str]) -> None:
+    """If any address of a name is blocked, nothing is sent to any of them."""
     with receiving() as receiver, answered(addresses):
         sender = Sender(OPENED)
         with pytest.raises(Forbidden, match=f"{NAME}: 127.0.0.2 is not on the internet"):
@@ -80,8 +81,8 @@ async def test_one_closed_address_closes_a_name(addresses: list[str]) -> None:
 
 
 @pytest.mark.parametrize("name", [NAME, "a" * 70 + ".test", "a..test"])
-async def test_a_name_that_nobody_has_is_no_receiver(name: str) -> None:
-    """Nor is one that cannot be asked for."""
+async def test_unresolvable_name_raises_not_sent(name: str) -> None:
+    """A name that does not exist or is not a valid DNS name raises `NotSent`."""
     with answered([]):
         sender = Sender(OPENED)
         with pytest.raises(NotSent, match=name[:8]):
@@ -89,8 +90,8 @@ async def test_a_name_that_nobody_has_is_no_receiver(name: str) -> None:
         await sender.aclose()
 
 
-async def test_no_proxy_of_the_environment_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The guard would judge the proxy, and not where it goes."""
+async def test_proxy_environment_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Proxy variables are ignored, since the guard would check the proxy, not the receiver."""
     with receiving() as proxy, receiving() as receiver, answered(["127.0.0.1"]):
         for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
             monkeypatch.setenv(name, proxy.url)

@@ -1,4 +1,4 @@
-"""Receivers that fail for days are left alone: after a warning, and never for a single failure."""
+"""A webhook that fails for days is disabled, after a warning and never for a single failure."""
 
 from __future__ import annotations
 
@@ -25,31 +25,31 @@ LIMIT = 5 * DAY
 
 
 def a_handler() -> Driver:
-    """One that is registered and enabled."""
+    """Return a driver with one registered, enabled handler."""
     driver = Driver()
     register(driver, "a", policy())
     return driver
 
 
 def fails(driver: Driver, after_ms: int = 0) -> bool:
-    """An attempt fails after a while; whether the handler is disabled for it."""
+    """Report a failure `after_ms` from now, and return whether it disabled the handler."""
     driver.elapsed_ms += after_ms
     driver.wall_ms += after_ms
     return bool(driver.do("hook.failing", "audit", LIMIT, "answered 500"))
 
 
 def warnings(driver: Driver) -> list[tuple[object, ...]]:
-    """What was said before the fact."""
+    """Return the data of all `hooks.webhook.disabling` events."""
     return [tuple(e.data) for e in driver.events() if e.topic == "hooks.webhook.disabling"]
 
 
 def is_enabled(driver: Driver) -> bool:
-    """Whether the cluster lets the handler run."""
+    """Return whether the handler is enabled."""
     return registrations.load(driver.connection)["audit"].enabled
 
 
-def test_a_receiver_that_fails_for_days_is_left_alone_after_a_warning() -> None:
-    """The warning comes after four of five days, with what the last attempt said."""
+def test_webhook_that_fails_for_days_is_disabled_after_a_warning() -> None:
+    """A failing webhook is disabled after five days, with a warning and its error after four."""
     driver = a_handler()
     assert not any(fails(driver, DAY) for _ in range(4))
     assert warnings(driver) == []
@@ -63,8 +63,8 @@ def test_a_receiver_that_fails_for_days_is_left_alone_after_a_warning() -> None:
     assert "answered 500" in str(registrations.load(driver.connection)["audit"].disabled_reason)
 
 
-def test_one_failure_disables_nobody_however_long_the_last_was_ago() -> None:
-    """Nor do two: the second only warns."""
+def test_two_failures_far_apart_only_warn() -> None:
+    """A second failure only emits a warning, however long ago the first one was."""
     driver = a_handler()
     assert not fails(driver)
     assert not fails(driver, 30 * DAY)
@@ -73,8 +73,8 @@ def test_one_failure_disables_nobody_however_long_the_last_was_ago() -> None:
 
 
 @pytest.mark.parametrize("good", [("hook.failing", "audit"), ("hook.disable", "audit")])
-def test_a_success_or_an_operator_ends_the_count(good: tuple[str, str]) -> None:
-    """And it begins anew with the next failure."""
+def test_success_or_disabling_resets_the_failure_period(good: tuple[str, str]) -> None:
+    """After a success or an operator's disable, the failure period restarts at the next failure."""
     driver = a_handler()
     fails(driver)
     fails(driver, 4 * DAY)
@@ -88,7 +88,7 @@ def test_a_success_or_an_operator_ends_the_count(good: tuple[str, str]) -> None:
 
 
 class Port:
-    """What a node has of the cluster, as far as failures are concerned."""
+    """The part of `ClusterPort` that `FailureReporter` uses."""
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -104,39 +104,39 @@ class Port:
         return False
 
 
-async def test_only_failures_in_a_row_are_told() -> None:
-    """Each now and then; one that fails now and then costs the cluster nothing."""
+async def test_only_consecutive_failures_are_reported() -> None:
+    """Consecutive failures are reported periodically, and isolated failures cause no writes."""
     port = Port()
-    told = FailureReporter(cast("ClusterPort", port))
+    reporter = FailureReporter(cast("ClusterPort", port))
     handler = definition(name="audit", type="webhook", url="https://a.example")
-    failure, share_ms = Failed(FailureKind.ERROR, "answered 500"), LIMIT // REPORTS_PER_PERIOD
+    failure, interval_ms = Failed(FailureKind.ERROR, "answered 500"), LIMIT // REPORTS_PER_PERIOD
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(told.run)
+        nursery.start_soon(reporter.run)
         for _ in range(1_000):
             port.now_ms += 700
-            told.note(handler, failure)
-            told.note(handler, Succeeded())
+            reporter.note(handler, failure)
+            reporter.note(handler, Succeeded())
         await trio.testing.wait_all_tasks_blocked()
         assert port.told == []
         for _ in range(4):
-            told.note(handler, failure)
+            reporter.note(handler, failure)
             await trio.testing.wait_all_tasks_blocked()
-            port.now_ms += share_ms
+            port.now_ms += interval_ms
         assert port.told == [["audit", LIMIT, "answered 500"]] * 3
         nursery.cancel_scope.cancel()
 
 
-async def test_a_success_ends_a_count_that_is_not_applied_yet() -> None:
-    """Otherwise the next outage, however much later, would count from this failure."""
+async def test_success_resets_a_failure_report_that_is_not_applied_yet() -> None:
+    """A success clears even an unapplied failure report, so a later outage starts a new period."""
     port = Port()
-    failing = FailureReporter(cast("ClusterPort", port))
+    reporter = FailureReporter(cast("ClusterPort", port))
     handler = definition(name="audit", type="webhook", url="https://a.example")
     failure = Failed(FailureKind.ERROR, "answered 500")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(failing.run)
+        nursery.start_soon(reporter.run)
         for outcome in (failure, failure, Succeeded()):
             port.now_ms += 1_000
-            failing.note(handler, outcome)
+            reporter.note(handler, outcome)
             await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert port.told == [["audit", LIMIT, "answered 500"], ["audit"]]

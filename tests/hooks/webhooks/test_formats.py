@@ -1,4 +1,4 @@
-"""What requests to receivers say of an event, in each form, and templates that fill themselves."""
+"""The body and headers of webhook requests in each format, and body templates."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ HOSTILE = '<!channel> "}] {token} <at>all</at> *b* \n\u2028'
 
 
 def published(payload: bytes, content_type: str | None, revision: int = 5) -> Event:
-    """A user's event of the key "7"."""
+    """Return a user event with the key "7"."""
     data = (payload, content_type, None)
     return write_event(revision)._replace(topic="orders.paid", key="7", data=data)
 
 
 def settings(**keys: Any) -> dict[str, Any]:
-    """Of a webhook, as its table would give them."""
+    """Return the settings of a webhook that is configured with `keys`."""
     handler = definition(type="webhook", url="https://a.example", **keys)
     assert handler.settings is not None
     return {**asdict(handler.settings), "batch_max": handler.batch_max}
 
 
 def written(events: Sequence[Event], **keys: Any) -> tuple[formats.Content, Any]:
-    """The request for some events, and its body read."""
+    """Return the request for `events` and its parsed JSON body."""
     found = formats.format_events(
         [deliver(event) for event in events], CLUSTER_ID, settings(**keys)
     )
@@ -43,7 +43,7 @@ def written(events: Sequence[Event], **keys: Any) -> tuple[formats.Content, Any]
 
 
 def test_batches_with_different_events_have_different_ids() -> None:
-    """A resent event, or another node after a crash, can end a batch with the same event."""
+    """Batches that end with the same event, as after a resend or a crash, get different IDs."""
 
     def message_id(*revisions: int) -> str:
         batch = [deliver(published(b"{}", "application/json", each)) for each in revisions]
@@ -54,17 +54,17 @@ def test_batches_with_different_events_have_different_ids() -> None:
     assert message_id(3, 5) == message_id(3, 5)
 
 
-def test_a_batch_is_a_list_in_order_also_of_one() -> None:
-    """Each event has its id: one that was in a batch may come again alone."""
+def test_batch_is_an_ordered_list_even_with_one_event() -> None:
+    """A batch is always a list, and each event has its own ID because it may be resent alone."""
     events = [published(b'{"a": %d}' % number, "application/json", number) for number in (1, 2)]
     _, both = written(events, batch_max=8)
     assert [(each["id"], each["data"]) for each in both] == [("c1-1", {"a": 1}), ("c1-2", {"a": 2})]
     _, alone = written(events[1:], batch_max=8)
     assert alone == both[1:]
     assert formats.message_id([deliver(each) for each in events], CLUSTER_ID) == "c1-2-2"
-    request, clouds = written(events, batch_max=8, form="cloudevents")
+    request, cloud_events = written(events, batch_max=8, form="cloudevents")
     assert request.headers["Content-Type"] == "application/cloudevents-batch+json"
-    assert [cloudevents.from_structured(each).attributes["id"] for each in clouds] == [
+    assert [cloudevents.from_structured(each).attributes["id"] for each in cloud_events] == [
         "c1-1",
         "c1-2",
     ]
@@ -85,7 +85,7 @@ def test_a_batch_is_a_list_in_order_also_of_one() -> None:
 def test_a_binary_cloud_event_has_the_payload_as_its_body(
     event: Event, body: bytes | None, kind: str | None
 ) -> None:
-    """To the byte, and whoever reads it finds the event that the other mode has."""
+    """In binary mode the body is the exact payload, and the headers identify the event."""
     request = formats.format_events(
         [deliver(event)], CLUSTER_ID, settings(form="cloudevents-binary")
     )
@@ -98,8 +98,8 @@ def test_a_binary_cloud_event_has_the_payload_as_its_body(
     assert found.attributes["id"] == f"c1-{event.revision}"
 
 
-def test_a_thin_payload_says_where_the_event_is() -> None:
-    """And nothing of what it says; CloudEvents have an attribute for that."""
+def test_thin_payload_links_to_the_event() -> None:
+    """A thin payload has the event's URL (`dataref` in a CloudEvent) and none of its content."""
     event, address = published(b"secret", "text/plain"), "https://c.example/api/v1/events/5"
     request, body = written([event], gateway_url="https://c.example/")
     assert body["data"] == {"id": "c1-5", "url": address}
@@ -110,15 +110,16 @@ def test_a_thin_payload_says_where_the_event_is() -> None:
 
 
 def filled(template: object, event: Event, **keys: Any) -> Any:
-    """The document of a template for an event."""
+    """Render a template for an event, and return the parsed body."""
     read = templating.read(json.dumps(template))
     return json.loads(
         formats.format_template(read, deliver(event), CLUSTER_ID, settings(**keys), "t0").body
     )
 
 
-def test_a_template_has_values_in_its_places() -> None:
-    """With the names of conditions; a text that is one place becomes the value."""
+def test_template_placeholders_are_replaced() -> None:
+    """Placeholders use the variables of conditions, and a string that is only a placeholder is
+    replaced by the value itself."""
     event = published(b'{"total": 12, "of": {"name": "Zo\xc3\xab"}}', "application/json")
     template = {
         "total": "{json.total}",
@@ -143,31 +144,35 @@ def test_a_template_has_values_in_its_places() -> None:
 
 
 @pytest.mark.parametrize("name", Template)
-def test_what_users_write_stays_text_in_what_is_shipped(name: Template) -> None:
-    """In places where receivers read no markup, and without the token being put into it."""
+def test_bundled_templates_keep_user_content_as_plain_text(name: Template) -> None:
+    """Bundled templates show user content as plain text and never expand the token in it."""
     template = templating.read((SHIPPED / f"{name}.json").read_text())
     event = published(HOSTILE.encode(), "text/plain")._replace(key=HOSTILE)
     request = formats.format_template(template, deliver(event), CLUSTER_ID, settings(), "t0ken")
     found = list(_texts(json.loads(request.body)))
-    shown = [(parent, text) for parent, text in found if "<!channel>" in text]
-    assert shown
-    assert not any("t0ken" in text for _, text in shown)
-    marks = {Template.SLACK: "plain_text", Template.TEAMS: "TextRun", Template.PAGERDUTY: None}
-    assert {parent.get("type") for parent, _ in shown} == {marks[name]}
+    user_texts = [(parent, text) for parent, text in found if "<!channel>" in text]
+    assert user_texts
+    assert not any("t0ken" in text for _, text in user_texts)
+    plain_text_types = {
+        Template.SLACK: "plain_text",
+        Template.TEAMS: "TextRun",
+        Template.PAGERDUTY: None,
+    }
+    assert {parent.get("type") for parent, _ in user_texts} == {plain_text_types[name]}
     assert ("t0ken" in request.body.decode()) == (name is Template.PAGERDUTY)
 
 
-def test_the_longest_event_fits_what_receivers_take() -> None:
-    """Slack refuses a text above 3,000 characters, PagerDuty a summary above 1,024."""
+def test_bundled_templates_respect_receiver_length_limits() -> None:
+    """A huge event fits Slack's 3,000-character text limit and PagerDuty's 1,024 for a summary."""
     event = published(b"x" * 100_000, None)._replace(key="k" * 1_000, topic="t" * 200)
 
-    def of(name: Template) -> Any:
+    def render(name: Template) -> Any:
         template = templating.read((SHIPPED / f"{name}.json").read_text())
         found = formats.format_template(template, deliver(event), CLUSTER_ID, settings(), "t0")
         return json.loads(found.body)
 
-    assert all(len(block["text"]["text"]) <= 3_000 for block in of(Template.SLACK)["blocks"])
-    alert = of(Template.PAGERDUTY)
+    assert all(len(block["text"]["text"]) <= 3_000 for block in render(Template.SLACK)["blocks"])
+    alert = render(Template.PAGERDUTY)
     assert len(alert["payload"]["summary"]) <= 1_024
     assert len(alert["dedup_key"]) <= 255
 
@@ -181,8 +186,8 @@ def test_the_longest_event_fits_what_receivers_take() -> None:
         ("{", "Expecting property name"),
     ],
 )
-def test_a_place_that_is_none_is_refused(text: str, reason: str) -> None:
-    """With the nearest right one."""
+def test_invalid_template_is_rejected(text: str, reason: str) -> None:
+    """Invalid JSON and unknown placeholders are rejected, with a suggestion if one is close."""
     with pytest.raises(ValueError, match="^" + re.escape(reason)):
         templating.read(text)
 
@@ -198,8 +203,8 @@ def _texts(part: Any, parent: Any = None) -> Any:
             yield from _texts(value, parent)
 
 
-def test_a_redelivered_event_has_its_own_address() -> None:
-    """Not that of the fact that hands it out again."""
+def test_redelivered_event_links_to_the_original() -> None:
+    """The URL of a redelivered event has the original revision, not that of the redelivery."""
     event = published(b"1", None)
     again = Delivery(event, event.topic, triggered=False, fact=9)
     body = json.loads(

@@ -1,4 +1,4 @@
-"""What a sender of webhooks is told in answer: text that stays text, in the form that it shows."""
+"""Replies to incoming webhooks, formatted so that the sender displays them as plain text."""
 
 from __future__ import annotations
 
@@ -29,20 +29,22 @@ from hooks.webhooks.incoming_replies import JSON, NOBODY, TEXT, ReplyBody, forma
         ("slack", b"[1]", {"text": "[1]"}),
     ],
 )  # fmt: skip
-def test_a_chat_shows_a_reply(sender: str, reply: bytes | None, told: object) -> None:
-    """As a message; an object is the hook's own message."""
+def test_chat_reply_is_formatted_as_a_message(
+    sender: str, reply: bytes | None, told: object
+) -> None:
+    """A reply to a chat service is wrapped in a message, unless it is already a JSON object."""
     body, content_type = format_reply(sender, reply)
     assert (json.loads(body), content_type) == (told, JSON)
 
 
-def test_any_other_sender_gets_the_reply_as_it_is() -> None:
-    """Never as a page; and nothing if nobody replied."""
+def test_other_senders_get_the_reply_unchanged() -> None:
+    """Other senders get the reply as text or JSON, never HTML, or an empty body without one."""
     assert format_reply("hmac", b"<b>") == ReplyBody(b"<b>", TEXT)
     assert format_reply("hmac", b'{"a": 1}') == ReplyBody(b'{"a": 1}', JSON)
     assert format_reply("hmac", None) == ReplyBody(b"", TEXT)
 
 
-def test_a_long_reply_is_cut_where_discord_would_refuse_it() -> None:
-    """At 2,000 characters."""
+def test_long_discord_reply_is_truncated() -> None:
+    """A reply to Discord is truncated to its limit of 2,000 characters."""
     body, _ = format_reply("discord", "ä".encode() * 3_000)
     assert json.loads(body)["data"]["content"] == "ä" * 1_997 + "..."

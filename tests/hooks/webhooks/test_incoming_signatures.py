@@ -1,4 +1,4 @@
-"""Senders of webhooks: their public vectors, and whatever is changed refuses."""
+"""Authenticating incoming webhooks: the senders' public test vectors, and tampered requests."""
 
 from __future__ import annotations
 
@@ -53,15 +53,15 @@ SIGNED: dict[str, tuple[str, Signed]] = {
 }
 
 
-def test_a_secret_may_have_any_letters() -> None:
-    """Also where it is shown in a header, whose bytes are read as Latin-1."""
-    shown = {"x-gitlab-token": "Schlüssel".encode().decode("latin-1")}
-    assert is_authentic(SENDERS["gitlab"], ["Schlüssel"], shown, b"", NOW)
-    assert not is_authentic(SENDERS["gitlab"], ["Schl"], shown, b"", NOW)
+def test_secret_may_contain_non_ascii_characters() -> None:
+    """A non-ASCII secret works even in a header, whose bytes are decoded as Latin-1."""
+    headers = {"x-gitlab-token": "Schlüssel".encode().decode("latin-1")}
+    assert is_authentic(SENDERS["gitlab"], ["Schlüssel"], headers, b"", NOW)
+    assert not is_authentic(SENDERS["gitlab"], ["Schl"], headers, b"", NOW)
 
 
-def test_githubs_own_example_holds() -> None:
-    """As its documentation has it."""
+def test_githubs_documented_example_verifies() -> None:
+    """The example signature from GitHub's documentation is accepted."""
     headers = {
         "x-hub-signature-256": "sha256="
         "757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"
@@ -71,23 +71,23 @@ def test_githubs_own_example_holds() -> None:
 
 
 @pytest.mark.parametrize("name", SENDERS)
-def test_each_sender_proves_itself_and_nobody_else_does(name: str) -> None:
-    """By either of two secrets; not with another body, secret or header, or without any."""
+def test_only_correctly_signed_requests_are_accepted(name: str) -> None:
+    """A request passes with any configured secret, but not with a wrong body, secret or header."""
     sender, (secret, sign), body = SENDERS[name], SIGNED[name], b'{"id": "1"}'
     headers = sign(body)
     assert is_authentic(sender, ["00" * 32, secret], headers, body, NOW)
     assert not is_authentic(sender, [], headers, body, NOW)
     assert not is_authentic(sender, ["00" * 32], headers, body, NOW)
     assert not is_authentic(sender, [secret], {}, body, NOW)
-    if name != "gitlab":  # which shows its secret and signs nothing
+    if name != "gitlab":  # GitLab sends its secret and signs nothing
         assert not is_authentic(sender, [secret], headers, body + b" ", NOW)
     for header in headers:
         assert not is_authentic(sender, [secret], {**headers, header: "é"}, body, NOW)
 
 
 @pytest.mark.parametrize("name", ["stripe", "slack", "discord", "standard"])
-def test_an_old_request_is_refused(name: str) -> None:
-    """Where the time is signed as well."""
+def test_old_request_is_rejected(name: str) -> None:
+    """For senders that sign a timestamp, a request older than the tolerance is rejected."""
     secret, sign = SIGNED[name]
     assert is_authentic(SENDERS[name], [secret], sign(b"{}"), b"{}", NOW + signing.TOLERANCE_S)
     assert not is_authentic(
@@ -95,16 +95,17 @@ def test_an_old_request_is_refused(name: str) -> None:
     )
 
 
-def test_a_repetition_is_told_by_what_is_signed() -> None:
-    """Another id over the same body is no other delivery."""
+def test_duplicates_are_detected_by_signed_content() -> None:
+    """A request with the same body is a duplicate, even if its unsigned delivery ID differs."""
     remembered = SENDERS["github"].remembered
     assert remembered({"x-github-delivery": "1"}, b"a") == remembered({}, b"a")
     assert remembered({}, b"a") != remembered({}, b"b")
     assert SENDERS["stripe"].remembered({}, b'{"id": "evt_1"}') == "evt_1"
 
 
-def test_what_shares_a_body_is_told_apart() -> None:
-    """Shopify sends an order that is paid at once as two events; GitLab tests with the same."""
+def test_distinct_events_with_the_same_body_are_not_duplicates() -> None:
+    """Shopify's topic and GitLab's idempotency key distinguish events with the same body, such as
+    an order that is created and paid at once, or repeated test requests."""
     shopify, gitlab = SENDERS["shopify"].remembered, SENDERS["gitlab"].remembered
     body = b'{"id": 1}'
     created, paid = ({"x-shopify-topic": topic} for topic in ("orders/create", "orders/paid"))
@@ -116,9 +117,8 @@ def test_what_shares_a_body_is_told_apart() -> None:
 
 @pytest.mark.parametrize("secret", ["whsec_", "whsec_AAAA", "whpk_" + "A" * 43 + "=", "="])
 @pytest.mark.parametrize("name", ["standard", "gitlab"])
-def test_a_key_that_everybody_knows_proves_nothing(name: str, secret: str) -> None:
-    """Half a secret, or the public key of a pair, whose letters were a key to whoever decodes
-    without looking."""
+def test_publicly_known_key_authenticates_nothing(name: str, secret: str) -> None:
+    """A truncated secret or a public key is never an HMAC key, as anyone could sign with it."""
     known = b64decode(secret.removeprefix("whsec_"))
     signed = digest(known, b"m.%d.{}" % NOW, sha256)
     headers = {
@@ -140,7 +140,7 @@ ODD = (
 @pytest.mark.parametrize("name", SENDERS)
 @pytest.mark.parametrize("body", ODD, ids=range(len(ODD)))
 def test_any_body_can_be_published(name: str, body: bytes) -> None:
-    """Whatever its sender signed: it has a name for a topic, and an id that a key can have."""
+    """Any signed body yields a valid topic segment and a deduplication ID that can be encoded."""
     sender = SENDERS[name]
     assert sender.event({}, body).encode() is not None
     assert sender.remembered({signing.ID: "m"}, body).encode()
@@ -149,8 +149,8 @@ def test_any_body_can_be_published(name: str, body: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", ["stripe", "standard"])
-def test_an_event_without_a_name_makes_no_topic_of_its_own(name: str) -> None:
-    """Else each would."""
+def test_unnamed_event_uses_the_default_topic_segment(name: str) -> None:
+    """Events without a type share the segment `event`, or each would create its own topic."""
     assert segment(SENDERS[name].event({}, b'{"id": "1"}')) == "event"
 
 
@@ -164,20 +164,20 @@ def test_an_event_without_a_name_makes_no_topic_of_its_own(name: str) -> None:
         ("discord", b'{"type": 1, "event": {"type": "ENTITLEMENT_CREATE"}}', "ENTITLEMENT_CREATE"),
     ],
 )
-def test_what_chats_send_has_a_name(name: str, body: bytes, event: str) -> None:
-    """Commands, and events that nobody is to answer."""
+def test_chat_requests_get_an_event_name(name: str, body: bytes, event: str) -> None:
+    """Slack and Discord requests get an event name, and those that carry an event need no reply."""
     assert SENDERS[name].event({}, body) == event
     assert SENDERS[name].wants_reply(body) == (b'"event"' not in body)
 
 
-def test_whether_somebody_is_there_is_answered() -> None:
-    """Slack and Discord ask before they send anything."""
-    question = json.dumps({"type": "url_verification", "challenge": "abc"}).encode()
-    assert SENDERS["slack"].greeting(question) == {"challenge": "abc"}
+def test_handshake_requests_get_a_response() -> None:
+    """The handshakes that Slack and Discord send before any event get the expected response."""
+    handshake = json.dumps({"type": "url_verification", "challenge": "abc"}).encode()
+    assert SENDERS["slack"].greeting(handshake) == {"challenge": "abc"}
     assert SENDERS["slack"].greeting(b"token=x&text=a") is None
     assert SENDERS["discord"].greeting(b'{"type": 1}') == {"type": 1}
     assert SENDERS["discord"].greeting(b'{"type": 2}') is None
-    assert SENDERS["discord"].greeting(b'{"type": 0}') == {}  # for its events it wants no body
+    assert SENDERS["discord"].greeting(b'{"type": 0}') == {}  # its event webhooks expect no body
     assert SENDERS["discord"].greeting(b'{"type": 1, "event": {}}') is None
 
 
@@ -186,6 +186,6 @@ def test_whether_somebody_is_there_is_answered() -> None:
     [("push", "push"), ("Merge Request Hook", "Merge-Request-Hook"), ("orders/paid", "orders-paid"),
      ("charge.refunded", "charge-refunded"), ("*.>", "event"), ("", "event")],
 )  # fmt: skip
-def test_what_happened_is_a_segment_of_a_topic(event: str, name: str) -> None:
-    """Whatever a sender calls it."""
+def test_event_name_becomes_a_valid_topic_segment(event: str, name: str) -> None:
+    """Any event name from a sender is converted into a single valid topic segment."""
     assert segment(event) == name

@@ -1,4 +1,4 @@
-"""Files of secrets, tokens and templates, as people and their editors save them."""
+"""Reading secret, token and template files in the forms that editors and shells save them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from hooks.webhooks import secret_files
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
-def test_a_file_is_read_as_it_was_saved(encoding: str, tmp_path: Path) -> None:
-    """PowerShell writes what a command prints in UTF-16, and others a byte-order mark."""
+def test_file_encoding_is_detected(encoding: str, tmp_path: Path) -> None:
+    """Files may have a byte-order mark or be in UTF-16, as PowerShell writes command output."""
     file = tmp_path / "kept"
     file.write_bytes("one\r\ntwo\r\n".encode(encoding))
     assert secret_files.lines({"token_file": file}, "token_file") == ["one", "two"]
@@ -21,8 +21,8 @@ def test_a_file_is_read_as_it_was_saved(encoding: str, tmp_path: Path) -> None:
     assert read_token(file) == "one"
 
 
-def test_what_is_no_text_is_shown_to_nobody(tmp_path: Path) -> None:
-    """The error gives the line, and no letter of the secret around it."""
+def test_decoding_error_does_not_reveal_the_secret(tmp_path: Path) -> None:
+    """The error for an undecodable file gives the line number and no part of the secret."""
     file = tmp_path / "kept"
     file.write_bytes(b"one\nsesame\xff\n")
     with pytest.raises(ValueError, match=r"/kept: line 2 is no text$"):
@@ -30,7 +30,7 @@ def test_what_is_no_text_is_shown_to_nobody(tmp_path: Path) -> None:
 
 
 def test_a_token_keeps_its_spaces(tmp_path: Path) -> None:
-    """Some receivers want a scheme in front of it."""
+    """A token keeps its inner spaces, because some receivers expect a scheme in front of it."""
     file = tmp_path / "kept"
     file.write_text(" Bot abc\n\n")
     assert secret_files.lines({"token_file": file}, "token_file") == ["Bot abc"]

@@ -1,4 +1,4 @@
-"""Signatures of Standard Webhooks, against its public vectors and its public package."""
+"""Standard Webhooks signatures, checked against the public test vectors and the public package."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from standardwebhooks.webhooks import Webhook, WebhookVerificationError
 
 from hooks.webhooks import signing
 
-SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"  # of the public vectors
+SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"  # from the public test vectors
 BODY = b'{"test": 2432232314}'
 PRIVATE = "whsk_4uKPjji/dhB8w6GW3YYDnIMYvXcdHrvH6lidTr4Z+EY="
 PUBLIC = "whpk_uWKK13PfwqyOgrqT0OrWKcS2uVD7e89+oUKnkoPjx7w="
@@ -21,8 +21,8 @@ CONTACT = (
 )
 
 
-def test_the_public_vectors_come_out() -> None:
-    """Of both schemes: the shared secret and the key pair."""
+def test_signatures_match_the_public_vectors() -> None:
+    """Signing with a shared secret and with a key pair reproduces the public test vectors."""
     found = signing.headers([SECRET], "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, BODY)
     assert found[signing.SIGNATURE] == "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
     found = signing.headers(
@@ -35,8 +35,9 @@ def test_the_public_vectors_come_out() -> None:
     )
 
 
-def test_a_receiver_of_a_key_pair_has_the_public_one() -> None:
-    """Behind its own id, which is signed and never sent; whoever knows both can sign nothing."""
+def test_receiver_verifies_with_its_id_and_the_public_key() -> None:
+    """Verification needs the public key and the receiver's ID, which is signed but never sent, and
+    knowing both is not enough to forge a signature."""
     key = f"ep_shop {PUBLIC}"
     given = signing.headers([PRIVATE], "m", 1_000, BODY, "ep_shop")
     assert signing.holds([SECRET, key], given, 1_000, BODY)
@@ -45,8 +46,8 @@ def test_a_receiver_of_a_key_pair_has_the_public_one() -> None:
     assert not signing.holds([PUBLIC], given, 1_000, BODY)
     known = f"whsec_{PUBLIC.removeprefix(signing.PUBLIC)}"
     assert not signing.holds([key], signing.headers([known], "m", 1_000, BODY), 1_000, BODY)
-    for wrong in (PUBLIC, "ep_shop whpk_AAAA", f"ep shop {PUBLIC}", "ep_shop whpk_", PRIVATE):
-        assert signing.key_problem(wrong)
+    for invalid in (PUBLIC, "ep_shop whpk_AAAA", f"ep shop {PUBLIC}", "ep_shop whpk_", PRIVATE):
+        assert signing.key_problem(invalid)
     challenge = "0njH7N3kV5eXPB+/eh+eoA2Ahvz2JgNp0iC/BLOl6yM="
     assert signing.response(f"ep_2fVZdC8Kx9TR4ZoCqHWt3NnLgRb {PUBLIC}", challenge) == (
         "v2a,t0RDFhzk7OtVzgvMsjuXnodSWuby2BVX+zPqw2/ksUk="
@@ -54,8 +55,8 @@ def test_a_receiver_of_a_key_pair_has_the_public_one() -> None:
 
 
 @pytest.mark.parametrize("body", [b"{}", '{"name": "Zoë"}'.encode()])
-def test_the_public_package_agrees(body: bytes) -> None:
-    """What we sign it verifies, with either secret while they rotate; what it signs we take."""
+def test_signatures_interoperate_with_the_public_package(body: bytes) -> None:
+    """The public package accepts our signatures with either rotating secret, and vice versa."""
     old, new = (f"whsec_{b64encode(secrets.token_bytes(24)).decode()}" for _ in "12")
     now = datetime.now(UTC)
     now_s = int(now.timestamp())
@@ -85,13 +86,13 @@ def test_the_public_package_agrees(body: bytes) -> None:
     ],
     ids=repr,
 )
-def test_whatever_is_changed_holds_no_more(changed: dict[str, object]) -> None:
-    """The body, the time, the id and the signature are one thing."""
+def test_any_change_invalidates_the_signature(changed: dict[str, object]) -> None:
+    """Verification fails if the body, time, ID, signature or secret does not match."""
     given = signing.headers([SECRET], "msg_1", 1_000, BODY)
-    facts: dict[str, object] = {"secrets": [SECRET], "now_s": 1_000, "body": BODY, **changed}
-    given |= {name: str(facts.pop(name)) for name in list(facts) if name in given}
+    arguments: dict[str, object] = {"secrets": [SECRET], "now_s": 1_000, "body": BODY, **changed}
+    given |= {name: str(arguments.pop(name)) for name in list(arguments) if name in given}
     assert signing.holds([SECRET], signing.headers([SECRET], "m", 1_000, BODY), 1_000, BODY)
-    assert not signing.holds(given=given, **facts)  # type: ignore[arg-type]
+    assert not signing.holds(given=given, **arguments)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -104,7 +105,7 @@ def test_whatever_is_changed_holds_no_more(changed: dict[str, object]) -> None:
         ("whsk_AAAA", "32 bytes"),
     ],
 )
-def test_a_secret_that_is_none_is_refused(secret: str, problem: str | None) -> None:
-    """With what is wrong, and never with the secret."""
+def test_invalid_secret_is_rejected(secret: str, problem: str | None) -> None:
+    """An invalid secret is rejected with a message that says what is wrong with it."""
     found = signing.secret_problem(secret)
     assert (found is None) if problem is None else problem in str(found)

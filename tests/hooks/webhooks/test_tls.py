@@ -1,4 +1,4 @@
-"""Webhooks over TLS: the address that was judged is connected to, and the name is still proved."""
+"""Webhooks over TLS: the sender connects to the checked address and still verifies the name."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.hooks.receiver import LOOPBACK, receiving
 
 
 def serving(folder: Path, host: str) -> ssl.SSLContext:
-    """Of a server with a certificate for a host."""
+    """Return a server context with a certificate for `host`."""
     now = datetime.now(UTC)
     create_authority(folder, "tests", now)
     issue(folder, "server", kind=Kind.NODE, hosts=(host,), days=1, now=now)
@@ -33,10 +33,10 @@ def serving(folder: Path, host: str) -> ssl.SSLContext:
         ("localhost", False, "certificate verify failed"),
     ],
 )
-async def test_a_receiver_proves_its_name(
+async def test_receiver_needs_a_trusted_certificate_for_its_name(
     host: str, trusts: bool, problem: str | None, tmp_path: Path
 ) -> None:
-    """By a certificate of somebody whom this machine trusts; nothing is sent to others."""
+    """A request is sent only if a trusted CA issued the receiver's certificate for its name."""
     context = serving(tmp_path, host)
     trusted = ssl.create_default_context(cafile=str(tmp_path / "ca.crt")) if trusts else None
     with receiving(tls=context) as receiver:

@@ -1,4 +1,4 @@
-"""Endpoint verification, against the vectors of the specification and receivers on loopback."""
+"""Endpoint verification, tested with the specification's vectors and receivers on loopback."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ ENDPOINT = "ep_2fVZdC8Kx9TR4ZoCqHWt3NnLgRb"
 OTHER = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD"
 
 
-def test_the_public_vectors_come_out() -> None:
-    """Of both schemes."""
+def test_challenge_responses_match_the_public_vectors() -> None:
+    """Responses made with a shared secret and with a key pair match the public test vectors."""
     challenge = "0njH7N3kV5eXPB+/eh+eoA2Ahvz2JgNp0iC/BLOl6yM="
     assert response(SHARED, challenge) == "v1,2WoO4Z1kjgoudcvk4PX/8LDD6FNJDEUHMtYqZpNx/FA="
     assert (
@@ -30,19 +30,19 @@ def test_the_public_vectors_come_out() -> None:
 
 
 def holding(sign: Callable[[str], str], status: int = 204) -> Answers:
-    """A receiver that answers each challenge."""
+    """Return a receiver callback that responds to each challenge with `sign(challenge)`."""
 
-    def answer(handler: BaseHTTPRequestHandler) -> None:
-        shown = {RESPONSE: sign(handler.headers[CHALLENGE])}
-        answering(status, **shown)(handler)
+    def respond(handler: BaseHTTPRequestHandler) -> None:
+        headers = {RESPONSE: sign(handler.headers[CHALLENGE])}
+        answering(status, **headers)(handler)
 
-    return answer
+    return respond
 
 
 @pytest.mark.parametrize("key", [SHARED, PRIVATE])
-async def test_a_receiver_with_a_key_in_force_passes(key: str) -> None:
-    """Each time with a challenge of its own, and a signature like any delivery."""
-    with receiving(holding(lambda asked: response(key, asked, ENDPOINT))) as receiver:
+async def test_receiver_with_an_active_key_passes(key: str) -> None:
+    """A receiver with an active key passes, and each request is signed and has a new challenge."""
+    with receiving(holding(lambda challenge: response(key, challenge, ENDPOINT))) as receiver:
         sender = Sender(networks(LOOPBACK))
         for _ in range(2):
             assert await verification_problem(sender, receiver.url, [OTHER, key], ENDPOINT) is None
@@ -56,16 +56,16 @@ async def test_a_receiver_with_a_key_in_force_passes(key: str) -> None:
     ("answer", "reason"),
     [
         (answering(204), "answered without webhook-challenge-response"),
-        (holding(lambda asked: asked), "with another key"),
-        (holding(lambda asked: response(OTHER, asked)), "with another key"),
-        (holding(lambda asked: f"{response(SHARED, asked)} v1,AAAA"), "with another key"),
-        (holding(lambda asked: "v1,\xe9"), "with another key"),
-        (holding(lambda asked: response(SHARED, asked), 302), "answered 302"),
+        (holding(lambda challenge: challenge), "with another key"),
+        (holding(lambda challenge: response(OTHER, challenge)), "with another key"),
+        (holding(lambda challenge: f"{response(SHARED, challenge)} v1,AAAA"), "with another key"),
+        (holding(lambda challenge: "v1,\xe9"), "with another key"),
+        (holding(lambda challenge: response(SHARED, challenge), 302), "answered 302"),
     ],
     ids=["no answer", "an echo", "another key", "a list", "no text", "a redirect"],
 )
-async def test_nobody_else_passes(answer: Answers, reason: str) -> None:
-    """No echo, no other key, no list, no redirect."""
+async def test_wrong_challenge_response_fails(answer: Answers, reason: str) -> None:
+    """A missing, echoed, malformed, redirected or wrongly signed response fails, as does a list."""
     with receiving(answer) as receiver:
         sender = Sender(networks(LOOPBACK))
         problem = await verification_problem(sender, receiver.url, [SHARED])
@@ -73,18 +73,20 @@ async def test_nobody_else_passes(answer: Answers, reason: str) -> None:
     assert reason in str(problem)
 
 
-async def test_who_cannot_be_asked_has_not_passed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is sent inside, or without a key; a silent receiver costs a bounded time."""
+async def test_verification_fails_if_blocked_keyless_or_silent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Verification sends nothing to a blocked address or without a key, and has a timeout."""
 
     def silent(handler: BaseHTTPRequestHandler) -> None:
         handler.rfile.read()
 
     with receiving(silent) as receiver:
-        closed = Sender()
+        guarded = Sender()
         assert "not on the internet" in str(
-            await verification_problem(closed, receiver.url, [SHARED])
+            await verification_problem(guarded, receiver.url, [SHARED])
         )
-        assert "needs a secret" in str(await verification_problem(closed, receiver.url, []))
+        assert "needs a secret" in str(await verification_problem(guarded, receiver.url, []))
         assert receiver.received == []
         monkeypatch.setattr(verification, "TIMEOUT_S", 0.2)
         sender = Sender(networks(LOOPBACK))
