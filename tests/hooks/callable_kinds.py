@@ -1,6 +1,6 @@
-"""The forms that a job function or a handler can take, built around the same piece of work.
+"""The kinds of callable that a job function or a handler can be, all wrapping the same work.
 
-As a handler module, it registers each form under its name.
+When loaded as a handler module, this registers each kind under its name.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ def in_executor(function: Function, argument: object) -> object:
 
 
 def runnable(work: Function, async_work: Function) -> dict[str, Function]:
-    """Return callables whose work runs if their result is waited for."""
+    """Return callables whose work runs if the caller waits for their result."""
 
     class AsyncObject:
         async def __call__(self, argument: object) -> object:
@@ -89,7 +89,7 @@ async def async_generator(argument: object) -> AsyncIterator[None]:
 
 
 class Sender:
-    """Works when an instance is called."""
+    """A class that does its work only when an instance is called."""
 
     def __init__(self, argument: object = None) -> None:
         pass

@@ -1,8 +1,8 @@
-"""A cluster as the hook service sees it, without Raft: one replicated state, a port per node.
+"""A fake cluster for the hook service, without Raft: one shared state and a port for each node.
 
-The groups, the log and what is registered are the real ones. Operations apply in the order in
-which they arrive, after a delay; a port can be cut off, and then its operations wait (or give up).
-Time is trio's, so that tests run on the mock clock.
+The consumer groups, the log and the registrations use the real code. Operations are applied in
+arrival order, after a delay. A port can be disconnected, and its operations then wait until it
+reconnects or they are cancelled. Time comes from trio, so tests can use the mock clock.
 """
 
 import random
@@ -33,7 +33,7 @@ EXPIRE_SECONDS = 0.25
 
 
 class FakeCluster:
-    """The replicated state and everything that changes it."""
+    """The replicated state and the operations that change it."""
 
     def __init__(self) -> None:
         self.connection = apsw.Connection(":memory:")
@@ -50,11 +50,11 @@ class FakeCluster:
         ):
             self.connection.execute(schema).fetchall()
         self.watchers: list[Callable[[], None]] = []
-        self.submitted: list[tuple[str, str]] = []  # node and operation
+        self.submitted: list[tuple[str, str]] = []  # (node, operation)
         self.written: list[int] = []  # revisions of `put`
         self.leader: str | None = None
         self.members = [("a", "10.0.0.1:7471"), ("b", "10.0.0.2:7471")]
-        self.tells_registrations = False  # else tests count their own events alone
+        self.tells_registrations = False  # off, so that tests count only their own events
         self._apply = Apply(self.connection, self._run)
         self._apply.version = TOLD_SINCE
         self._log_index = 0
@@ -85,7 +85,7 @@ class FakeCluster:
         return self._apply.revision
 
     def do(self, name: str, *arguments: Any) -> Any:
-        """Apply one operation as one entry."""
+        """Apply one operation as one log entry."""
         self._log_index += 1
         now_ms = int(trio.current_time() * 1000)
         apply = self._apply
@@ -108,7 +108,7 @@ class FakeCluster:
         return self.written[-1]
 
     def lead(self, node: str | None) -> None:
-        """Another node leads from now on; those that are not cut off know it at once."""
+        """Make `node` the leader. Connected nodes learn of it immediately."""
         self.leader = node
         for watcher in list(self.watchers):
             watcher()
@@ -118,7 +118,7 @@ class FakeCluster:
         return None if row is None else bytes(row[0])
 
     def described(self, handler: str) -> dict[str, Any]:
-        """The group of a handler; with the lowest floor, which is how far it has got."""
+        """Describe the handler's group, adding the lowest floor of its partitions as `floor`."""
         described = groups.describe(self.connection, f"hook.{handler}")
         if described is None:
             return {"floor": -1}
@@ -128,7 +128,7 @@ class FakeCluster:
         return groups.dead_letters(self.connection, f"hook.{handler}")
 
     def trim(self, up_to_revision: int) -> None:
-        """What a cap of the whole log does; every event was an entry of its own."""
+        """Trim the log as a retention cap does. Each event must have been a separate entry."""
         self.connection.execute(
             "DELETE FROM event_batches WHERE first_revision <= ?", (up_to_revision,)
         )
@@ -138,7 +138,7 @@ class FakeCluster:
         return log.read(self.connection, from_revision, events_max, bytes_max)
 
     async def expire_members(self) -> None:
-        """What the leader does."""
+        """Expire group members periodically, as the leader does."""
         while True:
             await trio.sleep(EXPIRE_SECONDS)
             deadline = groups.next_deadline(self.connection)
@@ -162,15 +162,15 @@ class FakePort:
         self.evaluator = Evaluator()
         self.connected = trio.Event()
         self.connected.set()
-        self.unavailable = 0  # so many operations are applied, but their answers are lost
-        self.answer_seconds = 0.0  # how late an answer is after the operation was applied
+        self.unavailable = 0  # this many operations are applied but lose their response
+        self.answer_seconds = 0.0  # delay between applying an operation and responding
         self.events_read = 0
         self.labels: dict[str, str] = {}
         self.is_upgraded = False
         self.has_jobs = True
-        self.has_deliveries = False  # the checkpoints of this cluster are of an older version
-        self.believes_in: str | None = None  # whom it took for the leader when it was cut off
-        self._stale: tuple[apsw.Connection, int] | None = None  # what it knew when it was cut off
+        self.has_deliveries = False  # this cluster uses an older checkpoint version
+        self.believes_in: str | None = None  # the leader at the time of the disconnect
+        self._stale: tuple[apsw.Connection, int] | None = None  # the state at the disconnect
         self._random = random.Random(seed)
 
     @property
@@ -226,7 +226,7 @@ class FakePort:
         return int(trio.current_time() * 1000)
 
     def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:
-        """Nobody listens."""
+        """Ignore the notification."""
 
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.monotonic_ms()
@@ -240,7 +240,7 @@ class FakePort:
         return self._random.random()
 
     def disconnect(self) -> None:
-        """From now on nothing arrives from the cluster, and nothing gets there."""
+        """Cut the node off from the cluster in both directions."""
         self.connected = trio.Event()
         copy = apsw.Connection(":memory:")
         with copy.backup("main", self.cluster.connection, "main") as backup:

@@ -1,4 +1,4 @@
-"""Clients for the handlers of the tests: they answer with what they know of their origin."""
+"""Fake clients for test handlers. Each client is a string that describes its origin."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ from hooks.ports import Origin
 
 
 class SampleClients:
-    """What a node's package would make; see `hooks.ports.Clients`."""
+    """A stand-in for the clients that a node provides; see `hooks.ports.Clients`."""
 
     def __init__(self, greeting: str) -> None:
         self._greeting = greeting
@@ -19,11 +19,11 @@ class SampleClients:
     def of_sync(self, origin: Origin) -> str:
         return self._told("sync", origin)
 
-    def _told(self, how: str, origin: Origin) -> str:
+    def _told(self, kind: str, origin: Origin) -> str:
         cause = f"{origin.correlation_id} {origin.causation_id} {origin.hops}"
-        return f"{self._greeting} {how} {origin.handler} {cause}"
+        return f"{self._greeting} {kind} {origin.handler} {cause}"
 
 
 def open_clients(nursery: trio.Nursery, arguments: dict[str, Any]) -> SampleClients:
-    """The function that a `ClientFactory` names."""
+    """Create the clients. This is the function that a `ClientFactory` names."""
     return SampleClients(arguments["greeting"])

@@ -48,7 +48,7 @@ async def test_the_outcome_is_that_of_the_wrapped_work(runner: Runner) -> None:
 
 
 async def test_a_returned_coroutine_is_cancelled_at_the_timeout(runner: Runner) -> None:
-    """It gets the rest of the attempt's time."""
+    """A coroutine that a handler returns gets only the remainder of the attempt's timeout."""
     outcome = await _run(runner, "lambda", b"hang", timeout_ms=200)
     assert isinstance(outcome, Failed)
     assert outcome.kind is FailureKind.TIMEOUT
@@ -56,6 +56,6 @@ async def test_a_returned_coroutine_is_cancelled_at_the_timeout(runner: Runner) 
 
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_callable_that_can_never_run_is_refused_at_registration(name: str) -> None:
-    """The message says what to change."""
+    """Registering a generator function or a callable class fails with advice on what to change."""
     with pytest.raises(ValueError, match=r"instead of yield|pass an instance"):
         Registry().add(hook(name=name)(partial(REFUSED[name])))

@@ -1,4 +1,4 @@
-"""Effects: what the constructors accept, and that the state machine understands what they make."""
+"""Effects: what their constructors accept, and that the state machine accepts the results."""
 
 from typing import Any
 
@@ -33,10 +33,10 @@ def test_effects_are_operations_with_positional_arguments() -> None:
         "publish_later",
         ["t.x", None, b"p", None, None, None, 5],
     ]
-    made = effects.txn(
+    transaction = effects.txn(
         [effects.compare("k", "value", "=", "v")], [effects.put("k", b"w")], [effects.delete("l")]
     )
-    assert made.to_wire() == [
+    assert transaction.to_wire() == [
         "txn",
         [
             [["k", "value", "=", b"v"]],
@@ -79,10 +79,10 @@ def test_every_effect_is_an_operation_that_may_be_nested(made: Effect) -> None:
         ("compare", ("k", "version", "=", 1.5), {}, TypeError),
     ],
 )
-def test_a_wrong_argument_fails_in_the_handler(
+def test_invalid_argument_raises_in_the_handler(
     name: str, arguments: tuple[Any, ...], options: dict[str, Any], error: type[Exception]
 ) -> None:
-    """A mistake shows where it was made and not as a refused command."""
+    """An invalid argument raises where the effect is created, instead of being rejected later."""
     with pytest.raises(error):
         getattr(effects, name)(*arguments, **options)
 
@@ -91,36 +91,36 @@ def test_a_wrong_argument_fails_in_the_handler(
     "returned",
     [17, "put", {"put": 1}, [None], [effects.put("k", b"")] * 3, [effects.put("k", bytes(2000))]],
 )
-def test_what_is_not_effects_is_refused(returned: object) -> None:
-    """Only None and bounded lists of effects pass."""
+def test_invalid_return_value_is_rejected(returned: object) -> None:
+    """A handler's return value is rejected if it is not made of effects or exceeds the limits."""
     with pytest.raises((TypeError, ValueError)):
         effects.check(returned, LIMITS)
 
 
-def test_nothing_and_lists_of_effects_are_accepted() -> None:
-    """None and [] mean no effects; one alone needs no list."""
+def test_none_one_effect_and_lists_are_accepted() -> None:
+    """`None` and `[]` mean no effects, and a single effect needs no list."""
     assert effects.check(None, LIMITS) == effects.check([], LIMITS) == ()
-    alone = effects.put("k", b"")
-    assert effects.check([alone], LIMITS) == effects.check(alone, LIMITS) == (alone,)
+    single = effects.put("k", b"")
+    assert effects.check([single], LIMITS) == effects.check(single, LIMITS) == (single,)
 
 
-def test_a_transaction_takes_effects_and_rows() -> None:
-    """Those of a program that wrote them by hand mean the same."""
+def test_transaction_accepts_effects_and_raw_rows() -> None:
+    """A transaction treats raw rows like effects, and an effect unpacks into name and arguments."""
     compares = [effects.compare("k", "exists", "=", False)]
-    made = effects.txn(compares, [effects.get("k"), ["delete", "l", None]])
-    assert made.to_wire() == ["txn", [compares, [["get", "k"], ["delete", "l", None]], []]]
+    transaction = effects.txn(compares, [effects.get("k"), ["delete", "l", None]])
+    assert transaction.to_wire() == ["txn", [compares, [["get", "k"], ["delete", "l", None]], []]]
     name, arguments = effects.delete("l")
     assert (name, arguments) == ("delete", ["l", None])
 
 
-def test_one_effect_stands_for_a_list_of_one() -> None:
-    """In a batch, a transaction and an ack, as in what a handler returns."""
-    alone = effects.put("k", b"v")
-    assert effects.items(alone) == effects.items([alone]) == [["put", "k", b"v", None, None]]
-    assert effects.txn([], alone) == effects.txn([], [alone])
+def test_single_effect_is_equivalent_to_a_list_of_one() -> None:
+    """Batches and transactions accept a single effect in place of a list, as handler results do."""
+    single = effects.put("k", b"v")
+    assert effects.items(single) == effects.items([single]) == [["put", "k", b"v", None, None]]
+    assert effects.txn([], single) == effects.txn([], [single])
 
 
-def test_what_is_no_text_yet_is_told_how_to_become_one() -> None:
-    """The first thing that many try to store is a dictionary."""
+def test_dict_value_error_suggests_json_dumps() -> None:
+    """Passing a dictionary as a value, a common mistake, gives an error that names the fix."""
     with pytest.raises(TypeError, match=r"not dict: json\.dumps makes text of it"):
         effects.put("k", {"id": 1})  # type: ignore[arg-type]
