@@ -278,6 +278,6 @@ def test_catching_up_is_planned_in_slices() -> None:
 
 
 def test_one_entry_fires_few_schedules_with_many_effects() -> None:
-    """The number of effects per entry is limited, even for deletes that emit no events."""
+    """An entry is also limited by definition size, as deletes of missing keys emit no events."""
     driver = defined([["batch", [[["delete", "missing"]] * 1_000]]], missed="all")
     assert [later(driver, seconds) for seconds in (5, 0, 0, 0)] == [2, 2, 1, 0]
