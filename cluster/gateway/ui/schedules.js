@@ -22,7 +22,7 @@ export function scheduleList(view, schedules, chosen) {
     [
       ["schedule", (each) => each.name, "breaks"],
       ["when", (each) => when(each.definition.timing), "tight mono"],
-      ["does", (each) => each.definition.effects.map(deed).join(", "), "breaks wide spare"],
+      ["does", (each) => each.definition.effects.map(describeEffect).join(", "), "breaks wide spare"],
       [
         "next",
         (each) =>
@@ -51,7 +51,7 @@ export function scheduleDetail(view, { schedule, next, problem }, changed) {
     facts([
       ["when", h("code", {}, when(schedule.definition.timing))],
       ["zone", schedule.definition.timing.zone ?? "UTC"],
-      ["does", schedule.definition.effects.map(deed).join(", ")],
+      ["does", schedule.definition.effects.map(describeEffect).join(", ")],
       ["fired", number(schedule.fired)],
       ["skipped", schedule.skipped || null],
       ["last", moment(schedule.last_ms)],
@@ -106,7 +106,7 @@ function when(timing) {
   return timing.cron ?? timing.when ?? "once";
 }
 
-function deed([kind, words]) {
+function describeEffect([kind, words]) {
   return kind === "job.submit" ? `submit ${words[0]}/${words[1]}` : `${kind} ${words[0]}`;
 }
 
