@@ -1,5 +1,7 @@
-"""Work that would block the loop for long goes through this port: a worker thread, or, in a
-simulator, the loop itself on virtual time."""
+"""Run work that would block the event loop for a long time.
+
+Production uses a worker thread. The simulator runs the work on the loop itself, in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +12,14 @@ import trio
 
 THREADS_MAX = 16
 _threads: Final = trio.CapacityLimiter(THREADS_MAX)
-"""Not those that trio shares out: while a name server is away, look-ups hold them all for long."""
+"""Separate from trio's default limiter, which DNS lookups exhaust while a name server is down."""
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 
 class Blocking(Protocol):
-    """Runs `function(*arguments)` somewhere and waits for it."""
+    """Runs `function(*arguments)`, possibly in another thread, and waits for the result."""
 
     async def __call__(
         self, function: Callable[[Unpack[Arguments]], T], *arguments: *Arguments
@@ -25,5 +27,5 @@ class Blocking(Protocol):
 
 
 async def in_thread(function: Callable[[Unpack[Arguments]], T], *arguments: *Arguments) -> T:
-    """In a worker thread; a cancelled caller waits for it nevertheless."""
+    """Run `function` in a worker thread. Wait for it even if the caller is cancelled."""
     return await trio.to_thread.run_sync(function, *arguments, limiter=_threads)

@@ -1,4 +1,4 @@
-"""Waiting for an answer that comes by a callback."""
+"""Await a result that is delivered through a callback."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from collections.abc import Callable
 import trio
 
 Done = Callable[[object], None]
-"""Called exactly once, now or later."""
+"""A result callback. It is called exactly once, immediately or later."""
 
 
 async def answer_of(start: Callable[[Done], None]) -> object:
-    """What `start` is answered."""
-    answered = trio.Event()
-    answers: list[object] = []
+    """Call `start` with a callback, and return the value that the callback receives."""
+    finished = trio.Event()
+    results: list[object] = []
 
     def done(result: object) -> None:
-        answers.append(result)
-        answered.set()
+        results.append(result)
+        finished.set()
 
     start(done)
-    await answered.wait()
-    return answers[0]
+    await finished.wait()
+    return results[0]

@@ -1,8 +1,7 @@
-"""What the answers of several nodes say about a cluster: what is wrong, and what to do about it.
+"""Derive findings, with remedies, from the status responses of a cluster's nodes.
 
-`cluster doctor` and the HTTP API ask the nodes, and show the findings.
-
-May not: ask anybody.
+`cluster doctor` and the HTTP API query the nodes and display the findings. This module sends no
+requests itself.
 """
 
 from __future__ import annotations
@@ -22,35 +21,37 @@ LAG_ENTRIES_MAX = 10_000
 
 
 def agreement(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
-    """Whether the nodes answer, agree on who leads, and hold the same state."""
-    answering = [node for node in nodes if "unreachable" not in node]
+    """Check that the nodes respond, agree on the leader, and hold the same state."""
+    reachable = [node for node in nodes if "unreachable" not in node]
     for node in nodes:
         if "unreachable" in node:
             yield Finding("node", "problem", node["unreachable"], "Start it, or read its log.")
-    strangers = removed(answering)
-    for node in answering:
-        problem = node.get("problem") or ("the others have removed it" if node in strangers else "")
+    removed_nodes = removed(reachable)
+    for node in reachable:
+        problem = node.get("problem") or (
+            "the others have removed it" if node in removed_nodes else ""
+        )
         level: Level = "problem" if problem else "ok"
         yield Finding("node", level, f"{node['node']}: {problem or node['role']}")
-    answering = [node for node in answering if node not in strangers]
-    if not answering:
+    reachable = [node for node in reachable if node not in removed_nodes]
+    if not reachable:
         return
-    yield _same("cluster", answering, "cluster_id", "They are nodes of different clusters.")
-    yield _same("leader", answering, "leader", "An election may be going on: run this again.")
-    yield _same("version", answering, "version", "Upgrade the older ones.", level="warning")
-    known = [node for node in answering if "time_zone_data" in node]  # older nodes do not say it
+    yield _same("cluster", reachable, "cluster_id", "They are nodes of different clusters.")
+    yield _same("leader", reachable, "leader", "An election may be going on: run this again.")
+    yield _same("version", reachable, "version", "Upgrade the older ones.", level="warning")
+    known = [node for node in reachable if "time_zone_data" in node]  # older nodes omit it
     if known:
         yield _same(
             "schedules", known, "time_zone_data",
             "Update the time-zone data of all machines: slots go by those of the leader.",
             level="warning",
         )  # fmt: skip
-    yield from _digests(answering)
-    yield from _distance(answering)
-    clocks = [node["wall_ms"] for node in answering]
+    yield from _digests(reachable)
+    yield from _distance(reachable)
+    clocks = [node["wall_ms"] for node in reachable]
     own_ms = int(datetime.now(UTC).timestamp() * 1000)
     skew = max(abs(clock - own_ms) for clock in clocks)
-    # The cluster's clock stands still while nothing is written: only a clock ahead says something.
+    # The cluster clock only advances with writes, so it is normal for it to be behind.
     if max(clocks) - own_ms > CLOCK_SKEW_MS_MAX:
         yield Finding(
             "clock", "warning", f"the cluster's clock is {skew} ms ahead of this machine's",
@@ -59,8 +60,10 @@ def agreement(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
 
 
 def removed(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Those that are no members any more, by what the node with the newest state of those that know
-    a leader says. What they hold is old, and says nothing of the cluster."""
+    """Return the nodes that are no longer members. Their state is stale and should be ignored.
+
+    Membership is taken from the most up-to-date node that knows a leader.
+    """
     informed = [node for node in nodes if node.get("leader")]
     if not informed:
         return []
@@ -76,7 +79,7 @@ def removed(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def own_findings(node: dict[str, Any], answer: Any) -> Iterator[Finding]:
-    """What a node found about itself; one that does not answer is a finding of `agreement`."""
+    """Yield a node's own findings. An unreachable node is reported by `agreement` instead."""
     if not isinstance(answer, TremulaError):
         for row in answer:
             finding = Finding(**row)
@@ -90,12 +93,12 @@ def _same(
     if len(values) == 1:
         named = "" if key == check else f"{key.replace('_', ' ')}: "
         return Finding(check, "ok", f"{named}{next(iter(values))}")
-    told = ", ".join(f"{node} says {value}" for value, node in values.items())
-    return Finding(check, level, f"{key.replace('_', ' ')} differs: {told}", remedy)
+    listing = ", ".join(f"{node} says {value}" for value, node in values.items())
+    return Finding(check, level, f"{key.replace('_', ' ')} differs: {listing}", remedy)
 
 
 def _digests(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
-    """Nodes that have applied the same entries must hold the same state."""
+    """Check that nodes at the same applied index have the same state digest."""
     by_index: dict[int, dict[str, str]] = {}
     for node in nodes:
         by_index.setdefault(node["applied_index"], {})[node["node"]] = node["digest"]
@@ -113,13 +116,13 @@ def _digests(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
 def _distance(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     newest = max(node["commit_index"] for node in nodes)
     for node in nodes:
-        behind = newest - node["applied_index"]
-        if behind > LAG_ENTRIES_MAX:
-            yield Finding("lag", "warning", f"{node['node']} is {behind} entries behind")
+        lag = newest - node["applied_index"]
+        if lag > LAG_ENTRIES_MAX:
+            yield Finding("lag", "warning", f"{node['node']} is {lag} entries behind")
 
 
 def handlers(rows: list[dict[str, Any]], settings: dict[str, Any]) -> Iterator[Finding]:
-    """What does not run as its files say, and what waits for somebody."""
+    """Report handlers and settings that differ from the configuration or need an operator."""
     for item in settings["load_problems"]:
         yield Finding("handlers", "problem", load_problem(item), "cluster hook validate PATH")
     for item in settings["differing"]:
@@ -141,7 +144,7 @@ def handlers(rows: list[dict[str, Any]], settings: dict[str, Any]) -> Iterator[F
             count = row["dead_letters_held"]
             text = f"{name}: {count_of(count, 'dead letter')}"
             remedy = f"cluster dlq list hook.{name}"
-            if row["scope"] == Scope.NODE:  # which has a group for each node, and `info` names them
+            if row["scope"] == Scope.NODE:  # it has one group per node; `info` lists them
                 remedy = f"cluster hook info {name}"
             yield Finding("handlers", "warning", text, remedy)
     if rows and not settings["load_problems"] and not any(row["problem"] for row in rows):
@@ -149,6 +152,6 @@ def handlers(rows: list[dict[str, Any]], settings: dict[str, Any]) -> Iterator[F
 
 
 def load_problem(item: dict[str, Any]) -> str:
-    """What a node could not load, and why; the reason may begin with the name."""
+    """Format a load error, without repeating the name if the reason starts with it."""
     name, problem = item["name"], item["problem"]
     return f"{item['node']}: {problem if problem.startswith(name) else f'{name}: {problem}'}"

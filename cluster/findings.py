@@ -1,7 +1,7 @@
-"""What a node notices about itself that people should know: its part of `cluster doctor`.
+"""Problems that a node detects in itself and reports to `cluster doctor`.
 
-Each part of the node that can see trouble coming adds a check to `Node.checks`. Checks are asked in
-the loop of the node, so they look at what is known already: no disk scans, no waiting.
+A component that can detect problems adds a check to `Node.checks`. Checks run on the node's event
+loop, so they may only inspect existing state: no disk scans and no waiting.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ Level = Literal["ok", "warning", "problem"]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What one check found. `remedy` says what to do about it."""
+    """The result of one check. `remedy` tells the operator what to do."""
 
     check: str
     level: Level
@@ -27,7 +27,7 @@ Check = Callable[[], Iterable[Finding]]
 
 
 def in_words(seconds: float) -> str:
-    """A time as people say it: `12 s`, `90 min`, `3 h`, `4 days`."""
+    """Format a duration for display: `12 s`, `90 min`, `3 h`, `4 days`."""
     units = (("days", 86_400), ("h", 3_600), ("min", 60))
     unit, size = next(((unit, size) for unit, size in units if seconds >= 2 * size), ("s", 1))
     return f"{seconds / size:.0f} {unit}"

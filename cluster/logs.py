@@ -1,8 +1,8 @@
-"""Structured logs of a node: one line per event, with node and term, as text or as JSON.
+"""Structured node logs: one line per event, with node and term, as text or JSON.
 
-One logger per node and no module state, so that many nodes live in one process. A message is a
-fixed lower-case sentence or name and its facts are fields; secrets and values never are. Lines of a
-node go to one stream in one `write` each, so lines of several nodes do not mix.
+Each node has its own logger and there is no module state, so one process can run many nodes. A
+message is a fixed lower-case sentence or name, and details go in fields. Secrets and stored values
+are never logged. Each line is a single `write`, so the lines of several nodes do not interleave.
 """
 
 import json
@@ -14,11 +14,11 @@ from typing import TextIO
 from cluster.terminal import escape_line
 
 LEVELS = ("debug", "info", "warning", "error")
-FIELD_CHARACTERS_MAX = 2_000  # a log line is for reading; what is longer is cut and says so
+FIELD_CHARACTERS_MAX = 2_000  # longer fields are truncated and marked, to keep lines readable
 
 
 class NodeLog:
-    """The log of one node. `term` is kept current by the engine and stands on every line."""
+    """One node's logger. The engine keeps `term` up to date, and every line includes it."""
 
     __slots__ = ("_as_json", "_node", "_stream", "_threshold", "_wall_ms", "term")
 
@@ -45,7 +45,7 @@ class NodeLog:
             self._write("warning", message, fields)
 
     def error(self, message: str, error: BaseException | None = None, /, **fields: object) -> None:
-        """What an operator must look at. `error` adds its traceback."""
+        """Log a problem that needs an operator, with the traceback of `error` if given."""
         if error is not None:
             fields["error"] = "".join(traceback.format_exception(error)).rstrip()
         self._write("error", message, fields)
@@ -54,13 +54,13 @@ class NodeLog:
         moment = datetime.fromtimestamp(self._wall_ms() / 1000, UTC)
         at = moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{moment.microsecond // 1000:03d}Z"
         if self._as_json:
-            head = {"at": at, "level": level, "node": self._node, "term": self.term}
-            facts = {name: _plain(value) for name, value in fields.items()}
-            line = json.dumps({**head, "message": message, **facts}, ensure_ascii=False)
+            header = {"at": at, "level": level, "node": self._node, "term": self.term}
+            details = {name: _plain(value) for name, value in fields.items()}
+            line = json.dumps({**header, "message": message, **details}, ensure_ascii=False)
         else:
-            facts_text = "".join(f" {name}={_text(value)}" for name, value in fields.items())
-            line = f"{at} {level:<7} {self._node} t{self.term} {message}{facts_text}"
-        # Also in files and pipes, because people read those in terminals.
+            details_text = "".join(f" {name}={_text(value)}" for name, value in fields.items())
+            line = f"{at} {level:<7} {self._node} t{self.term} {message}{details_text}"
+        # Escape for files and pipes too, because people view those in terminals.
         self._stream.write(escape_line(line) + "\n")
         self._stream.flush()
 
@@ -73,7 +73,7 @@ def _plain(value: object) -> object:
 
 def _text(value: object) -> str:
     text = _cut(str(value))
-    # Quoted whenever a reader, or grep, could mistake where the value ends; one line stays one.
+    # Quote the value if its end would be ambiguous to a reader or grep, or if it spans lines.
     if text and text.isprintable() and not any(character in text for character in ' "='):
         return text
     return json.dumps(text, ensure_ascii=False)
@@ -82,5 +82,5 @@ def _text(value: object) -> str:
 def _cut(text: str) -> str:
     if len(text) <= FIELD_CHARACTERS_MAX:
         return text
-    # The end of a traceback is the part that says what happened.
+    # Keep the end, which is where a traceback names the error.
     return f"({len(text) - FIELD_CHARACTERS_MAX} characters cut) {text[-FIELD_CHARACTERS_MAX:]}"

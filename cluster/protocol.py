@@ -1,12 +1,12 @@
 """The native protocol between clients and a node: a stream of msgpack values in each direction.
 
-Greeting, then requests `[id, name, args, meta]` one way, responses `[id, status, value]` the other,
-in any order. docs/reference/protocol.md is the specification; this file is what both ends share of
-it.
+After the greeting, the client sends requests `[id, name, args, meta]`, and the node sends responses
+`[id, status, value]` in any order. docs/reference/protocol.md is the specification, and this module
+is the code that both sides share. It only encodes and decodes.
 
-May not: do anything but encode and decode. Every decoder is bounded, because its input is a
-stranger's: in bytes, and in the items that an array may claim to have (msgpack reserves memory for
-all of them on seeing the header, once per level of nesting).
+Input is untrusted, so every decoder limits both the number of bytes and the length that an array
+may declare. msgpack allocates memory for all declared items when it reads the header, at each level
+of nesting.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from pubsub.traceparent import validate_traceparent
 MAGIC: Final = "tremula"
 VERSIONS: Final = (1,)  # newest first
 
-# Statuses of a response. The first two end a request, the others belong to a stream.
+# Response statuses. The first two complete a request; the others belong to a stream.
 OK: Final = 0
 ERROR: Final = 1
 EVENTS: Final = 2
@@ -41,41 +41,42 @@ CHANGE: Final = 4
 # The results of all requests of a series, in the order of their ids.
 RESULTS: Final = 5
 
-# Requests of one kind that a client makes in one go: one request in place of many (ADR 0013).
+# Several requests of one kind that a client sends as a single request (ADR 0013).
 SERIES: Final = "series"
 SERIES_NAMES: Final = tuple(sorted(name for name, row in REQUESTS.items() if row.in_series))
 
-# A message with this id wants no answer; a response with it is about the connection as a whole.
+# A request with this id gets no response. A response with it concerns the whole connection.
 NO_REQUEST: Final = 0
 
 REPLY_UNTIL: Final = "reply-until"
-"""The header of a request: until when somebody may answer it, in ms since 1970."""
+"""The request header that holds the deadline for replies, in milliseconds since the Unix epoch."""
 
 LINEARIZABLE: Final = "linearizable"
 LOCAL: Final = "local"
 
-# A greeting is some 100 bytes, and a token in it may be a JWT: proxies pass 8 KiB of headers on.
+# A greeting is about 100 bytes, but its token may be a JWT, and proxies allow 8 KiB of headers.
 GREETING_BYTES_MAX: Final = 12 * 1024
 GREETING_ITEMS_MAX: Final = 64
-# A frame may claim this many items per array or map: more than the operations of the largest batch
-# (10,000, docs/reference/limits.md), and 128 KiB of pointers reserved for each level of nesting.
+# The most items that one array or map may declare. This exceeds the largest batch (10,000
+# operations, docs/reference/limits.md), and allocates 128 KiB of pointers per level of nesting.
 REQUEST_ITEMS_MAX: Final = 16_384
-# The items of all arrays and maps of a request, for each operation that a batch may have (and at
-# least 1,000 of those). A publish with all its headers has some 50; each costs every node 50 ns.
+# A request's arrays and maps may hold this many items in total for each operation that a batch is
+# allowed (counting at least 1,000 operations). A publish with the maximum number of headers has
+# about 50 items, and each item costs every node 50 ns.
 REQUEST_VALUES_PER_OPERATION: Final = 200
-# Arrays and maps within each other. An effect in a transaction has 8 levels; a schema has more.
+# Nesting depth of arrays and maps. An effect in a transaction has 8 levels; a schema has more.
 REQUEST_DEPTH_MAX: Final = 128
-# Characters of an argument that is a name, a key, a pattern or a reason.
+# Length in characters of an argument that is a name, key, pattern or reason.
 REQUEST_TEXT_MAX: Final = 16_384
-# The largest answer: a page of rows or events (a few MiB), or a transaction's results.
+# The largest response: a page of rows or events (a few MiB), or a transaction's results.
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 TRACE_TEXT_MAX: Final = 256  # characters of an id; a W3C traceparent has 55
-INTEGER_MAX: Final = 2**63 - 1  # what SQLite stores; msgpack would carry one bit more
-CHUNK_BYTES_MAX: Final = 64 * 1024  # What one receive may add to a buffer.
+INTEGER_MAX: Final = 2**63 - 1  # SQLite's maximum; msgpack allows one more bit
+CHUNK_BYTES_MAX: Final = 64 * 1024  # the most that one receive adds to a buffer
 
 
 class ProtocolViolation(Exception):
-    """The other end does not speak the protocol; the connection cannot go on. Says why."""
+    """The peer violated the protocol, so the connection must be closed. `error` is the reason."""
 
     def __init__(self, error: TremulaError) -> None:
         super().__init__(str(error))
@@ -83,16 +84,18 @@ class ProtocolViolation(Exception):
 
 
 class Reader:
-    """Decodes a stream of msgpack values within bounds. HOT."""
+    """Decodes a stream of msgpack values, enforcing size limits. Hot path."""
 
     __slots__ = ("_bytes", "_bytes_max", "_count", "_count_max", "_values")
 
     def __init__(self, bytes_max: int, items_max: int = 0, values_max: int = 0) -> None:
-        """`items_max` bounds each array or map, and `values_max` the items of all those in one
-        message. 0 = as many as the bytes allow, for a peer that is trusted to be sane."""
+        """Limit each array or map to `items_max` items, and each message to `values_max` in total.
+
+        With 0, only `bytes_max` applies. Use that for trusted peers.
+        """
         self._bytes_max, self._count_max = bytes_max, values_max
-        # Since the last complete message. msgpack's own bound is for one string only: it drops
-        # from its buffer what it has decoded of an incomplete array.
+        # Counted since the last complete message. msgpack's own limit only covers a single string,
+        # because it drops the decoded part of an incomplete array from its buffer.
         self._bytes = self._count = 0
         limits: dict[str, object] = {}
         if items_max:
@@ -103,13 +106,13 @@ class Reader:
             raw=False,
             strict_map_key=False,
             max_buffer_size=bytes_max + CHUNK_BYTES_MAX,
-            max_ext_len=0,  # No extension type has a meaning here.
+            max_ext_len=0,  # the protocol has no extension types
             read_size=CHUNK_BYTES_MAX,
             **limits,
         )
 
     def feed(self, chunk: bytes) -> None:
-        """Take received bytes; a value larger than the bound is a violation."""
+        """Buffer received bytes. Raise ProtocolViolation if a value exceeds the size limit."""
         try:
             self._values.feed(chunk)
         except msgpack.BufferFull:
@@ -117,7 +120,7 @@ class Reader:
         self._bytes += len(chunk)
 
     def take(self, values_max: int) -> list[Any]:
-        """The next complete values, at most `values_max`; fewer when more bytes are needed."""
+        """Return up to `values_max` complete values from the buffer."""
         try:
             taken = list(islice(self._values, values_max))
         except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -136,7 +139,7 @@ class Reader:
         return container
 
     def rest(self) -> bytes:
-        """The bytes that follow the values taken."""
+        """Return the buffered bytes after the last value taken."""
         return bytes(self._values.read_bytes(self._bytes_max + CHUNK_BYTES_MAX))
 
 
@@ -145,18 +148,18 @@ def _too_large(limit: str, maximum: int) -> ProtocolViolation:
 
 
 def prefix_range(text: str) -> tuple[str, str]:
-    """The range `(start, end)` of all keys that begin with `text`."""
+    """Return the range `(start, end)` of all keys that start with `text`."""
     for position in reversed(range(len(text))):
         following = ord(text[position]) + 1
         if following == 0xD800:
-            following = 0xE000  # surrogates are no characters
+            following = 0xE000  # skip the surrogates, which are not characters
         if following <= 0x10FFFF:
             return text, text[:position] + chr(following)
     return text, ""
 
 
 def encode(value: object) -> bytes:
-    """One value as bytes (for what is not hot)."""
+    """Encode one value. Not meant for hot paths."""
     return bytes(msgpack.packb(value))
 
 
@@ -170,46 +173,46 @@ class EncodedList(list[bytes]):
 
 
 def client_greeting(info: dict[str, object]) -> bytes:
-    """The first bytes of a client: the magic word, the versions it speaks, facts about it."""
+    """Encode a client's first message: the magic word, its protocol versions and its details."""
     return encode([MAGIC, list(VERSIONS), info])
 
 
 def server_greeting(version: int, info: dict[str, object]) -> bytes:
-    """The node's answer: the version that both will speak, facts about the node."""
+    """Encode the node's greeting: the negotiated version and the node's details."""
     return encode([MAGIC, version, info])
 
 
 def server_refusal(error: TremulaError) -> bytes:
-    """The node's answer to a client that it will not serve; the connection closes after it."""
+    """Encode the greeting that rejects a client. The connection is closed afterwards."""
     return encode([MAGIC, 0, error.to_wire()])
 
 
 def greeting_reader() -> Reader:
-    """A reader for the one value that a stranger may send before it is none any more."""
+    """Return a reader for the greeting, the only value that an unauthenticated peer may send."""
     return Reader(GREETING_BYTES_MAX, GREETING_ITEMS_MAX)
 
 
 def choose_version(greeting: Any) -> int:
-    """The newest version that a client's greeting shares with us; raises ProtocolViolation."""
+    """Return the newest version that both sides support, or raise ProtocolViolation."""
     if not (isinstance(greeting, list) and len(greeting) >= 3 and greeting[0] == MAGIC):
         raise ProtocolViolation(Malformed("this is not a Tremula greeting"))
-    theirs = greeting[1]
-    if not (isinstance(theirs, list) and all(isinstance(item, int) for item in theirs)):
+    offered = greeting[1]
+    if not (isinstance(offered, list) and all(isinstance(item, int) for item in offered)):
         raise ProtocolViolation(Malformed("a greeting lists the versions as integers"))
     for version in VERSIONS:
-        if version in theirs:
+        if version in offered:
             return version
-    raise ProtocolViolation(VersionMismatch(list(VERSIONS), theirs[:16]))
+    raise ProtocolViolation(VersionMismatch(list(VERSIONS), offered[:16]))
 
 
 def facts_of(greeting: Any) -> dict[str, Any]:
-    """What a client's greeting says of it, once `choose_version` has passed it."""
-    facts = greeting[2]
-    return facts if isinstance(facts, dict) else {}
+    """Return the client's details from a greeting that `choose_version` has accepted."""
+    details = greeting[2]
+    return details if isinstance(details, dict) else {}
 
 
 def accepted_greeting(greeting: Any) -> dict[str, Any]:
-    """The facts in a node's greeting; raises the node's refusal, or ProtocolViolation."""
+    """Return the details in a node's greeting. Raise the node's error, or ProtocolViolation."""
     if greeting == ALERT:
         raise Unauthorized(SPEAKS_TLS)
     if not (isinstance(greeting, list) and len(greeting) >= 3 and greeting[0] == MAGIC):
@@ -221,17 +224,17 @@ def accepted_greeting(greeting: Any) -> dict[str, Any]:
     return greeting[2]
 
 
-# (client_id, seq, timeout_ms or None, trace or None). client_id 0 = no session: a retry of a
-# mutation may apply twice. trace = [correlation id, causation id, hops, traceparent]. A plain
-# tuple, because one is made for each request.
+# (client_id, seq, timeout_ms or None, trace or None). A client_id of 0 means no session, so a
+# retried mutation may apply twice. The trace is [correlation id, causation id, hops, traceparent].
+# This is a plain tuple because one is created for every request.
 Meta = tuple[int, int, int | None, list[Any] | None]
 
 NO_META: Final[Meta] = (0, 0, None, None)
 
 
 def decode_meta(meta: Any) -> Meta:
-    """The decoded meta of a request; raises Malformed. HOT."""
-    if type(meta) is list and len(meta) == 3:  # What a client sends that does not trace.
+    """Decode a request's metadata, or raise Malformed. Hot path."""
+    if type(meta) is list and len(meta) == 3:  # the form that clients send without tracing
         client_id, seq, timeout_ms = meta
         if (
             type(client_id) is type(seq) is type(timeout_ms) is int
@@ -268,7 +271,7 @@ def _is_identifier(item: Any) -> bool:
     return _is_text(item) or _is_count(item)
 
 
-# By position; nil is the default of each, and trailing defaults may be left out.
+# The fields by position. Each defaults to nil, and trailing defaults may be omitted.
 _META_FIELDS: Final[Sequence[tuple[str, Callable[[Any], bool]]]] = (
     ("client_id", _is_count),
     ("seq", _is_count),
