@@ -1,1 +1,1 @@
-"""Bringing keys into a cluster from files, and out of it again."""
+"""Import keys and events from files into a cluster."""

@@ -1,4 +1,4 @@
-"""Cutting the records of a file into batches, from the place on that an import had reached."""
+"""Split a file's records into batches, starting where a previous import stopped."""
 
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
@@ -7,29 +7,29 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 from cluster.transfer.lines import BadRecord
 from cluster.transfer.progress import Progress, ProgressMismatch
 
-BATCH_BYTES_MAX: Final = 1 << 20  # a quarter of a request; larger ones only add latency
+BATCH_BYTES_MAX: Final = 1 << 20  # a quarter of the request limit; more only adds latency
 
 
 class FileRecord(Protocol):
-    """What a record of any file can tell."""
+    """The properties that batching needs from a record."""
 
     @property
     def size_bytes(self) -> int: ...
 
     @property
     def identity(self) -> bytes:
-        """The same for the same record, and for no other."""
+        """Bytes that are equal for two records only if the records are equal."""
 
 
 Kind = TypeVar("Kind", bound=FileRecord)
 
 
 class Batch(NamedTuple, Generic[Kind]):
-    """Records number `first` and on, counted from the start of the file."""
+    """Consecutive records. `first` is the index of the first one in the file."""
 
     first: int
     records: list[Kind]
-    digest: str = ""  # of all records up to its end
+    digest: str = ""  # covers all records up to the end of this batch
 
     @property
     def end(self) -> int:
@@ -37,10 +37,10 @@ class Batch(NamedTuple, Generic[Kind]):
 
 
 def batches(records: Iterable[Kind], kept: Progress, records_max: int) -> Iterator[Batch[Kind]]:
-    """Cut records into batches, leaving out those that `kept` says are written.
+    """Split records into batches, skipping those that `kept` marks as written.
 
-    Raises ProgressMismatch when they are not those of the file. What stands before a bad line
-    comes out before the line's BadRecord does.
+    Raise ProgressMismatch if the skipped records do not match the saved digest. Records before a
+    bad line are yielded before its BadRecord is raised.
     """
     digest = blake2b(digest_size=16)
     batch = Batch[Kind](kept.written, [])
@@ -69,6 +69,6 @@ def batches(records: Iterable[Kind], kept: Progress, records_max: int) -> Iterat
         yield batch._replace(digest=digest.hexdigest())
 
 
-def _check_beginning(kept: Progress, digest: str) -> None:
-    if kept.written and kept.digest != digest:
-        raise ProgressMismatch(f"the first {kept.written} records are not those imported before")
+def _check_beginning(saved: Progress, digest: str) -> None:
+    if saved.written and saved.digest != digest:
+        raise ProgressMismatch(f"the first {saved.written} records are not those imported before")

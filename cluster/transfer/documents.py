@@ -1,5 +1,8 @@
-"""The JSON values of a file: one on each line, the elements of one array, or one after the other
-over several lines, as `jq` prints them."""
+"""Read the JSON values of a file.
+
+The file may have one value per line, a single array, or consecutive multi-line values as `jq`
+prints them.
+"""
 
 import json
 import re
@@ -13,7 +16,7 @@ _SPACES: Final = re.compile(r"[ \t\r\n]*")
 
 
 class Document(NamedTuple):
-    """One value, where it begins, and as it was written."""
+    """A JSON value with its starting line and source text."""
 
     line: int
     text: str
@@ -21,7 +24,7 @@ class Document(NamedTuple):
 
 
 def documents(pieces: Iterator[str]) -> Iterator[Document]:
-    """The values of a text. Raises BadRecord after those that stand before what is wrong."""
+    """Yield the JSON values in a text, and raise BadRecord on reaching an invalid one."""
     start, pieces = beginning(pieces)
     first = start.partition("\n")[0].strip()
     return _spread(_Text(pieces)) if first == "{" or first.startswith("[") else _by_line(pieces)
@@ -40,7 +43,7 @@ def _by_line(pieces: Iterator[str]) -> Iterator[Document]:
 
 def _spread(text: "_Text") -> Iterator[Document]:
     is_array = text.takes("[")
-    while (following := text.following()) and not (is_array and following == "]"):
+    while (next_character := text.following()) and not (is_array and next_character == "]"):
         yield text.value()
         if is_array and not text.takes(",") and text.following() not in ("]", ""):
             raise BadRecord(text.line, "is not JSON: a comma is missing before it")
@@ -51,7 +54,7 @@ def _spread(text: "_Text") -> Iterator[Document]:
 
 
 class _Text:
-    """A text of which only what is not read yet is in memory."""
+    """A cursor over streamed text that keeps only the unread part in memory."""
 
     def __init__(self, pieces: Iterator[str]) -> None:
         self.line = 1
@@ -60,7 +63,7 @@ class _Text:
         self._at = 0
 
     def following(self) -> str:
-        """The next character that is no space; none at the end."""
+        """Skip whitespace and peek at the next character. Return "" at the end."""
         while True:
             spaces = _SPACES.match(self._text, self._at)
             assert spaces is not None
@@ -69,20 +72,20 @@ class _Text:
                 return self._text[self._at : self._at + 1]
 
     def takes(self, character: str) -> bool:
-        """Go behind a character, if it is the next one."""
+        """Consume `character` if it comes next, and return whether it did."""
         if self.following() != character:
             return False
         self._at += 1
         return True
 
     def value(self) -> Document:
-        """Go behind the value that is next."""
+        """Consume and return the next JSON value."""
         while True:
             try:
                 value, end = DECODER.raw_decode(self._text, self._at)
             except json.JSONDecodeError as error:
                 is_too_long = len(self._text) - self._at > LINE_BYTES_MAX
-                if is_too_long or not self._reads_on():  # or else its end is to come
+                if is_too_long or not self._reads_on():  # otherwise retry with more text
                     line = self.line + self._text.count("\n", self._at, error.pos)
                     raise BadRecord(line, _reason(error)) from None
             except (ValueError, RecursionError) as error:
@@ -92,9 +95,9 @@ class _Text:
                 self._go_to(end)
                 return found
 
-    def _go_to(self, place: int) -> None:
-        self.line += self._text.count("\n", self._at, place)
-        self._at = place
+    def _go_to(self, position: int) -> None:
+        self.line += self._text.count("\n", self._at, position)
+        self._at = position
 
     def _reads_on(self) -> bool:
         piece = next(self._pieces, None)

@@ -1,9 +1,9 @@
-"""Publishing the events of a file again: CloudEvents in their JSON form.
+"""Republish the events of a file that holds CloudEvents in JSON format.
 
-Only user events are published; those of the cluster itself are facts about what it was, and are
-counted and left out. Events are published in order, one atomic batch after the other, each under
-the message id that its CloudEvent id, source and content make: what an interrupted import may have
-sent already is no new event if the import goes on within MESSAGE_ID_WINDOW_MS.
+Only user events are published. System events describe the source cluster's history, so they are
+counted and skipped. Events are published in order, one atomic batch at a time. Each message id is
+derived from the CloudEvent's id, source and content, so events that an interrupted import already
+sent are deduplicated if it resumes within MESSAGE_ID_WINDOW_MS.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class EventRecord(NamedTuple):
     """One event of the file."""
 
     identity: bytes
-    item: list[Any] | None  # of a batch; None: not a user's event
+    item: list[Any] | None  # the item of a publish batch; None for a system event
     trace: Trace = NO_TRACE
 
     @property
@@ -40,28 +40,28 @@ class EventRecord(NamedTuple):
 
 
 class Imported(NamedTuple):
-    """What an import did, in this run and in those that it went on from."""
+    """The totals of an event import. Only `lines` includes the runs that it resumed from."""
 
     lines: int
     published: int  # by this run
-    known: int  # published within the last minutes already, says the cluster
-    skipped: int  # the cluster's own events, seen by this run
+    known: int  # rejected by the cluster as recent duplicates
+    skipped: int  # system events seen by this run
 
 
 class EventTarget(Protocol):
-    """What an import needs from a cluster."""
+    """The cluster operations that an event import needs."""
 
     async def publish(self, items: list[list[Any]], trace: Trace) -> int:
-        """All or nothing; how many of them are new."""
+        """Publish the items atomically, and return how many were not duplicates."""
 
 
 def read_events(pieces: Iterator[str]) -> Iterator[EventRecord]:
-    """The events of a text with CloudEvents. Raises BadRecord."""
+    """Parse the CloudEvents in a text. Raise BadRecord on reaching an invalid one."""
     return map(_record, documents(pieces))
 
 
 class EventImporter:
-    """One run of an import."""
+    """One run of an event import."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class EventImporter:
         self._published = self._known = self._skipped = 0
 
     async def run(self, records: Iterable[EventRecord]) -> Imported:
-        """Publish everything; how far it came is saved whatever ends this."""
+        """Publish all records. Progress is saved even on an error or cancellation."""
         try:
             for batch in batches(records, self.progress, self._records_max):
                 self.progress = replace(self.progress, sent=batch.end)
@@ -99,9 +99,9 @@ class EventImporter:
 
 
 def _requests(records: Iterable[EventRecord]) -> Iterator[tuple[Trace, list[list[Any]]]]:
-    """The events of each request: neighbours that share a trace."""
-    users = (record for record in records if record.item is not None)
-    for trace, group in groupby(users, lambda record: record.trace):
+    """Group consecutive user events that share a trace, one group per request."""
+    user_records = (record for record in records if record.item is not None)
+    for trace, group in groupby(user_records, lambda record: record.trace):
         yield trace, [record.item for record in group if record.item is not None]
 
 
@@ -124,5 +124,5 @@ def _record(document: Document) -> EventRecord:
 
 
 def _message_id(identity: str, item: list[Any]) -> str:
-    """The same for the same event; two of one id and other content are two events."""
+    """Hash the id with the content, so that different events with one id are both published."""
     return blake2b(msgpack.packb([identity, *item]), digest_size=32).hexdigest()

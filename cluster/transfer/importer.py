@@ -1,7 +1,8 @@
-"""Writing records into a cluster: in atomic batches, several in flight, each exactly once.
+"""Write records to a cluster exactly once, in atomic batches with several in flight.
 
-A batch is one request with one (client_id, request_seq), so the client may repeat it. Batches that
-share a key are never in flight together: the later record of a key wins, as in the file.
+Each batch is one request with one (client_id, request_seq), so the client can safely retry it.
+Batches that share a key are never in flight together, so the last record for a key in the file
+wins.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -17,32 +18,32 @@ from cluster.transfer.lines import BadRecord
 from cluster.transfer.progress import Progress, ProgressMismatch
 from cluster.transfer.records import Record
 
-RESERVE_BATCHES: Final = 32  # sent beyond the saved state before it is saved again
-SAME_END_MS: Final = 10_000  # clocks differ, and a request takes its time
+RESERVE_BATCHES: Final = 32  # batches that may be sent before progress is saved again
+SAME_END_MS: Final = 10_000  # tolerance for expiry times: clock skew and request latency
 
 
 class Target(Protocol):
-    """What an import needs from a cluster."""
+    """The cluster operations that a key import needs."""
 
     async def write(self, records: Sequence[Record]) -> None:
-        """Write all or nothing; `ttl_ms` says how long each lives."""
+        """Write the records atomically, each with its `ttl_ms`."""
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
-        """What is there now."""
+        """Return the current entry of each key, or None if it does not exist."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Imported:
-    """What an import did."""
+    """The totals of a key import."""
 
-    records: int  # in the file, so far
+    records: int  # records of the file processed so far, by all runs
     written: int  # by this run
-    unchanged: int  # found in the cluster already, by this run
-    expired: int  # over by now, so this run left them out
+    unchanged: int  # skipped by this run because the cluster already had them
+    expired: int  # skipped by this run because they had expired
 
 
 class Importer:
-    """One run of an import."""
+    """One run of a key import."""
 
     def __init__(
         self,
@@ -68,21 +69,21 @@ class Importer:
         self._notify = notify
         self._keys_in_flight: set[str] = set()
         self._landed = trio.lowlevel.ParkingLot()
-        # first -> (end, digest) of batches that are written and wait for an earlier one
+        # first -> (end, digest) of batches that were written while an earlier one is pending
         self._done: dict[int, tuple[int, str]] = {}
 
     async def run(self, records: Iterable[Record]) -> Imported:
-        """Write everything; the state is saved whatever ends this."""
-        bad: BadRecord | ProgressMismatch | None = None
+        """Write all records. Progress is saved even on an error or cancellation."""
+        failure: BadRecord | ProgressMismatch | None = None
         try:
             async with trio.open_nursery() as nursery:
                 try:
                     for batch in batches(records, self.progress, self._records_max):
                         await self._start(batch, nursery)
                 except (BadRecord, ProgressMismatch) as error:
-                    bad = error  # what was started before it is finished first
-            if bad is not None:
-                raise bad
+                    failure = error  # let the batches in flight finish first
+            if failure is not None:
+                raise failure
             self.progress = replace(self.progress, complete=True)
         finally:
             self._save(self.progress)
@@ -103,7 +104,7 @@ class Importer:
         nursery.start_soon(self._write, batch)
 
     def _reserve(self, batch: Batch[Record]) -> None:
-        """Before anything is sent, the saved state must say that it may have been."""
+        """Save the fact that the batch may have been sent, before sending it."""
         if batch.end > self.progress.sent:
             beyond = batch.end + RESERVE_BATCHES * self._records_max
             self.progress = replace(self.progress, sent=beyond)
@@ -132,15 +133,15 @@ class Importer:
 
 
 def _alive(record: Record, wall_ms: int) -> Record | None:
-    """The record with the rest of its life as `ttl_ms`; None when it is over."""
+    """Return the record with its remaining lifetime as `ttl_ms`, or None if it has expired."""
     if record.expires_ms is None or record.ttl_ms is not None:
         return record
-    left_ms = record.expires_ms - wall_ms
-    return record._replace(ttl_ms=min(left_ms, TTL_MS_MAX)) if left_ms > 0 else None
+    remaining_ms = record.expires_ms - wall_ms
+    return record._replace(ttl_ms=min(remaining_ms, TTL_MS_MAX)) if remaining_ms > 0 else None
 
 
 def _is_there(record: Record, entry: Entry | None, wall_ms: int) -> bool:
-    """Whether the key has the value already, and about the same end."""
+    """Return whether the key already has this value and about the same expiry time."""
     if entry is None or entry.value != record.value:
         return False
     if record.ttl_ms is None or entry.expires_ms is None:

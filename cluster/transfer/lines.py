@@ -1,4 +1,4 @@
-"""The text of an import file, line by line."""
+"""Decode an import file and split it into lines."""
 
 from collections.abc import Iterator
 from itertools import chain
@@ -7,12 +7,12 @@ from typing import Final
 from cluster.limits import VALUE_BYTES_MAX
 from pubsub.encoding import NotText, Source, decoded
 
-# A value of VALUE_BYTES_MAX whose every byte is escaped as \\u00xx, and its key.
+# Enough for a key and a value of VALUE_BYTES_MAX with every byte escaped as \u00xx.
 LINE_BYTES_MAX: Final = 8 * VALUE_BYTES_MAX
 
 
 class BadRecord(Exception):
-    """A line that holds no record; nothing of it or after it was written."""
+    """A line is not a valid record. Neither it nor any later line was written."""
 
     def __init__(self, line: int, detail: str) -> None:
         super().__init__(line, detail)
@@ -24,7 +24,7 @@ class BadRecord(Exception):
 
 
 def texts(file: Source, encoding: str | None = None) -> Iterator[str]:
-    """The text of a file piece by piece."""
+    """Yield the decoded text of a file in chunks."""
     try:
         yield from decoded(file, encoding)
     except NotText as error:
@@ -32,7 +32,7 @@ def texts(file: Source, encoding: str | None = None) -> Iterator[str]:
 
 
 def beginning(pieces: Iterator[str]) -> tuple[str, Iterator[str]]:
-    """The first piece that says something, without spaces before it; and all pieces."""
+    """Peek at the first non-blank chunk. Return it left-stripped, and an iterator of all text."""
     start = ""
     for piece in pieces:
         start += piece
@@ -42,11 +42,11 @@ def beginning(pieces: Iterator[str]) -> tuple[str, Iterator[str]]:
 
 
 def lines(pieces: Iterator[str]) -> Iterator[str]:
-    """The lines of a text, each with its end."""
+    """Yield the lines of a text, including their line endings."""
     rest = end = ""
     number = 1
     for piece in pieces:
-        if not end and piece:  # old Macs ended lines with a carriage return alone
+        if not end and piece:  # classic Mac OS ended lines with a bare carriage return
             end = "\r" if "\r" in piece[:-1] and "\n" not in piece else "\n"
         *whole, rest = (rest + piece).split(end or "\n")
         for line in whole:

@@ -1,9 +1,9 @@
-"""How far an import has come: a small file beside the input, from which it resumes.
+"""The progress file, stored next to the input, from which an import resumes.
 
-It says how many records from the start are surely written (with a digest of them: the file may be
-mended or grow behind them), and how far beyond them any may have been sent. After a crash of the
-importer the records between the two are compared with the cluster before they are written again,
-so that none is written twice.
+It records how many leading records are known to be written, and up to which record any may have
+been sent. It also holds a digest of the written records, so the rest of the file may be corrected
+or extended. After a crash, the records between the two positions are compared with the cluster
+before they are sent again, so that none is written twice.
 """
 
 import json
@@ -24,57 +24,62 @@ class Progress:
     cluster_id: str
     size_bytes: int
     modified_ns: int
-    written: int = 0  # records from the start of the file that are in the cluster
-    digest: str = ""  # of these records
+    written: int = 0  # number of leading records that are known to be written
+    digest: str = ""  # of the written records
     sent: int = 0  # no record at or after this one has ever been sent
     complete: bool = False
 
     def is_of(self, file: "Progress") -> bool:
-        """Whether the file has not changed since."""
+        """Return whether the file still has the same size and modification time."""
         return (self.size_bytes, self.modified_ns) == (file.size_bytes, file.modified_ns)
 
     def goes_on(self, file: "Progress") -> "Progress":
-        """The same place in the file as it is now."""
+        """Return this position with the file's current size and modification time."""
         return replace(file, written=self.written, digest=self.digest, sent=self.sent)
 
 
 class ProgressMismatch(Exception):
-    """There is a state file, and it belongs to something else."""
+    """The progress file is invalid, or belongs to a different cluster or input."""
 
 
 def progress_path(file: Path) -> Path:
-    """Where the progress of importing `file` is kept."""
+    """Return the path of the progress file for `file`."""
     return file.with_name(file.name + ".import-state")
 
 
 def start(file: Path, cluster_id: str) -> Progress:
-    """The progress of an import that begins now."""
-    facts = file.stat()
-    return Progress(cluster_id=cluster_id, size_bytes=facts.st_size, modified_ns=facts.st_mtime_ns)
+    """Return the initial progress of a new import."""
+    status = file.stat()
+    return Progress(
+        cluster_id=cluster_id, size_bytes=status.st_size, modified_ns=status.st_mtime_ns
+    )
 
 
 def resume(file: Path, cluster_id: str) -> Progress:
-    """The progress of the last import of `file`, of the size and time that the file had then.
-    Raises ProgressMismatch when it is not about this cluster."""
+    """Load the last import's progress, with the size and modification time that `file` had then.
+
+    Raise ProgressMismatch if the progress file is invalid or belongs to an unfinished import into
+    another cluster.
+    """
     path = progress_path(file)
     try:
         fields = json.loads(path.read_text())
         if fields.pop("format", None) != FORMAT:
             raise ValueError
-        kept = Progress(**fields)
+        saved = Progress(**fields)
     except FileNotFoundError:
         return start(file, cluster_id)
     except (ValueError, TypeError):
         raise ProgressMismatch(f"{path} is not the state of an import") from None
-    if kept.cluster_id != cluster_id and kept.complete:
+    if saved.cluster_id != cluster_id and saved.complete:
         return start(file, cluster_id)
-    if kept.cluster_id != cluster_id:
-        raise ProgressMismatch(f"{path} belongs to an import into cluster {kept.cluster_id}")
-    return kept
+    if saved.cluster_id != cluster_id:
+        raise ProgressMismatch(f"{path} belongs to an import into cluster {saved.cluster_id}")
+    return saved
 
 
 def save(file: Path, progress: Progress) -> None:
-    """Replace the state file as a whole, on disk before it counts."""
+    """Replace the progress file atomically, syncing the new content to disk first."""
     path = progress_path(file)
     new = path.with_suffix(path.suffix + ".new")
     with open(new, "w", opener=open_private) as stream:

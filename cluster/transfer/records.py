@@ -1,8 +1,10 @@
-"""The records of an import file: one key with its value each, from JSON or from a table.
+"""Parse the key-value records of an import file, from JSON or from a table.
 
-JSON: `{"key": "a", "value": "text"}`. A value that is no text is kept as its compact JSON;
-`value_base64` holds bytes; `ttl`, `ttl_ms` or `expires_ms` makes the key expire. Table: one column
-is the key, one the value, or all others together are the value, as a JSON object.
+A JSON record looks like `{"key": "a", "value": "text"}`. A value that is not a string is stored as
+compact JSON, and `value_base64` holds binary data. `ttl`, `ttl_ms` or `expires_ms` sets an expiry.
+
+In a table, one column is the key. The value is either one other column, or all other columns as a
+JSON object.
 """
 
 import base64
@@ -20,9 +22,9 @@ from pubsub.durations import parse_duration
 from pubsub.topics import did_you_mean
 
 LIFETIMES: Final = ("ttl_ms", "expires_ms")
-TTL: Final = "ttl"  # as people write it, like 1h
+TTL: Final = "ttl"  # a duration such as 1h
 FIELDS: Final = ("key", "value", "value_base64", TTL, *LIFETIMES)
-# What `kv list` and `kv get` say beside these; it is not ours to set, so an import passes over it.
+# `kv list` and `kv get` also print these fields. The cluster assigns them, so imports ignore them.
 SHOWN_FIELDS: Final = ("create_revision", "mod_revision", "revision", "version")
 EVERY_COLUMN: Final = "*"
 _KNOWN: Final = frozenset((*FIELDS, *SHOWN_FIELDS))
@@ -35,7 +37,7 @@ class Record(NamedTuple):
     key: str
     value: bytes
     ttl_ms: int | None = None
-    expires_ms: int | None = None  # on the wall clock; a `ttl_ms` goes before it
+    expires_ms: int | None = None  # wall-clock time; `ttl_ms` takes precedence
 
     @property
     def size_bytes(self) -> int:
@@ -52,13 +54,13 @@ class Record(NamedTuple):
 def read_either(
     pieces: Iterator[str], table: Callable[[Iterator[str]], Iterator[Record]]
 ) -> Iterator[Record]:
-    """Records of a text that begins like JSON, or else of a table."""
+    """Parse the text as JSON if it starts with `{` or `[`, and as a table otherwise."""
     start, pieces = beginning(pieces)
     return read_json(pieces) if start.startswith(("{", "[")) else table(pieces)
 
 
 def read_json(pieces: Iterator[str]) -> Iterator[Record]:
-    """Records of a text with JSON objects, or with the answer of `kv list --json`."""
+    """Parse records from JSON objects, or from the output of `kv list --json`."""
     for line, _, value in documents(pieces):
         if isinstance(value, dict) and "entries" in value:
             yield from (_from_fields(line, fields) for fields in _listed(line, value))
@@ -72,36 +74,37 @@ def read_table(
     value_column: str | None = None,
     separator: str | None = None,
 ) -> Iterator[Record]:
-    """Records of a text with a table.
+    """Parse records from a table.
 
-    Without `value_column` a column named `value` is the value, or else all other columns are.
+    Without `value_column`, the value is the column named `value` if there is one, and otherwise all
+    other columns.
     """
     table = Table(lines(pieces), key_column, separator)
     key = table.column(key_column)
     assert key is not None, "the header was found by it"
     lifetimes = {
-        name: place
+        name: index
         for name in LIFETIMES
-        if name != value_column and (place := table.column(name)) is not None
+        if name != value_column and (index := table.column(name)) is not None
     }
     ttl = table.column(TTL)
     if ttl is not None and value_column is None and table.column("value") is not None:
-        lifetimes[TTL] = ttl  # without a column `value` it is a part of the value, as any other
+        lifetimes[TTL] = ttl  # without a `value` column, `ttl` is an ordinary part of the value
     others = [
-        place
-        for place, name in enumerate(table.columns)
-        if name and place != key and place not in lifetimes.values()
+        index
+        for index, name in enumerate(table.columns)
+        if name and index != key and index not in lifetimes.values()
     ]
     value = _value_column(table, others, value_column)
     if value is None and not others:
         raise BadRecord(table.line, "there is no column but the key")
-    names = [table.columns[place] for place in others]
+    names = [table.columns[index] for index in others]
     if value is None and len(set(names)) < len(names):
-        table.refuse_two([place for place in others if names.count(table.columns[place]) > 1])
+        table.refuse_two([index for index in others if names.count(table.columns[index]) > 1])
     for line, cells in table.rows():
         times = {name: _lifetime(line, name, cells[at]) for name, at in lifetimes.items()}
         if value is None:
-            fields = {table.columns[place]: cells[place] for place in others}
+            fields = {table.columns[index]: cells[index] for index in others}
             text = json.dumps(fields, ensure_ascii=False)
         else:
             text = cells[value]
@@ -109,23 +112,23 @@ def read_table(
 
 
 def _value_column(table: Table, others: list[int], wanted: str | None) -> int | None:
-    """The place of the column that is the value; None when all others are."""
+    """Return the index of the value column, or None if all other columns form the value."""
     if wanted == EVERY_COLUMN:
         return None
-    place = table.column(wanted or "value")
-    if place is None and wanted:
+    index = table.column(wanted or "value")
+    if index is None and wanted:
         known = ", ".join(table.columns)
         raise BadRecord(table.line, f'there is no column "{wanted}" (the header has {known})')
-    if not wanted and place is None and table.column("value_base64") is not None:
+    if not wanted and index is None and table.column("value_base64") is not None:
         raise BadRecord(table.line, '"value_base64" is for JSON, not for a table')
-    if place is not None and not wanted and len(others) > 1:
-        name = next(table.columns[other] for other in others if other != place)
+    if index is not None and not wanted and len(others) > 1:
+        name = next(table.columns[other] for other in others if other != index)
         raise BadRecord(
             table.line,
             f'is "{name}" a part of the value? --value-column value takes that column alone, '
             f"--value-column '{EVERY_COLUMN}' all of them as a JSON object",
         )
-    return place
+    return index
 
 
 def _lifetime(line: int, name: str, cell: str) -> str | int | None:
@@ -136,10 +139,10 @@ def _lifetime(line: int, name: str, cell: str) -> str | int | None:
     return int(cell) if cell else None
 
 
-def _listed(line: int, answer: Mapping[str, object]) -> Iterable[object]:
-    """The keys in an answer of `kv list --json`."""
-    listed = answer["entries"]
-    if answer.get("more") or not isinstance(listed, list):
+def _listed(line: int, output: Mapping[str, object]) -> Iterable[object]:
+    """Return the entries in the output of `kv list --json`."""
+    listed = output["entries"]
+    if output.get("more") or not isinstance(listed, list):
         raise BadRecord(line, "is a list that was cut; `kv list --all` has every key")
     return listed
 
@@ -174,7 +177,7 @@ def _value(line: int, fields: Mapping[str, object]) -> bytes:
 
 
 def _checked(line: int, key: object, value: bytes, times: Mapping[str, object]) -> Record:
-    """The record, if a node would accept it: better to say so with a line number."""
+    """Validate a record as a node would, so that errors can name the line."""
     if not isinstance(key, str) or not key:
         raise BadRecord(line, f"the key must be a text that is not empty: {key!r}")
     try:

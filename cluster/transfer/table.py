@@ -1,5 +1,8 @@
-"""A table in text, as spreadsheets save it: comma, semicolon or tab between cells, a header that
-may have a title above it, and cells and rows that are empty."""
+"""Parse CSV and TSV tables as spreadsheets save them.
+
+The separator is a comma, semicolon or tab. A title may precede the header, and cells and rows may
+be empty.
+"""
 
 import csv
 from collections.abc import Iterator, Sequence
@@ -9,25 +12,25 @@ from typing import Final, NamedTuple
 from cluster.transfer.lines import LINE_BYTES_MAX, BadRecord
 
 SEPARATORS: Final = (",", ";", "\t")
-HEADER_LINE_MAX: Final = 50  # what has none until then is no table
+HEADER_LINE_MAX: Final = 50  # the header must be within this many lines
 
 
 class Row(NamedTuple):
-    """A row below the header, with as many cells."""
+    """A data row, with as many cells as the header."""
 
     line: int
     cells: list[str]
 
 
 class Table:
-    """The columns of a table, and then its rows."""
+    """A table's column names and a reader for its rows."""
 
     def __init__(self, lines: Iterator[str], needed: str, separator: str | None = None) -> None:
-        """The header is the first line with a column `needed`; it also tells the separator."""
-        csv.field_size_limit(LINE_BYTES_MAX)  # the module's own 128 KiB is less than a value has
+        """Find the header, the first line with the column `needed`, and detect the separator."""
+        csv.field_size_limit(LINE_BYTES_MAX)  # the default of 128 KiB is below the value limit
         self.line, self._separator, first = _header(lines, needed, separator)
         self._lines = chain((first,), lines)
-        self._row = ""  # as it is written
+        self._row = ""  # the source text of the current row
         self._reader = csv.reader(
             self._read(), delimiter=self._separator, strict=True, skipinitialspace=True
         )
@@ -39,22 +42,22 @@ class Table:
             self.columns.pop()
 
     def column(self, name: str) -> int | None:
-        """The place of a column, in whichever letter case it is written."""
-        places = _places(self.columns, name)
-        if len(places) > 1:
-            self.refuse_two(places)
-        return places[0] if places else None
+        """Return the index of a column, ignoring case, or None if there is none."""
+        indexes = _places(self.columns, name)
+        if len(indexes) > 1:
+            self.refuse_two(indexes)
+        return indexes[0] if indexes else None
 
     def refuse_two(self, places: Sequence[int]) -> None:
-        """Nobody knows which of two columns of one name is meant."""
+        """Raise BadRecord for duplicate column names, which are ambiguous."""
         first, second = places[:2]
         name = self.columns[first]
         raise BadRecord(self.line, f'columns {first + 1} and {second + 1} are both named "{name}"')
 
     def rows(self) -> Iterator[Row]:
-        """Those that have anything in them."""
+        """Yield the non-empty rows."""
         width = len(self.columns)
-        unnamed = [place for place, name in enumerate(self.columns) if not name]
+        unnamed = [index for index, name in enumerate(self.columns) if not name]
         while (row := self._next()) is not None:
             line, cells = row
             if not any(cells):
@@ -62,9 +65,9 @@ class Table:
             if len(cells) < width or any(cells[width:]):
                 quotes = f'; a text with "{self._separator}" needs quotes around it'
                 raise BadRecord(line, f"has {len(cells)} columns, the header has {width}{quotes}")
-            for place in unnamed:
-                if cells[place]:
-                    raise BadRecord(line, f"column {place + 1} has a value and no name")
+            for index in unnamed:
+                if cells[index]:
+                    raise BadRecord(line, f"column {index + 1} has a value and no name")
             yield Row(line, cells[:width])
 
     def _read(self) -> Iterator[str]:
@@ -73,7 +76,7 @@ class Table:
             yield line
 
     def _next(self) -> Row | None:
-        """Spaces around a cell do not belong to it, unless they stand inside of its quotes."""
+        """Read the next row, stripping whitespace around cells unless it is inside quotes."""
         self._row = ""
         line = self._before + self._reader.line_num + 1
         try:
@@ -82,21 +85,21 @@ class Table:
             raise BadRecord(line, f"is not CSV: {error}") from None
         if cells is None:
             return None
-        for place, cell in enumerate(cells):
-            bare = cell.strip()
-            if bare != cell and f'"{cell.replace(chr(34), 2 * chr(34))}"' not in self._row:
-                cells[place] = bare
+        for index, cell in enumerate(cells):
+            stripped = cell.strip()
+            if stripped != cell and f'"{cell.replace(chr(34), 2 * chr(34))}"' not in self._row:
+                cells[index] = stripped
         return Row(line, cells)
 
 
 def _header(lines: Iterator[str], needed: str, separator: str | None) -> tuple[int, str, str]:
-    """Its line, the separator, and its text; above it only a title may stand."""
+    """Return the header's line number, separator and text. Only a title may precede it."""
     above: list[str] = []
     for line in lines:
         splits = {each: _cells(line, each) for each in ([separator] if separator else SEPARATORS)}
-        fitting = [each for each, cells in splits.items() if _places(cells, needed)]
-        if fitting:
-            found = max(fitting, key=lambda each: len(splits[each]))
+        candidates = [each for each, cells in splits.items() if _places(cells, needed)]
+        if candidates:
+            found = max(candidates, key=lambda each: len(splits[each]))
             for number, text in enumerate(above, 1):
                 if sum(map(bool, _cells(text, found))) > 1:  # a title is one cell
                     header = len(above) + 1
@@ -118,7 +121,7 @@ def _cells(line: str, separator: str) -> list[str]:
 
 
 def _places(columns: Sequence[str], name: str) -> list[int]:
-    """Of the columns with a name; those that have it to the letter go first."""
-    same = [place for place, column in enumerate(columns) if column == name]
+    """Return the indexes of the columns with this name, preferring matches in the same case."""
+    exact = [index for index, column in enumerate(columns) if column == name]
     folded = name.casefold()
-    return same or [place for place, column in enumerate(columns) if column.casefold() == folded]
+    return exact or [index for index, column in enumerate(columns) if column.casefold() == folded]
