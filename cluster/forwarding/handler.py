@@ -1,8 +1,8 @@
-"""Events and keys that another cluster gets as well: a function of the handler host.
+"""The handler type that forwards events and keys to another cluster. It runs in the handler host.
 
-`forwarded` decides what is sent, and in which steps. How far a handler has got stands in a key of
-the target, written in the same transaction as the events and changes. So nothing is done twice,
-however long an answer was lost.
+`plan` decides what to send and how to split it into transactions. Each handler's position is stored
+in a key of the target cluster, in the same transaction as the events and changes. Nothing is
+therefore applied twice, however long after a lost response it is retried.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]
 _TARGET: Final = (
     "target_cluster", "target_token_file", "target_ca", "target_certificate", "target_key",
 )  # fmt: skip
-PAGE_KEYS: Final = 256  # copied at a time: a node may allow far fewer operations than we do
+PAGE_KEYS: Final = 256  # keys per copied page; a node may allow far fewer operations than our limit
 
 
 def open_forwards(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Forwards:
-    """For a handler host."""
+    """Create the forwarder. The handler host calls this factory."""
     return Forwards(Clients(nursery).of, lambda: int(time.time() * 1000))
 
 
 class Forwards:
-    """Makes the attempts of all handlers of this type."""
+    """Runs the attempts of all forwarding handlers."""
 
     def __init__(self, client_of: ClientOf, wall_ms: Callable[[], int]) -> None:
-        """`client_of`: the target of a handler with these settings."""
+        """Use `client_of` to get the client for the target in a handler's settings."""
         self._client_of = client_of
         self._wall_ms = wall_ms
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
-        """Send what an attempt has and the target does not."""
+        """Send the attempt's deliveries that the target does not have yet."""
         client = await self._client_of(settings)
         name = f"{PLACES}{context.cluster_id}/{context.handler}"
         with _there():
@@ -69,7 +69,7 @@ class Forwards:
 
 
 class _Open(NamedTuple):
-    """A client, and what it was made with."""
+    """An open client and the credentials that it was created with."""
 
     client: Client
     credentials: tuple[object, ...]
@@ -77,9 +77,11 @@ class _Open(NamedTuple):
 
 
 class Clients:
-    """One client for each target. When its token or its certificates have changed, another one
-    takes its place: a renewed certificate counts without a restart, and an old token knocks at no
-    door for ever."""
+    """Keeps one client per target, and replaces it when its token or certificates change.
+
+    A renewed certificate thus takes effect without a restart, and no client keeps retrying with an
+    old token.
+    """
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
@@ -87,7 +89,7 @@ class Clients:
         self._open: dict[tuple[object, ...], _Open] = {}
 
     async def of(self, settings: Mapping[str, Any]) -> Client:
-        """The one for this target; raises TryAgain while a file of it is missing or wrong."""
+        """Return the target's client. Raise TryAgain if a credential file is missing or invalid."""
         target = tuple(settings[name] for name in _TARGET)
         async with self._lock:
             known = self._open.get(target)
@@ -109,12 +111,12 @@ class Clients:
             )
             self._open[target] = _Open(client, credentials, nursery)
             if known is not None:
-                known.nursery.cancel_scope.cancel()  # what it has under way is tried again
+                known.nursery.cancel_scope.cancel()  # its requests in flight will be retried
             return client
 
 
 def _credentials(settings: Mapping[str, Any]) -> tuple[Any, ...]:
-    """The token, and which state of the other files counts."""
+    """Return the token, and the inode, size and modification time of each TLS file."""
     file = settings["target_token_file"]
     token = None if file is None else decode_secret(Path(file).read_bytes()).strip()
     files = (settings[name] for name in _TARGET[2:])
@@ -123,14 +125,14 @@ def _credentials(settings: Mapping[str, Any]) -> tuple[Any, ...]:
 
 
 async def _hold(*, task_status: trio.TaskStatus[trio.Nursery]) -> None:
-    """A nursery that can be cancelled for itself."""
+    """Provide a nursery that can be cancelled on its own."""
     async with trio.open_nursery() as nursery:
         task_status.started(nursery)
         await trio.sleep_forever()
 
 
 class _Target:
-    """Another cluster, and how far one handler has got there."""
+    """The target cluster, and one handler's position in it."""
 
     def __init__(self, client: Client, name: str, place: Place) -> None:
         self.client = client
@@ -138,24 +140,24 @@ class _Target:
         self._name = name
 
     async def take(self, items: Iterable[Item]) -> None:
-        """Do what has become of events there."""
+        """Apply the items to the target, advancing the position with each transaction."""
         for step in plan.steps(items):
             await self.do(step, Place(step.done))
 
     async def do(self, step: Step, place: Place) -> None:
-        """One step, and its place, if nobody else has moved that meanwhile."""
+        """Commit a step with its new position, unless another writer has moved the position."""
         unchanged = [compare(self._name, "mod_revision", "=", self.place.revision)]
         then = [*step.effects, put(self._name, place.text)]
         with _there():
-            decided = await self.client.with_meta(causation_id=step.cause).txn(unchanged, then)
-        if not decided.succeeded:
+            result = await self.client.with_meta(causation_id=step.cause).txn(unchanged, then)
+        if not result.succeeded:
             raise RuntimeError(f"{self._name} has changed meanwhile: another node forwards as well")
-        self.place = place._replace(revision=decided.results[-1])
+        self.place = place._replace(revision=result.results[-1])
 
 
 @contextmanager
 def _there() -> Iterator[None]:
-    """What fails in it is what the other cluster says, and no matter of our code."""
+    """Convert errors from the target cluster to TryAgain, since they are not bugs here."""
     try:
         yield
     except TremulaError as error:
@@ -169,8 +171,7 @@ async def _mirror(
     target_id: str,
     wall_ms: Callable[[], int],
 ) -> None:
-    """Bring the changes of keys to the target; before the first ones, and when somebody asks for
-    it, all keys that are there."""
+    """Forward key changes. On the first run and on a manual trigger, copy all keys first."""
     new = plan.fresh(context.deliveries, target.place)
     is_first = target.place.revision == 0
     if is_first or target.place.copied is not None or any(each.triggered for each in new):
@@ -191,23 +192,26 @@ async def _mirror(
 async def _copy(
     context: HookContext, prefix: str, target: _Target, wall_ms: Callable[[], int]
 ) -> None:
-    """Write the keys that the target lacks or has otherwise, page by page; goes on where an earlier
-    attempt has ended. What changes meanwhile has its event after the place."""
+    """Copy the keys that are missing or different in the target, page by page.
+
+    Resume where an earlier attempt stopped. Keys that change during the copy produce events after
+    the stored position, so they are forwarded afterwards.
+    """
     done, copied, more = target.place.done, target.place.copied or "", True
     while more:
         page = await context.client.range(prefix=prefix, after=copied or None, limit=PAGE_KEYS)
         if target.place.revision == 0:
             done = page.revision
-        more, there, last = page.more, {}, copied
+        more, target_entries, last = page.more, {}, copied
         if page.entries:
             last = page.entries[-1].key
             with _there():
                 found = await target.client.range(page.entries[0].key, f"{last}\0", limit=PAGE_KEYS)
-            there = {each.key: each for each in found.entries}
-        lacking = plan.missing(page.entries, there, wall_ms())
-        *steps, final = plan.steps(
-            Item(done, effect, context.cluster_id) for effect in lacking
-        ) or [Step([], "", done)]
+            target_entries = {each.key: each for each in found.entries}
+        writes = plan.missing(page.entries, target_entries, wall_ms())
+        *steps, final = plan.steps(Item(done, effect, context.cluster_id) for effect in writes) or [
+            Step([], "", done)
+        ]
         for step in steps:
             await target.do(step, Place(done, copied))
         copied = last

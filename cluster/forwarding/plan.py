@@ -1,11 +1,13 @@
-"""What another cluster is sent of an attempt, in which steps, and how far a handler is after each.
+"""Plan what to forward to another cluster, as steps that each advance the handler's position.
 
-A step is one transaction there: the events or changes, and the handler's place. So a step is done
-once, whatever dies in between. What has been in the other cluster does not go back there: an event
-names the clusters that it came by in a header, the change of a key in its causation id. That of a
-forwarded event says no more than that it was forwarded, unless it has as many headers as it may.
+A step is one transaction in the target, containing the events or changes and the new position. It
+is therefore applied once, whichever process crashes.
 
-Deciding code.
+To prevent loops, nothing is forwarded to a cluster that it has already passed through. An event
+lists those clusters in a header, and a key change lists them in its causation id. The causation id
+of a forwarded event only marks it as forwarded, unless the event has no room for more headers.
+
+This module is pure and does no I/O.
 """
 
 from __future__ import annotations
@@ -30,13 +32,13 @@ from pubsub.events import (
 )
 
 PLACES: Final = f"{OWN_KEYS}forwarded/"
-"""Below it a target keeps how far each handler of another cluster has got."""
+"""The key prefix under which a target stores the positions of other clusters' handlers."""
 CLOSED: Final = "closed"
-"""A place that takes no more: the other site has taken over."""
+"""A position value that stops forwarding, because the target site has taken over."""
 ORIGIN: Final = "tremula-origin"
 PATH: Final = "tremula-path"
-STEP_BYTES_MAX: Final = REQUEST_BYTES_MAX // 2  # and one largest item more
-_ALIKE_MS: Final = 1_000  # ends of a key in two clusters: the way takes time
+STEP_BYTES_MAX: Final = REQUEST_BYTES_MAX // 2  # a step may exceed this by one item
+_ALIKE_MS: Final = 1_000  # tolerance for a key's expiry time in the target, due to latency
 
 _WRITTEN, _DELETED, _EXPIRED = (
     SYSTEM_TOPICS[code] for code in (KV_WRITE_COMMITTED, KV_DELETE_COMMITTED, KV_TTL_EXPIRED)
@@ -44,7 +46,7 @@ _WRITTEN, _DELETED, _EXPIRED = (
 
 
 class Stored(Protocol):
-    """A key of a cluster."""
+    """A stored key-value entry."""
 
     @property
     def key(self) -> str: ...
@@ -57,7 +59,7 @@ class Stored(Protocol):
 
 
 class Closed(TryAgain):
-    """The target takes nothing more from this handler, until somebody opens the place again."""
+    """The target accepts nothing from this handler until an operator reopens its position key."""
 
     def __init__(self, name: str) -> None:
         super().__init__(
@@ -66,19 +68,19 @@ class Closed(TryAgain):
 
 
 class Place(NamedTuple):
-    """How far a handler is, as the target has it in a key."""
+    """A handler's position, as stored in a key of the target."""
 
-    done: int = 0  # all events up to it are dealt with
-    copied: str | None = None  # keys are being copied, and those up to this one are
-    revision: int = 0  # of the key; 0: there is none
+    done: int = 0  # all events up to this revision are processed
+    copied: str | None = None  # the last key copied, while a copy is in progress
+    revision: int = 0  # of the position key; 0 if it does not exist
 
     @classmethod
     def of(cls, name: str, stored: Stored | None) -> Place:
-        """As a target has it; raises Closed."""
+        """Parse the position from the target's key. Raise Closed if it is closed."""
         if stored is None:
             return cls()
         text = (stored.value or b"").decode()
-        if text.strip() == CLOSED:  # a shell may have ended the line
+        if text.strip() == CLOSED:  # a shell may have appended a newline
             raise Closed(name)
         done, is_copying, copied = text.partition(" ")
         return cls(int(done or 0), copied if is_copying else None, stored.mod_revision)
@@ -89,11 +91,11 @@ class Place(NamedTuple):
 
 
 class Item(NamedTuple):
-    """What becomes of one event of the log."""
+    """The forwarded form of one event of the log."""
 
     revision: int
-    effect: Effect | None  # None: the target needs nothing
-    path: str = ""  # of clusters, where the effect itself does not name it
+    effect: Effect | None  # None if there is nothing to send
+    path: str = ""  # the clusters passed through, unless the effect itself lists them
 
 
 class Step(NamedTuple):
@@ -105,18 +107,21 @@ class Step(NamedTuple):
 
     @property
     def cause(self) -> str:
-        """The causation id of what it does."""
+        """The causation id of the transaction."""
         return f"{PATH} {self.path}" if self.path else PATH
 
 
 def fresh(deliveries: Iterable[Delivery], place: Place) -> list[Delivery]:
-    """Those that the target has not dealt with yet."""
+    """Return the deliveries after the target's position."""
     return [each for each in deliveries if each.revision > place.done]
 
 
 def steps(items: Iterable[Item]) -> list[Step]:
-    """Items in their order, in as few transactions as may be: each has one path, and a bound. What
-    the target needs nothing of takes no transaction: it is passed over again just as well."""
+    """Group items, in order, into as few transactions as possible.
+
+    Each transaction has a single path and a limited size. Items without an effect need no
+    transaction, because skipping them again later is harmless.
+    """
     found: list[Step] = []
     size = 0
     for revision, effect, path in items:
@@ -132,11 +137,12 @@ def steps(items: Iterable[Item]) -> list[Step]:
 
 
 def published(delivery: Delivery, cluster_id: str, target: str, target_topic: str | None) -> Item:
-    """The event as the target gets it; none if it has been there.
+    """Return the publish for the target, or an empty item if the event has already been there.
 
-    It may come there by several ways, so its first cluster's id of it is its message id. Only an
-    event that was forwarded itself has another origin than this cluster: a program that copies
-    headers makes an event of its own. One that is to come again has no message id.
+    An event can reach the target by several routes, so its id in the origin cluster is used as the
+    message id. The origin header is only trusted on events that were themselves forwarded: a
+    program that copies headers creates a new event. A replayed event has no message id, so it is
+    not deduplicated.
     """
     event = delivery.event
     headers = {} if event.is_system else dict(event.headers or {})
@@ -146,11 +152,11 @@ def published(delivery: Delivery, cluster_id: str, target: str, target_topic: st
     if target in path or str(event.key).startswith(PLACES):
         return Item(delivery.revision, None)
     origin = event_id(cluster_id, event.revision)
-    # A publisher could otherwise take the id of a later event here, and have that one dropped.
+    # Otherwise a publisher could claim the id of a future local event and get that event dropped.
     if event.causation_id == PATH and not headers.get(ORIGIN, "").startswith(f"{cluster_id}-"):
         origin = headers.get(ORIGIN, origin)
     by = " ".join([*path, cluster_id])
-    headers.pop(REPLY_UNTIL, None)  # nobody waits there
+    headers.pop(REPLY_UNTIL, None)  # no requester is waiting in the target cluster
     marked = {**headers, ORIGIN: origin, PATH: by}
     has_room = len(marked) <= HEADERS_MAX
     effect = publish(
@@ -166,7 +172,7 @@ def published(delivery: Delivery, cluster_id: str, target: str, target_topic: st
 
 
 def path_of_change(delivery: Delivery) -> list[str]:
-    """The clusters that the change of a key has been in, before this one."""
+    """Return the clusters that a key change passed through before this one."""
     cause = delivery.event.causation_id
     if isinstance(cause, str) and cause.startswith(f"{PATH} "):
         return cause.split()[1:]
@@ -174,17 +180,20 @@ def path_of_change(delivery: Delivery) -> list[str]:
 
 
 def is_told(delivery: Delivery) -> bool:
-    """Whether the event itself says what the key is since then. One that comes again does not: the
-    key may have changed since."""
+    """Return whether the event alone determines the key's new state.
+
+    A replayed event does not, because the key may have changed since.
+    """
     is_written = delivery.topic == _WRITTEN
     return not delivery.replayed and (not is_written or delivery.event.value is not None)
 
 
 def change(delivery: Delivery, read: Mapping[str, Stored | None], now_ms: int) -> Effect | None:
-    """What happened to a key, for the target; `read` has those of which the event says too little.
+    """Return the effect that mirrors a key change. `read` has the keys for which `is_told` is
+    false.
 
-    A key that has expired ends there by its own time. To delete it might hit one that was written
-    anew where it came from.
+    Expiry is not forwarded, because the target's copy has its own TTL. A delete could remove a key
+    that has been written again in the cluster that it came from.
     """
     key = str(delivery.event.key)
     if not is_told(delivery):
@@ -200,12 +209,12 @@ def change(delivery: Delivery, read: Mapping[str, Stored | None], now_ms: int) -
 
 
 def kept(stored: Stored, now_ms: int) -> Effect:
-    """A key as it is, with what is left of its time."""
+    """Return the effect that copies an entry with its remaining TTL."""
     return _put(stored.key, stored.value or b"", stored.expires_ms, now_ms)
 
 
 def missing(here: Iterable[Stored], there: Mapping[str, Stored], now_ms: int) -> Iterator[Effect]:
-    """What makes keys of the target like those here: nothing for those that are."""
+    """Yield the effects that copy the local entries that are missing or different in the target."""
     for each in here:
         if each.key.startswith(OWN_KEYS):
             continue
@@ -221,14 +230,13 @@ def _end_alike(one: Stored, other: Stored) -> bool:
 
 
 def is_mirrored(delivery: Delivery, prefix: str) -> bool:
-    """Whether a delivery is of a key below the prefix, and of no note of a cluster."""
+    """Return whether the delivery's key is under `prefix` and is not an internal key."""
     key = delivery.event.key or ""
     return key.startswith(prefix) and not key.startswith(OWN_KEYS)
 
 
 def _body(event: Event, cluster_id: str) -> bytes:
-    """The payload. A value that JSON makes too large for one is left out, as by a rule of
-    capture."""
+    """Return the payload. Omit a value whose JSON form is too large, as a capture rule would."""
     _, body = publisher.binary_cloud_event(event, cluster_id)
     if len(body) <= PAYLOAD_BYTES_MAX or event.topic != _WRITTEN:
         return body
