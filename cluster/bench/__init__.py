@@ -1,1 +1,1 @@
-"""Measuring a running cluster through the ordinary client: `cluster bench`."""
+"""`cluster bench`: benchmark a running cluster through the regular client."""

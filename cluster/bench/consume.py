@@ -1,8 +1,8 @@
-"""Consumption: how fast the members of one group take what is there, acknowledging all of it.
+"""Measure how fast the members of one consumer group receive and acknowledge a backlog.
 
-The events are published first, each with one of a few hundred keys, and the group begins behind
-what was there before. The clock runs from the first delivery until everything was delivered once
-and every acknowledgement was written down, or until the time is over.
+The group starts at the end of the log. The events are then published, spread over a few hundred
+keys, before the members join. Timing runs from the first delivery until every event has been
+delivered and every ack is committed, or until the time limit.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from cluster.client.consumer import Consumer
 
 DELETE_S = 5.0
 IN_FLIGHT = 2_000
-"""For each member of a competing group: a full fetch in hand, and one under way."""
+"""Per member of a competing group: one full fetch being processed and another on its way."""
 FIRST_S = 30.0
-"""So long may it take until the first event arrives: the members join meanwhile."""
+"""The timeout for the first delivery, which includes the time for the members to join."""
 
 
 class _Progress:
-    """What the members have taken together. HOT."""
+    """The deliveries that all members have received. Hot path."""
 
     def __init__(self, wanted: int) -> None:
         self.wanted = wanted
@@ -50,14 +50,14 @@ class _Progress:
 
 
 async def run_consumers(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
-    """Measure one plan that consumes; each connection is a member."""
+    """Run a consumer workload, with one group member per connection."""
     async with AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(open_client(number))
             for number in range(plan.connections)
         ]
         group = clients[0].group(f"bench-{token_hex(4)}")
-        # not protected: whatever becomes of this program, it holds back no retention
+        # The group is unprotected, so that it cannot block retention if this program crashes.
         in_flight = IN_FLIGHT * plan.connections if plan.workload == "competing" else None
         await group.create(
             CONSUMED,
@@ -104,7 +104,7 @@ async def _measure(plan: Plan, clients: list[Client], group: str) -> Result:
 
 
 async def _take_all(consumer: Consumer, progress: _Progress) -> None:
-    """HOT."""
+    """Acknowledge and count every delivery. Hot path."""
     async for delivery in consumer:
         delivery.ack_nowait()
         progress.take(delivery.event.revision)

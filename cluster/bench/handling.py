@@ -1,14 +1,14 @@
-"""How fast events come to a handler, and how many are handled.
+"""Measure handler throughput and latency.
 
-Throughput: the events are published in batches, and the clock runs from the first of them until the
-counters of the cluster say that all are handled, which is when the last checkpoint was committed.
-The counters are not looked at before the newest event is handled: to count what still waits takes a
-node longer the more there is, and would be a fifth of what is measured.
+Throughput: events are published in batches. Timing runs from the first batch until the cluster's
+counters show that all events are handled, which happens when the last checkpoint is committed. The
+counters are not polled until the newest event is handled, because the cost of counting a backlog
+grows with its size and would make up a fifth of the measurement.
 
-Latency: events at a low rate. Each is marked, and the handler (`cluster.bench.hook`) publishes the
-mark together with the moment at which it was started. All moments are of the monotonic clock of one
-machine, so whoever measures must run where the nodes run. Known of each event are when it was sent,
-when its answer was here, which is after it was committed, and when its handler was started.
+Latency: marked events are published at a low rate. The handler (`cluster.bench.hook`) publishes
+each mark with its own start time. All times come from one machine's monotonic clock, so the
+benchmark must run on the same machine as the nodes. Three times are recorded per event: when it was
+sent, when the response arrived (after the commit), and when the handler started.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ from cluster.client import Client
 from cluster.errors import TremulaError
 
 IDLE_S: Final = 30.0
-"""So long may the handler take for what was there before."""
+"""The timeout for the handler to clear its backlog before a run."""
 HANDLED_MS: Final = 300_000
-"""After this what was handled until then is the result."""
-POLL_S: Final = 0.02  # between two looks at the counters: part of the measured time
-AFTER_S: Final = 2.0  # for the last marks to come back
+"""The time limit of a run. The result counts the events handled until then."""
+POLL_S: Final = 0.02  # interval for polling the counters; included in the measured time
+AFTER_S: Final = 2.0  # how long to wait for the last marks
 WARM_UP: Final = 4  # batches
-IN_FLIGHT: Final = 8  # batches that are published at a time: writing must not be what is measured
+IN_FLIGHT: Final = 8  # concurrent batches, so that publishing is not the bottleneck
 
 
 async def run_handling(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
-    """Measure how many events a second are handled."""
+    """Measure how many events are handled per second."""
     async with AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(open_client(number))
             for number in range(plan.connections)
         ]
         batches = Requests(plan, Random(seed)).preload()
-        # events of all keys, so that every partition has an owner before the clock runs
+        # Warm up with all keys, so that every partition has an owner before timing starts.
         warm_up = await _publish_all(clients, batches[:WARM_UP])
         await clients[0].hooks.wait(HANDLER, warm_up, timeout_ms=HANDLED_MS)
         before = await _idle(clients[0])
@@ -65,18 +65,18 @@ async def run_handling(plan: Plan, open_client: OpenClient, seed: int = 0) -> Re
                     break
                 await trio.sleep(POLL_S)
         elapsed, cpu = perf_counter() - started, process_time() - started_cpu
-    given_up = handled.get("dead_letters", 0)
+    dead_letters = handled.get("dead_letters", 0)
     return Result(
         plan=plan,
         elapsed_s=elapsed,
         requests=min(plan.events, _events(handled)),
-        errors={"given up": given_up} if given_up else {},
+        errors={"given up": dead_letters} if dead_letters else {},
         client_cpu_percent=round(100 * cpu / elapsed, 1),
     )
 
 
 async def _idle(client: Client, handler: str = HANDLER) -> dict[str, int]:
-    """The counters, once the handler has caught up with what was there before."""
+    """Wait until the handler has no lag, and return its counters."""
     with trio.fail_after(IDLE_S):
         while True:
             (row,) = await client.hooks.metrics(handler)
@@ -95,13 +95,13 @@ def _events(handled: dict[str, int]) -> int:
 
 
 async def _publish_all(clients: Sequence[Client], batches: list[tuple[str, list[Any]]]) -> int:
-    """Publish everything; returns the newest revision."""
+    """Publish all batches, and return the newest revision."""
     waiting = iter(batches)
     newest = 0
 
     async def publish(client: Client) -> None:
         nonlocal newest
-        for name, args in waiting:  # one iterator: each batch is sent once
+        for name, args in waiting:  # the iterator is shared, so each batch is sent once
             first, count, *_ = await client.request(name, args)
             newest = max(newest, first + count - 1)
 
@@ -112,7 +112,7 @@ async def _publish_all(clients: Sequence[Client], batches: list[tuple[str, list[
 
 
 class Marks:
-    """What is known of each event that is under way."""
+    """Tracks the timestamps of each marked event in flight."""
 
     def __init__(self, meter: Meter) -> None:
         self._meter = meter
@@ -120,21 +120,21 @@ class Marks:
         self._answered: dict[str, float] = {}
         self._started: dict[str, float] = {}
         self._ended = False
-        self.to_start = Latencies()  # from the answer on; below 0: the handler was faster
+        self.to_start = Latencies()  # from the response; negative if the handler started first
         self.to_answer = Latencies()
-        self.complete = trio.Event()  # nothing that counts is missing, and nothing more is sent
+        self.complete = trio.Event()  # set after `end`, once all measured events are seen
 
     def end(self) -> None:
-        """What is sent from now on does not count."""
+        """Stop measuring. Events sent from now on are not counted."""
         self._meter.on = False
         self._ended = True
         self._check()
 
     def send(self, mark: str) -> Callable[[Any], None]:
-        """Returns what is to be called with the answer."""
+        """Record the send time, and return the callback for the response."""
         self._sent[mark] = monotonic(), self._meter.on
 
-        def answered(result: Any) -> None:
+        def on_response(result: Any) -> None:
             if self._meter.note_error(result):
                 self._sent.pop(mark, None)
                 self._check()
@@ -142,28 +142,28 @@ class Marks:
             self._answered[mark] = monotonic()
             self._settle(mark)
 
-        return answered
+        return on_response
 
     def seen(self, mark: str, started: float) -> None:
-        """The handler says when it was started."""
+        """Record the start time that the handler reported."""
         if mark in self._sent:
             self._started[mark] = started
             self._settle(mark)
 
     @property
     def missing(self) -> int:
-        """Events that count and whose handler has not said anything."""
-        return sum(counts for _, counts in self._sent.values())
+        """The number of measured events that the handler has not reported yet."""
+        return sum(is_measured for _, is_measured in self._sent.values())
 
     def _settle(self, mark: str) -> None:
         if mark not in self._answered or mark not in self._started:
             return
-        sent, counts = self._sent.pop(mark)
-        answered, started = self._answered.pop(mark), self._started.pop(mark)
-        if counts:
+        sent, is_measured = self._sent.pop(mark)
+        responded, started = self._answered.pop(mark), self._started.pop(mark)
+        if is_measured:
             self._meter.latencies.add(started - sent)
-            self.to_answer.add(answered - sent)
-            self.to_start.add(started - answered)
+            self.to_answer.add(responded - sent)
+            self.to_start.add(started - responded)
         self._check()
 
     def _check(self) -> None:
@@ -172,8 +172,7 @@ class Marks:
 
 
 async def run_reaction(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
-    """Measure how long it takes from a write to the start of its handler, or to the receiver of a
-    webhook."""
+    """Measure the latency from a write to its handler's start, or to a webhook's receiver."""
     meter = Meter()
     marks = Marks(meter)
     sends = plan.workload == SEND
@@ -226,7 +225,7 @@ def _take(marks: Marks, head: bytes, body: bytes) -> int:
 
 
 async def _write(plan: Plan, writer: Client, marks: Marks, topic: str) -> None:
-    """The key is another one each time, so that no event waits behind the one before."""
+    """Publish at the plan's rate, rotating keys so that no event waits for the previous one."""
     interval = 1.0 / (plan.rate or RATE_DEFAULT)
     due = trio.current_time()
     number = 0
@@ -234,10 +233,10 @@ async def _write(plan: Plan, writer: Client, marks: Marks, topic: str) -> None:
         number += 1
         mark = str(number)
         args = [topic, f"k{number % CONSUMED_KEYS}", mark.encode(), MARKED, None]
-        answered = marks.send(mark)
+        on_response = marks.send(mark)
         try:
-            writer.request_nowait("publish", args, answered)
+            writer.request_nowait("publish", args, on_response)
         except TremulaError as error:
-            answered(error)
+            on_response(error)
         due += interval
         await trio.sleep_until(due)

@@ -1,11 +1,11 @@
-"""The handler that `cluster bench hooks` measures. Nodes load it by a line in their file:
+"""The handler that `cluster bench hooks` measures. Enable it in each node's configuration file:
 
     [hooks]
     modules = ["cluster.bench.hook"]
 
-It does nothing with an event, unless the event is marked: then it publishes when it was started, by
-the monotonic clock of this machine, which the measuring side shares. A `[[hooks.handlers]]` table
-with `handler_id = "bench"` gives it another definition (batches, more at a time).
+The handler ignores unmarked events. For a marked event it publishes its start time, read from the
+monotonic clock that it shares with the benchmark on the same machine. To override its definition
+(batching, concurrency), add a `[[hooks.handlers]]` table with `handler_id = "bench"`.
 """
 
 import json
@@ -22,12 +22,12 @@ WEBHOOK: Final = "bench-webhook"
 TOPIC: Final = HANDLED
 SEEN: Final = "bench.hooks.seen"
 MARKED: Final = "application/x-tremula-mark"
-"""The content type of an event whose payload is a mark that comes back."""
+"""The content type of a marked event. The handler publishes its payload back."""
 
 
 @hook(TOPIC, name=HANDLER, concurrency=128)
 async def bench(context: HookContext) -> list[Effect]:
-    """Tell of each marked event when its handler was started. HOT."""
+    """Publish the handler's start time for each marked event. Hot path."""
     started = monotonic()
     return [
         effects.publish(SEEN, json.dumps([event.data[0].decode(), started]))

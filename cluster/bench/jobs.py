@@ -1,8 +1,8 @@
-"""How fast jobs are submitted, claimed and completed, and how soon one starts.
+"""Measure how fast jobs are submitted, claimed and completed, and the latency until one starts.
 
-The jobs do nothing. Each workload has a queue of its own, which forgets a job when it ends. Each
-connection submits, works, or does both. Work is over when the queue says that it has no job left:
-by then a majority of the nodes has every completion on disk.
+The jobs do nothing. Each workload has its own queue, which deletes a job when it finishes. Each
+connection submits jobs, works on them, or does both. A run ends when the queue reports no remaining
+jobs; by then a majority of the nodes has every completion on disk.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from cluster.client.jobs import Facts, Queue
 from hooks import effects
 
 TOGETHER: Final = 500
-"""Jobs in one request."""
-POLL_S: Final = 0.002  # between two looks at the queue: part of the measured time
-WORKING_S: Final = 300.0  # ends what hangs
+"""The number of jobs submitted per request."""
+POLL_S: Final = 0.002  # interval for polling the queue; included in the measured time
+WORKING_S: Final = 300.0  # timeout for a run that hangs
 REMOVAL_S: Final = 10.0
 
 
 class _Workers:
-    """What the workers have begun together. HOT."""
+    """Counts the jobs that all workers have started. Hot path."""
 
     def __init__(self) -> None:
         self.begun = 0
@@ -39,7 +39,7 @@ class _Workers:
         self._reached = trio.Event()
 
     async def work(self, client: Client, queue: str) -> None:
-        """Complete each job by asking for the next."""
+        """Claim jobs until cancelled. Requesting the next job completes the previous one."""
         async with client.jobs(queue) as jobs:
             async for _ in jobs:
                 self.last_at = perf_counter()
@@ -49,14 +49,14 @@ class _Workers:
                     self._reached.set()
 
     async def have_begun(self, jobs: int) -> None:
-        """Wait until so many were begun since the beginning."""
+        """Wait until a total of `jobs` jobs have started."""
         self._awaited, self._reached = jobs, trio.Event()
         if self.begun < jobs:
             await self._reached.wait()
 
 
 async def run_jobs(plan: Plan, open_client: OpenClient) -> Result:
-    """Measure one plan of jobs."""
+    """Run a job workload on a temporary queue."""
     async with AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(open_client(number))
@@ -78,7 +78,7 @@ async def _submit(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result
 
 
 async def _work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
-    """From the first job that starts on."""
+    """Submit all jobs, then time the workers from the start of the first job."""
     await _submit_all(plan, clients, queue.name)
     workers = _Workers()
     started_cpu = process_time()
@@ -92,7 +92,7 @@ async def _work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
 
 
 async def _both(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
-    """The workers are there before the first job is."""
+    """Time submitting and working together, with the workers connected in advance."""
     workers = _Workers()
     async with trio.open_nursery() as nursery:
         for client in clients:
@@ -107,9 +107,9 @@ async def _both(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
 
 
 async def _start(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
-    """Single jobs, each submitted when the one before has started and its time has come."""
+    """Time single jobs. Submit each when it is due and the previous one has started."""
     submitter, worker = clients[:2]
-    workers, to_start, to_answer = _Workers(), Latencies(), Latencies()
+    workers, to_start, to_response = _Workers(), Latencies(), Latencies()
     interval = 1.0 / (plan.rate or START_RATE)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(workers.work, worker, queue.name)
@@ -117,12 +117,12 @@ async def _start(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
         submitted = 0
         while (now := perf_counter()) < began + plan.warm_up_s + plan.seconds:
             await submitter.submit(queue.name, "bench", bytes(plan.value_bytes))
-            answered = perf_counter()
+            responded = perf_counter()
             submitted += 1
             await workers.have_begun(submitted)
             if now >= began + plan.warm_up_s:
                 to_start.add(workers.last_at - now)
-                to_answer.add(answered - now)
+                to_response.add(responded - now)
             await trio.sleep(max(0.0, now + interval - perf_counter()))
         elapsed, cpu = perf_counter() - began, process_time() - began_cpu
         nursery.cancel_scope.cancel()
@@ -131,7 +131,7 @@ async def _start(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
         elapsed_s=elapsed,
         requests=submitted,
         latency_ms=dict(to_start.summary_ms()),
-        parts_ms={"submitted": dict(to_answer.summary_ms())},
+        parts_ms={"submitted": dict(to_response.summary_ms())},
         client_cpu_percent=round(100 * cpu / elapsed, 1),
     )
 
@@ -145,7 +145,7 @@ _MEASURES: Final[dict[str, Callable[[Plan, Sequence[Client], Queue], Awaitable[R
 
 
 async def _submit_all(plan: Plan, clients: Sequence[Client], queue: str) -> None:
-    """All jobs of the plan, each connection with one request under way."""
+    """Submit all of the plan's jobs, with one request in flight per connection."""
     job = effects.submit(queue, "bench", bytes(plan.value_bytes))
     left = plan.events
 
@@ -162,17 +162,17 @@ async def _submit_all(plan: Plan, clients: Sequence[Client], queue: str) -> None
 
 
 async def _emptied(plan: Plan, workers: _Workers, queue: Queue) -> float:
-    """Wait until all jobs are done; returns when that was."""
+    """Wait until all jobs have finished, and return the time."""
     with trio.fail_after(WORKING_S):
         await workers.have_begun(plan.events)
         await _until(queue, lambda found: not found["waiting"] + found["running"])
     return perf_counter()
 
 
-async def _until(queue: Queue, is_so: Callable[[Facts], bool]) -> None:
-    """Wait until the queue says so."""
+async def _until(queue: Queue, condition: Callable[[Facts], bool]) -> None:
+    """Poll the queue's details until they satisfy `condition`."""
     while True:
-        if is_so(await queue.info()):
+        if condition(await queue.info()):
             return
         await trio.sleep(POLL_S)
 

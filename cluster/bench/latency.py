@@ -1,4 +1,4 @@
-"""Exact percentiles of measured times."""
+"""Exact percentiles of measured latencies."""
 
 from array import array
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ PERCENTILES: Final = (50.0, 90.0, 99.0, 99.9)
 
 
 class Latencies:
-    """Times in seconds, all of them kept: eight bytes each, exact, and cheap to add. HOT."""
+    """Stores every sample, in seconds. Each takes eight bytes and is cheap to add. Hot path."""
 
     def __init__(self) -> None:
         self._seconds = array("d")
@@ -19,7 +19,7 @@ class Latencies:
         return len(self._seconds)
 
     def summary_ms(self) -> Mapping[str, float]:
-        """Mean, percentiles and maximum in milliseconds; empty without any time."""
+        """Return the mean, percentiles and maximum in milliseconds, or {} without samples."""
         ordered = sorted(self._seconds)
         if not ordered:
             return {}
@@ -31,6 +31,6 @@ class Latencies:
 
 
 def percentile(ordered: list[float], percent: float) -> float:
-    """The smallest time that at least `percent` of all are not above (nearest rank)."""
+    """Return the nearest-rank percentile of sorted samples."""
     rank = ceil(round(percent * len(ordered) / 100.0, 9))
     return ordered[max(rank, 1) - 1]

@@ -1,5 +1,5 @@
-"""A receiver of webhooks on this machine that does as little as it can: what is measured is the way
-to it."""
+"""A minimal local webhook receiver, so that the benchmark measures delivery and not the
+receiver."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Final
 import trio
 
 PORT: Final = 7479
-"""Where configs/bench-hooks.toml sends to."""
+"""The port that configs/bench-hooks.toml sends to."""
 _READ_BYTES: Final = 64 * 1024
 _LENGTH: Final = b"content-length:"
 _END: Final = b"\r\n\r\n"
 
 Take = Callable[[bytes, bytes], int]
-"""Gets the head and the body of a request, and says with which status it is answered."""
+"""Takes a request's header block and body, and returns the response status."""
 
 
 async def receive(
@@ -25,14 +25,14 @@ async def receive(
     *,
     task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve until cancelled; tells its port."""
+    """Serve until cancelled. Report the bound port through `task_status`."""
     listeners = await trio.open_tcp_listeners(port, host="127.0.0.1")
     task_status.started(listeners[0].socket.getsockname()[1])
     await trio.serve_listeners(partial(_answer, take), listeners)
 
 
 async def _answer(take: Take, stream: trio.SocketStream) -> None:
-    """The requests of one connection, one after the other. HOT."""
+    """Serve the requests of one connection in order. Hot path."""
     rest = b""
     try:
         while True:

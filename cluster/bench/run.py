@@ -1,8 +1,8 @@
-"""Driving a plan: closed loop (so many in flight) or open loop (so many a second).
+"""Run a plan as a closed loop (fixed concurrency) or an open loop (fixed rate).
 
-Requests go through the client's callbacks: no task and no wake-up for each, so that one Python
-process can keep a cluster busy. How busy it was itself is part of the result: near 100 % means that
-the client was measured and not the cluster.
+Requests use the client's callback API, which needs no task or wake-up per request, so one Python
+process can saturate a cluster. The result includes the client's own CPU usage. Near 100%, the
+client was the bottleneck and not the cluster.
 """
 
 from collections import Counter
@@ -20,21 +20,21 @@ from cluster.bench.workload import MARK_BYTES, PREFIX, RATE_DEFAULT, TOPIC, Plan
 from cluster.client import Client
 from cluster.errors import TremulaError
 
-OpenClient = Callable[[int], AbstractAsyncContextManager[Client]]  # number of the connection
-RETRY_S = 0.01  # pause of one slot after an error, so that a dead cluster is not hammered
-TICK_S = 0.001  # an open loop sends what is due this often; part of the measured latency
+OpenClient = Callable[[int], AbstractAsyncContextManager[Client]]  # takes the connection number
+RETRY_S = 0.01  # a slot's backoff after an error, to avoid flooding a failed cluster
+TICK_S = 0.001  # how often an open loop sends due requests; included in the measured latency
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """What was measured."""
+    """The measurements of one plan."""
 
     plan: Plan
     elapsed_s: float
     requests: int
     errors: dict[str, int] = field(default_factory=dict)
     latency_ms: dict[str, float] = field(default_factory=dict)
-    parts_ms: dict[str, dict[str, float]] = field(default_factory=dict)  # of that latency
+    parts_ms: dict[str, dict[str, float]] = field(default_factory=dict)  # latency by stage
     client_cpu_percent: float = 0.0
 
     @property
@@ -43,7 +43,7 @@ class Result:
 
 
 class Meter:
-    """Counts while it is on: warm-up requests are driven the same way and not counted. HOT."""
+    """Records latencies and errors while `on` is set, which excludes the warm-up. Hot path."""
 
     def __init__(self) -> None:
         self.on = False
@@ -51,7 +51,7 @@ class Meter:
         self.errors: Counter[str] = Counter()
 
     def note_error(self, result: Any) -> bool:
-        """True for an error, which is counted like everything else only while this is on."""
+        """Return whether `result` is an error, and count it if the meter is on."""
         if not isinstance(result, TremulaError):
             return False
         if self.on:
@@ -60,7 +60,7 @@ class Meter:
 
 
 async def run(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
-    """Measure one plan."""
+    """Run a request workload and return its measurements."""
     async with AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(open_client(number))
@@ -70,7 +70,7 @@ async def run(plan: Plan, open_client: OpenClient, seed: int = 0) -> Result:
         for name, args in requests.preload():
             await clients[0].request(name, args)
         for client in clients:
-            await client.request("ping")  # connected and greeted before the clock runs
+            await client.request("ping")  # connect and greet before timing starts
         meter = Meter()
         async with trio.open_nursery() as nursery:
             await _drive(plan, clients, requests, meter, nursery)
@@ -107,20 +107,20 @@ async def _drive(
 
 
 async def _closed_loop(plan: Plan, client: Client, requests: Requests, meter: Meter) -> None:
-    """Each answer starts the next request: `depth` are always under way."""
+    """Keep `depth` requests in flight: each response starts the next request."""
     make, send = requests.maker(), client.request_nowait
     add = meter.latencies.add
 
     def slot() -> Callable[[Any], None]:
-        """One request after the other: what is called with the result of each starts the next."""
-        started: float | None = None  # None while none is under way
+        """Return a callback that records a result and sends the slot's next request."""
+        started: float | None = None  # None while no request is in flight
 
         def done(result: Any) -> None:
             nonlocal started
             if isinstance(result, TremulaError):
                 meter.note_error(result)
                 started = None
-                idle.append(done)  # not from here: it may come at once, and again, without end
+                idle.append(done)  # retrying here could fail at once and recurse without end
                 stalled.set()
                 return
             now = perf_counter()
@@ -132,7 +132,7 @@ async def _closed_loop(plan: Plan, client: Client, requests: Requests, meter: Me
 
         return done
 
-    idle = [slot() for _ in range(plan.depth)]  # those that wait to be started from the loop below
+    idle = [slot() for _ in range(plan.depth)]  # slots for the loop below to start
     while True:
         stalled = trio.Event()
         waiting, idle = idle, []
@@ -145,7 +145,7 @@ async def _closed_loop(plan: Plan, client: Client, requests: Requests, meter: Me
 async def _open_loop(
     plan: Plan, clients: Sequence[Client], requests: Requests, meter: Meter
 ) -> None:
-    """Requests start when they are due, however slow the answers are; latency counts from then."""
+    """Send requests on schedule, however slow the responses. Latency counts from the due time."""
     assert plan.rate
     make, add, interval = requests.maker(), meter.latencies.add, 1.0 / plan.rate
     due = perf_counter()
@@ -155,8 +155,8 @@ async def _open_loop(
         while due <= now:
             name, args = make()
 
-            def done(result: Any, due: float = due, counts: bool = meter.on) -> None:
-                if not meter.note_error(result) and counts:
+            def done(result: Any, due: float = due, is_measured: bool = meter.on) -> None:
+                if not meter.note_error(result) and is_measured:
                     add(perf_counter() - due)
 
             clients[number % len(clients)].request_nowait(name, args, done)
@@ -168,12 +168,12 @@ async def _open_loop(
 async def _read(
     events: Any, plan: Plan, clients: Sequence[Client], requests: Requests, meter: Meter
 ) -> None:
-    """Writes at a rate; measured is the time from a write's start until its event arrives."""
-    sent: dict[bytes, tuple[float, bool]] = {}  # by the mark that the value begins with
+    """Write at a fixed rate, and measure the time from each write until its event arrives."""
+    sent: dict[bytes, tuple[float, bool]] = {}  # keyed by the mark at the start of the value
     interval = 1.0 / (plan.rate or RATE_DEFAULT)
     marked = requests.marked()
 
-    def answered(result: Any) -> None:
+    def on_response(result: Any) -> None:
         meter.note_error(result)
 
     async def write() -> None:
@@ -184,7 +184,7 @@ async def _read(
             mark = number.to_bytes(MARK_BYTES, "big")
             sent[mark] = perf_counter(), meter.on
             name, args = marked(mark, number)
-            clients[0].request_nowait(name, args, answered)
+            clients[0].request_nowait(name, args, on_response)
             due += interval
             await trio.sleep_until(due)
 
@@ -192,6 +192,6 @@ async def _read(
         nursery.start_soon(write)
         async for event in events:
             arrived = perf_counter()
-            started, counts = sent.pop(event.data[0][:MARK_BYTES], (arrived, False))
-            if counts:
+            started, is_measured = sent.pop(event.data[0][:MARK_BYTES], (arrived, False))
+            if is_measured:
                 meter.latencies.add(arrived - started)

@@ -1,4 +1,4 @@
-"""What is measured: each workload turns a number into one request."""
+"""The benchmark workloads and the requests that they generate."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -11,48 +11,48 @@ from cluster.protocol import LINEARIZABLE, LOCAL
 PREFIX: Final = "bench/"
 TOPIC: Final = "bench.events"
 MARK_BYTES: Final = 8
-"""Of a value, which tell its reader which write it comes from."""
+"""The length of the value prefix that tells a reader which write an event came from."""
 DRAWS: Final = 256
-"""Random keys that are drawn at a time; some 20 us."""
+"""The number of random keys generated at a time, which takes about 20 us."""
 CONSUMED: Final = "bench.consumed"
 CONSUMED_KEYS: Final = 512
 CONSUMED_BATCH: Final = 500
 CONSUME: Final = ("partitioned", "competing")
-"""The workloads in which the connections are members of a group and take what is there."""
+"""The workloads in which the connections consume a backlog as members of a group."""
 READ: Final = ("watch", "deliver")
-"""The workloads that measure how long an event takes to its reader."""
+"""The workloads that measure the latency from a write to a reader of its event."""
 HANDLED: Final = "bench.hooks"
 HANDLE, REACT = "handle", "react"
-"""The workloads of `cluster bench hooks`, by the handler in `cluster.bench.hook`."""
+"""The workloads of `cluster bench hooks`, which use the handler in `cluster.bench.hook`."""
 SEND: Final = "send"
-"""The workload of `cluster bench webhooks`, by the webhook in configs/bench-hooks.toml."""
+"""The workload of `cluster bench webhooks`, which uses the webhook in configs/bench-hooks.toml."""
 SENT: Final = "bench.webhooks"
 REACT_RATE: Final = 20.0
-"""Events a second, so that each finds an idle cluster."""
+"""Events per second, low enough for the cluster to be idle when each arrives."""
 SUBMIT, WORK, BOTH, START = JOBS = "submit", "work", "jobs", "start"
 """The workloads of `cluster bench jobs`."""
 START_RATE: Final = 20.0
-"""Jobs a second, so that each finds an idle cluster."""
+"""Jobs per second, low enough for the cluster to be idle when each arrives."""
 RATE_DEFAULT: Final = 200.0
-"""Of those, writes a second."""
+"""The default writes per second of the latency workloads."""
 
 Request = tuple[str, list[Any]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """One measurement: what, how much at a time, for how long."""
+    """The parameters of one measurement: workload, concurrency and duration."""
 
     workload: str = "put"
     connections: int = 1
     depth: int = 1  # requests in flight on each connection (closed loop)
     batch: int = 1  # operations in one request
-    rate: float | None = None  # requests a second over all connections (open loop)
+    rate: float | None = None  # requests per second over all connections (open loop)
     value_bytes: int = 100
     keys: int = 10_000
     local: bool = False
-    in_turn: bool = False  # the keys one after the other instead of at random
-    events: int = 30_000  # there to be consumed
+    in_turn: bool = False  # use keys sequentially instead of at random
+    events: int = 30_000  # events or jobs to process
     warm_up_s: float = 1.0
     seconds: float = 5.0
 
@@ -79,21 +79,21 @@ class Plan:
 
     @property
     def hooks(self) -> bool:
-        """Whether it needs the handlers of the benchmark."""
+        """Whether the workload needs the benchmark's handlers."""
         return self.workload in (HANDLE, REACT, SEND)
 
     @property
     def consumes(self) -> bool:
-        """Whether members of a group take events, instead of requests that are sent."""
+        """Whether the workload consumes events in a group instead of sending requests."""
         return self.workload in CONSUME
 
     @property
     def reads(self) -> bool:
-        """Whether it is the way of an event to a reader that is timed."""
+        """Whether the workload measures the latency from a write to a reader."""
         return self.workload in READ
 
 
-# What a newcomer wants to know first, and what we compare with etcd.
+# The default suite: the figures that a new user wants first, and those that we compare with etcd.
 SUITE: Final = (
     Plan(workload="put"),
     Plan(workload="put", depth=64),
@@ -123,7 +123,7 @@ WEBHOOK_SUITE: Final = (Plan(workload=SEND, rate=REACT_RATE),)
 
 @dataclass(slots=True)
 class Requests:
-    """The requests of a plan: keys and values made beforehand, so that little is measured of us."""
+    """Generates a plan's requests from precomputed keys and values, to minimize client overhead."""
 
     plan: Plan
     random: Random
@@ -135,18 +135,18 @@ class Requests:
         self.value = self.random.randbytes(self.plan.value_bytes)
 
     def maker(self) -> Callable[[], Request]:
-        """A function that makes the next request. HOT."""
+        """Return a function that builds the next request. Hot path."""
         return _MAKERS[self.plan.workload](self)
 
     def marked(self) -> Callable[[bytes, int], Request]:
-        """A function that makes write number n, whose value begins with a mark."""
+        """Return a function that builds write number n, with a mark at the start of its value."""
         rest, keys = self.value[MARK_BYTES:], self.keys
         if self.plan.workload == "watch":
             return lambda mark, n: ("put", [keys[n % len(keys)], mark + rest, None, None])
         return lambda mark, n: ("publish", [TOPIC, None, mark + rest, None, None])
 
     def preload(self) -> list[Request]:
-        """What must be in the store before the measurement."""
+        """Return the requests that populate the store before the measurement."""
         if self.plan.consumes:
             return self._events(CONSUMED)
         if self.plan.workload == HANDLE:
@@ -157,7 +157,8 @@ class Requests:
         return [("batch", [puts[first : first + 500]]) for first in range(0, len(puts), 500)]
 
     def _events(self, topic: str) -> list[Request]:
-        """What the members of a group will take, over enough keys that each gets its share."""
+        """Return batches of events, spread over enough keys for each group member to get a
+        share."""
         events = [
             [topic, f"k{number % CONSUMED_KEYS}", self.value, None, None]
             for number in range(self.plan.events)
@@ -189,7 +190,7 @@ def _publish(requests: Requests) -> Callable[[], Request]:
 
 
 def _chooser(requests: Requests) -> Callable[[], str]:
-    """Random keys, uniformly; drawing some at a time is half the price of one at a time."""
+    """Return a key generator. Random keys are uniform and drawn in bulk, which halves the cost."""
     keys, choices = requests.keys, requests.random.choices
     if requests.plan.in_turn:
         return cycle(keys).__next__
