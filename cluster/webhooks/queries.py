@@ -1,5 +1,4 @@
-"""Requests that show the webhooks of the cluster, and what became of their requests. No secret is
-in any of them."""
+"""Read requests for webhooks and their delivery attempts. No response contains a secret."""
 
 from __future__ import annotations
 
@@ -20,14 +19,14 @@ SHOWN: Final = 100
 
 
 def list_(context: ReadContext) -> list[dict[str, Any]]:
-    """`webhook.list` -> maps, by id."""
+    """Handle `webhook.list`: return the details of each webhook, ordered by id."""
     connection = context.machine.connection
     now_ms = context.machine.wall_ms
     return [facts(connection, endpoint, now_ms) for endpoint in webhook_state.load(connection)]
 
 
 def show(context: ReadContext, webhook: str) -> dict[str, Any]:
-    """`webhook.show` -> a map, as `webhook.list` has it."""
+    """Handle `webhook.show`: return one webhook in the format of `webhook.list`."""
     connection = context.machine.connection
     found = webhook_state.find(connection, webhook)
     if found is None:
@@ -38,7 +37,7 @@ def show(context: ReadContext, webhook: str) -> dict[str, Any]:
 def deliveries_(
     context: ReadContext, webhook: str, before: int | None, limit: int | None
 ) -> list[dict[str, Any]]:
-    """`webhook.deliveries` -> maps, the newest first. Webhooks of files have them as well."""
+    """Handle `webhook.deliveries`, newest first. This also covers webhooks defined in files."""
     machine = context.machine
     if registrations.find(machine.connection, webhook) is None:
         raise Rejected.of(webhook_state.unknown(machine.connection, webhook))
@@ -47,7 +46,7 @@ def deliveries_(
 
 
 def answer(context: ReadContext, webhook: str, number: int) -> bytes:
-    """`webhook.answer` -> the beginning of what the receiver said."""
+    """Handle `webhook.answer`: return the start of the receiver's response."""
     connection = context.machine.connection
     found = attempt_log.answer(connection, webhook, number)
     if found is None:
@@ -57,8 +56,8 @@ def answer(context: ReadContext, webhook: str, number: int) -> bytes:
 
 
 def facts(connection: apsw.Connection, endpoint: Endpoint, now_ms: int) -> dict[str, Any]:
-    """What everybody may know of a webhook who may see the handlers."""
-    known = registrations.find(connection, endpoint.id)
+    """Return the details of a webhook that are visible to any caller who may list handlers."""
+    registration = registrations.find(connection, endpoint.id)
     group = load_group(connection, group_name(endpoint.id))
     last = attempt_log.page(connection, endpoint.id, None, 1)
     return {
@@ -68,12 +67,12 @@ def facts(connection: apsw.Connection, endpoint: Endpoint, now_ms: int) -> dict[
         "events": endpoint.definition["pattern"],
         "definition": endpoint.definition,
         "secrets": {
-            key: [until_ms for _, until_ms in kept if until_ms is None or until_ms > now_ms]
-            for key, kept in endpoint.contents.items()
+            key: [until_ms for _, until_ms in versions if until_ms is None or until_ms > now_ms]
+            for key, versions in endpoint.contents.items()
         },
         "is_verified": endpoint.is_verified,
-        "enabled": known is not None and bool(known.enabled),
-        "disabled_reason": None if known is None else known.disabled_reason,
+        "enabled": registration is not None and bool(registration.enabled),
+        "disabled_reason": None if registration is None else registration.disabled_reason,
         "dead_letters": 0 if group is None else group.dead_held,
         "last": last[0] if last else None,
         "created_ms": endpoint.created_ms,
