@@ -1,5 +1,7 @@
-"""What `cluster doctor` should say of queues: jobs that wait for somebody who is not there. The
-leader says it, so that it is said once."""
+"""Findings for `cluster doctor` about waiting jobs that no worker will claim.
+
+Only the leader reports them, so that each appears once.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ NAMES_TOLD_MAX = 5
 
 
 class JobFindings:
-    """A check of the node."""
+    """The node's check for queues without workers and jobs without handlers."""
 
     def __init__(self, machine: Callable[[], Machine], leads: Callable[[], bool]) -> None:
         self._machine = machine
@@ -33,9 +35,9 @@ class JobFindings:
             queue = handler.policy.get("queue")
             if queue is not None and not handler.removed:
                 patterns.setdefault(queue, []).append(handler.policy["job"])
-        for facts in queues.listing(machine.connection):
-            if facts["waiting"] and not facts["paused"]:
-                yield from _one(machine, facts["queue"], facts["waiting"], patterns)
+        for summary in queues.listing(machine.connection):
+            if summary["waiting"] and not summary["paused"]:
+                yield from _one(machine, summary["queue"], summary["waiting"], patterns)
 
 
 def _one(
@@ -50,14 +52,14 @@ def _one(
         return
     nodes = [name for name, *_ in machine.members]
     if any(member.partition("/")[0] not in nodes for member in members):
-        return  # a program takes jobs of any name
+        return  # an external worker accepts jobs of any name
     known = [compiled(text) for text in patterns.get(queue, ())]
-    strange = [
+    unhandled = [
         name
         for name in tables.names_waiting(machine.connection, QUEUE_PREFIX + queue)
         if not any(pattern.matches(name) for pattern in known)
     ]
-    if strange:
-        told = ", ".join(strange[:NAMES_TOLD_MAX])
-        text = f"queue {queue}: no node has a handler for jobs called {told}"
+    if unhandled:
+        names = ", ".join(unhandled[:NAMES_TOLD_MAX])
+        text = f"queue {queue}: no node has a handler for jobs called {names}"
         yield Finding("jobs", "warning", text, "`cluster hook list` shows the handlers.")

@@ -1,7 +1,6 @@
-"""Waiting for the end of a job, on any node.
+"""Wait on any node for a job to finish.
 
-A wait looks again and again, less often the longer it lasts: it learns of an end after a tenth of
-the time that the job took, or a quarter of a second.
+The wait polls at an interval of a tenth of the time waited so far, between 5 and 250 ms.
 """
 
 from __future__ import annotations
@@ -21,17 +20,18 @@ LOOK_EVERY_S_MAX: Final = 0.25
 
 
 async def wait(node: ServedNode, queue: str, identity: int, timeout_ms: int | None) -> object:
-    """`job.wait [queue, id, timeout_ms]` -> `{state, result, error}`; nil: it is not over."""
-    began = trio.current_time()
+    """Handle `job.wait`: return `{state, result, error}`, or None if the job is still
+    unfinished."""
+    started = trio.current_time()
     with trio.move_on_after(min(timeout_ms or WAIT_MS, WAIT_MS) * 0.001):
         while True:
-            # One that was submitted elsewhere may not have come here yet.
+            # A job submitted through another node may not have been applied here yet.
             if identity <= node.machine.revision:
                 found = listing.end_of(node.machine.connection, queue, identity)
                 if isinstance(found, Rejection):
                     raise Rejected.of(found)
                 if found is not None:
                     return found
-            passed = trio.current_time() - began
-            await trio.sleep(min(max(passed / 10, LOOK_EVERY_S), LOOK_EVERY_S_MAX))
+            elapsed = trio.current_time() - started
+            await trio.sleep(min(max(elapsed / 10, LOOK_EVERY_S), LOOK_EVERY_S_MAX))
     return None
