@@ -1,7 +1,7 @@
-"""Keeps the next slots of schedules where their time zones have them now.
+"""Keep the next slot of each schedule consistent with the current time zone data.
 
-Governments change the rules of time zones, and machines learn of it with their updates. The leader
-looks at all schedules when it begins to lead, and again every minute, a few at a time.
+Governments change time zone rules, and machines receive the changes through updates. The leader
+checks all schedules, a page at a time, when it is elected and then every minute.
 """
 
 from __future__ import annotations
@@ -17,22 +17,23 @@ LOOK_EVERY_S: Final = 60.0
 
 
 class Slots:
-    """Of one node. Says what is to be moved; the timekeeper proposes it."""
+    """Finds the slots that need to move. The node's timekeeper proposes the moves."""
 
     def __init__(self) -> None:
-        self._after = ""  # the name that was looked at last
+        self._after = ""  # the last schedule name checked
         self._next_look = 0.0
 
     def followed(self) -> None:
-        """This node does not lead: when it does, it looks at once."""
+        """Reset while this node is not the leader, so that it checks as soon as it is elected."""
         self._after, self._next_look = "", 0.0
 
     def moves(self, connection: apsw.Connection, now: float, wall_ms: int) -> list[list[Any]]:
-        """The argument of `schedule.move`; mostly empty."""
+        """Check the next page if due, and return the argument of `schedule.move` (usually
+        empty)."""
         if now < self._next_look:
             return []
         if not self._after:
-            ZoneInfo.clear_cache()  # the files may be newer
+            ZoneInfo.clear_cache()  # the time zone files may have been updated
         found, self._after = firing.moves(connection, self._after, wall_ms)
         if not self._after:
             self._next_look = now + LOOK_EVERY_S
