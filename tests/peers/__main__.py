@@ -30,7 +30,7 @@ Bench = EtcdBench | NatsBench
 def prepare(
     peer: str, binary: str | None, folder: Path, seconds: float, keys: int
 ) -> tuple[PeerCluster, Bench]:
-    """A cluster that is not started yet, and its workloads."""
+    """Return the peer's cluster, not yet started, and its workloads."""
     if peer == "nats":
         nats = NatsCluster(find_nats(binary), folder)
         return nats, NatsBench(nats, seconds)
@@ -50,7 +50,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.keys < PUTS_EACH or options.keys % PUTS_EACH:
         parser.error(f"--keys must be a multiple of {PUTS_EACH}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the servers end with us
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit cleanly to stop the servers
     try:
         with tempfile.TemporaryDirectory(dir=options.folder, prefix="peer-bench-") as folder:
             cluster, bench = prepare(
@@ -71,7 +71,7 @@ def main() -> int:
 
 
 def report(cluster: PeerCluster, bench: Bench, names: list[str], rounds: int) -> None:
-    """Run, print each row as it comes, and the table."""
+    """Run the workloads, printing each row as it completes and the table at the end."""
     rows: list[Row] = []
     for number in range(1, rounds + 1):
         for name in names:

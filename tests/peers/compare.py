@@ -42,11 +42,11 @@ WARM_UP_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """One comparison: the peer's workloads, of which the better one counts in each round, ours,
-    and the bound that the ratio is held to, if any.
+    """One comparison between the peer's workloads and ours, with an optional bound on the ratio.
 
-    `unit` "/s" is better when it is larger, "ms" when it is smaller. `settings` is what our nodes'
-    files say for it: other workloads would pay for the handlers of this one.
+    The peer's best workload counts in each round. Higher is better for the unit "/s", and lower for
+    "ms". `settings` is extra configuration for our nodes. It is set per comparison so that other
+    workloads do not pay for this one's handlers.
     """
 
     theirs: tuple[str, ...]
@@ -56,7 +56,7 @@ class Pair:
     settings: str = ""
 
     def better(self, rows: Sequence[Row]) -> float:
-        """What the peer did at its best."""
+        """Return the peer's best result."""
         if self.unit == "ms":
             return min(row.p50_ms for row in rows)
         return max(row.per_second for row in rows)
@@ -68,7 +68,7 @@ class Pair:
 
 
 def _ours(workload: str, depth: int = 1, connections: int = 1, batch: int = 1) -> tuple[str, ...]:
-    """The options of `cluster bench`; `depth` is for each connection."""
+    """Return the options for `cluster bench`. `depth` is per connection."""
     return (
         "-w", workload, "--depth", str(depth), "--connections", str(connections),
         "--batch", str(batch),
@@ -76,7 +76,7 @@ def _ours(workload: str, depth: int = 1, connections: int = 1, batch: int = 1) -
 
 
 Round = tuple[float, float, float, float]
-"""What a workload gave, ours and theirs, and what an operation took of the servers' processors."""
+"""Our result, the peer's result, and each side's server CPU time per operation."""
 
 HANDLER = '[hooks]\nmodules = ["cluster.bench.hook"]\n'
 HANDLE = ("hooks", "-w", "handle", "--events", "60000")
@@ -106,8 +106,11 @@ PAIRS = {
 
 
 def ours(cluster: RealCluster, arguments: tuple[str, ...], seconds: float) -> dict[str, float]:
-    """`cluster bench` in a process of its own: operations "/s", median "ms", "client" in percent,
-    "us" of processor time for each operation."""
+    """Run `cluster bench` in a subprocess.
+
+    Return the throughput ("/s"), median latency ("ms"), client CPU in percent ("client") and server
+    CPU time per operation ("us").
+    """
     before = servers_seconds(cluster)
     finished = subprocess.run(
         [
@@ -133,13 +136,13 @@ def ours(cluster: RealCluster, arguments: tuple[str, ...], seconds: float) -> di
 
 
 def servers_seconds(cluster: RealCluster) -> float:
-    """Processor time of our nodes so far, with their handler hosts."""
+    """Return the CPU time that our nodes and their handler hosts have used so far."""
     return sum(map(tree_cpu_seconds, our_processes(cluster)))
 
 
 @contextmanager
 def paused(processes: list[int]) -> Iterator[None]:
-    """The cluster that is not measured takes no turn at all: even an idle one has heartbeats."""
+    """Suspend the cluster that is not being measured, since even an idle one sends heartbeats."""
     for process in processes:
         os.kill(process, signal.SIGSTOP)
     try:
@@ -154,7 +157,7 @@ def our_processes(*clusters: RealCluster) -> list[int]:
 
 
 async def our_gap(cluster: RealCluster) -> float:
-    """Seconds from kill -9 of our leader to the next acknowledged put at any survivor."""
+    """Return the seconds from kill -9 of our leader until a survivor acknowledges a put."""
     leader = await cluster.leader()
     survivors = [label for label in ("a", "b", "c") if label != leader]
     acknowledged = trio.Event()
@@ -189,7 +192,7 @@ async def our_gap(cluster: RealCluster) -> float:
 
 
 async def compare(options: argparse.Namespace, folder: Path) -> int:
-    """Run all rounds and print the table; 1 when a ratio misses its bound."""
+    """Run all rounds and print the table. Return 1 if a ratio misses its bound."""
     (folder / "peer").mkdir()
     print(disk_note(folder), file=sys.stderr)
     peer, bench = prepare(options.peer, options.binary, folder / "peer", options.seconds, KEYS)
@@ -225,7 +228,7 @@ async def compare(options: argparse.Namespace, folder: Path) -> int:
 
 
 async def failovers(cluster: RealCluster, bench: Bench, count: int) -> list[tuple[float, float]]:
-    """How long nobody could write after kill -9 of the leader: ours and theirs, in seconds."""
+    """Measure write downtime after kill -9 of the leader, as (ours, theirs) in seconds."""
     gaps: list[tuple[float, float]] = []
     for number in range(1, count + 1):
         gap = await our_gap(cluster)
@@ -236,7 +239,7 @@ async def failovers(cluster: RealCluster, bench: Bench, count: int) -> list[tupl
 
 
 def chosen(peer: str, only: Sequence[str]) -> dict[str, Pair]:
-    """The comparisons whose names contain one of `only`; all without."""
+    """Return the comparisons whose names contain an item of `only`, or all if it is empty."""
     pairs = PAIRS[peer]
     return {
         name: pair for name, pair in pairs.items() if not only or any(part in name for part in only)
@@ -246,7 +249,7 @@ def chosen(peer: str, only: Sequence[str]) -> dict[str, Pair]:
 def note_round(
     number: int, name: str, mine: dict[str, float], rows: Sequence[Row], unit: str
 ) -> None:
-    """One line as soon as it is known, with what each client took of a processor."""
+    """Print one comparison's results for a round, with each client's CPU usage."""
     theirs = ", ".join(
         f"{row.workload} {row.p50_ms if unit == 'ms' else row.per_second:.1f}"
         f" (client {row.client_cores:.0%}, others {row.other_cores:.0%})"
@@ -264,7 +267,7 @@ def report(
     rates: dict[str, list[Round]],
     gaps: list[tuple[float, float]],
 ) -> int:
-    """The table of medians. The ratio is the median of the rounds' ratios."""
+    """Print the table of medians. The ratio is the median of the per-round ratios."""
     missed = 0
     print(f"{'workload':32} {'Tremula':>10} {peer.title:>12} {'ratio':>6} {'bound':>7}   us each")
     for name, measured in rates.items():
@@ -306,9 +309,9 @@ def main() -> int:
     if len(peers) > 1 and queues != peers:
         parser.error("etcd and nats are compared alone, job queues with each other")
     options.peer = peers[0]
-    there = ["jobs"] if queues else PAIRS[options.peer]
-    if options.only and not any(part in name for part in options.only for name in there):
-        parser.error(f"--only: there are {'; '.join(there)}")
+    available = ["jobs"] if queues else PAIRS[options.peer]
+    if options.only and not any(part in name for part in options.only for name in available):
+        parser.error(f"--only: there are {'; '.join(available)}")
     try:
         with tempfile.TemporaryDirectory(prefix="compare-") as folder:
             if queues:

@@ -1,4 +1,4 @@
-"""What is measured of etcd; README.md has the table of the workloads."""
+"""The etcd benchmarks. README.md lists the workloads."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class EtcdBench:
         }
 
     def fill(self) -> None:
-        """Every key exists before anything is measured, so that each put is an update."""
+        """Create all keys before measuring, so that every put is an update."""
         with self._connected(self._cluster.leader(), 1) as connections:
             calls = workloads.transactions(self._keys)
             workloads.exactly(connections[0], calls, self._keys // workloads.PUTS_EACH)
@@ -71,7 +71,7 @@ class EtcdBench:
             )
 
     def _kill_leader(self, name: str, number: int) -> Row:
-        """The killed member comes back before this returns."""
+        """Measure the downtime after killing the leader, then restart the killed member."""
         leader = self._cluster.leader()
         with ExitStack() as stack:
             survivors = [

@@ -10,7 +10,7 @@ from tests.peers.peer_cluster import HOST, NoPeer, PeerCluster
 
 
 class NoEtcd(NoPeer):
-    """There is no etcd to measure."""
+    """The etcd binary was not found."""
 
     def __str__(self) -> str:
         return (
@@ -20,7 +20,7 @@ class NoEtcd(NoPeer):
 
 
 def find_etcd(path: str | None) -> str:
-    """The binary: the one named, or the one in PATH."""
+    """Return the given etcd binary, or the one in PATH."""
     found = shutil.which(path or "etcd")
     if found is None:
         raise NoEtcd
@@ -28,7 +28,7 @@ def find_etcd(path: str | None) -> str:
 
 
 class EtcdCluster(PeerCluster):
-    """etcd as it comes."""
+    """An etcd cluster with default settings."""
 
     name = "etcd"
 

@@ -1,6 +1,6 @@
-"""The few etcd v3 messages that the benchmark speaks, in protobuf's wire format by hand.
+"""Protobuf encoding, without a library, of the few etcd v3 messages that the benchmark uses.
 
-Field numbers are those of etcd's `rpc.proto` and `kv.proto`, which never change.
+The field numbers come from etcd's `rpc.proto` and `kv.proto`, and never change.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ def put(key: bytes, value: bytes) -> bytes:
 
 
 def get(key: bytes) -> bytes:
-    """A linearizable read: `serializable` is left false."""
+    """Encode a linearizable read (`serializable` is left false)."""
     return _bytes(1, key)
 
 
 def transaction_of_puts(pairs: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """A Txn without comparisons: every put is in `success`, as a RequestOp with a request_put."""
+    """Encode a Txn without comparisons. Each put is a RequestOp with a request_put in `success`."""
     return b"".join(_bytes(2, _bytes(2, put(key, value))) for key, value in pairs)
 
 
@@ -33,7 +33,7 @@ def watch_prefix(prefix: bytes) -> bytes:
 
 
 def leads(status: bytes) -> bool:
-    """Whether the member that sent this StatusResponse says that it is the leader itself."""
+    """Return whether the sender of this StatusResponse reports itself as the leader."""
     fields = dict(_fields(status))
     header = dict(_fields(_as_bytes(fields.get(1, b""))))
     leader = fields.get(4, 0)

@@ -1,7 +1,7 @@
-"""The workloads: closed loops, watch latency at a fixed rate, the gap that a dead leader leaves.
+"""The etcd workloads: closed loops, watch latency at a fixed rate, and failover downtime.
 
-One thread and one selector drive all connections. Every loop ends at its deadline, and what is
-under way then is waited for, so that a failed call is never mistaken for an unfinished one.
+One thread and one selector drive all connections. At its deadline each loop waits for the calls in
+flight, so that a failed call is never mistaken for an unfinished one.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ Call = tuple[bytes, bytes]
 
 
 def puts(keys: int) -> Iterator[Call]:
-    """100-byte values to `keys` keys in turn. Encoded beforehand, as are the others."""
+    """Cycle through puts of 100-byte values to `keys` keys. All calls are encoded in advance."""
     return cycle([(etcd.PUT, etcd.put(key(number), VALUE)) for number in range(keys)])
 
 
 def gets(keys: int) -> Iterator[Call]:
-    """Linearizable reads of keys that exist, in a scattered order."""
-    # a prime step: neighbours in time are no neighbours in the tree
+    """Cycle through linearizable reads of existing keys, in scattered order."""
+    # With a prime step, consecutive reads are not adjacent in the tree.
     return cycle([(etcd.RANGE, etcd.get(key(n * 7919 % keys))) for n in range(keys)])
 
 
 def transactions(keys: int) -> Iterator[Call]:
-    """Transactions of puts; a transaction may not touch a key twice."""
+    """Cycle through transactions of puts. A transaction may not write a key twice."""
     return cycle(
         [
             (etcd.TXN, etcd.transaction_of_puts((key(n), VALUE) for n in range(at, at + PUTS_EACH)))
@@ -57,7 +57,7 @@ def key(number: int) -> bytes:
 def closed_loop(
     connections: Sequence[GrpcConnection], in_flight: int, calls: Iterator[Call], seconds: float
 ) -> Measured:
-    """Keep `in_flight` calls under way, spread over the connections, for `seconds`."""
+    """Keep `in_flight` calls in flight, spread over the connections, for `seconds`."""
     started: dict[GrpcConnection, dict[int, float]] = {one: {} for one in connections}
     latencies: list[float] = []
     clock = time.perf_counter
@@ -91,7 +91,7 @@ def closed_loop(
 
 
 def exactly(connection: GrpcConnection, calls: Iterator[Call], count: int) -> None:
-    """Make `count` calls, one after the other."""
+    """Make `count` calls sequentially."""
     for path, message in islice(calls, count):
         connection.request(path, message)
 
@@ -99,11 +99,11 @@ def exactly(connection: GrpcConnection, calls: Iterator[Call], count: int) -> No
 def watch_latency(
     writer: GrpcConnection, watcher: GrpcConnection, rate: int, seconds: float
 ) -> Measured:
-    """From sending a put, at a fixed rate whatever the server does, to its watch event."""
+    """Measure the time from a put to its watch event. The rate is fixed, however slow etcd is."""
     clock = time.perf_counter
     watcher.open_stream(etcd.WATCH, etcd.watch_prefix(WATCHED))
     watcher.flush()
-    while not watcher.receive():  # the answer to the creation
+    while not watcher.receive():  # wait until the watch is created
         watcher.flush()
     total = int(rate * seconds)
     sent_at: list[float] = []
@@ -136,10 +136,11 @@ def watch_latency(
 
 
 def gap_after(kill: Callable[[], None], survivors: Sequence[GrpcConnection]) -> float:
-    """Seconds from `kill()` to the next acknowledged put at any survivor.
+    """Return the seconds from `kill()` until a survivor acknowledges a put.
 
-    A new put goes to every survivor each `PROBE_S`, because one that arrives while there is no
-    leader is dropped and only ends with etcd's request timeout of 7 s: the gap is the cluster's.
+    A put that arrives while there is no leader is dropped, and only fails after etcd's request
+    timeout of 7 s. To measure the cluster's downtime and not that timeout, a new put is sent to
+    every survivor every `PROBE_S`.
     """
     calls = puts(1)
     clock = time.perf_counter

@@ -1,10 +1,9 @@
-"""gRPC over HTTP/2 (RFC 9113), as much of it as a benchmark of etcd needs, and fast.
+"""A minimal, fast gRPC client over HTTP/2 (RFC 9113) for benchmarking etcd.
 
-A call costs the client about ten microseconds, a quarter of what the usual clients take, so that
-on shared cores the server keeps the machine to itself. For that it leaves out: TLS, padding,
-CONTINUATION, and the decoding of response headers (a unary call has failed exactly if it ended
-without a message). Requests use HPACK's dynamic table as ordinary clients do: the server's work
-per request is the usual one.
+A call costs the client about ten microseconds, a quarter of what the usual clients need, which
+leaves shared cores to the server. The client omits TLS, padding, CONTINUATION and the decoding of
+response headers: a unary call counts as failed if and only if it ends without a message. Requests
+use HPACK's dynamic table like ordinary clients, so the server does its usual work per request.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ ACK, END_STREAM, END_HEADERS = 1, 1, 4
 SETTING_TABLE_SIZE, SETTING_INITIAL_WINDOW = 1, 4
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_MAX = (1 << 31) - 1
-"""Granted to the server once: a run receives less than these 2 GiB on one connection."""
+"""The flow-control window, granted once. A run receives less than 2 GiB on one connection."""
 RECEIVE_BYTES = 1 << 18
 
 _FRAME = struct.Struct(">BHBBI")
@@ -26,17 +25,17 @@ _MESSAGE = struct.Struct(">BI")
 
 
 class CallFailed(Exception):
-    """The server ended a call without a message, or the connection."""
+    """The server closed the connection, or ended a call without a message."""
 
 
 class GrpcConnection:
-    """One connection. Calls and answers are buffered: `flush` sends, `receive` reads once."""
+    """A connection with buffered calls and responses: `flush` sends, and `receive` reads once."""
 
     def __init__(self, host: str, port: int, timeout_s: float = 5.0) -> None:
         self.authority = f"{host}:{port}"
         self.socket = socket.create_connection((host, port), timeout_s)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # the kernel's own timeout: settimeout() would cost a poll before every read
+        # Use kernel timeouts, because settimeout() adds a poll before every read.
         self.socket.settimeout(None)
         limit = struct.pack("ll", int(timeout_s), int(timeout_s % 1 * 1e6))
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
@@ -58,24 +57,26 @@ class GrpcConnection:
         return self.socket.fileno()
 
     def call(self, path: bytes, message: bytes) -> int:
-        """Begin a unary call; its stream id."""
+        """Start a unary call, and return its stream id."""
         return self._begin(path, message, END_STREAM)
 
     def open_stream(self, path: bytes, message: bytes) -> int:
-        """Begin a streaming call with its first message."""
+        """Start a streaming call with its first message, and return its stream id."""
         stream = self._begin(path, message, 0)
         self._streams.add(stream)
         return stream
 
     def flush(self) -> None:
-        """Send what is buffered; waits when the socket is full."""
+        """Send the buffered data, blocking if the socket is full."""
         if self._out:
             self.socket.sendall(self._out)
             self._out.clear()
 
     def receive(self) -> list[tuple[int, bytes]]:
-        """Read once. Finished unary calls and stream messages, each as (stream id, message);
-        failed calls are in `failed`. Raises CallFailed when the connection ended."""
+        """Read once, and return unary responses and stream messages as (stream id, message).
+
+        Add failed calls to `failed`. Raise CallFailed if the connection is closed.
+        """
         try:
             data = self.socket.recv(RECEIVE_BYTES)
         except BlockingIOError:
@@ -85,13 +86,13 @@ class GrpcConnection:
         return self._parse(self._in + data if self._in else data)
 
     def request(self, path: bytes, message: bytes) -> bytes:
-        """One unary call, waited for. Only on a connection without other calls."""
+        """Make a unary call and wait for it. No other call may be in flight on the connection."""
         stream = self.call(path, message)
         self.flush()
         while True:
-            for finished, answer in self.receive():
+            for finished, response in self.receive():
                 if finished == stream:
-                    return answer
+                    return response
             self.flush()
             if stream in self.failed:
                 raise CallFailed(f"{path.decode()} failed at {self.authority}")
@@ -120,7 +121,7 @@ class GrpcConnection:
 
     def _headers(self, path: bytes) -> bytes:
         if path == self._indexed_path:
-            return b"\x83\x86\xc1\xc0\xbf\xbe"  # POST, http, and the four entries made below
+            return b"\x83\x86\xc1\xc0\xbf\xbe"  # POST, http, and the four entries added below
         if self._indexed_path is None:
             self._indexed_path = path
             authority = self.authority.encode()
@@ -161,7 +162,7 @@ class GrpcConnection:
         return finished
 
     def _split(self, stream: int, finished: list[tuple[int, bytes]]) -> None:
-        """A stream's messages, each as soon as it is whole."""
+        """Move a stream's complete messages from its buffer to `finished`."""
         data = self._messages[stream]
         while len(data) >= 5 and len(data) >= 5 + (size := _MESSAGE.unpack_from(data)[1]):
             finished.append((stream, data[5 : 5 + size]))
@@ -190,5 +191,5 @@ def frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
 
 
 def _text(text: bytes) -> bytes:
-    """An HPACK string without Huffman coding, shorter than 127 bytes (RFC 7541 §5.2)."""
+    """Encode an HPACK string of under 127 bytes without Huffman coding (RFC 7541 §5.2)."""
     return bytes([len(text)]) + text

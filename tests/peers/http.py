@@ -44,22 +44,22 @@ REQUESTS_PER_S = 1_000
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A figure of the table: what each round gave, and its bound."""
+    """A row of the table, with each round's value and an optional bound."""
 
     name: str
     bound: float | None = None
-    is_most: bool = False  # the bound is the most that it may be
+    is_most: bool = False  # the bound is a maximum
     found: list[float] = field(default_factory=list)
 
     def __str__(self) -> str:
         value = statistics.median(self.found)
-        is_held = self.bound is None or (value <= self.bound) == self.is_most or value == self.bound
+        is_met = self.bound is None or (value <= self.bound) == self.is_most or value == self.bound
         bound = "" if self.bound is None else f"{'<=' if self.is_most else '>='} {self.bound}"
-        return f"{self.name:52} {value:10.2f}  {bound:9}{'' if is_held else 'MISSED'}"
+        return f"{self.name:52} {value:10.2f}  {bound:9}{'' if is_met else 'MISSED'}"
 
 
 class Gateway:
-    """Ours: its process, and the nodes behind it."""
+    """Our gateway process and the nodes behind it."""
 
     def __init__(self, cluster: RealCluster, pid: int, port: int) -> None:
         self.port = port
@@ -67,7 +67,7 @@ class Gateway:
         self._pid = pid
 
     def seconds(self) -> tuple[float, float]:
-        """Processor time of the gateway and of the nodes."""
+        """Return the CPU time of the gateway and of the nodes."""
         return tree_cpu_seconds(self._pid), servers_seconds(self._cluster)
 
 
@@ -84,7 +84,7 @@ def both() -> Iterator[bytes]:
 
 
 def pages() -> Iterator[bytes]:
-    """Of a hundred events, which the first puts left."""
+    """Yield requests for pages of 100 events, which the initial puts created."""
     return (request("GET", f"{PREFIX}/events?after={n % KEYS}&limit=100") for n in count(100))
 
 
@@ -93,7 +93,7 @@ def coded(value: bytes) -> str:
 
 
 def etcd_calls(verb: str, value: bytes | None = None) -> Iterator[bytes]:
-    """The same through etcd's gateway, whose keys and values are Base64 in JSON."""
+    """Yield the equivalent requests for etcd's gateway, which takes Base64 in JSON."""
     for number in count():
         fields = {"key": coded(b"bench/%d" % (number % KEYS))}
         if value is not None:
@@ -102,18 +102,18 @@ def etcd_calls(verb: str, value: bytes | None = None) -> Iterator[bytes]:
 
 
 def fill(port: int, path: str, puts: list[dict[str, object]], branch: str) -> None:
-    """Write all keys before anything is measured, a hundred in a transaction."""
+    """Write all keys before measuring, 100 per transaction."""
     connection = HTTPConnection(HOST, port)
     for first in range(0, KEYS, 100):
         connection.request("POST", path, json.dumps({branch: puts[first : first + 100]}))
         response = connection.getresponse()
-        told = response.read()
-        assert response.status == 200, told
+        body = response.read()
+        assert response.status == 200, body
     connection.close()
 
 
 def event_latency(port: int, seconds: float) -> Measured:
-    """From sending a publish, `EVENTS_PER_S`, to its event at a WebSocket."""
+    """Measure the time from a publish to its event on a WebSocket, at `EVENTS_PER_S`."""
     latencies: list[float] = []
     wanted = int(seconds * EVENTS_PER_S)
 
@@ -144,14 +144,14 @@ def event_latency(port: int, seconds: float) -> Measured:
 
 
 class Bench:
-    """All lines of the table; `measure` adds a round."""
+    """Collects the rows of the table. `measure` adds one round."""
 
     def __init__(self, cluster: RealCluster, gateway: Gateway, etcd: EtcdCluster) -> None:
         self._cluster, self._gateway, self._etcd = cluster, gateway, etcd
         self.lines: dict[str, Line] = {}
 
     def measure(self, seconds: float) -> None:
-        """Everything once, whoever is compared one after the other."""
+        """Run every workload once, measuring the compared systems back to back."""
         theirs = {"get": etcd_calls("range"), "put": etcd_calls("put", VALUE)}
         for verb, calls in (("get", gets), ("put", puts)):
             with paused(self._etcd.processes()):
@@ -165,27 +165,34 @@ class Bench:
             self._ours("page of 100 events, 8 in flight", pages(), seconds, connections=8)
             native = ours(self._cluster, ("-w", "watch"), seconds)["ms"]
             self._add("event to native subscriber, 200/s: median (ms)", native)
-            told = event_latency(self._gateway.port, seconds)
-            self._add("event to WebSocket, 200/s: median (ms)", told.median_ms, 5, is_most=True)
+            websocket = event_latency(self._gateway.port, seconds)
             self._add(
-                "event to WebSocket, 200/s: 99 % (ms)", told.percentile_ms(99), 10, is_most=True
+                "event to WebSocket, 200/s: median (ms)", websocket.median_ms, 5, is_most=True
             )
-            asked = drive(self._gateway.port, both(), seconds, rate=REQUESTS_PER_S)
-            self._add("API at 1,000/s: 99 % (ms)", asked.percentile_ms(99), 100, is_most=True)
+            self._add(
+                "event to WebSocket, 200/s: 99 % (ms)",
+                websocket.percentile_ms(99),
+                10,
+                is_most=True,
+            )
+            api = drive(self._gateway.port, both(), seconds, rate=REQUESTS_PER_S)
+            self._add("API at 1,000/s: 99 % (ms)", api.percentile_ms(99), 100, is_most=True)
             self._streams(seconds)
 
     def _streams(self, seconds: float) -> None:
-        """What writes over the native port keep while many wait for events: in turns, since a
-        machine has moods that last for seconds."""
+        """Compare native write throughput with and without idle event streams.
+
+        The two cases alternate, because a machine's speed drifts over periods of seconds.
+        """
         found: dict[bool, list[float]] = {True: [], False: []}
         for _ in range(STREAM_TURNS):
-            for is_beside in found:
+            for has_streams in found:
                 waiting = [HttpConnection(self._gateway.port) for _ in range(IDLE_STREAMS)]
-                for stream in waiting if is_beside else ():
+                for stream in waiting if has_streams else ():
                     stream.socket.sendall(request("GET", f"{PREFIX}/events/stream?pattern=quiet"))
                     assert stream.socket.recv(1 << 16).startswith(b"HTTP/1.1 200")
                 arguments = ("-w", "put", "--depth", "64")
-                found[is_beside].append(ours(self._cluster, arguments, seconds)["/s"])
+                found[has_streams].append(ours(self._cluster, arguments, seconds)["/s"])
                 for stream in waiting:
                     stream.socket.close()
         ratio = statistics.median(found[True]) / statistics.median(found[False])

@@ -1,6 +1,7 @@
-"""HTTP/1.1 for benchmarks: requests encoded before they are due, answers cut at their length.
+"""A minimal HTTP/1.1 client for benchmarks.
 
-May not: understand more than the two servers say that are measured.
+Requests are encoded before they are sent, and responses are framed by Content-Length. It only needs
+to understand the responses of the two measured servers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ HOST = "127.0.0.1"
 
 
 class HttpConnection:
-    """One connection with one request under way."""
+    """A connection with one request in flight at a time."""
 
     def __init__(self, port: int) -> None:
         self.socket = socket.create_connection((HOST, port))
@@ -26,13 +27,13 @@ class HttpConnection:
         self._answer = b""
 
     def send(self, request: bytes, due: float) -> None:
-        """Send a whole request, whose time began at `due`."""
+        """Send a complete request, whose latency counts from `due`."""
         self.due = due
         self._answer = b""
         self.socket.sendall(request)
 
     def receive(self) -> bool | None:
-        """Take what came: whether it was done; None: the answer is not complete."""
+        """Read once. Return whether the status is 2xx, or None if the response is incomplete."""
         part = self.socket.recv(1 << 20)
         if not part:
             raise ConnectionError("the server hung up")
@@ -45,7 +46,7 @@ class HttpConnection:
 
 
 def request(method: str, path: str, body: bytes = b"") -> bytes:
-    """A request as programs send it."""
+    """Encode a request with the headers that a typical client sends."""
     head = f"{method} {path} HTTP/1.1\r\nHost: {HOST}\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
@@ -53,8 +54,10 @@ def request(method: str, path: str, body: bytes = b"") -> bytes:
 def drive(
     port: int, requests: Iterator[bytes], seconds: float, *, connections: int = 64, rate: int = 0
 ) -> Measured:
-    """As many requests as the server takes, one on each connection; or `rate` of them a second,
-    each timed from when it was due."""
+    """Send requests as fast as the server responds, with one in flight per connection.
+
+    With `rate`, send that many per second instead, and time each from when it was due.
+    """
     opened = [HttpConnection(port) for _ in range(connections)]
     with selectors.EpollSelector() as selector:
         for connection in opened:

@@ -1,4 +1,4 @@
-"""What is measured of NATS JetStream; README.md has the table of the workloads."""
+"""The NATS JetStream benchmarks. README.md lists the workloads."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ WARM_UP_S = 0.5
 DELIVERY_RATE = 200
 CONSUMERS = 3
 EVENTS = 120_000
-"""So many are there to be consumed."""
+"""The size of the backlog in the consumer workloads."""
 TRIES, PAUSE_S = 10, 0.5
 
 
 class NatsBench:
-    """The workloads of NATS. Publishers are connected to the stream's leader, consumers to that
-    of their consumer: NATS's fastest case."""
+    """The NATS workloads.
+
+    Publishers connect to the stream's leader and consumers to their consumer's leader, which is the
+    fastest case for NATS.
+    """
 
     def __init__(self, cluster: NatsCluster, seconds: float) -> None:
         self._cluster = cluster
@@ -45,7 +48,7 @@ class NatsBench:
         }
 
     def fill(self) -> None:
-        """A stream needs nothing before it is measured."""
+        """Do nothing: a stream needs no initial data."""
 
     def _publish(
         self, connections: int, in_flight: int, shape: workloads.Shape, weight: int = 1
@@ -66,7 +69,7 @@ class NatsBench:
         return run
 
     def _deliver(self, name: str, number: int) -> Row:
-        """An ordered consumer: pushed, in order, without acknowledgements."""
+        """Measure latency to an ordered consumer: pushed, in order, without acknowledgements."""
         leader = self._cluster.leader()
         subject = b"bench.deliver"
         with self._connected(leader, 2) as (publisher, consumer):
@@ -90,32 +93,36 @@ class NatsBench:
                 self._delete(ordered)
 
     def _partitioned(self, name: str, number: int) -> Row:
-        """A consumer of its own for each member and subject, which remembers its place: it
-        acknowledges the newest message of what arrived together, and with it all before."""
+        """Measure consumption with one durable consumer per member and subject.
+
+        Each member acknowledges the newest message of a read, which covers all earlier ones.
+        """
         subjects = [f"bench.part.{part}" for part in range(CONSUMERS)]
         config = {"ack_policy": "all", "max_ack_pending": -1}
         return self._consume(name, number, subjects, [(config, one) for one in subjects])
 
     def _competing(self, name: str, number: int) -> Row:
-        """One consumer for three clients; each message is acknowledged."""
+        """Measure three clients that share one consumer and acknowledge every message."""
         config = {"ack_policy": "explicit", "max_ack_pending": CONSUMERS * workloads.PULL * 2}
         return self._consume(name, number, ["bench.jobs"], [(config, "bench.jobs")])
 
     def _consume(
         self, name: str, number: int, subjects: list[str], consumers: list[tuple[Any, str]]
     ) -> Row:
-        """Fill the subjects, then take everything from them with three clients."""
+        """Fill the subjects, then drain them with three clients."""
         leader = self._cluster.leader()
         with self._connected(leader, 1) as (connection,):
             for subject in subjects:
                 connection.request(f"$JS.API.STREAM.PURGE.{STREAM}", {"filter": subject})
             workloads.fill(connection, [one.encode() for one in subjects], EVENTS)
-        made = [self._consumer({"durable_name": "", **one}, subject) for one, subject in consumers]
-        every = len(made) == 1
+        created = [
+            self._consumer({"durable_name": "", **one}, subject) for one, subject in consumers
+        ]
+        every = len(created) == 1
         pullers: list[workloads.Puller] = []
         try:
             for turn in range(CONSUMERS):
-                consumer, at = made[turn % len(made)]
+                consumer, at = created[turn % len(created)]
                 pullers.append(workloads.Puller(self._cluster.connect(at), STREAM, consumer, every))
             return measure(
                 self._cluster,
@@ -128,11 +135,11 @@ class NatsBench:
         finally:
             for puller in pullers:
                 puller.connection.close()
-            for consumer, _ in made:
+            for consumer, _ in created:
                 self._delete(consumer)
 
     def _consumer(self, config: dict[str, Any], subject: str) -> tuple[str, int]:
-        """Create one; its name, and the member that leads it."""
+        """Create a consumer, and return its name and the member that leads it."""
         name = next(self._names)
         config = {"filter_subject": subject, **config}
         if "durable_name" in config:
@@ -140,11 +147,11 @@ class NatsBench:
         else:
             config["name"] = name
         request = {"stream_name": STREAM, "config": config, "action": "create"}
-        answer = self._ask(f"$JS.API.CONSUMER.CREATE.{STREAM}.{name}.{subject}", request)
-        return name, int(answer["cluster"]["leader"].removeprefix("m"))
+        response = self._ask(f"$JS.API.CONSUMER.CREATE.{STREAM}.{name}.{subject}", request)
+        return name, int(response["cluster"]["leader"].removeprefix("m"))
 
     def _ask(self, subject: str, request: dict[str, Any]) -> Any:
-        """One that was paused until now says for a moment that it is not available."""
+        """Send an API request with retries: a server is briefly unavailable after a pause."""
         for _ in range(TRIES - 1):
             with self._connected(self._cluster.leader(), 1) as (connection,):
                 try:

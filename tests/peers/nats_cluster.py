@@ -1,4 +1,4 @@
-"""Three NATS servers on loopback with JetStream: file storage, and an fsync before each answer."""
+"""Three NATS JetStream servers on loopback, with file storage and an fsync before each ack."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ STREAM_BYTES_MAX = 4 << 30
 
 
 class NoNats(NoPeer):
-    """There is no NATS server to measure."""
+    """The nats-server binary was not found."""
 
     def __str__(self) -> str:
         return (
@@ -24,7 +24,7 @@ class NoNats(NoPeer):
 
 
 def find_nats(path: str | None) -> str:
-    """The binary: the one named, or the one in PATH."""
+    """Return the given nats-server binary, or the one in PATH."""
     found = shutil.which(path or "nats-server")
     if found is None:
         raise NoNats
@@ -50,17 +50,17 @@ class NatsCluster(PeerCluster):
         return ["--config", str(file)]
 
     def prepare(self) -> None:
-        """Create the stream once there is somebody who can."""
+        """Wait until JetStream is ready, then create the stream."""
         self.leader()
-        with_stream = self.connect(0)
+        connection = self.connect(0)
         try:
-            self.create_stream(with_stream)
+            self.create_stream(connection)
         finally:
-            with_stream.close()
+            connection.close()
         self.leader()
 
     def create_stream(self, connection: NatsConnection) -> None:
-        """Atomic batches are allowed where the server has them (2.12)."""
+        """Create the stream, allowing atomic batches if the server supports them (2.12)."""
         config: dict[str, Any] = {
             "name": STREAM,
             "subjects": ["bench.>"],
@@ -79,13 +79,13 @@ class NatsCluster(PeerCluster):
         return tuple(int(part) for part in self.version.split(".")[:2]) >= (2, 12)
 
     def leader_now(self) -> int | None:
-        """Before there is a stream, any member, as soon as all of them answer for JetStream."""
-        answers = [self._ask(member) for member in self.running()]
-        if not all(answers):
+        """Return the stream's leader. Before it exists, return 0 once all members respond."""
+        responses = [self._ask(member) for member in self.running()]
+        if not all(responses):
             return None
         if not self._created:
             return 0
-        groups = [answer.get("cluster", {}) for answer in answers]
+        groups = [response.get("cluster", {}) for response in responses]
         replicas = [replica for group in groups for replica in group.get("replicas", ())]
         leaders = {group.get("leader") for group in groups}
         if len(leaders) != 1 or None in leaders or not all(one.get("current") for one in replicas):
@@ -96,16 +96,16 @@ class NatsCluster(PeerCluster):
         return NatsConnection(HOST, self.client_ports[member])
 
     def _ask(self, member: int) -> dict[str, Any]:
-        """What JetStream says at this member; empty while it does not answer."""
+        """Return a member's JetStream info, or {} if it does not respond."""
         try:
             connection = NatsConnection(HOST, self.client_ports[member], timeout_s=1.0)
         except OSError:
             return {}
         try:
             subject = f"$JS.API.STREAM.INFO.{STREAM}" if self._created else "$JS.API.INFO"
-            answer = connection.request(subject)
+            response = connection.request(subject)
             self.version = connection.server_version
-            return answer
+            return response
         except (NatsFailed, OSError):
             return {}
         finally:

@@ -1,8 +1,8 @@
-"""The NATS text protocol, as much of it as a benchmark of JetStream needs, and fast.
+"""A minimal, fast client of the NATS text protocol for benchmarking JetStream.
 
-A command is bytes that the caller made before the clock started; what arrives is cut out of the
-buffer with `bytes.find`, without a task, a future or a dictionary for each message. Left out: TLS,
-authentication, reconnecting. Nothing is left out that would save the server work.
+The caller encodes commands before timing starts. Incoming messages are sliced from the buffer with
+`bytes.find`, without a task, future or dictionary per message. The client omits TLS, authentication
+and reconnecting, but nothing that would reduce the server's work.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _HELLO = (
 
 
 class NatsFailed(Exception):
-    """The server refused something, or the connection ended."""
+    """The server rejected a request, or the connection was closed."""
 
 
 class Message(NamedTuple):
-    """One message as it arrived; `header` is empty without headers."""
+    """A received message. `header` is empty if it has no headers."""
 
     subject: bytes
     subscription: int
@@ -36,7 +36,7 @@ _message = Message._make
 
 
 class NatsConnection:
-    """One connection. Commands and messages are buffered: `flush` sends, `receive` reads once."""
+    """A connection with buffered commands and messages: `flush` sends, `receive` reads once."""
 
     def __init__(self, host: str, port: int, timeout_s: float = 5.0) -> None:
         self.address = f"{host}:{port}"
@@ -48,7 +48,7 @@ class NatsConnection:
         self._subscriptions = 0
         self._inbox_open = False
         self.server_version = ""
-        self.send = self._out.extend  # any commands, as bytes
+        self.send = self._out.extend  # buffers encoded commands
 
     def fileno(self) -> int:
         return self.socket.fileno()
@@ -57,13 +57,13 @@ class NatsConnection:
         self.socket.close()
 
     def flush(self) -> None:
-        """Send what is buffered; waits when the socket is full."""
+        """Send the buffered data, blocking if the socket is full."""
         if self._out:
             self.socket.sendall(self._out)
             self._out.clear()
 
     def receive(self) -> list[Message]:
-        """Read once: all messages that are whole by then."""
+        """Read once, and return all complete messages."""
         try:
             data = self.socket.recv(RECEIVE_BYTES)
         except TimeoutError:
@@ -73,15 +73,15 @@ class NatsConnection:
         return self._parse(self._in + data if self._in else data)
 
     def subscribe(self, subject: bytes) -> int:
-        """Its number, which messages carry."""
+        """Subscribe, and return the subscription id that its messages will carry."""
         self._subscriptions += 1
         self.send(b"SUB %b %d\r\n" % (subject, self._subscriptions))
         return self._subscriptions
 
     def request(self, subject: str, body: object = None) -> dict[str, Any]:
-        """Ask the JetStream API and wait; raises NatsFailed when it refuses or is not there.
+        """Call the JetStream API and wait. Raise NatsFailed if it fails or is unavailable.
 
-        Only while nothing else arrives on this connection.
+        Use this only while no other messages arrive on the connection.
         """
         if not self._inbox_open:
             self._inbox_open = True
@@ -95,7 +95,7 @@ class NatsConnection:
                     return _answer(subject, message)
 
     def _parse(self, data: bytes) -> list[Message]:
-        """HOT."""
+        """Return the complete messages in `data`, and buffer the rest. Hot path."""
         found: list[Message] = []
         add, find, at = found.append, data.find, data.startswith
         position, end = 0, len(data)
@@ -139,7 +139,7 @@ class NatsConnection:
 def publish(
     subject: bytes, payload: bytes, reply: bytes = b"", headers: dict[str, str] | None = None
 ) -> bytes:
-    """The command that publishes one message; an acknowledgement comes to `reply`."""
+    """Encode the command that publishes one message. The acknowledgement is sent to `reply`."""
     target = b"%b %b" % (subject, reply) if reply else subject
     if not headers:
         return b"PUB %b %d\r\n%b\r\n" % (target, len(payload), payload)
@@ -152,7 +152,7 @@ def publish(
 def _answer(subject: str, message: Message) -> dict[str, Any]:
     if message.header:  # no responders: JetStream is not up yet
         raise NatsFailed(f"{subject}: {message.header.decode().strip()}")
-    answer: dict[str, Any] = json.loads(message.payload)
-    if "error" in answer:
-        raise NatsFailed(f"{subject}: {answer['error'].get('description')}")
-    return answer
+    response: dict[str, Any] = json.loads(message.payload)
+    if "error" in response:
+        raise NatsFailed(f"{subject}: {response['error'].get('description')}")
+    return response

@@ -1,7 +1,7 @@
-"""The workloads of JetStream: closed loops of publishes, latency to a consumer, consumption.
+"""The JetStream workloads: closed publish loops, latency to a consumer, and consumption.
 
-One thread and one selector drive all connections. A publish is a command made beforehand whose
-acknowledgement comes to an inbox of its own; what is under way at the deadline is waited for.
+One thread and one selector drive all connections. Each publish is encoded in advance and has its
+own inbox for the acknowledgement. At the deadline, a loop waits for the calls in flight.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ PAYLOAD = b"v" * 100
 BATCH = 100
 """Messages in one batch."""
 PULL = 500
-"""Messages that a consumer asks for at a time; it asks again when half of them are there."""
+"""The messages that a consumer requests at a time. It requests more once half have arrived."""
 
 _BATCH_NUMBER = b"00000000"
 _numbers = itertools.count(1)
@@ -29,8 +29,11 @@ _numbers = itertools.count(1)
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How a slot of a closed loop publishes: `command(inbox)` gives the bytes of one call, which
-    is over after so many acknowledgements; `numbered` commands get a fresh number each time."""
+    """Describes how a slot of a closed loop publishes.
+
+    `command(inbox)` encodes one call, which completes after `acknowledgements` acks. A `numbered`
+    command gets a new batch id each time.
+    """
 
     command: Callable[[bytes], bytes]
     acknowledgements: int
@@ -38,17 +41,17 @@ class Shape:
 
 
 def single(subject: bytes) -> Shape:
-    """One message, one acknowledgement."""
+    """Publish one message with one acknowledgement."""
     return Shape(lambda inbox: publish(subject, PAYLOAD, inbox), 1)
 
 
 def pipelined(subject: bytes) -> Shape:
-    """A batch as any client can send it: a hundred messages, each with its acknowledgement."""
+    """Publish a batch as any client can: 100 messages, each with its own acknowledgement."""
     return Shape(lambda inbox: publish(subject, PAYLOAD, inbox) * BATCH, BATCH)
 
 
 def atomic(subject: bytes) -> Shape:
-    """An atomic batch (NATS 2.12): all or none, one acknowledgement for the last message."""
+    """Publish an atomic batch (NATS 2.12), in which only the last message is acknowledged."""
 
     def command(inbox: bytes) -> bytes:
         number = _BATCH_NUMBER.decode()
@@ -86,7 +89,7 @@ class _Slot:
 def closed_loop(
     connections: Sequence[NatsConnection], in_flight: int, shape: Shape, seconds: float
 ) -> Measured:
-    """Keep `in_flight` calls under way, spread over the connections, for `seconds`. HOT."""
+    """Keep `in_flight` calls in flight, spread over the connections, for `seconds`. Hot path."""
     slots: dict[bytes, _Slot] = {}
     base = b"%b.%x." % (connections[0].inbox, next(_numbers))
     for connection in connections:
@@ -111,7 +114,7 @@ def closed_loop(
                 now = clock()
                 for subject, _, _, _, payload in messages:
                     if subject not in slots:
-                        continue  # late, of a loop before this one, which counted it as failed
+                        continue  # a late ack from an earlier loop, which counted it as failed
                     slot = slots[subject]
                     slot.missing -= 1
                     if b'"error"' in payload:
@@ -131,7 +134,7 @@ def closed_loop(
 
 
 def fill(connection: NatsConnection, subjects: Sequence[bytes], events: int) -> None:
-    """Publish so many events, in turn to the subjects, and wait until all are stored."""
+    """Publish `events` messages round-robin to the subjects, and wait until all are stored."""
     inbox = b"%b.%x" % (connection.inbox, next(_numbers))
     connection.subscribe(inbox)
     block = b"".join(publish(subjects[n % len(subjects)], PAYLOAD, inbox) for n in range(1_000))
@@ -151,9 +154,9 @@ def delivery_latency(
     rate: int,
     seconds: float,
 ) -> Measured:
-    """From sending a publish, at a fixed rate, to its message at the consumer.
+    """Measure the time from a publish to its delivery to the consumer, at a fixed rate.
 
-    The caller has opened the consumer; what it gets has the subject that was published to.
+    The caller opens the consumer. Delivered messages keep the subject that they were published to.
     """
     clock = time.perf_counter
     inbox = b"%b.%x" % (publisher.inbox, next(_numbers))
@@ -187,14 +190,14 @@ def delivery_latency(
 
 @dataclass(slots=True)
 class Puller:
-    """One client of a pull consumer. `every`: acknowledge each message, or only the newest one."""
+    """A client of a pull consumer. With `every` it acks each message, otherwise only the newest."""
 
     connection: NatsConnection
     stream: str
     consumer: str
     every: bool
     inbox: bytes = b""
-    wanted: int = 0  # asked for and not there yet
+    wanted: int = 0  # messages requested but not yet received
 
     def open(self) -> None:
         self.inbox = b"%b.%x" % (self.connection.inbox, next(_numbers))
@@ -202,7 +205,7 @@ class Puller:
         self.ask()
 
     def ask(self) -> None:
-        """Keep at least half of PULL under way."""
+        """Request more messages once at most half of PULL is outstanding."""
         if self.wanted > PULL // 2:
             return
         request = b'{"batch":%d,"expires":30000000000}' % (PULL - self.wanted)
@@ -211,7 +214,7 @@ class Puller:
         self.wanted = PULL
 
     def take(self, messages: Sequence[Message]) -> int:
-        """Acknowledge what arrived; how many events that were. HOT."""
+        """Acknowledge the received messages, and return their number. Hot path."""
         events = [reply for _, _, reply, header, _ in messages if not header]
         if len(events) != len(messages):
             raise NatsFailed(f"{self.consumer}: {messages[-1].header.decode().strip()}")
@@ -224,27 +227,27 @@ class Puller:
         return len(events)
 
     def unacknowledged(self) -> int:
-        """How many messages of its consumer the server waits for."""
-        answer = self.connection.request(f"$JS.API.CONSUMER.INFO.{self.stream}.{self.consumer}")
-        return int(answer["num_ack_pending"])
+        """Return the number of this consumer's messages whose ack the server is waiting for."""
+        response = self.connection.request(f"$JS.API.CONSUMER.INFO.{self.stream}.{self.consumer}")
+        return int(response["num_ack_pending"])
 
 
 def consume(pullers: Sequence[Puller], events: int, seconds: float) -> Measured:
-    """Take and acknowledge up to `events` within about `seconds`. No latencies: it is a rate.
+    """Receive and acknowledge up to `events` messages in about `seconds`, measuring only the rate.
 
-    When all were taken, it lasts until the server knows every acknowledgement.
+    If all messages are received, timing continues until the server has every acknowledgement.
     """
     clock = time.perf_counter
-    of = {puller.connection: puller for puller in pullers}
+    by_connection = {puller.connection: puller for puller in pullers}
     taken = 0
-    with _selecting(list(of)) as selector:
+    with _selecting(list(by_connection)) as selector:
         begin = clock()
         for puller in pullers:
             puller.open()
             puller.connection.flush()
         while taken < events and clock() < begin + seconds:
             for selected, _ in selector.select(1.0):
-                taken += of[selected.data].take(selected.data.receive())
+                taken += by_connection[selected.data].take(selected.data.receive())
                 selected.data.flush()
         while taken == events and any(puller.unacknowledged() for puller in pullers):
             if clock() > begin + seconds + DRAIN_S:

@@ -1,4 +1,4 @@
-"""Three server processes of another system on loopback, and what they cost."""
+"""Run three servers of another system on loopback, and measure their CPU and memory usage."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ HOST = "127.0.0.1"
 
 
 class NoPeer(Exception):
-    """There is no such server to measure; the message says how to get one."""
+    """The system to measure is not installed. The message explains how to install it."""
 
 
 class PeerCluster(ABC):
-    """Use as a context manager; the processes end with it and the folder is the caller's."""
+    """A context manager that starts and stops the server processes. The caller owns the folder."""
 
     name = ""
 
@@ -36,7 +36,7 @@ class PeerCluster(ABC):
 
     @property
     def title(self) -> str:
-        """What stands in tables and rows."""
+        """The name and version shown in tables and rows."""
         return f"{self.name} {self.version}"
 
     def __enter__(self) -> Self:
@@ -59,11 +59,11 @@ class PeerCluster(ABC):
 
     @abstractmethod
     def arguments(self, member: int) -> list[str]:
-        """How this member is started, new or again from its data folder."""
+        """Return the arguments that start a member, or restart it from its data folder."""
 
     @abstractmethod
     def leader_now(self) -> int | None:
-        """The member that leads if every running member is ready, without waiting."""
+        """Return the leader if all running members are ready, or None. Do not wait."""
 
     def prepare(self) -> None:
         """Wait until the cluster can be used."""
@@ -78,11 +78,11 @@ class PeerCluster(ABC):
                 self.command(member),
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # a Ctrl-C is ours to pass on
+                start_new_session=True,  # Ctrl-C reaches only us, and we stop the servers
             )
 
     def kill(self, member: int) -> None:
-        """kill -9, and wait until it is gone."""
+        """Send SIGKILL to a member and wait for it to exit."""
         process = self._processes[member]
         if process is not None:
             process.send_signal(signal.SIGKILL)
@@ -94,7 +94,7 @@ class PeerCluster(ABC):
             self.kill(member)
 
     def leader(self) -> int:
-        """The member that leads, once every running member is ready."""
+        """Wait until all running members are ready, and return the leader."""
         deadline = time.monotonic() + READY_S
         while time.monotonic() < deadline:
             found = self.leader_now()
@@ -104,14 +104,14 @@ class PeerCluster(ABC):
         raise TimeoutError(f"no leader within {READY_S} s; see {self._folder}/m*.log")
 
     def processes(self) -> list[int]:
-        """The process ids of the running members."""
+        """Return the process ids of the running members."""
         return [process.pid for process in self._processes if process is not None]
 
     def running(self) -> list[int]:
         return [member for member, process in enumerate(self._processes) if process is not None]
 
     def cpu_seconds(self) -> list[float]:
-        """User and system time of each member so far."""
+        """Return each member's user and system CPU time so far."""
         return [_cpu_seconds(process.pid) if process else 0.0 for process in self._processes]
 
     def resident_mib(self) -> list[float]:
@@ -119,7 +119,7 @@ class PeerCluster(ABC):
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on now; all held at once, so that they differ."""
+    """Return unused ports. They are all bound at the same time, so they are distinct."""
     sockets = [socket.create_server((HOST, 0)) for _ in range(count)]
     ports = [int(one.getsockname()[1]) for one in sockets]
     for one in sockets:
@@ -128,7 +128,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def machine_busy_seconds() -> float:
-    """What all cores together have spent on anything but idling, by anybody."""
+    """Return the machine's non-idle CPU time, summed over all cores and processes."""
     fields = [int(field) for field in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
     idle, waiting_for_disk = fields[3], fields[4]
     return (sum(fields) - idle - waiting_for_disk) / os.sysconf("SC_CLK_TCK")

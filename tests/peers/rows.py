@@ -1,4 +1,4 @@
-"""What a run of one workload gave, and the table of them."""
+"""Benchmark results, and the table that summarizes them."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pathlib import Path
 from tests.peers.peer_cluster import PeerCluster, machine_busy_seconds
 
 CLIENT_CORES_MAX = 0.5
-"""A client busier than this fraction of one core may be what is measured: the table says so."""
+"""A client that uses more than this fraction of a core may be the bottleneck, and is flagged."""
 FSYNCS = 50
 FSYNC_MS_MAX = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measured:
-    """What one run of one workload gave. Latencies in seconds, one per call, sorted."""
+    """The result of one run of a workload. `latencies` has one per call, in seconds, sorted."""
 
     calls: int
     failed: int
@@ -57,7 +57,7 @@ class Row:
 
 
 Workload = Callable[[str, int], Row]
-"""Its name and the number of the round -> what it gave."""
+"""Takes the workload's name and the round number, and returns the result."""
 
 
 def measure(
@@ -68,7 +68,7 @@ def measure(
     weight: int,
     run: Callable[[], Measured],
 ) -> Row:
-    """Run a workload, and note what everybody spent on it. `weight`: operations in one call."""
+    """Run a workload and record its CPU usage. `weight` is the number of operations per call."""
     busy_before = machine_busy_seconds()
     servers_before, client_before = cluster.cpu_seconds(), time.process_time()
     measured = run()
@@ -96,7 +96,7 @@ def measure(
 
 
 def gap_row(cluster: PeerCluster, name: str, number: int, seconds: float) -> Row:
-    """A gap without service, in `p50_ms` and `p99_ms`."""
+    """Return a row that reports downtime in `p50_ms` and `p99_ms`."""
     return Row(
         peer=cluster.title,
         workload=name,
@@ -115,7 +115,7 @@ def gap_row(cluster: PeerCluster, name: str, number: int, seconds: float) -> Row
 
 
 def table(rows: list[Row]) -> str:
-    """Medians over the rounds, one line per workload; the last three columns in cores."""
+    """Format the medians over all rounds, one line per workload. The last 3 columns are cores."""
     lines = [
         f"{'workload':20} {'per second':>10} {'p50 ms':>8} {'p99 ms':>8}"
         f" {'us/call':>8} {'client':>7} {'servers':>8} {'others':>7}"
@@ -141,7 +141,7 @@ def table(rows: list[Row]) -> str:
 
 
 def in_memory(folder: Path) -> bool:
-    """Whether an fsync under `folder` costs nothing because there is no disk."""
+    """Return whether `folder` is on an in-memory file system, where fsync is free."""
     best = max(
         (line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()),
         key=lambda mount: len(mount[0]) if folder.is_relative_to(mount[0]) else -1,
@@ -150,8 +150,11 @@ def in_memory(folder: Path) -> bool:
 
 
 def disk_note(folder: Path) -> str:
-    """What an fsync costs under `folder` now. 4 ms sharp is no disk: on a busy machine a process
-    that sleeps in an fsync may get its processor back only with the scheduler's next tick."""
+    """Measure and describe the current cost of an fsync in `folder`.
+
+    Exactly 4 ms indicates a busy machine and not a slow disk: a process that sleeps in fsync may
+    not be scheduled again until the next scheduler tick.
+    """
     if in_memory(folder.resolve()):
         return f"{folder} is in memory: an fsync costs nothing there, the figures say nothing"
     times: list[float] = []

@@ -1,4 +1,4 @@
-"""The benchmark's gRPC client against a server scripted by hand: framing, windows, failure."""
+"""Test the benchmark's gRPC client against a scripted server: framing, flow control and errors."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.peers.grpc_wire import (
 
 
 class Server:
-    """The other end of one connection."""
+    """The server side of one connection."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -44,13 +44,13 @@ class Server:
         return self._socket.recv(count, socket.MSG_WAITALL)
 
     def frame(self) -> tuple[int, int, int, bytes]:
-        """The next frame that the client sent: kind, flags, stream, body."""
+        """Read the client's next frame as (kind, flags, stream, body)."""
         high, low, kind, flags, stream = struct.unpack(">BHBBI", self.take(9))
         size = high << 16 | low
         return kind, flags, stream, self.take(size) if size else b""
 
     def silent(self) -> bool:
-        """Whether the client has sent nothing more."""
+        """Return whether the client has sent no further data."""
         self._socket.setblocking(False)
         try:
             self._socket.recv(1, socket.MSG_PEEK)
@@ -79,7 +79,7 @@ def server() -> Iterator[Server]:
     one.close()
 
 
-def test_a_second_call_refers_to_the_headers_of_the_first(server: Server) -> None:
+def test_second_call_reuses_indexed_headers(server: Server) -> None:
     """HPACK's dynamic table makes the second request's headers six bytes."""
     first, second = server.client.call(b"/x/Y", b"one"), server.client.call(b"/x/Y", b"two")
     server.client.flush()
@@ -92,8 +92,8 @@ def test_a_second_call_refers_to_the_headers_of_the_first(server: Server) -> Non
     assert server.frame() == (DATA, END_STREAM, second, b"\x00\x00\x00\x00\x03two")
 
 
-def test_an_answer_may_arrive_in_any_pieces(server: Server) -> None:
-    """Wherever the stream of bytes is cut, the call ends with its message, once."""
+def test_response_can_arrive_in_fragments(server: Server) -> None:
+    """However the bytes are split, the call returns its message exactly once."""
     for piece in range(1, 40):
         stream = server.client.call(b"/x/Y", b"")
         data = server.answer(stream, b"reply")
@@ -105,14 +105,14 @@ def test_an_answer_may_arrive_in_any_pieces(server: Server) -> None:
 
 
 def test_a_call_that_ends_without_a_message_has_failed(server: Server) -> None:
-    """gRPC reports an error in headers that end the stream; nothing counts it as an answer."""
+    """gRPC reports errors in headers that end the stream. They do not count as a response."""
     stream = server.client.call(b"/x/Y", b"")
     server.send(frame(HEADERS, END_HEADERS | END_STREAM, stream, b"\x88"))
     assert server.client.receive() == []
     assert server.client.failed == {stream}
 
 
-def test_calls_wait_for_the_window_and_go_in_order(server: Server) -> None:
+def test_calls_wait_for_flow_control_and_keep_their_order(server: Server) -> None:
     """No more than 65,535 bytes are sent before the server grants more."""
     server.client.call(b"/x/Y", b"a" * 40_000)
     server.client.call(b"/x/Y", b"b" * 40_000)
@@ -126,8 +126,8 @@ def test_calls_wait_for_the_window_and_go_in_order(server: Server) -> None:
     assert [server.frame()[3][5:6] for _ in range(4)][1::2] == [b"b", b"c"]
 
 
-def test_a_ping_is_answered_with_its_own_bytes(server: Server) -> None:
-    """etcd measures the connection with pings and would give a silent one up."""
+def test_ping_is_acknowledged_with_its_payload(server: Server) -> None:
+    """etcd probes connections with pings and drops those that do not respond."""
     server.send(frame(PING, 0, 0, b"12345678") + frame(SETTINGS, 0, 0, b""))
     server.client.receive()
     server.client.flush()
@@ -135,8 +135,8 @@ def test_a_ping_is_answered_with_its_own_bytes(server: Server) -> None:
     assert server.frame() == (SETTINGS, ACK, 0, b"")
 
 
-def test_a_streams_messages_come_one_by_one(server: Server) -> None:
-    """Two watch events in one and a half frames are two messages, each as soon as it is whole."""
+def test_stream_messages_are_returned_individually(server: Server) -> None:
+    """Two watch events split unevenly over two frames are each returned once complete."""
     stream = server.client.open_stream(b"/x/Watch", b"")
     both = struct.pack(">BI", 0, 2) + b"e1" + struct.pack(">BI", 0, 2) + b"e2"
     server.send(frame(HEADERS, END_HEADERS, stream, b"\x88") + frame(DATA, 0, stream, both[:9]))
@@ -146,7 +146,7 @@ def test_a_streams_messages_come_one_by_one(server: Server) -> None:
 
 
 def test_a_closed_connection_is_an_error(server: Server) -> None:
-    """A server that goes away ends the run; it is not an answer that never comes."""
+    """A closed connection raises an error instead of leaving the call waiting."""
     server.client.call(b"/x/Y", b"")
     server._socket.close()
     with pytest.raises((CallFailed, ConnectionResetError)):
@@ -154,7 +154,7 @@ def test_a_closed_connection_is_an_error(server: Server) -> None:
 
 
 def test_messages_are_protobuf() -> None:
-    """The hand-written encoding is the one that etcd's own tools make."""
+    """The encoder produces the same bytes as etcd's own tools."""
     assert etcd_messages.put(b"k", b"v" * 3) == b"\x0a\x01k\x12\x03vvv"
     pairs = [(b"k", b"v" * 200)]
     message = etcd_messages.transaction_of_puts(pairs)
@@ -163,8 +163,8 @@ def test_messages_are_protobuf() -> None:
 
 
 @pytest.mark.parametrize(("leader", "expected"), [(300, True), (301, False), (0, False)])
-def test_a_status_tells_whether_its_sender_leads(leader: int, expected: bool) -> None:
-    """The leader is the member whose own id stands in the field `leader`."""
+def test_status_reports_whether_its_sender_is_leader(leader: int, expected: bool) -> None:
+    """A member is the leader if the `leader` field holds its own id."""
     number = bytes([leader & 0x7F | 0x80, leader >> 7]) if leader > 127 else bytes([leader])
     status = b"\x0a\x03\x10\xac\x02" + b"\x12\x053.5.1" + b"\x20" + number
     assert etcd_messages.leads(status) is expected

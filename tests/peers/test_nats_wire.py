@@ -1,4 +1,4 @@
-"""The benchmark's NATS client against a server scripted by hand: parsing, headers, failure."""
+"""Test the benchmark's NATS client against a scripted server: parsing, headers and errors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.peers.nats_wire import Message, NatsConnection, NatsFailed, publish
 
 
 class Server:
-    """The other end of one connection."""
+    """The server side of one connection."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -51,8 +51,8 @@ EXPECTED = [
 ]
 
 
-def test_messages_may_arrive_in_any_pieces(server: Server) -> None:
-    """Wherever the stream of bytes is cut, each message comes once, whole, and in order."""
+def test_messages_can_arrive_in_fragments(server: Server) -> None:
+    """However the bytes are split, each message is returned once, complete and in order."""
     for piece in range(1, len(STREAM) + 1):
         got: list[Message] = []
         for at in range(0, len(STREAM), piece):
@@ -62,12 +62,12 @@ def test_messages_may_arrive_in_any_pieces(server: Server) -> None:
 
 
 def test_a_payload_may_look_like_the_protocol(server: Server) -> None:
-    """The size in the line decides where a message ends, not what stands in it."""
+    """The declared size determines where a message ends, regardless of its content."""
     server.send(b"MSG x 1 %d\r\n%b\r\n" % (len(PLAIN), PLAIN) + PLAIN)
     assert [message.payload for message in server.client.receive()] == [PLAIN, b"hello"]
 
 
-def test_a_status_is_a_message_with_a_header_alone(server: Server) -> None:
+def test_status_is_a_header_only_message(server: Server) -> None:
     """An empty pull ends with a status line and no payload."""
     block = b"NATS/1.0 408 Request Timeout\r\n\r\n"
     server.send(b"HMSG inbox 3 %d %d\r\n%b\r\n" % (len(block), len(block), block))
@@ -75,7 +75,7 @@ def test_a_status_is_a_message_with_a_header_alone(server: Server) -> None:
 
 
 def test_a_ping_is_answered(server: Server) -> None:
-    """A server gives up a client that is silent."""
+    """A server disconnects a client that does not respond to pings."""
     server.send(b"PING\r\n")
     assert server.client.receive() == []
     server.client.flush()
@@ -83,15 +83,15 @@ def test_a_ping_is_answered(server: Server) -> None:
 
 
 @pytest.mark.parametrize("line", [b"-ERR 'Unknown Protocol Operation'", b"HTTP/1.1 400"])
-def test_what_is_no_message_is_an_error(server: Server, line: bytes) -> None:
-    """An error of the server, and a server that is none, end the run."""
+def test_server_error_or_unknown_line_raises(server: Server, line: bytes) -> None:
+    """A server error or a response that is not NATS aborts the run."""
     server.send(line + b"\r\n")
     with pytest.raises(NatsFailed, match="says"):
         server.client.receive()
 
 
 def test_a_closed_connection_is_an_error(server: Server) -> None:
-    """A server that goes away ends the run; it is not a message that never comes."""
+    """A closed connection raises an error instead of leaving the client waiting."""
     server._lines.close()
     server._socket.close()
     with pytest.raises((NatsFailed, ConnectionResetError)):
@@ -99,7 +99,7 @@ def test_a_closed_connection_is_an_error(server: Server) -> None:
 
 
 def test_commands_are_buffered_until_the_flush(server: Server) -> None:
-    """Many messages are one write."""
+    """Several commands are sent in one write."""
     server.client.subscribe(b"a.>")
     assert server.client.subscribe(b"b") == 2
     server.client.send(publish(b"a.b", b"one") + publish(b"a.b", b"two", b"_R.1"))
@@ -108,21 +108,25 @@ def test_commands_are_buffered_until_the_flush(server: Server) -> None:
     assert lines == [b"SUB a.> 1", b"SUB b 2", b"PUB a.b 3", b"one", b"PUB a.b _R.1 3", b"two"]
 
 
-def test_headers_are_counted_apart() -> None:
-    """The first size is that of the headers, the second that of everything."""
+def test_header_size_is_sent_separately() -> None:
+    """HPUB gives the size of the headers, then the total size."""
     command = publish(b"a", b"data", b"_R", {"Nats-Msg-Id": "7"})
     assert command == b"HPUB a _R 28 32\r\nNATS/1.0\r\nNats-Msg-Id: 7\r\n\r\ndata\r\n"
 
 
-def test_a_refusal_of_the_api_is_an_error(server: Server) -> None:
-    """JetStream answers a request that it refuses with a description, and without it nobody."""
+def test_api_error_raises(server: Server) -> None:
+    """Error responses and "no responders" statuses raise NatsFailed; a valid response is
+    returned."""
     inbox = server.client.inbox + b".api"
     refusal = b'{"error":{"code":400,"description":"no such stream"}}'
     server.send(b"MSG %b 1 %d\r\n%b\r\n" % (inbox, len(refusal), refusal))
     with pytest.raises(NatsFailed, match=r"STREAM.INFO.x: no such stream"):
         server.client.request("$JS.API.STREAM.INFO.x")
-    nobody = b"NATS/1.0 503\r\n\r\n"
-    server.send(b"HMSG %b 1 %d %d\r\n%b\r\n" % (inbox, len(nobody), len(nobody), nobody))
+    no_responders = b"NATS/1.0 503\r\n\r\n"
+    server.send(
+        b"HMSG %b 1 %d %d\r\n%b\r\n"
+        % (inbox, len(no_responders), len(no_responders), no_responders)
+    )
     with pytest.raises(NatsFailed, match="503"):
         server.client.request("$JS.API.INFO")
     server.send(b'MSG %b 1 14\r\n{"streams": 3}\r\n' % inbox)

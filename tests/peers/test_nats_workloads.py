@@ -1,4 +1,4 @@
-"""What the benchmark of NATS sends and counts, against a server scripted by hand."""
+"""Test what the NATS workloads send and count, against a scripted server."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ACK = b'{"stream":"bench","seq":1}'
 
 
 class AckServer(threading.Thread):
-    """Acknowledges each message that asks for it; `published` counts them all."""
+    """Acknowledges each message that has a reply subject. `published` counts all messages."""
 
     def __init__(self, answer: bytes) -> None:
         super().__init__(daemon=True)
@@ -59,18 +59,18 @@ def server() -> Iterator[AckServer]:
         (workloads.atomic(b"bench.x"), workloads.BATCH),
     ],
 )
-def test_a_call_is_over_when_all_of_it_is_acknowledged(
+def test_call_completes_when_all_its_messages_are_acknowledged(
     server: AckServer, shape: workloads.Shape, messages: int
 ) -> None:
-    """Calls under way at the deadline are waited for: nothing is sent that is not counted."""
+    """The loop waits for calls in flight at the deadline, so every sent message is counted."""
     measured = workloads.closed_loop([server.client], 4, shape, 0.02)
     assert measured.failed == 0
     assert measured.calls >= 4
     assert server.published == measured.calls * messages
 
 
-def test_a_refusal_is_not_an_answer() -> None:
-    """A stream that refuses a message ends the run, however fast it refuses."""
+def test_rejected_publish_aborts_the_run() -> None:
+    """A rejected publish aborts the run instead of counting as a fast response."""
     server = AckServer(b'{"error":{"code":503,"description":"no leader"}}')
     with pytest.raises(NatsFailed, match="no leader"):
         workloads.closed_loop([server.client], 1, workloads.single(b"bench.x"), 0.02)
@@ -78,7 +78,7 @@ def test_a_refusal_is_not_an_answer() -> None:
 
 
 def test_an_atomic_batch_numbers_its_messages_and_commits_with_the_last() -> None:
-    """One hundred headers in order, one commit, one inbox."""
+    """The batch has 100 sequence headers in order, one commit header and one inbox."""
     command = workloads.atomic(b"bench.x").command(b"_R.1")
     numbers = [int(n) for n in re.findall(rb"Nats-Batch-Sequence: (\d+)", command)]
     assert numbers == list(range(1, workloads.BATCH + 1))
@@ -86,10 +86,10 @@ def test_an_atomic_batch_numbers_its_messages_and_commits_with_the_last() -> Non
 
 
 @pytest.mark.parametrize(("every", "acknowledged"), [(True, [b"r1", b"r2"]), (False, [b"r2"])])
-def test_a_puller_acknowledges_and_asks_again_in_time(
+def test_puller_acknowledges_and_requests_more_when_low(
     server: AckServer, every: bool, acknowledged: list[bytes]
 ) -> None:
-    """Each message, or the newest for all; and no more is asked for while enough is under way."""
+    """A puller acks every message or only the newest, and requests more only when running low."""
     sent: list[bytes] = []
     server.client.send = sent.append  # type: ignore[assignment]
     puller = workloads.Puller(server.client, "bench", "c1", every)

@@ -1,4 +1,4 @@
-"""Job queues side by side in one run: the table of `compare --peer rq --peer celery ...`."""
+"""Compare job queues in one run, and print the table for `compare --peer rq --peer celery ...`."""
 
 from __future__ import annotations
 
@@ -21,17 +21,20 @@ from tests.peers.rows import disk_note
 OURS = "Tremula"
 COLUMNS = 80
 PROCESSES = (1, 2, 4)
-"""So many submit and as many work; of each system the best counts."""
+"""The numbers of submitters, and of workers, to try. Each system's best result counts."""
 
 
 Rounds = Sequence[Mapping[int, Turn]]
-"""What one system did: in each round a turn for each number of processes."""
+"""One system's results: for each round, a turn for each process count."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Line:
-    """One line of the table. `best` picks from what different numbers of processes gave; without
-    `compared` there is no ratio, which is ours to the best of the others."""
+    """A row of the table.
+
+    `best` selects among the results of the different process counts. If `compared` is set, the row
+    shows the ratio of our result to the best of the other systems.
+    """
 
     name: str
     value: Callable[[Turn], float]
@@ -76,7 +79,7 @@ LINES = (
 
 def compare_queues(names: Sequence[str], options: argparse.Namespace, folder: Path) -> int:
     """Run all rounds and print the table."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the servers end with us
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit cleanly to stop the servers
     systems = [SYSTEMS[name] for name in names]
     python, versions = find_python(options.binary, systems)
     folder.chmod(0o711)  # PostgreSQL may run as another user
@@ -94,7 +97,7 @@ def compare_queues(names: Sequence[str], options: argparse.Namespace, folder: Pa
     for number in range(1, options.rounds + 1):
         for rounds in turns.values():
             rounds.append({})
-        for processes in PROCESSES:  # between two turns of one system all others have theirs
+        for processes in PROCESSES:  # interleave the systems
             for title, take in takes.items():
                 turns[title][-1][processes] = take(processes)
                 _note(number, title, processes, turns[title][-1][processes])
@@ -113,7 +116,7 @@ def _note(number: int, title: str, processes: int, turn: Turn) -> None:
 
 
 def table(turns: Mapping[str, Rounds]) -> tuple[str, int]:
-    """The medians of the rounds by the title of each system, and how many bounds were missed."""
+    """Return the table of each system's medians, and the number of bounds that were missed."""
     widths = {title: max(len(title), 7) + 1 for title in turns}
     head = "".join(f"{title:>{width}}" for title, width in widths.items())
     lines, missed = [f"{'':20}{head}  ratio  bound"], 0
@@ -134,5 +137,5 @@ def table(turns: Mapping[str, Rounds]) -> tuple[str, int]:
 
 
 def _best(line: Line, rounds: Rounds) -> list[float]:
-    """Of each round."""
+    """Return the best value of each round."""
     return [line.best([line.value(turn) for turn in found.values()]) for found in rounds]

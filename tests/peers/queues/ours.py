@@ -1,7 +1,7 @@
-"""Tremula's turn: `cluster bench jobs` on three nodes that `cluster dev` starts for it.
+"""Measure Tremula with `cluster bench jobs` on three nodes started by `cluster dev`.
 
-`python -m tests.peers.queues.ours CONNECTIONS SECONDS` is what runs against these nodes. It prints
-a `Turn` as JSON.
+`cluster dev` runs `python -m tests.peers.queues.ours CONNECTIONS SECONDS` against the nodes, which
+prints a `Turn` as JSON.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ STARTS_PER_S = 40
 
 
 def our_turn(folder: Path, seconds: float, connections: int) -> Turn:
-    """So many connections submit, and each works as well. The nodes are new each time."""
+    """Measure a new cluster with `connections` connections that each submit and work."""
     with tempfile.TemporaryDirectory(dir=folder) as data:
         program = [sys.executable, "-m", "tests.peers.queues.ours", str(connections), str(seconds)]
         done = subprocess.run(
@@ -73,8 +73,10 @@ def _measure(connections: int, seconds: float) -> Turn:
 
 
 def _spent() -> tuple[float, float, float]:
-    """CPU seconds of the nodes and of whatever is not measured here, and the time. The nodes are
-    children of `cluster dev`, like this process."""
+    """Return the CPU seconds of the nodes and of unrelated processes, and the current time.
+
+    The nodes, like this process, are children of `cluster dev`.
+    """
     measured, mine = tree_cpu_seconds(os.getppid()), tree_cpu_seconds(os.getpid())
     return measured - mine, machine_busy_seconds() - measured, time.monotonic()
 

@@ -1,4 +1,4 @@
-"""The processes that submit jobs to one system and work for it, in the system's own Python."""
+"""Manage the submitter and worker processes of one job queue, which run in its own Python."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ LOG_LINES = 20
 
 
 class QueueFailed(Exception):
-    """A system did not do its jobs; the message says what was seen."""
+    """A system failed to run its jobs. The message has the details."""
 
 
 class Starts:
-    """The moments at which jobs started. Every job appends its own to a file in memory."""
+    """The start times of jobs. Each job appends its own to an in-memory file."""
 
     def __enter__(self) -> Self:
         self._file = os.memfd_create("starts")
@@ -56,7 +56,7 @@ class Starts:
 
 
 class Programs:
-    """The processes that submit to one system and work for it. See programs/."""
+    """The submitter and worker processes of one system. See programs/."""
 
     def __init__(self, system: System, server: QueueServer, python: str, log: Path) -> None:
         self._command = [python, str(PROGRAMS), system.name]
@@ -85,13 +85,13 @@ class Programs:
         self._starts.__exit__(kind, error, traceback)
 
     def start_submitters(self, count: int) -> None:
-        """The first one prepares the server where there is something to prepare."""
+        """Start the submitters one at a time. The first initializes the server if necessary."""
         for _ in range(count):
             self._submitters.append(self._start("submit"))
             self._answer(self._submitters[-1])
 
     def start_workers(self, count: int) -> float:
-        """Returns when the first job started; there must be some."""
+        """Start the workers, and return the first job's start time. Jobs must be waiting."""
         options = self._system.worker_options
         self._workers = [self._start("work", *options) for _ in range(count)]
         self._wait_for(1)
@@ -99,7 +99,7 @@ class Programs:
 
     @contextmanager
     def paused_workers(self) -> Iterator[None]:
-        """They are there and do nothing."""
+        """Suspend the worker processes for the duration of the block."""
         for worker in self._workers:
             worker.send_signal(signal.SIGSTOP)
         yield
@@ -107,7 +107,7 @@ class Programs:
             worker.send_signal(signal.SIGCONT)
 
     def submit(self, each: int) -> None:
-        """Every submitter submits so many; returns when all are answered."""
+        """Have every submitter submit `each` jobs, and wait until all are acknowledged."""
         for one in self._submitters:
             self._tell(one, f"submit {each}")
         for one in self._submitters:
@@ -115,15 +115,14 @@ class Programs:
         self._submitted += each * len(self._submitters)
 
     def singles(self, count: int) -> list[float]:
-        """Seconds from submitting a single job to its start, one after the other."""
+        """Submit jobs one at a time, and return the seconds from each submission to its start."""
         self._tell(self._submitters[0], f"singles {count}")
         found = self._answer(self._submitters[0])
         self._submitted += count
         return list(found)
 
     def finish(self) -> float:
-        """Wait until all jobs have started, and the server knows that they are done; returns when
-        that was."""
+        """Wait until all jobs have started and the server reports them done. Return the time."""
         self._wait_for(self._submitted)
         while True:
             self._tell(self._submitters[0], "unfinished")

@@ -1,4 +1,4 @@
-"""The servers that the measured job queues keep their jobs in: one process on a Unix socket."""
+"""The storage servers of the measured job queues. Each is a single server on a Unix socket."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class NoServer(NoPeer):
 
 
 class QueueServer(PeerCluster):
-    """One server, whose processes count together. What it stores is there when it starts again."""
+    """A single server, measured with its child processes. Its data survives a restart."""
 
     def __init__(self, binary: str, folder: Path) -> None:
         super().__init__(binary, folder, size=1)
@@ -40,16 +40,16 @@ class QueueServer(PeerCluster):
 
     @property
     def address(self) -> str:
-        """What its clients are given."""
+        """The address that clients connect to."""
         raise NotImplementedError
 
     def cpu_seconds(self) -> list[float]:
-        """Of the server with all processes that it started."""
+        """Return the CPU time of the server and all its child processes."""
         return [tree_cpu_seconds(process) for process in self.processes()]
 
 
 class RedisServer(QueueServer):
-    """Redis or Valkey. Every write is in the file, and synced, before it is answered."""
+    """Redis or Valkey, configured to sync every write to disk before responding."""
 
     name = "Redis"
 
@@ -70,7 +70,7 @@ class RedisServer(QueueServer):
         ]  # fmt: skip
 
     def leader_now(self) -> int | None:
-        """It answers, but for errors, only once it has read its file."""
+        """Check readiness with PING. Redis responds with errors until it has loaded its file."""
         try:
             with socket.socket(socket.AF_UNIX) as connection:
                 connection.connect(self.address)
@@ -105,7 +105,7 @@ class PostgresServer(QueueServer):
         return ["-D", str(self._data), "-k", self.address, *options]
 
     def command(self, member: int) -> list[str]:
-        """PostgreSQL refuses to run as root: then it runs as the user of Debian's package."""
+        """Return the command. PostgreSQL refuses to run as root, so root uses Debian's user."""
         return [*self._as_owner(), *super().command(member)]
 
     def start(self, member: int) -> None:
@@ -118,7 +118,7 @@ class PostgresServer(QueueServer):
         super().start(member)
 
     def kill(self, member: int) -> None:
-        """SIGINT ends its processes as well, and frees the memory that they share."""
+        """Stop the server with SIGINT, which also stops its children and frees shared memory."""
         process = self._processes[member]
         if process is not None:
             process.send_signal(signal.SIGINT)
@@ -136,18 +136,20 @@ class PostgresServer(QueueServer):
 
 
 def tree_cpu_seconds(pid: int) -> float:
-    """User and system time of a process and of all that it started, also of those that ended."""
+    """Return the user and system time of a process and its descendants, including exited ones."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         tasks = [at.read_text().split() for at in Path(f"/proc/{pid}/task").glob("*/children")]
-    except OSError:  # it has ended meanwhile
+    except OSError:  # the process has exited
         return 0.0
     own = sum(int(field) for field in fields[11:15]) / os.sysconf("SC_CLK_TCK")
     return own + sum(tree_cpu_seconds(int(child)) for task in tasks for child in task)
 
 
 def _version(binary: str) -> str:
-    """The first number with a point in what it says of itself."""
-    said = subprocess.run([binary, "--version"], capture_output=True, text=True, check=True).stdout
-    found = re.search(r"\d+\.[\d.]*\d", said)
+    """Return the first dotted number in the output of `--version`."""
+    output = subprocess.run(
+        [binary, "--version"], capture_output=True, text=True, check=True
+    ).stdout
+    found = re.search(r"\d+\.[\d.]*\d", output)
     return found[0] if found else ""

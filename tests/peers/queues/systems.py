@@ -1,5 +1,8 @@
-"""The job queues that are measured, each with the settings that its documentation gives for many
-short jobs, and with nothing that would let it lose a job."""
+"""The job queues to measure.
+
+Each uses the settings that its documentation recommends for many short jobs, except any that could
+lose a job.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from tests.peers.queues.servers import PostgresServer, RedisServer
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class System:
-    """One queue. Its programs are in programs/."""
+    """A job queue. Its programs are in programs/."""
 
     name: str
     title: str
@@ -55,7 +58,7 @@ SYSTEMS: Mapping[str, System] = {
 
 
 class NoPackages(NoPeer):
-    """The Python that runs the programs of the systems has not what they need."""
+    """The Python environment for the programs is missing, or lacks a required package."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(problem)
@@ -69,16 +72,16 @@ class NoPackages(NoPeer):
 
 
 def find_python(named: str | None, systems: list[System]) -> tuple[str, dict[str, str]]:
-    """The Python that runs the programs of all these systems, and the versions of its packages."""
+    """Return the Python that runs these systems' programs, and its package versions."""
     python = named or sys.executable
     packages = sorted({package for system in systems for package in system.packages})
-    ask = (
+    script = (
         "import json, sys; from importlib.metadata import version;"
         "print(json.dumps({name: version(name) for name in sys.argv[1:]}))"
     )
     try:
         found = subprocess.run(
-            [python, "-c", ask, *packages], capture_output=True, text=True, check=False
+            [python, "-c", script, *packages], capture_output=True, text=True, check=False
         )
     except OSError as error:
         raise NoPackages(f"there is no such Python: {python} ({error.strerror})") from error

@@ -1,4 +1,4 @@
-"""What the comparison of job queues says, without any of them."""
+"""Tests of the job queue comparison that need none of the queues installed."""
 
 import sys
 
@@ -25,8 +25,8 @@ def _turn(rate: float) -> Turn:
     )
 
 
-def test_the_best_number_of_processes_counts() -> None:
-    """Of each round the best, of these the median; the ratio is to the best of the others."""
+def test_table_uses_the_best_process_count() -> None:
+    """The table shows the median of each round's best result, and the ratio to the best peer."""
     slow, quick = ([{1: _turn(low), 2: _turn(low * 2)} for low in lows] for lows in (SLOW, QUICK))
     titles = [system.title for system in SYSTEMS.values()]
     text, missed = table({OURS: quick, **dict.fromkeys(titles, slow)})
@@ -36,8 +36,8 @@ def test_the_best_number_of_processes_counts() -> None:
     assert max(map(len, text.splitlines())) <= COLUMNS
 
 
-def test_a_python_without_the_packages_is_named() -> None:
-    """Whoever has not installed the systems reads which package is missing, and where."""
+def test_missing_package_or_interpreter_is_reported() -> None:
+    """The error names the missing package or the missing interpreter."""
     with pytest.raises(NoPackages, match=r"has no package (celery|redis)\."):
         find_python(sys.executable, [SYSTEMS["celery"]])
     with pytest.raises(NoPackages, match="no such Python") as found:

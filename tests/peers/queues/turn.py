@@ -13,15 +13,18 @@ from tests.peers.queues.servers import QueueServer
 
 SINGLES = 100
 WARM_UP = 200
-"""Jobs that are not counted, and tell how many the others can be."""
+"""Warm-up jobs. They are not counted, but their rate determines the number of measured jobs."""
 JOBS_MAX = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Turn:
-    """What was measured: jobs per second, the time from submitting a single job to its start, and
-    the CPU, in us per job, of submitting, claiming and completing at once. `other_cores` is what
-    the rest of the machine took meanwhile."""
+    """The measurements of one turn.
+
+    They are jobs per second, the latency from submitting a single job to its start, and the CPU
+    time in microseconds per job while submitting, claiming and completing concurrently.
+    `other_cores` is the CPU usage of the rest of the machine in that phase.
+    """
 
     jobs: int
     submitted: float
@@ -39,14 +42,14 @@ class Turn:
 
 
 def jobs_for(rate: float, seconds: float) -> int:
-    """How many jobs take about so long."""
+    """Return the number of jobs that takes about `seconds` at `rate`, within limits."""
     return int(min(max(rate * seconds, WARM_UP), JOBS_MAX))
 
 
 def take_turn(
     server: QueueServer, open_programs: Callable[[], Programs], seconds: float, processes: int
 ) -> Turn:
-    """So many processes submit, and as many work. Each part takes about so many seconds."""
+    """Measure with `processes` submitters and as many workers, for about `seconds` per phase."""
     with server, open_programs() as programs:
         return _measure(server, programs, seconds, processes)
 
@@ -90,5 +93,5 @@ def _measure(server: QueueServer, programs: Programs, seconds: float, processes:
 
 
 def _spent(server: QueueServer, programs: Programs) -> tuple[float, float, float]:
-    """CPU seconds: of the server, of the programs, and of the whole machine."""
+    """Return the CPU seconds of the server, the programs and the whole machine."""
     return server.cpu_seconds()[0], programs.cpu_seconds(), machine_busy_seconds()

@@ -21,7 +21,7 @@ def work(socket: str, *options: str) -> None:
 
 
 def submit(socket: str) -> None:
-    """One message after the other, since there is no call for many."""
+    """Submit one message at a time, because Celery has no batch call."""
     app.conf.broker_url = f"redis+socket://{socket}"
     redis = Redis(unix_socket_path=socket)
 

@@ -6,7 +6,7 @@ import program
 from procrastinate import App, PsycopgConnector, SyncPsycopgConnector
 
 CONCURRENCY = 10
-"""Jobs at a time in each worker process; the pool has a connection for each."""
+"""Concurrent jobs per worker process. The pool has a connection for each."""
 
 app = App(connector=PsycopgConnector())
 
@@ -31,7 +31,7 @@ def work(socket: str) -> None:
 
 
 def submit(socket: str) -> None:
-    """Many jobs go in one statement."""
+    """Submit each batch of jobs in one statement."""
     connector = SyncPsycopgConnector(conninfo=_address(socket))
     with app.replace_connector(connector) as connected, connected.open():
         if not connected.check_connection():  # there is no table yet

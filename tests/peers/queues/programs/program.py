@@ -1,9 +1,9 @@
-"""What the programs of all measured queues share: the job, and the commands that they obey.
+"""Code shared by the programs of all measured queues: the job and the command loop.
 
-They run in the Python in which the measured systems are installed, so nothing here is ours but this
-folder, and nothing is imported that is not in the standard library. Each program has two parts,
-`work` and `submit`; `submit` does what it reads from its standard input, one line at a time, and
-answers each with a line.
+The programs run in the Python environment of the measured systems, which has none of our code
+except this folder. This module therefore imports only the standard library. Each program has two
+entry points, `work` and `submit`. `submit` reads one command per line from standard input and
+responds with one line.
 """
 
 import json
@@ -14,44 +14,47 @@ from collections.abc import Callable
 from struct import Struct
 
 BATCH = 500
-"""Jobs in one call, where the system has a call for many."""
+"""Jobs per call, if the system has a batch call."""
 PAYLOAD = "x" * 100
 IDLE_S = 0.02
-"""Between two single jobs, so that each finds an idle system."""
+"""The pause between single jobs, so that the system is idle when each arrives."""
 LOOK_S = 0.0002
 START = Struct("d")
 STARTS = os.open(os.environ["BENCH_STARTS"], os.O_RDWR | os.O_APPEND)
-"""Every job appends the moment of its start by the machine's monotonic clock: about 1 us."""
+"""Each job appends its start time on the machine's monotonic clock here, which takes about 1 us."""
 
 
 def no_op(payload: str) -> None:
-    """The job that all systems run. HOT."""
+    """Record the start time. This is the job that all systems run. Hot path."""
     os.write(STARTS, START.pack(time.monotonic()))
 
 
 def batches(count: int) -> list[int]:
-    """The sizes of the batches that `count` jobs are submitted in."""
+    """Return the sizes of the batches in which `count` jobs are submitted."""
     return [min(BATCH, count - first) for first in range(0, count, BATCH)]
 
 
 def obey(submit: Callable[[int], None], unfinished: Callable[[], int]) -> None:
-    """`submit` returns when the system has answered for all jobs; `unfinished` counts those that
-    wait or run."""
+    """Execute commands from standard input.
+
+    `submit` must return once the system has acknowledged all jobs. `unfinished` counts the waiting
+    and running jobs.
+    """
     print("null", flush=True)  # ready
     for line in sys.stdin:
         command, _, count = line.partition(" ")
-        answer: object = None
+        response: object = None
         if command == "submit":
             submit(int(count))
         elif command == "singles":
-            answer = [_single(submit) for _ in range(int(count))]
+            response = [_single(submit) for _ in range(int(count))]
         else:
-            answer = unfinished()
-        print(json.dumps(answer), flush=True)
+            response = unfinished()
+        print(json.dumps(response), flush=True)
 
 
 def _single(submit: Callable[[int], None]) -> float:
-    """Seconds from submitting one job to its start."""
+    """Submit one job, and return the seconds until it starts."""
     time.sleep(IDLE_S)
     before = os.fstat(STARTS).st_size
     began = time.monotonic()

@@ -6,14 +6,14 @@ from rq import Queue, SimpleWorker
 
 
 def work(socket: str) -> None:
-    """SimpleWorker runs jobs without a fork for each: six times as fast, says its documentation."""
+    """Run SimpleWorker, which does not fork per job. RQ's docs say it is six times as fast."""
     connection = Redis(unix_socket_path=socket)
     worker = SimpleWorker(["bench"], connection=connection, log_job_description=False)
     worker.work(logging_level="WARNING")
 
 
 def submit(socket: str) -> None:
-    """Many jobs go in one pipeline."""
+    """Submit each batch of jobs in one pipeline."""
     queue = Queue("bench", connection=Redis(unix_socket_path=socket))
     job = Queue.prepare_data(no_op, (PAYLOAD,), result_ttl=0)
 
