@@ -10,7 +10,7 @@ Done = Callable[[object], None]
 """A result callback. It is called exactly once, immediately or later."""
 
 
-async def answer_of(start: Callable[[Done], None]) -> object:
+async def await_callback(start: Callable[[Done], None]) -> object:
     """Call `start` with a callback, and return the value that the callback receives."""
     finished = trio.Event()
     results: list[object] = []

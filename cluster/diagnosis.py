@@ -36,18 +36,20 @@ def agreement(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     reachable = [node for node in reachable if node not in removed_nodes]
     if not reachable:
         return
-    yield _same("cluster", reachable, "cluster_id", "They are nodes of different clusters.")
-    yield _same("leader", reachable, "leader", "An election may be going on: run this again.")
-    yield _same("version", reachable, "version", "Upgrade the older ones.", level="warning")
+    yield _agreement_on("cluster", reachable, "cluster_id", "They are nodes of different clusters.")
+    yield _agreement_on(
+        "leader", reachable, "leader", "An election may be going on: run this again."
+    )
+    yield _agreement_on("version", reachable, "version", "Upgrade the older ones.", level="warning")
     known = [node for node in reachable if "time_zone_data" in node]  # older nodes omit it
     if known:
-        yield _same(
+        yield _agreement_on(
             "schedules", known, "time_zone_data",
             "Update the time-zone data of all machines: slots go by those of the leader.",
             level="warning",
         )  # fmt: skip
-    yield from _digests(reachable)
-    yield from _distance(reachable)
+    yield from _digest_findings(reachable)
+    yield from _lag_findings(reachable)
     clocks = [node["wall_ms"] for node in reachable]
     own_ms = int(datetime.now(UTC).timestamp() * 1000)
     skew = max(abs(clock - own_ms) for clock in clocks)
@@ -86,7 +88,7 @@ def own_findings(node: dict[str, Any], answer: Any) -> Iterator[Finding]:
             yield replace(finding, detail=f"{node.get('node', node['endpoint'])}: {finding.detail}")
 
 
-def _same(
+def _agreement_on(
     check: str, nodes: list[dict[str, Any]], key: str, remedy: str, level: Level = "problem"
 ) -> Finding:
     values = {str(node.get(key)): str(node["node"]) for node in nodes}
@@ -97,7 +99,7 @@ def _same(
     return Finding(check, level, f"{key.replace('_', ' ')} differs: {listing}", remedy)
 
 
-def _digests(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+def _digest_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     """Check that nodes at the same applied index have the same state digest."""
     by_index: dict[int, dict[str, str]] = {}
     for node in nodes:
@@ -113,7 +115,7 @@ def _digests(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
             yield Finding("digest", "ok", f"the same state at log index {index}: {names}")
 
 
-def _distance(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+def _lag_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     newest = max(node["commit_index"] for node in nodes)
     for node in nodes:
         lag = newest - node["applied_index"]
@@ -128,7 +130,7 @@ def handlers(rows: list[dict[str, Any]], settings: dict[str, Any]) -> Iterator[F
     for item in settings["differing"]:
         text = f"the file of {item['node']} says {item['name']} = {item['value']}"
         yield Finding(
-            "settings", "warning", text, "`cluster hook settings` shows what is in force."
+            "settings", "warning", text, "`cluster hook settings` shows the active settings."
         )
     for row in rows:
         name = row["handler"]

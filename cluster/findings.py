@@ -26,7 +26,7 @@ class Finding:
 Check = Callable[[], Iterable[Finding]]
 
 
-def in_words(seconds: float) -> str:
+def format_seconds(seconds: float) -> str:
     """Format a duration for display: `12 s`, `90 min`, `3 h`, `4 days`."""
     units = (("days", 86_400), ("h", 3_600), ("min", 60))
     unit, size = next(((unit, size) for unit, size in units if seconds >= 2 * size), ("s", 1))

@@ -68,18 +68,18 @@ class NodeLog:
 def _plain(value: object) -> object:
     if value is None or isinstance(value, bool | int | float):
         return value
-    return _cut(str(value))
+    return _truncate(str(value))
 
 
 def _text(value: object) -> str:
-    text = _cut(str(value))
+    text = _truncate(str(value))
     # Quote the value if its end would be ambiguous to a reader or grep, or if it spans lines.
     if text and text.isprintable() and not any(character in text for character in ' "='):
         return text
     return json.dumps(text, ensure_ascii=False)
 
 
-def _cut(text: str) -> str:
+def _truncate(text: str) -> str:
     if len(text) <= FIELD_CHARACTERS_MAX:
         return text
     # Keep the end, which is where a traceback names the error.

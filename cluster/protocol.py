@@ -205,7 +205,7 @@ def choose_version(greeting: Any) -> int:
     raise ProtocolViolation(VersionMismatch(list(VERSIONS), offered[:16]))
 
 
-def facts_of(greeting: Any) -> dict[str, Any]:
+def client_details(greeting: Any) -> dict[str, Any]:
     """Return the client's details from a greeting that `choose_version` has accepted."""
     details = greeting[2]
     return details if isinstance(details, dict) else {}

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from cluster.access import secrets
 from cluster.access import state as access_state
 from cluster.access.grants import parse
-from cluster.callback_result import answer_of
+from cluster.callback_result import await_callback
 from cluster.errors import Malformed, Rejected, TremulaError
 from pubsub.rejection import Rejection
 
@@ -61,7 +61,7 @@ async def rotate(
     node: Node, principal: str, name: str, overlap_ms: int | None, lifetime_ms: int | None
 ) -> dict[str, Any]:
     """Serve `token.rotate`. Return the `token.show` map, plus the new `token`."""
-    refusal = await answer_of(node.read_index)  # another node may just have created it
+    refusal = await await_callback(node.read_index)  # another node may just have created it
     if isinstance(refusal, TremulaError):
         raise refusal
     known = access_state.find(node.machine.connection, name)

@@ -72,7 +72,7 @@ class Grant(NamedTuple):
 def parse(text: object) -> Grant:
     """Parse a grant from its string form. Raises Malformed."""
     if not isinstance(text, str):
-        raise Malformed("a grant is a text like keys.read:app/")
+        raise Malformed("expected a grant like keys.read:app/")
     action, colon, scope = text.partition(":")
     if action not in _SCOPES:
         hint = did_you_mean(action, _SCOPES) or f"; there are {', '.join(_SCOPES)}"

@@ -291,7 +291,7 @@ def create(
         return malformed(problem)
     is_token = _is_identity(identity) and _is_hash(secret_hash)
     if not (is_token or identity is secret_hash is None) or not is_count(lifetime_ms):
-        return malformed("access.create: an id, a hash and a lifetime are needed")
+        return malformed("access.create: expected an id, a hash and a lifetime")
     if rejection := _problem_of(apply.connection, grants, roles):
         return rejection
     previous = find(apply.connection, name)
@@ -322,7 +322,7 @@ def change(
     if isinstance(row, Rejection):
         return row
     if lifetime_ms is not None and not is_count(lifetime_ms):
-        return malformed("access.change: a lifetime is needed")
+        return malformed("access.change: expected a lifetime")
     grants = row.grants if grants is None else grants
     roles = row.roles if roles is None else roles
     if rejection := _problem_of(apply.connection, grants, roles) or _refusal_of_revoked(row):
@@ -355,7 +355,7 @@ def rotate(
         or not is_count(overlap_ms)
         or not (lifetime_ms is None or is_count(lifetime_ms))
     ):
-        return malformed("access.rotate: a hash and times are needed")
+        return malformed("access.rotate: expected a hash and times")
     if row.identity is None:
         return Rejection("no_secret", f'"{name}" is a certificate: certificates have no token')
     if row.identity != identity:
@@ -395,7 +395,7 @@ def expire(apply: Apply, steady_ms: Any) -> int | Rejection:
     Never run ahead of the clock.
     """
     if not is_count(steady_ms):
-        return malformed("access.expire: an integer from 0 is needed")
+        return malformed("access.expire: expected a non-negative integer")
     connection, now_ms = apply.connection, min(steady_ms, apply.steady_ms)
     due = connection.execute(
         f"{_SELECT} WHERE due_ms <= ? ORDER BY due_ms, name LIMIT ?", (now_ms, TOKENS_ENDED_MAX)
@@ -539,7 +539,7 @@ def _known(connection: apsw.Connection, name: Any) -> Row | Rejection:
 def _refusal_of_revoked(row: Row) -> Rejection | None:
     if not row.is_revoked:
         return None
-    return Rejection("token_revoked", f'"{row.name}" is revoked for good: create it anew')
+    return Rejection("token_revoked", f'"{row.name}" is permanently revoked: create it again')
 
 
 def _refusal_of_built_in(name: Any) -> Rejection | None:

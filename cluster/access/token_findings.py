@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 from cluster.access import state as access_state
 from cluster.access.author_findings import orphan_findings
-from cluster.findings import Finding, in_words
+from cluster.findings import Finding, format_seconds
 from cluster.machine.machine import Machine
 
 SOON_MS = 7 * 86_400_000
@@ -48,7 +48,7 @@ class TokenFindings:
                 yield Finding(
                     "tokens",
                     "warning",
-                    f"{row.name} expires in {in_words(left_ms / 1_000)}",
+                    f"{row.name} expires in {format_seconds(left_ms / 1_000)}",
                     f"`cluster token rotate {row.name}` makes another secret, and `cluster token"
                     f" change {row.name} --expires 90d` gives this one more time.",
                 )

@@ -22,10 +22,10 @@ from cluster.client import Client
 from cluster.client.jobs import Facts, Queue
 from hooks import effects
 
-TOGETHER: Final = 500
+JOBS_PER_REQUEST: Final = 500
 """The number of jobs submitted per request."""
 POLL_S: Final = 0.002  # interval for polling the queue; included in the measured time
-WORKING_S: Final = 300.0  # timeout for a run that hangs
+RUN_TIMEOUT_S: Final = 300.0  # timeout for a run that hangs
 REMOVAL_S: Final = 10.0
 
 
@@ -85,7 +85,7 @@ async def _work(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
     async with trio.open_nursery() as nursery:
         for client in clients:
             nursery.start_soon(workers.work, client, queue.name)
-        ended = await _emptied(plan, workers, queue)
+        ended = await _wait_until_empty(plan, workers, queue)
         result = _result(plan, workers.first_at, ended, started_cpu)
         nursery.cancel_scope.cancel()
     return result
@@ -100,7 +100,7 @@ async def _both(plan: Plan, clients: Sequence[Client], queue: Queue) -> Result:
         await _until(queue, lambda found: found["workers"] == len(clients))
         started, started_cpu = perf_counter(), process_time()
         await _submit_all(plan, clients, queue.name)
-        ended = await _emptied(plan, workers, queue)
+        ended = await _wait_until_empty(plan, workers, queue)
         result = _result(plan, started, ended, started_cpu)
         nursery.cancel_scope.cancel()
     return result
@@ -152,7 +152,7 @@ async def _submit_all(plan: Plan, clients: Sequence[Client], queue: str) -> None
     async def submit(client: Client) -> None:
         nonlocal left
         while left:
-            count = min(left, TOGETHER)
+            count = min(left, JOBS_PER_REQUEST)
             left -= count
             await client.submit_many([job] * count)
 
@@ -161,9 +161,9 @@ async def _submit_all(plan: Plan, clients: Sequence[Client], queue: str) -> None
             nursery.start_soon(submit, client)
 
 
-async def _emptied(plan: Plan, workers: _Workers, queue: Queue) -> float:
+async def _wait_until_empty(plan: Plan, workers: _Workers, queue: Queue) -> float:
     """Wait until all jobs have finished, and return the time."""
-    with trio.fail_after(WORKING_S):
+    with trio.fail_after(RUN_TIMEOUT_S):
         await workers.have_begun(plan.events)
         await _until(queue, lambda found: not found["waiting"] + found["running"])
     return perf_counter()

@@ -28,10 +28,10 @@ async def receive(
     """Serve until cancelled. Report the bound port through `task_status`."""
     listeners = await trio.open_tcp_listeners(port, host="127.0.0.1")
     task_status.started(listeners[0].socket.getsockname()[1])
-    await trio.serve_listeners(partial(_answer, take), listeners)
+    await trio.serve_listeners(partial(_serve_connection, take), listeners)
 
 
-async def _answer(take: Take, stream: trio.SocketStream) -> None:
+async def _serve_connection(take: Take, stream: trio.SocketStream) -> None:
     """Serve the requests of one connection in order. Hot path."""
     rest = b""
     try:

@@ -21,7 +21,7 @@ from cluster.cli.session import BreakGlass, Cli, online
 from cluster.client import Client, Entry
 from cluster.protocol import LINEARIZABLE, prefix_range
 from cluster.transfer.importer import Imported, Importer
-from cluster.transfer.records import EVERY_COLUMN, Record, read_either, read_json, read_table
+from cluster.transfer.records import EVERY_COLUMN, Record, read_json, read_json_or_table, read_table
 
 FORMATS: Final = {
     **dict.fromkeys((".ndjson", ".jsonl", ".json"), "ndjson"),
@@ -202,7 +202,7 @@ def _reader(
     if chosen == "csv" or (separator and not file_format):
         return table
     if chosen is None:
-        return partial(read_either, table=table)
+        return partial(read_json_or_table, table=table)
     if chosen != "ndjson":
         raise typer.BadParameter(f"--format must be ndjson or csv, got {chosen!r}")
     return read_json

@@ -76,7 +76,7 @@ def check_host(host: str) -> None:
     """Raise `ValueError` unless `host` is a host name or an IP address without brackets."""
     if ":" in host:
         if ip_address(host) is None:
-            raise ValueError(f"{host!r} is no host name, and no IPv6 address like fe80::1%eth0")
+            raise ValueError(f"{host!r} is not a host name or an IPv6 address like fe80::1%eth0")
         return
     name = _ascii(host)
     if not name:

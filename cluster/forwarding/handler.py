@@ -20,7 +20,7 @@ from cluster.client.client import make_client
 from cluster.client.connector import parse_endpoints
 from cluster.errors import TremulaError
 from cluster.forwarding import plan
-from cluster.forwarding.plan import PLACES, Item, Place, Step
+from cluster.forwarding.plan import POSITION_PREFIX, Item, Place, Step
 from cluster.net.network import TcpNetwork
 from cluster.security.identity import CertificateError
 from cluster.security.tls import client_context
@@ -52,8 +52,8 @@ class Forwards:
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Send the attempt's deliveries that the target does not have yet."""
         client = await self._client_of(settings)
-        name = f"{PLACES}{context.cluster_id}/{context.handler}"
-        with _there():
+        name = f"{POSITION_PREFIX}{context.cluster_id}/{context.handler}"
+        with _retry_target_errors():
             stored = await client.get(name)
         target = _Target(client, name, Place.of(name, stored))
         if (target_id := client.cluster_id) is None:
@@ -68,7 +68,7 @@ class Forwards:
         )
 
 
-class _Open(NamedTuple):
+class _OpenClient(NamedTuple):
     """An open client and the credentials that it was created with."""
 
     client: Client
@@ -86,7 +86,7 @@ class Clients:
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
         self._lock = trio.Lock()
-        self._open: dict[tuple[object, ...], _Open] = {}
+        self._open: dict[tuple[object, ...], _OpenClient] = {}
 
     async def of(self, settings: Mapping[str, Any]) -> Client:
         """Return the target's client. Raise TryAgain if a credential file is missing or invalid."""
@@ -109,7 +109,7 @@ class Clients:
                 tls=tls,
                 options=ClientOptions(token=credentials[0]),
             )
-            self._open[target] = _Open(client, credentials, nursery)
+            self._open[target] = _OpenClient(client, credentials, nursery)
             if known is not None:
                 known.nursery.cancel_scope.cancel()  # its requests in flight will be retried
             return client
@@ -148,7 +148,7 @@ class _Target:
         """Commit a step with its new position, unless another writer has moved the position."""
         unchanged = [compare(self._name, "mod_revision", "=", self.place.revision)]
         then = [*step.effects, put(self._name, place.text)]
-        with _there():
+        with _retry_target_errors():
             result = await self.client.with_meta(causation_id=step.cause).txn(unchanged, then)
         if not result.succeeded:
             raise RuntimeError(f"{self._name} has changed meanwhile: another node forwards as well")
@@ -156,7 +156,7 @@ class _Target:
 
 
 @contextmanager
-def _there() -> Iterator[None]:
+def _retry_target_errors() -> Iterator[None]:
     """Convert errors from the target cluster to TryAgain, since they are not bugs here."""
     try:
         yield
@@ -183,7 +183,7 @@ async def _mirror(
         if each.triggered or target_id in path or not plan.is_mirrored(each, prefix):
             continue
         key = str(each.event.key)
-        read = {} if plan.is_told(each) else {key: await context.client.get(key)}
+        read = {} if plan.has_new_state(each) else {key: await context.client.get(key)}
         effect = plan.change(each, read, wall_ms())
         items.append(Item(each.revision, effect, " ".join([*path, context.cluster_id])))
     await target.take(items)
@@ -205,7 +205,7 @@ async def _copy(
         more, target_entries, last = page.more, {}, copied
         if page.entries:
             last = page.entries[-1].key
-            with _there():
+            with _retry_target_errors():
                 found = await target.client.range(page.entries[0].key, f"{last}\0", limit=PAGE_KEYS)
             target_entries = {each.key: each for each in found.entries}
         writes = plan.missing(page.entries, target_entries, wall_ms())

@@ -31,14 +31,16 @@ from pubsub.events import (
     Event,
 )
 
-PLACES: Final = f"{OWN_KEYS}forwarded/"
+POSITION_PREFIX: Final = f"{OWN_KEYS}forwarded/"
 """The key prefix under which a target stores the positions of other clusters' handlers."""
 CLOSED: Final = "closed"
 """A position value that stops forwarding, because the target site has taken over."""
 ORIGIN: Final = "tremula-origin"
 PATH: Final = "tremula-path"
 STEP_BYTES_MAX: Final = REQUEST_BYTES_MAX // 2  # a step may exceed this by one item
-_ALIKE_MS: Final = 1_000  # tolerance for a key's expiry time in the target, due to latency
+_EXPIRY_TOLERANCE_MS: Final = (
+    1_000  # tolerance for a key's expiry time in the target, due to latency
+)
 
 _WRITTEN, _DELETED, _EXPIRED = (
     SYSTEM_TOPICS[code] for code in (KV_WRITE_COMMITTED, KV_DELETE_COMMITTED, KV_TTL_EXPIRED)
@@ -149,7 +151,7 @@ def published(delivery: Delivery, cluster_id: str, target: str, target_topic: st
     path = headers.get(PATH, "").split()
     if not event.is_system:
         path = path or path_of_change(delivery)
-    if target in path or str(event.key).startswith(PLACES):
+    if target in path or str(event.key).startswith(POSITION_PREFIX):
         return Item(delivery.revision, None)
     origin = event_id(cluster_id, event.revision)
     # Otherwise a publisher could claim the id of a future local event and get that event dropped.
@@ -179,7 +181,7 @@ def path_of_change(delivery: Delivery) -> list[str]:
     return []
 
 
-def is_told(delivery: Delivery) -> bool:
+def has_new_state(delivery: Delivery) -> bool:
     """Return whether the event alone determines the key's new state.
 
     A replayed event does not, because the key may have changed since.
@@ -189,16 +191,16 @@ def is_told(delivery: Delivery) -> bool:
 
 
 def change(delivery: Delivery, read: Mapping[str, Stored | None], now_ms: int) -> Effect | None:
-    """Return the effect that mirrors a key change. `read` has the keys for which `is_told` is
+    """Return the effect that mirrors a key change. `read` has the keys for which `has_new_state` is
     false.
 
     Expiry is not forwarded, because the target's copy has its own TTL. A delete could remove a key
     that has been written again in the cluster that it came from.
     """
     key = str(delivery.event.key)
-    if not is_told(delivery):
+    if not has_new_state(delivery):
         stored = read[key]
-        return delete(key) if stored is None else kept(stored, now_ms)
+        return delete(key) if stored is None else copy_effect(stored, now_ms)
     if delivery.topic == _DELETED:
         return delete(key)
     if delivery.topic == _EXPIRED:
@@ -208,7 +210,7 @@ def change(delivery: Delivery, read: Mapping[str, Stored | None], now_ms: int) -
     return _put(key, value, expires_ms, now_ms)
 
 
-def kept(stored: Stored, now_ms: int) -> Effect:
+def copy_effect(stored: Stored, now_ms: int) -> Effect:
     """Return the effect that copies an entry with its remaining TTL."""
     return _put(stored.key, stored.value or b"", stored.expires_ms, now_ms)
 
@@ -219,14 +221,14 @@ def missing(here: Iterable[Stored], there: Mapping[str, Stored], now_ms: int) ->
         if each.key.startswith(OWN_KEYS):
             continue
         other = there.get(each.key)
-        if other is None or other.value != each.value or not _end_alike(other, each):
-            yield kept(each, now_ms)
+        if other is None or other.value != each.value or not _has_same_expiry(other, each):
+            yield copy_effect(each, now_ms)
 
 
-def _end_alike(one: Stored, other: Stored) -> bool:
+def _has_same_expiry(one: Stored, other: Stored) -> bool:
     if one.expires_ms is None or other.expires_ms is None:
         return one.expires_ms is other.expires_ms
-    return abs(one.expires_ms - other.expires_ms) < _ALIKE_MS
+    return abs(one.expires_ms - other.expires_ms) < _EXPIRY_TOLERANCE_MS
 
 
 def is_mirrored(delivery: Delivery, prefix: str) -> bool:

@@ -15,7 +15,7 @@ from pubsub.jobs import queues, tables
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.topics import compiled
 
-NAMES_TOLD_MAX = 5
+NAMES_LISTED_MAX = 5
 
 
 class JobFindings:
@@ -37,16 +37,16 @@ class JobFindings:
                 patterns.setdefault(queue, []).append(handler.policy["job"])
         for summary in queues.listing(machine.connection):
             if summary["waiting"] and not summary["paused"]:
-                yield from _one(machine, summary["queue"], summary["waiting"], patterns)
+                yield from _queue_findings(machine, summary["queue"], summary["waiting"], patterns)
 
 
-def _one(
+def _queue_findings(
     machine: Machine, queue: str, waiting: int, patterns: dict[str, list[str]]
 ) -> Iterator[Finding]:
     described = groups.describe(machine.connection, QUEUE_PREFIX + queue)
     members = [] if described is None else [each["member"] for each in described["members"]]
     if not members:
-        text = f"queue {queue}: jobs wait ({waiting}), and nobody works on them"
+        text = f"queue {queue}: jobs wait ({waiting}), and it has no worker"
         remedy = f'A handler with queue = "{queue}" does, or a program with client.jobs("{queue}")'
         yield Finding("jobs", "warning", text, remedy)
         return
@@ -60,6 +60,6 @@ def _one(
         if not any(pattern.matches(name) for pattern in known)
     ]
     if unhandled:
-        names = ", ".join(unhandled[:NAMES_TOLD_MAX])
+        names = ", ".join(unhandled[:NAMES_LISTED_MAX])
         text = f"queue {queue}: no node has a handler for jobs called {names}"
         yield Finding("jobs", "warning", text, "`cluster hook list` shows the handlers.")

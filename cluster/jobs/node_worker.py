@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import trio
 
-from cluster.callback_result import answer_of
+from cluster.callback_result import await_callback
 from cluster.client.job_consumer import Jobs
 from cluster.client.job_handle import Job
 from cluster.client.requesting import Requesting
@@ -151,7 +151,7 @@ class LocalRequests(Requesting):
         def start(done: Callable[[object], None]) -> None:
             fetches.start(_Fetching(principal, done), 0, args, identity, None)
 
-        return await answer_of(start)
+        return await await_callback(start)
 
 
 class _Fetching:

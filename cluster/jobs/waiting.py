@@ -15,8 +15,8 @@ from pubsub.jobs import listing
 from pubsub.rejection import Rejection
 
 WAIT_MS: Final = 10_000
-LOOK_EVERY_S: Final = 0.005
-LOOK_EVERY_S_MAX: Final = 0.25
+POLL_MIN_S: Final = 0.005
+POLL_MAX_S: Final = 0.25
 
 
 async def wait(node: ServedNode, queue: str, identity: int, timeout_ms: int | None) -> object:
@@ -33,5 +33,5 @@ async def wait(node: ServedNode, queue: str, identity: int, timeout_ms: int | No
                 if found is not None:
                     return found
             elapsed = trio.current_time() - started
-            await trio.sleep(min(max(elapsed / 10, LOOK_EVERY_S), LOOK_EVERY_S_MAX))
+            await trio.sleep(min(max(elapsed / 10, POLL_MIN_S), POLL_MAX_S))
     return None

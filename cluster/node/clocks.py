@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import trio
 
-from cluster.findings import Finding, in_words
+from cluster.findings import Finding, format_seconds
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
 from cluster.raft.clock import OFF_MS_MAX
@@ -75,4 +75,4 @@ class Clocks:
 
 def _apart(ahead_ms: float) -> str:
     """Format a skew, such as `3 h ahead of` or `12 s behind`."""
-    return f"{in_words(abs(ahead_ms) / 1000)} {'ahead of' if ahead_ms > 0 else 'behind'}"
+    return f"{format_seconds(abs(ahead_ms) / 1000)} {'ahead of' if ahead_ms > 0 else 'behind'}"

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from cluster.findings import Finding, in_words
+from cluster.findings import Finding, format_seconds
 from cluster.machine.machine import Machine
 from cluster.node.metrics.groups import GROUPS_SHOWN_MAX, age_s
 from cluster.storage.backlogs import Ask, OpenIndex, counting, of_group
@@ -54,7 +54,7 @@ class GroupFindings:
 def _lost(group: dict[str, Any], steady_ms: int) -> Iterator[Finding]:
     """Report for a day that retention deleted events that the group had not read."""
     if group["lost"] and steady_ms < group["lost_steady_ms"] + LOSS_REPORTED_MS:
-        ago = in_words((steady_ms - group["lost_steady_ms"]) / 1000)
+        ago = format_seconds((steady_ms - group["lost_steady_ms"]) / 1000)
         text = f"{group['name']}: retention took {group['lost']} events unread, the last {ago} ago"
         yield Finding("groups", "warning", text, "Keep events for longer: cluster retention list")
 
@@ -72,9 +72,9 @@ def _one(
     name = group["name"]
     handler = handler_of(name)
     subject = f"handler {handler}" if handler else f"group {name}"
-    text = f"{subject}: {waiting.events} events wait, the oldest for {in_words(age)}"
+    text = f"{subject}: {waiting.events} events wait, the oldest for {format_seconds(age)}"
     if not group["members"]:
-        text += ", and nobody reads them"
+        text += ", and it has no consumer"
     elif is_paused:
         text += ", and it is paused"
     if holds:

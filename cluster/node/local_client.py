@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import trio
 
-from cluster.callback_result import Done, answer_of
+from cluster.callback_result import Done, await_callback
 from cluster.errors import OutcomeUnknown, Rejected, Timeout, TremulaError
 from cluster.machine import operations
 from hooks.ports import Unavailable
@@ -125,5 +125,5 @@ class LocalClient:
 
     async def _attempt(self, operation: bytes) -> object:
         with trio.move_on_after(ATTEMPT_S):
-            return await answer_of(lambda done: self._start(operation, done))
+            return await await_callback(lambda done: self._start(operation, done))
         return Timeout(int(ATTEMPT_S * 1000))

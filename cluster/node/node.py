@@ -17,7 +17,7 @@ import trio
 from cluster import findings
 from cluster.access import operator_token, secrets
 from cluster.access.token_findings import TokenFindings
-from cluster.callback_result import Done, answer_of
+from cluster.callback_result import Done, await_callback
 from cluster.config import NodeConfig
 from cluster.errors import Stopping, TremulaError
 from cluster.jobs.findings import JobFindings
@@ -483,7 +483,7 @@ class Node:
         """See `Administration.request`."""
         administration = self.peering.administration
         assert administration is not None, "only a node that belongs to a cluster is served"
-        return await answer_of(
+        return await await_callback(
             lambda done: administration.request(request, name, address, done, seen)
         )
 

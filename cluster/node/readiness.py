@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from cluster.callback_result import Done, answer_of
+from cluster.callback_result import Done, await_callback
 from cluster.raft.core import Core
 from cluster.raft.transport import Transport
 
@@ -54,7 +54,7 @@ class Readiness:
         """Track whether this node has caught up, until cancelled."""
         while True:
             self._lags = trio.Event()
-            refusal = await answer_of(self._read_index)  # None: this node has caught up
+            refusal = await await_callback(self._read_index)  # None: this node has caught up
             self._has_caught_up = refusal is None and not self._lags.is_set()
             if self._has_caught_up:
                 await self._lags.wait()

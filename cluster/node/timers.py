@@ -18,7 +18,7 @@ from cluster.machine import kv, sessions
 from cluster.machine.machine import Machine
 from cluster.node.clocks import Clocks
 from cluster.node.local_client import LocalClient
-from cluster.schedules.slot_refresh import Slots
+from cluster.schedules.slot_refresh import SlotRefresh
 from hooks.schedules import firing
 from hooks.schedules import state as schedule_state
 from pubsub import retention
@@ -79,7 +79,7 @@ class LeaderTimers:
         self._client = client
         self._tell_lost = tell_lost
         self._lost: list[str] = []
-        self._slots = Slots()
+        self._slots = SlotRefresh()
 
     async def run(self) -> None:
         """Propose due operations until cancelled."""

@@ -530,7 +530,7 @@ class Core(Replicator):
         elif target == self.name:
             done(None)
         elif (target is not None and target not in others) or not others:
-            done(Rejected("unknown_member", f"{target or 'nobody'} is no connected voter"))
+            done(Rejected("unknown_member", f"{target or 'the target'} is not a live voter"))
         else:
             chosen = target or max(others, key=lambda name: (self._progress[name].match, name))
             allowance = max(self._stall, self._peer_stall)

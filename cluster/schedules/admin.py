@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from cluster.callback_result import answer_of
+from cluster.callback_result import await_callback
 from cluster.errors import DefiniteError, Malformed, Rejected, TremulaError, partly_applied_if
 from cluster.vetoes.proposed_changes import RequestNotApplied, effects_of
 from hooks.limits import FIRED_DEFINITIONS_BYTES_MAX, FIRINGS_MAX
@@ -44,13 +44,13 @@ async def add(
         raise Malformed(f"missed: one of {', '.join(MISSED)}")
     times = next_times(name, parsed, now_ms)
     if times[0] is None:
-        raise Malformed("the time is over: nothing would ever happen")
+        raise Malformed("the time is in the past: it would never fire")
     try:
         items = list(effects_of(effects, node.machine))
     except RequestNotApplied:
         raise Malformed("effects: there is no such request") from None
     except (TypeError, ValueError, LookupError):
-        raise Malformed("effects: a list of [name, arguments] is needed") from None
+        raise Malformed("effects: expected a list of [name, arguments]") from None
     await node.judge(items, principal)
     definition = {"timing": parsed.to_wire(), "effects": effects, **given}
     return await node.client.submit_as(principal, "schedule.define", [name, definition, *times])
@@ -66,7 +66,7 @@ async def resume(node: Node, principal: str, name: str) -> object:
 
 async def coming(node: Node, name: str, number: int | None) -> list[int]:
     """`schedule.next [name, number]` -> the next slots, as this node reckons."""
-    refusal = await answer_of(node.read_index)  # it may just have been added at another node
+    refusal = await await_callback(node.read_index)  # it may just have been added at another node
     if isinstance(refusal, TremulaError):
         raise refusal
     known = _known(node, name)
@@ -95,7 +95,7 @@ async def run(
         end_ms = min(to_ms or now_ms, now_ms)
         slots_ms = upcoming(timing, max(0, from_ms - 1), FIRINGS_MAX + 1, before_ms=end_ms)
         if len(slots_ms) > FIRINGS_MAX:
-            raise Malformed(f"more than {FIRINGS_MAX} slots: ask for a shorter time")
+            raise Malformed(f"more than {FIRINGS_MAX} slots: use a shorter period")
     together = max(1, FIRED_DEFINITIONS_BYTES_MAX // len(msgpack.packb(known.definition)))
     done, digest, refusal = 0, _digest(node, known), None
     for batch in (slots_ms[at : at + together] for at in range(0, len(slots_ms), together)):

@@ -13,10 +13,10 @@ import apsw
 
 from hooks.schedules import firing
 
-LOOK_EVERY_S: Final = 60.0
+CHECK_EVERY_S: Final = 60.0
 
 
-class Slots:
+class SlotRefresh:
     """Finds the slots that need to move. The node's timekeeper proposes the moves."""
 
     def __init__(self) -> None:
@@ -36,5 +36,5 @@ class Slots:
             ZoneInfo.clear_cache()  # the time zone files may have been updated
         found, self._after = firing.moves(connection, self._after, wall_ms)
         if not self._after:
-            self._next_look = now + LOOK_EVERY_S
+            self._next_look = now + CHECK_EVERY_S
         return found

@@ -152,7 +152,7 @@ class Admission:
             )
         if self._certificate_required:
             return Unauthorized("a client certificate or a token is required")
-        return Unauthorized("a token is needed")
+        return Unauthorized("a token is required")
 
     def allows(self, rights: Rights, name: str, args: list[Any]) -> bool:
         """Check a request without refusing or auditing it."""

@@ -8,7 +8,7 @@ import trio
 
 from cluster import protocol
 from cluster.access import secrets
-from cluster.callback_result import answer_of
+from cluster.callback_result import await_callback
 from cluster.errors import Malformed, NoLeader, TremulaError
 from cluster.net.network import Session
 from cluster.protocol import RESPONSE_BYTES_MAX, SERIES_NAMES, ProtocolViolation, Reader
@@ -48,7 +48,7 @@ class Handshake:
         except ProtocolViolation as violation:
             self._counters.add("stranger_greeting")
             raise violation.error from None
-        shown = Credentials.of(session.peer.name, protocol.facts_of(greeting))
+        shown = Credentials.of(session.peer.name, protocol.client_details(greeting))
         rights = self._admission.rights(shown) or await self._authenticate_again(shown)
         if rights is None:
             self._counters.add("stranger_certificate" if shown.token is None else "stranger_token")
@@ -89,7 +89,7 @@ class Handshake:
             return None
         error: object = NoLeader()
         with trio.move_on_after(self._limits.greeting_s):
-            error = await answer_of(self._node.read_index)
+            error = await await_callback(self._node.read_index)
         rights = self._admission.rights(shown)
         if rights is None and error is not None:
             raise NoLeader

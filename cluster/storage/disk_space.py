@@ -153,7 +153,8 @@ class DiskSpace:
         if is_short != self.is_short:
             write_log = self._log.warning if is_short else self._log.info
             write_log(
-                "the disk is nearly full" if is_short else "the disk has room", free_bytes=free
+                "the disk is nearly full" if is_short else "the disk has free space",
+                free_bytes=free,
             )
         self.is_short = is_short
 
@@ -174,7 +175,7 @@ class DiskSpace:
         full = short if short and not members.is_quorum(with_room) else []
         if bool(full) != bool(self.full):
             if full:
-                self._log.warning("writes are refused: no majority has room", short=full)
+                self._log.warning("writes are refused: no majority has free space", short=full)
             else:
                 self._log.info("writes are taken again")
         self.full = full

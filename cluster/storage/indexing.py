@@ -255,7 +255,7 @@ class EventIndex:
             checked = int(connection.pragma("checksum_verification") or 0) == 1
             known = event_index.position(connection) if checked else None
             if known is None or known.cluster_id != self._cluster_id:
-                raise apsw.NotADBError("it is no index of this cluster")
+                raise apsw.NotADBError("it belongs to another cluster")
         except BaseException:
             connection.close(True)
             raise
@@ -267,7 +267,7 @@ class EventIndex:
             self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
         self._distrusted = None
         self.rebuilds += 1
-        self._logger.warning("the event index is built anew", problem=why)
+        self._logger.warning("rebuilding the event index", problem=why)
 
     def _disconnect(self) -> None:
         self._view = _View(False, None)

@@ -29,7 +29,7 @@ def scan_stopped(directory: Path) -> tuple[str, list[str]]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             raise DataDirError(
-                f"the node of {directory} is running: `cluster doctor --deep` asks it"
+                f"the node of {directory} is running: use `cluster doctor --deep`"
             ) from None
         return _scan(directory)
 

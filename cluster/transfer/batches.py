@@ -48,7 +48,7 @@ def batches(records: Iterable[Kind], kept: Progress, records_max: int) -> Iterat
     try:
         for record in records:
             if number == kept.written:
-                _check_beginning(kept, digest.hexdigest())
+                _check_digest(kept, digest.hexdigest())
             size_bytes = record.size_bytes
             full = len(batch.records) >= records_max or size + size_bytes > BATCH_BYTES_MAX
             if batch.records and full:
@@ -60,7 +60,7 @@ def batches(records: Iterable[Kind], kept: Progress, records_max: int) -> Iterat
                 batch.records.append(record)
                 size += size_bytes
         if number <= kept.written:
-            _check_beginning(kept, digest.hexdigest())
+            _check_digest(kept, digest.hexdigest())
     except BadRecord:
         if batch.records:
             yield batch._replace(digest=digest.hexdigest())
@@ -69,6 +69,6 @@ def batches(records: Iterable[Kind], kept: Progress, records_max: int) -> Iterat
         yield batch._replace(digest=digest.hexdigest())
 
 
-def _check_beginning(saved: Progress, digest: str) -> None:
+def _check_digest(saved: Progress, digest: str) -> None:
     if saved.written and saved.digest != digest:
         raise ProgressMismatch(f"the first {saved.written} records are not those imported before")

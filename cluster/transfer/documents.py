@@ -27,7 +27,11 @@ def documents(pieces: Iterator[str]) -> Iterator[Document]:
     """Yield the JSON values in a text, and raise BadRecord on reaching an invalid one."""
     start, pieces = beginning(pieces)
     first = start.partition("\n")[0].strip()
-    return _spread(_Text(pieces)) if first == "{" or first.startswith("[") else _by_line(pieces)
+    return (
+        _multiline_values(_TextCursor(pieces))
+        if first == "{" or first.startswith("[")
+        else _by_line(pieces)
+    )
 
 
 def _by_line(pieces: Iterator[str]) -> Iterator[Document]:
@@ -41,7 +45,7 @@ def _by_line(pieces: Iterator[str]) -> Iterator[Document]:
             raise BadRecord(number, _reason(error)) from None
 
 
-def _spread(text: "_Text") -> Iterator[Document]:
+def _multiline_values(text: "_TextCursor") -> Iterator[Document]:
     is_array = text.takes("[")
     while (next_character := text.following()) and not (is_array and next_character == "]"):
         yield text.value()
@@ -50,10 +54,10 @@ def _spread(text: "_Text") -> Iterator[Document]:
     if is_array and not text.takes("]"):
         raise BadRecord(text.line, "is the end, and the array has none: the file was cut")
     if text.following():
-        raise BadRecord(text.line, "stands behind the end of the array")
+        raise BadRecord(text.line, "follows the end of the array")
 
 
-class _Text:
+class _TextCursor:
     """A cursor over streamed text that keeps only the unread part in memory."""
 
     def __init__(self, pieces: Iterator[str]) -> None:

@@ -114,7 +114,7 @@ def _record(document: Document) -> EventRecord:
             return EventRecord(text.encode(), None)
         found = to_publish(event)
     except InvalidCloudEvent as error:
-        raise BadRecord(line, f"is no CloudEvent that can be published: {error}") from None
+        raise BadRecord(line, f"is not a publishable CloudEvent: {error}") from None
     item = [found.topic, found.key, found.payload, found.content_type, found.headers]
     options = {"message_id": _message_id(found.message_id, item)}
     if found.schema_version is not None:

@@ -19,7 +19,7 @@ from cluster.transfer.progress import Progress, ProgressMismatch
 from cluster.transfer.records import Record
 
 RESERVE_BATCHES: Final = 32  # batches that may be sent before progress is saved again
-SAME_END_MS: Final = 10_000  # tolerance for expiry times: clock skew and request latency
+EXPIRY_TOLERANCE_MS: Final = 10_000  # tolerance for expiry times: clock skew and request latency
 
 
 class Target(Protocol):
@@ -112,12 +112,14 @@ class Importer:
 
     async def _write(self, batch: Batch[Record]) -> None:
         wall_ms = self._wall_ms()
-        alive = [each for record in batch.records if (each := _alive(record, wall_ms))]
+        alive = [each for record in batch.records if (each := _with_remaining_ttl(record, wall_ms))]
         records = alive
         if self._changed_only or batch.first < self._doubtful_below:
             found = await self._target.read([record.key for record in alive])
             pairs = zip(alive, found, strict=True)
-            records = [record for record, entry in pairs if not _is_there(record, entry, wall_ms)]
+            records = [
+                record for record, entry in pairs if not _is_unchanged(record, entry, wall_ms)
+            ]
         if records:
             await self._target.write(records)
         self.written += len(records)
@@ -132,7 +134,7 @@ class Importer:
         self._landed.unpark_all()
 
 
-def _alive(record: Record, wall_ms: int) -> Record | None:
+def _with_remaining_ttl(record: Record, wall_ms: int) -> Record | None:
     """Return the record with its remaining lifetime as `ttl_ms`, or None if it has expired."""
     if record.expires_ms is None or record.ttl_ms is not None:
         return record
@@ -140,10 +142,10 @@ def _alive(record: Record, wall_ms: int) -> Record | None:
     return record._replace(ttl_ms=min(remaining_ms, TTL_MS_MAX)) if remaining_ms > 0 else None
 
 
-def _is_there(record: Record, entry: Entry | None, wall_ms: int) -> bool:
+def _is_unchanged(record: Record, entry: Entry | None, wall_ms: int) -> bool:
     """Return whether the key already has this value and about the same expiry time."""
     if entry is None or entry.value != record.value:
         return False
     if record.ttl_ms is None or entry.expires_ms is None:
         return record.ttl_ms is entry.expires_ms
-    return abs(wall_ms + record.ttl_ms - entry.expires_ms) <= SAME_END_MS
+    return abs(wall_ms + record.ttl_ms - entry.expires_ms) <= EXPIRY_TOLERANCE_MS

@@ -25,9 +25,9 @@ LIFETIMES: Final = ("ttl_ms", "expires_ms")
 TTL: Final = "ttl"  # a duration such as 1h
 FIELDS: Final = ("key", "value", "value_base64", TTL, *LIFETIMES)
 # `kv list` and `kv get` also print these fields. The cluster assigns them, so imports ignore them.
-SHOWN_FIELDS: Final = ("create_revision", "mod_revision", "revision", "version")
+IGNORED_FIELDS: Final = ("create_revision", "mod_revision", "revision", "version")
 EVERY_COLUMN: Final = "*"
-_KNOWN: Final = frozenset((*FIELDS, *SHOWN_FIELDS))
+_KNOWN: Final = frozenset((*FIELDS, *IGNORED_FIELDS))
 
 
 class Record(NamedTuple):
@@ -51,7 +51,7 @@ class Record(NamedTuple):
         return b"%d %d %d %b%b%b" % (len(key), len(self.value), ttl_ms, end, key, self.value)
 
 
-def read_either(
+def read_json_or_table(
     pieces: Iterator[str], table: Callable[[Iterator[str]], Iterator[Record]]
 ) -> Iterator[Record]:
     """Parse the text as JSON if it starts with `{` or `[`, and as a table otherwise."""
@@ -179,7 +179,7 @@ def _value(line: int, fields: Mapping[str, object]) -> bytes:
 def _checked(line: int, key: object, value: bytes, times: Mapping[str, object]) -> Record:
     """Validate a record as a node would, so that errors can name the line."""
     if not isinstance(key, str) or not key:
-        raise BadRecord(line, f"the key must be a text that is not empty: {key!r}")
+        raise BadRecord(line, f"the key must be a non-empty string: {key!r}")
     try:
         key_bytes = len(key.encode())
     except UnicodeEncodeError:
@@ -191,7 +191,7 @@ def _checked(line: int, key: object, value: bytes, times: Mapping[str, object]) 
     ttl_ms, expires_ms = times.get("ttl_ms"), times.get("expires_ms")
     if (ttl := times.get(TTL)) is not None:
         if ttl_ms is not None:
-            raise BadRecord(line, "ttl says the same as ttl_ms: one of the two")
+            raise BadRecord(line, "give either ttl or ttl_ms, not both")
         try:
             ttl_ms = parse_duration(str(ttl))
         except ValueError as error:

@@ -43,7 +43,7 @@ class Table:
 
     def column(self, name: str) -> int | None:
         """Return the index of a column, ignoring case, or None if there is none."""
-        indexes = _places(self.columns, name)
+        indexes = _indexes(self.columns, name)
         if len(indexes) > 1:
             self.refuse_two(indexes)
         return indexes[0] if indexes else None
@@ -63,7 +63,7 @@ class Table:
             if not any(cells):
                 continue
             if len(cells) < width or any(cells[width:]):
-                quotes = f'; a text with "{self._separator}" needs quotes around it'
+                quotes = f'; a value with "{self._separator}" needs quotes around it'
                 raise BadRecord(line, f"has {len(cells)} columns, the header has {width}{quotes}")
             for index in unnamed:
                 if cells[index]:
@@ -97,13 +97,13 @@ def _header(lines: Iterator[str], needed: str, separator: str | None) -> tuple[i
     above: list[str] = []
     for line in lines:
         splits = {each: _cells(line, each) for each in ([separator] if separator else SEPARATORS)}
-        candidates = [each for each, cells in splits.items() if _places(cells, needed)]
+        candidates = [each for each, cells in splits.items() if _indexes(cells, needed)]
         if candidates:
             found = max(candidates, key=lambda each: len(splits[each]))
             for number, text in enumerate(above, 1):
                 if sum(map(bool, _cells(text, found))) > 1:  # a title is one cell
                     header = len(above) + 1
-                    raise BadRecord(number, f"stands above the header (line {header}): delete it")
+                    raise BadRecord(number, f"is above the header (line {header}): delete it")
             return len(above) + 1, found, line
         above.append(line)
         if len(above) == HEADER_LINE_MAX:
@@ -120,7 +120,7 @@ def _cells(line: str, separator: str) -> list[str]:
     return [cell.strip() for cell in next(rows, ())]
 
 
-def _places(columns: Sequence[str], name: str) -> list[int]:
+def _indexes(columns: Sequence[str], name: str) -> list[int]:
     """Return the indexes of the columns with this name, preferring matches in the same case."""
     exact = [index for index, column in enumerate(columns) if column == name]
     folded = name.casefold()

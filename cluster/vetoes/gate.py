@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgpack
 import trio
 
-from cluster.callback_result import Done, answer_of
+from cluster.callback_result import Done, await_callback
 from cluster.errors import (
     VETOES_UNASKED,
     LimitExceeded,
@@ -189,7 +189,7 @@ class Gate:
             (verdict,), spent_s = asked.verdicts, asked.spent_s
             if not (verdict.refusal or verdict.notes) and self._node.machine.vetoes is standing:
                 return
-            result = await answer_of(partial(self._node.submit, _with_verdict(asked)))
+            result = await await_callback(partial(self._node.submit, _with_verdict(asked)))
             if isinstance(result, TremulaError):
                 raise result
             if not _is_outdated(result):
@@ -323,7 +323,7 @@ class Gate:
         request = asked.request
         if request.client_id and request.name != EACH:
             probe = _wrapped(request, [_NO_VERSION, [], [], REFUSE, _NO_OBJECTION])
-            result = await answer_of(partial(self._node.submit, probe))
+            result = await await_callback(partial(self._node.submit, probe))
             if not (_is_outdated(result) or isinstance(result, TremulaError)):
                 raise _Applied(result)
         asked.checked_at = trio.current_time()

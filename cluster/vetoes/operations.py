@@ -53,7 +53,7 @@ def passed(apply: Entry, name: str, args: list[Any]) -> Work | Rejection:
     if name == JUDGED:
         return _with_verdict(apply, standing, args)
     if is_concerned(standing, name, args) and not _is_of_hooks(apply.actor, name, args):
-        return Rejection(UNJUDGED, "the cluster has veto rules that were not asked")
+        return Rejection(UNJUDGED, "the cluster's veto rules were not evaluated")
     return name, args, []
 
 
@@ -71,16 +71,16 @@ def _with_verdict(
     apply: Entry, standing: veto_state.ActiveRules, args: list[Any]
 ) -> Work | Rejection:
     if len(args) != 5:
-        return malformed("veto.judged: five arguments are needed")
+        return malformed("veto.judged: expected five arguments")
     version, seen, notes, name, inner = args
     if name.__class__ is not str or name == JUDGED or inner.__class__ is not list:
-        return malformed("veto.judged: an operation is needed")
+        return malformed("veto.judged: expected an operation")
     if version is None:  # the hooks' own operations are exempt
         return name, inner, []
     if _is_overtaken(standing, version):
         return Rejection(OUTDATED, "the veto rules have changed")
     if seen.__class__ is not list or notes.__class__ is not list or len(notes) > VETO_NOTES_MAX:
-        return malformed("veto.judged: lists of keys and of objections are needed")
+        return malformed("veto.judged: expected lists of keys and of objections")
     for item in seen:
         if not (
             item.__class__ is list
@@ -88,7 +88,7 @@ def _with_verdict(
             and item[0].__class__ is str
             and is_count(item[1])
         ):
-            return malformed("veto.judged: a key and its revision are needed")
+            return malformed("veto.judged: expected a key and its revision")
         if _has_moved(apply, *item):
             return Rejection(OUTDATED, f'key "{item[0]}" has changed')
     parsed_notes: list[Note] = []

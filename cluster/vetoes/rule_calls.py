@@ -190,7 +190,7 @@ def _rewritten(item: Item, effects: Sequence[Effect]) -> str | None:
 
 def _failure(outcome: Outcome | None, rule: Rule, is_budget: bool, times: list[str]) -> str:
     if isinstance(outcome, Failed):
-        return "it failed, and the log of the node says how"
+        return "it failed; see the node's log"
     if not is_budget:
         return f"no answer within {rule.timeout_ms} ms"
     return f"no answer: {', '.join(times)} took all of {VETO_BUDGET_MS} ms"

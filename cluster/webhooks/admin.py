@@ -119,7 +119,7 @@ async def rotate(
     ends = [(text, until_ms if until is None else min(until, until_ms)) for text, until in before]
     kept = [[text, until] for text, until in ends if until > now_ms]
     if len(kept) >= ENDPOINT_SECRETS_MAX:
-        detail = f"at most {ENDPOINT_SECRETS_MAX} secrets sign at a time: wait until one ends"
+        detail = f"at most {ENDPOINT_SECRETS_MAX} secrets can be active: wait until one expires"
         raise Rejected("limit_exceeded", detail)
     contents = {**known.contents, SECRET: [[new, None], *(each for each in kept if each[0] != new)]}
     changed = known._replace(version=known.version + 1, contents=contents)
@@ -229,7 +229,7 @@ def _sender(node: Node, webhook: str) -> HandlerDefinition:
     if isinstance(found, Rejection):
         raise Rejected.of(found)
     if found.local is None or found.definition.type is not HandlerType.WEBHOOK:
-        raise Rejected("no_code", f'"{webhook}" is no webhook that node {node.name} runs')
+        raise Rejected("no_code", f'"{webhook}" is not a webhook that node {node.name} runs')
     return found.definition
 
 
@@ -248,7 +248,7 @@ def _read(given: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
             continue
         text = given.pop(key)
         if text is not None and (not isinstance(text, str) or not text.strip()):
-            raise Malformed(f"{key}: a text is needed")
+            raise Malformed(f"{key}: expected a non-empty string")
         if text is not None and file == SECRET:
             _checked_secret(text)
         if text is not None and file == BODY:
@@ -302,7 +302,7 @@ def _known(node: Node, webhook: str) -> Endpoint:
 
 
 def _facts(node: Node, endpoint: Endpoint) -> dict[str, Any]:
-    return webhook_queries.facts(node.machine.connection, endpoint, node.machine.wall_ms)
+    return webhook_queries.webhook_details(node.machine.connection, endpoint, node.machine.wall_ms)
 
 
 def _handler(node: Node, endpoint: Endpoint) -> HandlerDefinition:

@@ -15,14 +15,16 @@ from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import Endpoint
 from pubsub.consumer_groups.group_tables import load_group
 
-SHOWN: Final = 100
+DELIVERIES_PAGE_MAX: Final = 100
 
 
 def list_(context: ReadContext) -> list[dict[str, Any]]:
     """Handle `webhook.list`: return the details of each webhook, ordered by id."""
     connection = context.machine.connection
     now_ms = context.machine.wall_ms
-    return [facts(connection, endpoint, now_ms) for endpoint in webhook_state.load(connection)]
+    return [
+        webhook_details(connection, endpoint, now_ms) for endpoint in webhook_state.load(connection)
+    ]
 
 
 def show(context: ReadContext, webhook: str) -> dict[str, Any]:
@@ -31,7 +33,7 @@ def show(context: ReadContext, webhook: str) -> dict[str, Any]:
     found = webhook_state.find(connection, webhook)
     if found is None:
         raise Rejected.of(webhook_state.unknown(connection, webhook))
-    return facts(connection, found, context.machine.wall_ms)
+    return webhook_details(connection, found, context.machine.wall_ms)
 
 
 def deliveries_(
@@ -41,7 +43,7 @@ def deliveries_(
     machine = context.machine
     if registrations.find(machine.connection, webhook) is None:
         raise Rejected.of(webhook_state.unknown(machine.connection, webhook))
-    limit = min(limit or SHOWN, SHOWN)
+    limit = min(limit or DELIVERIES_PAGE_MAX, DELIVERIES_PAGE_MAX)
     return attempt_log.page(machine.connection, webhook, before, limit, machine.wall_ms)
 
 
@@ -55,7 +57,7 @@ def answer(context: ReadContext, webhook: str, number: int) -> bytes:
     return found
 
 
-def facts(connection: apsw.Connection, endpoint: Endpoint, now_ms: int) -> dict[str, Any]:
+def webhook_details(connection: apsw.Connection, endpoint: Endpoint, now_ms: int) -> dict[str, Any]:
     """Return the details of a webhook that are visible to any caller who may list handlers."""
     registration = registrations.find(connection, endpoint.id)
     group = load_group(connection, group_name(endpoint.id))

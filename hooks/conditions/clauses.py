@@ -38,8 +38,8 @@ _OTHER_LANGUAGES: Final = {
     "nil": "null",
 }  # fmt: skip
 _MAKES_LISTS: Final = {
-    "filter": "ask the elements: exists for any, exists_one for exactly one, all for all of them",
-    "map": "ask the elements themselves: exists for any of them, all for all of them",
+    "filter": "test the elements: exists for any, exists_one for exactly one, all for all of them",
+    "map": "test the elements directly: exists for any of them, all for all of them",
 }
 _SCANS: Final = frozenset(("==", "!=", "<", "<=", ">", ">=", "in", "+"))
 _SCANS_NOTHING: Final = frozenset(("has", "type", "matches"))  # `matches` is costed by its weight
@@ -113,7 +113,7 @@ def clauses_of(text: str, literal: Callable[[str], str]) -> list[Clause]:
     """
     expression = read(text)
     if any(first == end for first, end in expression.parts()):
-        raise ExpressionError('nothing stands beside a "&&"')
+        raise ExpressionError('a "&&" lacks an operand')
     clauses = [_Reader(expression, literal, first, end).read() for first, end in expression.parts()]
     macros = sum(len(clause.macros) for clause in clauses)
     if macros > CONDITION_MACROS_MAX:
@@ -181,7 +181,7 @@ class _Reader:
         if token.text in _SCANS:
             self._scan()
         elif token.text == "." and not self._ends_value(index - 1):
-            raise ExpressionError('nothing stands before a "."')
+            raise ExpressionError('expected a value before "."')
         elif token.text == "{" and self._ends_value(index - 1):
             raise ExpressionError("objects of a type are not taken")
         elif token.text == "{" or (token.text == "[" and self._ends_value(index - 1)):
@@ -220,7 +220,7 @@ class _Reader:
 
     def _function(self, name: str) -> None:
         if name not in FUNCTIONS and (name in METHODS or name in MACROS):
-            raise ExpressionError(f'"{name}" stands behind its value: value.{name}(...)')
+            raise ExpressionError(f'"{name}" is a method: value.{name}(...)')
         if name not in FUNCTIONS:
             raise ExpressionError(f'there is no function "{name}"{did_you_mean(name, FUNCTIONS)}')
         if name not in _SCANS_NOTHING:
@@ -239,7 +239,7 @@ class _Reader:
         elif name in _MAKES_LISTS:
             raise ExpressionError(f'"{name}" is not taken; {_MAKES_LISTS[name]}')
         elif name in FUNCTIONS:
-            raise ExpressionError(f'"{name}" stands before its value: {name}(value)')
+            raise ExpressionError(f'"{name}" is a function: {name}(value)')
         else:
             hint = did_you_mean(name, (*METHODS, *MACROS))
             raise ExpressionError(f'there is no function "{name}"{hint}')
@@ -247,7 +247,7 @@ class _Reader:
     def _regex(self, index: int) -> None:
         pattern = self._at(index + 2)
         if pattern is None or pattern.kind != "text" or not self._is_sign(index + 3, ")"):
-            raise ExpressionError('"matches" takes a text that is written out, nothing computed')
+            raise ExpressionError('"matches" takes a string literal')
         if self._macro:
             raise ExpressionError(
                 f'"matches" is not supported inside "{self._macro.name}"; use contains,'
@@ -301,6 +301,6 @@ class _Reader:
                 break
             index -= 2
         raise ExpressionError(
-            f'"{macro}" is asked of a list that has a name, like json.items.{macro}(...), or that'
+            f'"{macro}" needs a named list, like json.items.{macro}(...), or that'
             f' is written out, like ["a", "b"].{macro}(...)'
         )

@@ -261,7 +261,7 @@ def _regex(text: str) -> str:
             _compile('"".matches(pattern)').execute({"pattern": without_case_folding(value)})
         except Exception as error:
             reason = _reason(error).partition("error: ")[2] or str(error)
-            message = f"{text} is no regular expression: {' '.join(reason.split())}"
+            message = f"{text} is not a regular expression: {' '.join(reason.split())}"
             raise ExpressionError(short(message)) from error
     return value
 
@@ -289,7 +289,7 @@ def _reason(error: BaseException) -> str:
     if isinstance(error, KeyError):
         return f'there is no "{error.args[0]}"'
     if text.startswith(_NO_OVERLOAD):
-        return "an operator or a function is not defined for what it is given, like a text > 1"
+        return "an operator or a function got the wrong types, such as a string > 1"
     if isinstance(error, TypeError):
         return text.partition(". ")[0]
     if text.startswith(_UNDEFINED):

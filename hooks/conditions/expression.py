@@ -29,7 +29,7 @@ _REFUSED: Final = (
     (re.compile(r"=(?!=)"), 'to compare write "=="'),
     (re.compile(r"&"), '"and" is written "&&"'),
     (re.compile(r"\|"), '"or" is written "||"'),
-    (re.compile(r"""["']"""), "a text that does not end, or one over two lines"),
+    (re.compile(r"""["']"""), "an unterminated or multi-line string"),
 )
 _CLOSING: Final = {")": "(", "]": "[", "}": "{"}
 

@@ -47,7 +47,7 @@ class Schema:
         except SchemaError as error:
             raise SchemaError(_cut(str(error), _PLACE_BYTES_MAX + _MESSAGE_BYTES_MAX)) from None
         except (ValueError, OverflowError) as error:
-            raise SchemaError(short(f"is no JSON: {error}")) from error
+            raise SchemaError(short(f"is not JSON: {error}")) from error
         if (parts := self._cost.parts) > SCHEMA_PARTS_MAX:
             raise SchemaError(
                 short(f"has {parts:,} parts with all that it refers to, at most {SCHEMA_PARTS_MAX}")
@@ -101,7 +101,7 @@ class Schema:
             reraise_unless_library_error(error)
             if hasattr(error, "instance_path"):
                 return _format_error(error)
-            return ConditionFailed(short(f"the schema cannot be asked: {error}"))
+            return ConditionFailed(short(f"the schema cannot be evaluated: {error}"))
         return True
 
 

@@ -125,7 +125,7 @@ class _Walk:
             return Cost()  # true or false; the library rejects anything else
         schema_id = id(schema)
         if schema_id in self._open:
-            raise SchemaError(f"{place}: refers to itself: nobody could tell how long it takes")
+            raise SchemaError(f"{place}: refers to itself: its cost cannot be bounded")
         if schema_id not in self._known:
             self._open.add(schema_id)
             self._known[schema_id] = self._counted(schema, place)

@@ -157,7 +157,7 @@ def _json(payload: Mapping[str, object]) -> object:
     if not isinstance(found, str):
         return found  # a triggered event's payload is already parsed
     if payload.get(f"{name}_encoding") == "base64":
-        raise NotJson(f"there is no json: the {name} is no text")
+        raise NotJson(f"there is no json: the {name} is not text")
     most = CONDITION_JSON_BYTES_MAX
     is_short = len(found) <= most and (
         found.isascii() or len(found.encode(errors="surrogatepass")) <= most
@@ -171,13 +171,13 @@ def _parsed(text: str) -> object:
     try:
         return _decode(text)
     except RecursionError as error:
-        raise NotJson("there is no json: lists and maps stand too deep in each other") from error
+        raise NotJson("there is no json: lists and maps are nested too deeply") from error
     except ValueError as error:
         raise NotJson(f"there is no json: {error}") from error
 
 
 def _no_constant(name: str) -> object:
-    raise ValueError(f"{name} is no JSON")
+    raise ValueError(f"{name} is not JSON")
 
 
 _BEGINS: Final = ("{", "[", '"')
@@ -220,11 +220,11 @@ def _size_of(value: object) -> int:
             return size
         level = deeper
     most = CONDITION_VALUE_DEPTH_MAX
-    raise Unknown(f"lists and maps stand in each other more than {most} deep")
+    raise Unknown(f"lists and maps are nested more than {most} deep")
 
 
 def _bytes_of(text: str) -> int:
     try:
         return len(text.encode())
     except UnicodeEncodeError as error:
-        raise Unknown("it looks at a text that is no Unicode") from error
+        raise Unknown("it reads a string that is not valid Unicode") from error

@@ -231,7 +231,7 @@ def _definition(
         assert known is not None, "without a policy there is a handler"
         return known
     if not isinstance(policy, dict):
-        return Rejection("malformed", "policy: a map is needed")
+        return Rejection("malformed", "policy: expected a map")
     base = known or HandlerDefinition(name="", pattern=Pattern(">"), type=HandlerType.SHELL)
     for key, example in base.as_dict().items():
         if key in policy and not _is_like(policy[key], example):
@@ -241,7 +241,7 @@ def _definition(
     if (problem := validate_pattern(policy.get("pattern", base.pattern.text))) is not None:
         return Rejection("malformed", f"policy: {problem}")
     if not isinstance(policy.get("filter"), str | None):
-        return Rejection("malformed", "policy: filter: a text or nil is needed")
+        return Rejection("malformed", "policy: filter: expected a string or nil")
     try:
         return HandlerDefinition.of_policy(policy, known)
     except (KeyError, TypeError, ValueError, AttributeError) as error:

@@ -96,7 +96,7 @@ async def explain(
         given = {name for name in ("payload", "key") if asked.get(name) is not None}
         rows = [await synthetic_row(service, handler, delivery, given) for handler in chosen]
     elif type(revision) is not int or not 1 <= revision <= INTEGER_MAX:
-        return Rejection("malformed", "revision: an integer from 1 is needed")
+        return Rejection("malformed", "revision: expected a positive integer")
     else:
         event = event_at(service, revision)
         if isinstance(event, Rejection):

@@ -57,10 +57,10 @@ def _stage(
         case State.RUNNING:
             return Stage.RUNNING, _under_way(partition, item), None
         case State.FINISHED if item.newer is not None:
-            replaced = f"event {item.newer} of its key stands for it"
+            replaced = f"event {item.newer} of its key supersedes it"
             return Stage.ENDED, f"it is not run: {replaced}, which is not written down yet", None
         case State.FINISHED:
-            ended = "it was given up" if item.error or item.skipped else "it was dealt with"
+            ended = "it ran out of attempts" if item.error or item.skipped else "it was dealt with"
             return Stage.ENDED, f"{ended}, which is not written down yet", None
         case State.WAITING:
             return Stage.RETRYING, f"attempt {item.attempt - 1} failed", item.due_ms

@@ -164,7 +164,7 @@ def settled(place: InGroup, revision: int, began: int) -> tuple[Stage, str | Non
         return Stage.SKIPPED, f"given up after {_attempts(attempts)}: {place.failure['error']}"
     if revision < began:
         since = f"the handler is there since revision {began}"
-        return Stage.BEFORE, f"{since}; it had this one only if somebody sent it back there"
+        return Stage.BEFORE, f"{since}; it got this event only if it was moved back"
     return Stage.DONE, None
 
 
@@ -185,7 +185,7 @@ def unsettled(
     if owner is None:
         return Stage.UNOWNED, f"no node works on partition {place.partition} now"
     if owner != node:
-        return Stage.ELSEWHERE, f"it is the matter of node {owner}"
+        return Stage.ELSEWHERE, f"its partition belongs to node {owner}"
     return Stage.UNREAD, f"node {node} has not come to it yet"
 
 
@@ -246,7 +246,7 @@ def merge(answers: Iterable[Sequence[Row]]) -> list[Row]:
 def _doubts(coalesces: bool, changed: int | None) -> list[str]:
     """List the other possible outcomes of an event that has no attempt in the history."""
     stood_for = ["a newer event of its key stood for it"] if coalesces else []
-    passed_over = f"what was in force until revision {changed} passed it over"
+    passed_over = f"the policy that was active until revision {changed} skipped it"
     return stood_for if changed is None else [*stood_for, passed_over]
 
 
@@ -262,7 +262,7 @@ def _remembered(
         newest = f"of which {batch['revision']} is the newest"
         return Stage.DONE, f"in one attempt at a batch of {batch['events']} events, {newest}"
     if memory.stood_for_by is not None:
-        newer = f"event {memory.stood_for_by} of its key stands for it"
+        newer = f"event {memory.stood_for_by} of its key supersedes it"
         return Stage.COALESCED, f"it was not run: {newer}"
     if stage is Stage.DONE and doubts:
         lost = f"whether it was run, or {' or '.join(doubts)}, is not remembered"

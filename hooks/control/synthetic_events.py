@@ -36,7 +36,7 @@ def synthetic_delivery(service: HookService, asked: Mapping[str, Any]) -> Delive
         return Rejection("malformed", problem)
     assert isinstance(topic, str), "it would be a problem otherwise"
     if key is not None and not isinstance(key, str):
-        return Rejection("malformed", "key: a text or nil")
+        return Rejection("malformed", "key: expected a string or nil")
     if is_reserved(topic) and topic not in (topics := [*SYSTEM_TOPICS.values(), TRIGGER_TOPIC]):
         detail = f'the cluster has no topic "{topic}"{did_you_mean(topic, topics)}'
         return Rejection("unknown_topic", detail)
@@ -95,7 +95,9 @@ async def synthetic_row(
     if any(missing):
         names = dict.fromkeys(name for each in missing for name in each)
         open_clauses = [text for text, result in row["clauses"] if result is None]
-        because = f"not said of the event: {', '.join(names)}; {' and '.join(open_clauses)} decides"
+        because = (
+            f"the event does not specify: {', '.join(names)}; {' and '.join(open_clauses)} decides"
+        )
         depends = Stage.DEPENDS.value
         return {**row, "stage": depends, "decision": depends, "because": because}
     stage = Stage.WOULD_RUN if decision.matches else Stage.WOULD_FAIL

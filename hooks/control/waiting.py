@@ -45,7 +45,7 @@ async def wait(
     The state is `pending` if the outcome is not known within the timeout.
     """
     if revision < 1:
-        return Rejection("malformed", "revision: an integer from 1 is needed")
+        return Rejection("malformed", "revision: expected a positive integer")
     result: dict[str, Any] | Rejection | None = None
     with trio.move_on_after(timeout_ms / 1000):
         while service.port.revision < revision:

@@ -146,7 +146,7 @@ class Registrar:
         }
         for name, reason in kept.items():
             if self.kept.get(name) != reason:
-                self._port.log.warning("another policy is in force", handler=name, reason=reason)
+                self._port.log.warning("another policy is active", handler=name, reason=reason)
         self.kept = kept
         await self._seed()
         self._rows = rows

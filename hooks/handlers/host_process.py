@@ -35,7 +35,7 @@ from hooks.limits import HookLimits
 from hooks.ports import Log, Spawn
 
 _READ_BYTES: Final = 64 * 1024
-_NO_MESSAGE: Final = "it ended without a word"
+_NO_MESSAGE: Final = "it exited without a message"
 _DRAIN_SECONDS: Final = 0.5  # time to read the remaining output of a dead process
 
 
@@ -277,7 +277,9 @@ class HostProcess:
                 if self._blamed is not None:
                     return
         except (ValueError, IndexError, TypeError, KeyError) as error:
-            self._log.error("handler host sent rubbish", host=self._name, reason=str(error))
+            self._log.error(
+                "handler host sent an invalid frame", host=self._name, reason=str(error)
+            )
 
     def _on_message(self, message: tuple[Any, ...]) -> None:
         kind = message[0]

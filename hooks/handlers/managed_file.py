@@ -128,7 +128,7 @@ def _find(target: Target) -> _Found | None:
     if stat.S_ISLNK(status.st_mode):
         raise OSError("it is a symbolic link: name the file itself")
     if not stat.S_ISREG(status.st_mode):
-        raise OSError("it is there, and is no plain file")
+        raise OSError("it exists and is not a regular file")
     descriptor = os.open(target.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     with open(descriptor, "rb") as file:
         status = os.fstat(descriptor)

@@ -115,7 +115,7 @@ def _host(settings: FileSettings, entry: Entry) -> tuple[str, list[str]]:
         address = _text(entry).strip()
     plain = _plain_address(address) if isinstance(address, str) else None
     if plain is None:
-        raise _InvalidEntry(f"{_shown(address)} is no IP address")
+        raise _InvalidEntry(f"{_shown(address)} is not an IP address")
     if not isinstance(names, list) or not 0 < len(names) <= _NAMES_MAX:
         raise _InvalidEntry(f"names: a list of 1 to {_NAMES_MAX} names is expected")
     suffix = "" if settings.domain is None else f".{settings.domain.strip('.')}"
@@ -126,7 +126,7 @@ def _host_name(name: object, suffix: str) -> str:
     whole = f"{name}{suffix}"
     fits = isinstance(name, str) and len(whole.encode(errors="replace")) <= _HOST_BYTES_MAX
     if not fits or not all(_HOST_LABEL.fullmatch(part) for part in whole.split(".")):
-        raise _InvalidEntry(f"{_shown(name)} is no host name")
+        raise _InvalidEntry(f"{_shown(name)} is not a host name")
     return whole
 
 
@@ -175,7 +175,7 @@ def _targets(settings: FileSettings, entry: Entry) -> tuple[list[str], tuple[tup
         raise _InvalidEntry(f"labels: a map of at most {_LABELS_MAX} is expected")
     for name, value in labels.items():
         if not _METRIC_LABEL.fullmatch(name):
-            raise _InvalidEntry(f"{_shown(name)} is no name of a label")
+            raise _InvalidEntry(f"{_shown(name)} is not a valid label name")
         if not isinstance(value, str) or len(value.encode(errors="replace")) > _LABEL_BYTES_MAX:
             raise _InvalidEntry(
                 f"label {name}: a text of at most {_LABEL_BYTES_MAX} bytes is expected"
@@ -187,7 +187,7 @@ def _targets(settings: FileSettings, entry: Entry) -> tuple[list[str], tuple[tup
 
 def _target(settings: FileSettings, target: object) -> str:
     if not isinstance(target, str):
-        raise _InvalidEntry(f"{_shown(target)} is no HOST:PORT")
+        raise _InvalidEntry(f"{_shown(target)} is not HOST:PORT")
     host, port = split_address(target)
     if port is None:
         port = settings.port
@@ -206,7 +206,7 @@ def split_address(address: str) -> tuple[str, int | None]:
         return address.removeprefix("[").removesuffix("]"), None
     fits = port.isascii() and port.isdigit() and len(port) <= len(str(_PORT_MAX))
     if not fits or not 0 < int(port) <= _PORT_MAX:
-        raise _InvalidEntry(f"{_shown(address)} is no HOST:PORT")
+        raise _InvalidEntry(f"{_shown(address)} is not HOST:PORT")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -246,7 +246,7 @@ def _encoded(text: str) -> None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise _InvalidEntry("a text in it is not Unicode") from None
+        raise _InvalidEntry("it has a string that is not valid Unicode") from None
 
 
 def _shown(value: object) -> str:

@@ -91,7 +91,7 @@ def target(text: str) -> tuple[str, str]:
     """Queue and name of a job, written as mail/send."""
     queue, slash, name = text.rpartition("/")
     if not (queue and slash and name):
-        raise ValueError(f"a queue and a name like mail/send are needed, got {text!r}")
+        raise ValueError(f"expected a queue and a name like mail/send, got {text!r}")
     return queue, name
 
 
@@ -129,14 +129,14 @@ def _checked(given: dict[str, Any], known: Mapping[str, Option]) -> dict[str, An
     if problem := problem_of(options, known):
         if bounds := _BOUNDS.fullmatch(problem):
             least, most = (show_duration(int(bound)) for bound in bounds.groups()[1:])
-            problem = f"{bounds[1]}: from {least} to {most} is needed"
+            problem = f"{bounds[1]}: expected {least} to {most}"
         raise ValueError(problem)
     return options
 
 
 def _step(text: object) -> int:
     if not isinstance(text, str):
-        raise ValueError(f'backoff: pauses like "10s" are needed, got {text!r}')
+        raise ValueError(f'backoff: expected delays like "10s", got {text!r}')
     return parse_duration(text)
 
 
@@ -149,7 +149,7 @@ def _rate(text: object) -> dict[str, int | None]:
         rate_ms = parse_duration(time if time[:1].isdigit() else f"1{time}")
         return {"rate_jobs": int(jobs), "rate_ms": rate_ms}
     except ValueError:
-        raise ValueError(f"rate: jobs in a time like 100/1m are needed, got {text!r}") from None
+        raise ValueError(f"rate: expected a rate like 100/1m, got {text!r}") from None
 
 
 def _wall_ms(at: object) -> int:
@@ -158,8 +158,8 @@ def _wall_ms(at: object) -> int:
         assert isinstance(moment, datetime)
         return int(moment.timestamp() * 1_000)
     except (AssertionError, ValueError, OverflowError, OSError):
-        wanted = "a datetime or a text like 2027-01-15T09:00"
-        raise ValueError(f"at: {wanted} is needed, got {at!r}") from None
+        wanted = "a datetime or a string like 2027-01-15T09:00"
+        raise ValueError(f"at: expected {wanted}, got {at!r}") from None
 
 
 def _own_key(name: str, payload: bytes) -> str:

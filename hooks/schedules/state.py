@@ -380,7 +380,7 @@ def _unless_in_file(apply: Apply, name: Any) -> Rejection | None:
         return None
     where = ", ".join(nodes)
     return Rejection(
-        "schedule_in_file", f'"{name}" stands in the files of {where}: change it there'
+        "schedule_in_file", f'"{name}" is defined in the files of {where}: change it there'
     )
 
 

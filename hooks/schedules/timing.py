@@ -184,7 +184,7 @@ def remark(timing: Timing, slot_ms: int) -> str | None:
     local = _local(slot_ms, _zone(timing.zone))
     cron = _compiled(timing.cron, UTC)
     if local.hour not in cron.hours or local.minute not in cron.minutes:
-        return "moved: the clocks skip the time that was asked for"
+        return "moved: daylight saving skips the requested time"
     if local.replace(fold=0).utcoffset() != local.replace(fold=1).utcoffset():
         return "this hour comes twice on that day"
     return None
@@ -265,7 +265,7 @@ def _cron(given: object) -> str:
         why = f"there are {', '.join(ALIASES)}{did_you_mean(text, ALIASES)}"
         if text == "@reboot":
             why = "a cluster is not rebooted"
-        raise ValueError(f"cron: {text} is no time: {why}")
+        raise ValueError(f"cron: {text} is not supported: {why}")
     if len(fields) != 5:
         hint = "; for seconds, use an interval" if len(fields) == 6 else ""
         raise ValueError(

@@ -33,7 +33,7 @@ LOCAL_TYPES: Final = (CONDITION, JSON_SCHEMA)
 """The rule types that a node evaluates itself, without calling other code."""
 PREFIX_BYTES_MAX: Final = 1_024  # the same as for a key
 PRIORITY_MAX: Final = 1_000
-NO_REASON: Final = f"to break the glass a reason of 1 to {NAME_BYTES_MAX} bytes is needed"
+NO_REASON: Final = f"break-glass requires a reason of 1 to {NAME_BYTES_MAX} bytes"
 
 
 class Operation(StrEnum):
@@ -113,7 +113,7 @@ def rule_of(table: Any) -> Rule | str:
         return "a veto rule needs a name and operations"
     needed = DEFINING_FIELDS.get(table.get("type", CONDITION))
     if [key for key in DEFINING_FIELDS.values() if key in table] != [needed] * (needed is not None):
-        return "a veto rule asks one of a condition, a schema, subscribers and code"
+        return "a veto rule needs exactly one of a condition, a schema, subscribers and code"
     return Rule(**{key: _BUILDERS.get(key, _same)(value) for key, value in table.items()})
 
 

@@ -59,7 +59,7 @@ def key_problem(key: str) -> str | None:
         return secret_problem(key)
     endpoint_id, public = _split_public_key(key)
     if not endpoint_id or " " in endpoint_id or len(public) != 32:
-        return f"a public key stands behind the id of the webhook: ep_shop {PUBLIC}..."
+        return f"put the webhook's id before a public key: ep_shop {PUBLIC}..."
     return None
 
 

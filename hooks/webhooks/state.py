@@ -95,9 +95,9 @@ def define(
         return malformed("policy: it must be that of the endpoint's handler")
     is_table = isinstance(definition, dict) and is_plain(definition, POLICY_DEPTH_MAX)
     if not is_table or not _are_contents(contents):
-        return malformed("a definition and contents are needed")
+        return malformed("expected a definition and contents")
     if is_verified is not None and type(is_verified) is not bool:
-        return malformed("is_verified: true, false or nil is needed")
+        return malformed("is_verified: expected true, false or nil")
     packed, secrets = msgpack.packb(definition), msgpack.packb(contents)
     if len(packed) > ENDPOINT_BYTES_MAX or len(secrets) > ENDPOINT_SECRETS_BYTES_MAX:
         detail = f"a webhook has at most {ENDPOINT_BYTES_MAX} bytes"
@@ -216,7 +216,7 @@ def _is_takeover(known: Endpoint, definition: dict[str, Any], contents: Any) -> 
 
 
 def _changed(endpoint: str) -> Rejection:
-    detail = f'somebody has changed "{endpoint}" meanwhile: look at it, and try again'
+    detail = f'"{endpoint}" was changed concurrently: review it and try again'
     return Rejection("webhook_changed", detail)
 
 

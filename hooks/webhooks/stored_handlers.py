@@ -74,7 +74,7 @@ def defined(
                 Problem((key,), "no node reads a file for a webhook of the cluster", instead)
             ]
         if key in OURS:
-            return None, [Problem((key,), "the cluster says this by itself")]
+            return None, [Problem((key,), "the cluster sets this key itself")]
         if key in OF_JOBS:
             return None, [Problem((key,), "only a handler in a file has to do with jobs")]
     table = {

@@ -63,7 +63,7 @@ class Site:
 
 def forward(here: Site, there: Site, random: Random) -> None:
     """One attempt, which may die after any of its steps, and then is made again."""
-    name = f"{plan.PLACES}{here.name}/h"
+    name = f"{plan.POSITION_PREFIX}{here.name}/h"
     events = here.log[here.handled : here.handled + random.randint(1, 8)]
     place = Place.of(name, there.keys.get(name))
     new = plan.fresh([Delivery(each, each.topic, False) for each in events], place)
@@ -152,7 +152,7 @@ def test_a_rule_that_is_missing_is_missed(
 def test_an_old_change_that_comes_again_brings_what_is_there_now() -> None:
     """A replay would otherwise write an old value over a newer one."""
     again = Delivery(write_event(3, "k", b"old"), "hooks.kv.write_committed", False, fact=9)
-    assert not plan.is_told(again)
+    assert not plan.has_new_state(again)
     now = plan.change(again, {"k": Row("k", b"new", 7)}, NOW_MS)
     assert now == Effect("put", ("k", b"new", None, None))
     assert plan.change(again, {"k": None}, NOW_MS) == Effect("delete", ("k", None))

@@ -9,7 +9,7 @@ import pytest
 from cluster.access import secrets
 from cluster.access.grants import ACTIONS, Grant
 from cluster.access.permissions import needs_of
-from cluster.callback_result import answer_of
+from cluster.callback_result import await_callback
 from cluster.client import Client, ClientOptions, open_client
 from cluster.errors import (
     Forbidden,
@@ -39,7 +39,7 @@ FREE = {
 async def apply(cluster: Cluster, name: str, *args: Any) -> Any:
     """Apply an operation that no client may ask for."""
     operation = pack(0, 0, name, list(args), "test")
-    return await answer_of(lambda done: cluster.node.submit(operation, done))
+    return await await_callback(lambda done: cluster.node.submit(operation, done))
 
 
 async def token_with(cluster: Cluster, *grants: str, name: str = "t") -> str:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cluster.callback_result import answer_of
+from cluster.callback_result import await_callback
 from cluster.requests import REQUESTS
 from cluster.server import Server
 from cluster.server import dispatch as server_dispatch
@@ -239,7 +239,7 @@ async def test_a_deed_may_take_its_time() -> None:
     """It is answered when it is done, and meanwhile the connection serves others."""
     waiting: list[Callable[[object], None]] = []
     async with served() as port:
-        port.node.administer = lambda *_: answer_of(waiting.append)  # type: ignore[method-assign]
+        port.node.administer = lambda *_: await_callback(waiting.append)  # type: ignore[method-assign]
         client = await port.open()
         client.send([1, "member.promote", ["d"], None])
         await until(lambda: bool(waiting))

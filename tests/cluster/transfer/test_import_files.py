@@ -13,7 +13,7 @@ import pytest
 from cluster.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from cluster.transfer.documents import documents
 from cluster.transfer.lines import BadRecord, texts
-from cluster.transfer.records import Record, read_either, read_json, read_table
+from cluster.transfer.records import Record, read_json, read_json_or_table, read_table
 
 BLUE = [("color", b"blue"), ("name", "Zoë".encode())]
 
@@ -254,7 +254,7 @@ def test_what_has_no_name_tells_by_its_beginning() -> None:
     """Of a file on standard input nobody knows the ending."""
 
     def read(text: str) -> Iterator[Record]:
-        return read_either(texts(io.BytesIO(text.encode())), read_table)
+        return read_json_or_table(texts(io.BytesIO(text.encode())), read_table)
 
     assert [record.key for record in read('\n[{"key": "a", "value": 1}]')] == ["a"]
     assert [record.key for record in read("\nkey;value\na;1\n")] == ["a"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.access import secrets
-from cluster.callback_result import answer_of
+from cluster.callback_result import await_callback
 from cluster.errors import Malformed, Vetoed
 from cluster.machine.operations import pack
 from tests.cluster.client_cluster import client_of, cluster_of
@@ -51,7 +51,7 @@ async def test_a_node_that_has_not_heard_of_the_request_judges_its_reply_later()
         node.submit(pack(0, 0, "emit", ["a", None, b"", None, None, None, 9_000]), asked.append)
         assert node.machine.revision < identity, "the reply comes too early"
         reply = pack(0, 0, "respond", [identity, b"5"], "test")
-        answer = await answer_of(lambda done: gate.submit(reply, done))
+        answer = await await_callback(lambda done: gate.submit(reply, done))
         assert (asked, answer.code) == ([identity], "vetoed")
         assert await client.respond(identity + 100, "5") is False
         effect = ["respond", [identity + 100, b"5"]]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from cluster.callback_result import answer_of
+from cluster.callback_result import await_callback
 from cluster.errors import Malformed, Vetoed
 from cluster.machine.operations import pack
 from cluster.vetoes.evaluation import Rules, Verdict
@@ -43,7 +43,7 @@ def commit_elsewhere(cluster: Cluster, name: str, *args: Any) -> None:
 async def through_gate(cluster: Cluster, name: str, args: list[Any]) -> Any:
     """Submit a request before the node applies anything else, and return its result."""
     operation = pack(0, 0, name, args, "test")
-    return await answer_of(lambda done: cluster.servers[0].gate.submit(operation, done))
+    return await await_callback(lambda done: cluster.servers[0].gate.submit(operation, done))
 
 
 def counts(cluster: Cluster) -> list[tuple[int, int]]:

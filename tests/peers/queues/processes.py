@@ -19,8 +19,8 @@ from tests.peers.queues.systems import System
 
 PROGRAMS = Path(__file__).with_name("programs")
 START = Struct("d")
-BOUND_S = 120.0
-LOOK_S = 0.002
+TIMEOUT_S = 120.0
+POLL_S = 0.002
 LOG_LINES = 20
 
 
@@ -128,7 +128,7 @@ class Programs:
             self._tell(self._submitters[0], "unfinished")
             if not self._answer(self._submitters[0]):
                 break
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         finished = time.monotonic()
         if len(self._starts) != self._submitted:
             raise QueueFailed(self._progress())
@@ -138,11 +138,11 @@ class Programs:
         return sum(tree_cpu_seconds(one.pid) for one in (*self._submitters, *self._workers))
 
     def _wait_for(self, jobs: int) -> None:
-        deadline = time.monotonic() + BOUND_S
+        deadline = time.monotonic() + TIMEOUT_S
         while len(self._starts) < jobs:
             if time.monotonic() > deadline or any(one.poll() is not None for one in self._workers):
                 raise QueueFailed(f"{self._progress()}\n{self._tail()}")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
     def _progress(self) -> str:
         return f"{self._system.title} started {len(self._starts)} of {self._submitted} jobs"

@@ -18,7 +18,7 @@ BATCH = 500
 PAYLOAD = "x" * 100
 IDLE_S = 0.02
 """The pause between single jobs, so that the system is idle when each arrives."""
-LOOK_S = 0.0002
+POLL_S = 0.0002
 START = Struct("d")
 STARTS = os.open(os.environ["BENCH_STARTS"], os.O_RDWR | os.O_APPEND)
 """Each job appends its start time on the machine's monotonic clock here, which takes about 1 us."""
@@ -60,6 +60,6 @@ def _single(submit: Callable[[int], None]) -> float:
     began = time.monotonic()
     submit(1)
     while os.fstat(STARTS).st_size == before:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     (started,) = START.unpack(os.pread(STARTS, START.size, before))
     return float(started) - began
