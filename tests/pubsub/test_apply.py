@@ -1,4 +1,4 @@
-"""What an entry says of its events: whether they are alike."""
+"""`Apply.alike`, which reports whether all events of an entry share topic, key and metadata."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ steps = st.tuples(st.lists(events, min_size=1, max_size=3), metas, st.booleans()
 
 
 @given(st.lists(steps, max_size=4))
-def test_events_are_told_to_be_alike_only_if_they_are(every: list[Any]) -> None:
-    """Also when some of them were taken back."""
+def test_alike_is_set_only_for_uniform_events(script: list[Any]) -> None:
+    """`alike` is set only if all events share those fields, even after a rollback."""
     apply = Apply(apsw.Connection(":memory:"))
-    made: list[tuple[Any, ...]] = []
+    emitted: list[tuple[Any, ...]] = []
     refused = False
 
     def make(some: list[Any], meta: Any, at_once: bool) -> Rejection:
@@ -32,16 +32,16 @@ def test_events_are_told_to_be_alike_only_if_they_are(every: list[Any]) -> None:
                 apply.emit(topic, key, data, meta)
         return Rejection("no", "")
 
-    for some, meta, at_once, refuses in every:
+    for some, meta, at_once, refuses in script:
         if refuses:
             refused = True
             apply.atomically(partial(make, some, meta, at_once))
         else:
             make(some, meta, at_once)
-            made += [(topic, key, meta) for topic, key, _ in some]
-    if apply.alike is not None and made:
-        assert all(terms == apply.alike for terms in made)
-    if made and not refused and all(terms == made[0] for terms in made):
-        assert apply.alike == made[0]
+            emitted += [(topic, key, meta) for topic, key, _ in some]
+    if apply.alike is not None and emitted:
+        assert all(terms == apply.alike for terms in emitted)
+    if emitted and not refused and all(terms == emitted[0] for terms in emitted):
+        assert apply.alike == emitted[0]
     apply.begin(1, 0, 0, 0)
     assert apply.alike is None

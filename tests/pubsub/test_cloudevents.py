@@ -1,4 +1,4 @@
-"""Events as CloudEvents and back, with the public implementation as the judge."""
+"""Conversion to and from CloudEvents, checked against the public `cloudevents` package."""
 
 from __future__ import annotations
 
@@ -56,10 +56,10 @@ def user_event(
 
 
 @given(bodies, content_types, headers, keys)
-def test_an_event_survives_both_modes(
+def test_an_event_round_trips_in_both_modes(
     body: bytes, content_type: str | None, found: dict[str, str] | None, key: str | None
 ) -> None:
-    """What is published from an exported event is what the event was."""
+    """Exporting an event and publishing it again preserves it, in structured and binary mode."""
     assume(content_type is not None or not _is_json(body))
     event = of_user_event(user_event(body, content_type, found, key), "c1")
     structured = from_structured(json.loads(json.dumps(to_structured(event))))
@@ -80,8 +80,7 @@ def _is_json(body: bytes) -> bool:
 
 @given(json_values, st.sampled_from(["application/json", None]))
 def test_json_stays_the_same_value(value: Any, content_type: str | None) -> None:
-    """In structured mode JSON is part of the object, so its spelling may change and no more. What
-    nobody gave a type is JSON as well, if it can be."""
+    """A JSON payload, with or without a content type, is embedded in structured mode by value."""
     body = json.dumps(value).encode()
     event = of_user_event(user_event(body, content_type), "c1")
     assert to_structured(event)["data"] == value
@@ -95,7 +94,7 @@ def test_json_stays_the_same_value(value: Any, content_type: str | None) -> None
 def test_the_public_package_reads_ours(
     body: bytes, content_type: str | None, found: dict[str, str] | None, key: str | None
 ) -> None:
-    """Both modes are CloudEvents to somebody who does not know us: the same attributes."""
+    """The public package reads the same attributes from our output in both modes."""
     event = of_user_event(user_event(body, content_type, found, key), "c1")
     message = HTTPMessage({}, json.dumps(to_structured(event)).encode())
     for public in (
@@ -118,7 +117,8 @@ def test_the_public_package_reads_ours(
     st.dictionaries(texts, json_values, min_size=1, max_size=3),
 )
 def test_we_read_what_the_public_package_writes(subject: str, data: dict[str, Any]) -> None:
-    """A stranger's event in either mode: its type is the topic, the rest is kept."""
+    """An external event's type becomes the topic and its other attributes are kept, in both
+    modes."""
     public = PublicEvent(
         {**REQUIRED, "subject": subject, "datacontenttype": "application/json", "shade": "blue"},
         data,
@@ -138,7 +138,8 @@ def test_we_read_what_the_public_package_writes(subject: str, data: dict[str, An
 
 
 def test_data_without_a_type_is_json() -> None:
-    """The specification says so, of everybody but us: we know when nobody gave a type."""
+    """Data without a content type is JSON, as the specification says, unless Tremula exported
+    it."""
     published = to_publish(from_structured({**REQUIRED, "data": "text"}))
     assert (published.payload, published.content_type) == (b'"text"', "application/json")
     ours = {**REQUIRED, "source": "urn:tremula:c1", "data": "text"}
@@ -169,8 +170,8 @@ def test_data_without_a_type_is_json() -> None:
         ({**REQUIRED, "shade": "\ud800"}, "shade: half of a character"),
     ],
 )
-def test_what_is_no_cloud_event_is_named(value: Any, complaint: str) -> None:
-    """The attribute that is wrong stands in the error."""
+def test_an_invalid_cloud_event_is_rejected(value: Any, complaint: str) -> None:
+    """The error for an invalid CloudEvent says what is wrong with it."""
     with pytest.raises(InvalidCloudEvent) as caught:
         from_structured(value)
     assert complaint in str(caught.value)
@@ -185,15 +186,15 @@ def test_what_is_no_cloud_event_is_named(value: Any, complaint: str) -> None:
         ({"headers": '{"a": 1}'}, "headers: "),
     ],
 )
-def test_what_cannot_be_published_is_named(more: dict[str, Any], complaint: str) -> None:
-    """A CloudEvent that has no place in our log."""
+def test_an_unpublishable_cloud_event_is_rejected(more: dict[str, Any], complaint: str) -> None:
+    """A valid CloudEvent with an unusable type or headers is rejected with the reason."""
     with pytest.raises(InvalidCloudEvent) as caught:
         to_publish(from_structured({**REQUIRED, **more}))
     assert complaint in str(caught.value)
 
 
-def test_a_long_identity_is_a_digest() -> None:
-    """A message id is bounded, and two long ones stay two."""
+def test_a_long_id_is_hashed() -> None:
+    """Long ids are hashed into message ids that are bounded and still distinct."""
     found = [
         to_publish(from_structured({**REQUIRED, "id": "x" * n})).message_id for n in (400, 401)
     ]
@@ -201,8 +202,9 @@ def test_a_long_identity_is_a_digest() -> None:
     assert all(len(text) == 64 for text in found)
 
 
-def test_a_content_type_that_no_header_can_carry_is_left_out() -> None:
-    """Nobody writes headers of their own through it."""
+def test_binary_mode_prevents_header_injection() -> None:
+    """Binary mode omits an unsafe content type and escapes attributes, to prevent header
+    injection."""
     carried, body = to_binary(CloudEvent({**REQUIRED, "datacontenttype": "a\r\nX-Evil: 1"}, b"x"))
     assert "content-type" not in carried
     assert (body, carried["ce-id"]) == (b"x", "7")
@@ -213,8 +215,8 @@ def test_a_content_type_that_no_header_can_carry_is_left_out() -> None:
 @pytest.mark.parametrize(
     "body", [b'"\\ud800"', b'{"a": ["\\uDFFF"]}', b'{"a": 1, "a": 2}', b"1e400", b'[10.00,-0,"a"]']
 )
-def test_json_is_not_changed_on_its_way(body: bytes) -> None:
-    """Numbers stay as they were written; what has no place in a JSON object travels as bytes."""
+def test_json_payloads_round_trip_exactly(body: bytes) -> None:
+    """Numbers keep their spelling, and JSON that cannot be embedded exactly is sent as bytes."""
     event = of_user_event(user_event(body, "application/json"), "c")
     line = exact_json.dumps(to_structured(event), ensure_ascii=False, allow_nan=False)
     line.encode()
@@ -222,8 +224,8 @@ def test_json_is_not_changed_on_its_way(body: bytes) -> None:
     assert to_publish(from_structured(exact_json.loads(line))).payload == body
 
 
-def test_pairs_of_surrogates_are_json_as_ever() -> None:
-    """Only half of one is none."""
+def test_surrogate_pairs_are_embedded_as_json() -> None:
+    """A complete surrogate pair is valid JSON and is embedded as its character."""
     event = of_user_event(user_event(b'"\\ud83d\\ude00"', "application/json"), "c")
 
     assert to_structured(event)["data"] == "\U0001f600"

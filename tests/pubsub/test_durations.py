@@ -1,4 +1,4 @@
-"""Durations as people write them."""
+"""Parsing and formatting of human-readable durations."""
 
 import pytest
 
@@ -19,17 +19,18 @@ from pubsub.durations import parse_duration, show_duration
     ],
 )
 def test_a_duration_is_numbers_with_units(text: str, ms: int) -> None:
-    """One or several of them, and their sum counts."""
+    """A duration is the sum of one or more numbers with units."""
     assert parse_duration(text) == ms
 
 
 @pytest.mark.parametrize("text", ["", "5", "-5s", "5 s", "5S", "s", "1h30", ".5s", "1.s", "٣s"])
-def test_anything_else_is_refused_in_words(text: str) -> None:
-    """And the words say what is possible: a number without a unit means nothing."""
+def test_an_invalid_duration_is_rejected(text: str) -> None:
+    """An invalid duration, such as a number without a unit, fails with an example of a valid
+    one."""
     with pytest.raises(ValueError, match="a duration like 90s"):
         parse_duration(text)
 
 
 def test_a_duration_is_shown_in_the_largest_unit_that_fits() -> None:
-    """Without a rest, so that what is shown can be typed again."""
+    """A duration is shown in the largest unit that divides it, so that it can be parsed again."""
     assert [show_duration(ms) for ms in (0, 1, 90_000, 604_800_000)] == ["0ms", "1ms", "90s", "7d"]

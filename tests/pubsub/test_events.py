@@ -1,4 +1,4 @@
-"""The stored form of events and what readers see of it."""
+"""The stored form of events, and how readers decode it."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ def make_apply() -> Apply:
 
 
 def test_codes_never_change() -> None:
-    """The codes of system topics stand in running logs, so they are pinned here."""
+    """The codes of system topics are pinned, because existing logs contain them."""
     assert SYSTEM_TOPICS == {
         1: "hooks.kv.write_committed",
         2: "hooks.kv.delete_committed",
@@ -63,7 +63,7 @@ def test_codes_never_change() -> None:
 
 
 def test_stored_form_is_golden() -> None:
-    """The bytes of a stored event are those of every release before."""
+    """A stored event has the same bytes as in every earlier release."""
     apply = make_apply()
     apply.emit(1, "k", [b"v", 42, 1, 0, None], ["ann", 7])
     apply.emit("orders.created", None, [b"", "text/plain", {"a": "b"}], None)
@@ -83,8 +83,8 @@ def test_emit_counts_revisions_without_a_gap() -> None:
     assert len(apply.packed_events) == 3
 
 
-def test_decode_fills_in_what_the_batch_knows() -> None:
-    """A reader sees topic, revision, time and place of an event beside what was stored."""
+def test_decode_adds_the_fields_of_the_batch() -> None:
+    """Decoding adds the topic, revision, time and log position to the stored fields."""
     apply = make_apply()
     apply.emit(2, "k", [5, 1], None)
     apply.emit(2, "k", [6, 2], ["ann", "c-1", 7, 2, "00-aa-bb-01"])
@@ -106,7 +106,7 @@ def test_decode_fills_in_what_the_batch_knows() -> None:
 
 
 def test_an_unknown_code_is_still_an_event() -> None:
-    """A log written by a newer release can be read: the event type is unknown, not the event."""
+    """An event with a topic code from a newer release decodes as `hooks.unknown.<code>`."""
     blob = msgpack.packb([[99, None, [], None]])
 
     (event,) = decode(blob, 1, 1, 1, 0, 1)
@@ -120,7 +120,7 @@ texts = st.none() | st.text(max_size=3)
 
 @given(st.tuples(texts, identifiers, identifiers, st.integers(0, 20), texts))
 def test_meta_survives_compression(fields: tuple[Any, Any, Any, int, Any]) -> None:
-    """Cutting the trailing nils of a meta loses nothing."""
+    """Dropping the trailing nils from event metadata loses nothing."""
     stored = compress(*fields)
 
     assert fields == expand(stored)
@@ -128,13 +128,13 @@ def test_meta_survives_compression(fields: tuple[Any, Any, Any, int, Any]) -> No
 
 
 @pytest.mark.parametrize("count", [0, 15, 16, 65_535, 65_536])
-def test_array_headers(count: int) -> None:
-    """The header written by hand is the one that msgpack writes."""
+def test_array_headers_match_msgpack(count: int) -> None:
+    """`array_header` produces the same bytes as msgpack."""
     assert msgpack.packb([0] * count)[: -count or None] == array_header(count)
 
 
-def test_atomically_takes_back_state_and_events() -> None:
-    """Steps that end in a Rejection leave neither rows nor events nor their meta behind."""
+def test_atomically_rolls_back_state_and_events() -> None:
+    """Steps that return a Rejection leave no rows, events or metadata behind."""
     apply = make_apply()
     apply.connection.execute("CREATE TABLE t(a)")
     apply.meta = ["ann"]
@@ -155,6 +155,6 @@ def test_atomically_takes_back_state_and_events() -> None:
     assert apply.connection.execute("SELECT count(*) FROM t").get == 1
 
 
-def test_nothing_can_be_nested_without_a_machine() -> None:
-    """An Apply that no state machine gave a callback refuses nested operations."""
+def test_nested_operations_need_a_state_machine() -> None:
+    """An Apply without a state machine's callback rejects nested operations."""
     assert make_apply().run("put", ["k"]).code == "unknown_operation"

@@ -1,4 +1,4 @@
-"""JSON that is read and written again."""
+"""Lossless reading and writing of JSON."""
 
 from __future__ import annotations
 
@@ -34,27 +34,27 @@ documents = st.recursive(
 
 
 @given(documents)
-def test_what_is_read_is_written_to_the_letter(text: str) -> None:
-    """Numbers have no other spelling afterwards, however long or large they are."""
+def test_a_round_trip_is_exact(text: str) -> None:
+    """Numbers keep their exact spelling in a round trip, whatever their length or size."""
     assert dumps(loads(text), ensure_ascii=False) == text
 
 
 @given(st.recursive(st.none() | st.integers() | texts, lambda inner: st.lists(inner), max_leaves=5))
-def test_plain_values_are_those_of_python(value: Any) -> None:
-    """Whoever needs no number of ours never meets one."""
+def test_plain_values_match_the_json_module(value: Any) -> None:
+    """Values without special numbers are read and written as by the standard `json` module."""
     assert loads(json.dumps(value)) == value
     assert dumps(value, indent=1) == json.dumps(value, indent=1)
 
 
-def test_what_json_does_not_know_goes_through_default() -> None:
-    """Beside numbers of ours as well; without one it is refused."""
+def test_unknown_types_go_through_default() -> None:
+    """Unknown types go through `default`, also next to a `Number`, and raise without it."""
     assert dumps({"a": b"x", "b": Number("1.0")}, default=bytes.decode) == '{"a": "x", "b": 1.0}'
     with pytest.raises(TypeError, match="bytes is no JSON"):
         dumps([b"x", Number("1.0")])
 
 
 @pytest.mark.parametrize("text", ["NaN", "[-Infinity]", '{"a": 1, "b": 2, "a": 1}', "[01]"])
-def test_what_means_two_things_or_nothing_is_refused(text: str) -> None:
-    """Python's own reader takes the first three."""
+def test_ambiguous_or_invalid_json_is_rejected(text: str) -> None:
+    """NaN, infinity and duplicate keys, which `json` accepts, are rejected like invalid syntax."""
     with pytest.raises(ValueError, match=r"is no JSON|stands twice|delimiter"):
         loads(text)

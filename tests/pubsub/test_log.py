@@ -13,7 +13,7 @@ from pubsub.events import Event
 
 MANY = 1_000_000
 BATCH_BYTES = 3
-"""What a batch of up to 65,535 events is stored with beside them, at most."""
+"""The maximum storage overhead of a batch of up to 65,535 events."""
 
 
 def pack(size: int) -> bytes:
@@ -22,7 +22,7 @@ def pack(size: int) -> bytes:
 
 
 def make_log(batches: Sequence[Sequence[int]]) -> tuple[apsw.Connection, log.Tail]:
-    """A log and a tail with one batch per item: the payload sizes of its events."""
+    """Build a log and its tail. Each item lists the payload sizes of one batch."""
     connection = apsw.Connection(":memory:")
     connection.execute(log.SCHEMA)
     tail = log.Tail()
@@ -50,8 +50,8 @@ def check(
     bytes_max: int,
     batches: Sequence[Sequence[int]],
 ) -> None:
-    """`found` is the beginning of `events` that fits into both bounds. A batch may count for a few
-    bytes more than its events."""
+    """Check that `found` is the prefix of `events` that fits both limits, allowing for batch
+    overhead."""
     most = fitting(events, events_max, bytes_max)
     least = fitting(events, events_max, bytes_max - BATCH_BYTES * len(batches))
     assert least <= len(found) <= most
@@ -59,7 +59,7 @@ def check(
 
 
 def fitting(events: list[Event], events_max: int, bytes_max: int) -> int:
-    """How many of the first events fit into both bounds; the first one always does."""
+    """Return how many leading events fit both limits. The first one always fits."""
     left = bytes_max
     for count, event in enumerate(events):
         left -= event.size_bytes
@@ -75,12 +75,12 @@ def test_reads_like_a_list(
 ) -> None:
     """Disk and memory return the same events as a plain list under both bounds."""
     connection, tail = make_log(batches)
-    every = log.read(connection, 1, MANY, MANY)
-    assert revisions(every) == list(range(1, sum(map(len, batches)) + 1))
+    all_events = log.read(connection, 1, MANY, MANY)
+    assert revisions(all_events) == list(range(1, sum(map(len, batches)) + 1))
 
     from_disk = log.read(connection, start, events_max, bytes_max)
 
-    check(from_disk, every[start - 1 :], events_max, bytes_max, batches)
+    check(from_disk, all_events[start - 1 :], events_max, bytes_max, batches)
     assert from_disk == log.read_events(tail, lambda: connection, start, events_max, bytes_max)
 
 
@@ -94,7 +94,7 @@ def test_finds_a_time_like_a_linear_search(batches: list[list[int]], wall_ms: in
     assert (later or [len(events) + 1])[0] == log.revision_at_or_after(connection, wall_ms)
 
 
-def test_an_empty_log() -> None:
+def test_an_empty_log_reads_as_empty() -> None:
     """An empty log starts at revision 1, ends at 0 and reads as empty."""
     connection, tail = make_log([])
 
@@ -121,7 +121,7 @@ def test_a_reader_past_the_end_gets_nothing() -> None:
     st.integers(1, 500),
     st.integers(0, 100),
 )
-def test_what_was_taken_out_is_passed_over(
+def test_reads_skip_deleted_events(
     batches: list[list[int]],
     gone: set[int],
     start: int,
@@ -129,11 +129,11 @@ def test_what_was_taken_out_is_passed_over(
     bytes_max: int,
     wall_ms: int,
 ) -> None:
-    """Wherever events are missing, reads give the rest, under both bounds, with their revisions."""
+    """Reads skip deleted events, respect both limits and keep the original revisions."""
     connection, _ = make_log(batches)
-    every = log.read(connection, 1, MANY, MANY)
-    last = len(every)
-    left = [event for event in every if event.revision not in gone or event.revision == last]
+    all_events = log.read(connection, 1, MANY, MANY)
+    last = len(all_events)
+    left = [event for event in all_events if event.revision not in gone or event.revision == last]
     kept = {event.revision for event in left}
     for batch in list(log.batches(connection, 1)):
         places = log.places(batch)
@@ -154,13 +154,13 @@ def test_what_was_taken_out_is_passed_over(
     later = [event.revision for event in left if event.wall_ms >= wall_ms]
     begin = log.revision_at_or_after(connection, wall_ms)
     assert [e.revision for e in log.read(connection, begin, MANY, MANY)] == later
-    assert [log.event_at(connection, event.revision) for event in every] == [
-        event if event.revision in kept else None for event in every
+    assert [log.event_at(connection, event.revision) for event in all_events] == [
+        event if event.revision in kept else None for event in all_events
     ]
 
 
-def test_a_place_knows_its_topic_and_its_bytes() -> None:
-    """What retention looks at is what reading finds, without the cost of decoding it."""
+def test_places_match_the_decoded_events() -> None:
+    """`log.places` gives retention each event's revision, topic and size without decoding it."""
     connection, _ = make_log([[3, 5], [7]])
 
     found = [place for batch in log.batches(connection, 2) for place in log.places(batch)]
@@ -171,8 +171,9 @@ def test_a_place_knows_its_topic_and_its_bytes() -> None:
     ]
 
 
-def test_memory_forgets_what_retention_took() -> None:
-    """A batch that begins at or below what went is read from the disk, which knows the gaps."""
+def test_the_tail_drops_trimmed_batches() -> None:
+    """The tail drops batches that start at or below a deleted revision, so they are read from
+    disk."""
     tail = log.Tail()
     for first in (1, 3, 5):
         tail.append(log.Batch.joined(first, first, first, [pack(0), pack(0)]))
@@ -188,7 +189,7 @@ def test_memory_forgets_what_retention_took() -> None:
 
 
 def test_events_of_a_batch_share_its_entry() -> None:
-    """Events of one entry carry its log index and time, and their place in it."""
+    """Events of one entry carry its log index, its time and their ordinal within it."""
     connection, _ = make_log([[0], [0, 0, 0]])
 
     events = log.read(connection, 3, 10, MANY)
@@ -208,7 +209,7 @@ def test_revisions_are_never_stored_twice() -> None:
 
 
 def test_the_tail_keeps_the_newest() -> None:
-    """The tail drops its oldest batches at its bounds and says how far back it reaches."""
+    """The tail drops its oldest batches at its limit and reports its first revision."""
     tail = log.Tail(events_max=4, bytes_max=MANY)
     for first in (1, 3, 5):
         tail.append(log.Batch.joined(first, first, first, [pack(0), pack(0)]))
@@ -219,7 +220,7 @@ def test_the_tail_keeps_the_newest() -> None:
 
 
 def test_the_tail_is_bounded_in_bytes() -> None:
-    """A batch larger than the byte bound is kept alone, because readers are about to ask for it."""
+    """A batch larger than the byte limit is kept on its own, because readers will soon need it."""
     tail = log.Tail(events_max=100, bytes_max=300)
     tail.append(log.Batch.joined(1, 1, 1, [pack(10)]))
     tail.append(log.Batch.joined(2, 2, 2, [pack(1_000)]))
@@ -229,7 +230,7 @@ def test_the_tail_is_bounded_in_bytes() -> None:
 
 
 def test_a_gap_empties_the_tail() -> None:
-    """After a jump in revisions (an installed snapshot) the tail starts anew."""
+    """After a jump in revisions, such as from an installed snapshot, the tail starts over."""
     tail = log.Tail()
     tail.append(log.Batch.joined(1, 1, 1, [pack(0)]))
     tail.append(log.Batch.joined(9, 9, 9, [pack(0)]))

@@ -1,4 +1,4 @@
-"""Looking events up one by one: what readers get, and each batch opened once."""
+"""Lookups of single events, which cache the batches that they open."""
 
 import pytest
 
@@ -7,37 +7,37 @@ from pubsub.lookup import Lookup
 from tests.pubsub.small_machine import SmallMachine
 
 
-def test_a_lookup_finds_what_a_reader_gets() -> None:
-    """Every event of every batch, in all its fields; nothing where there is none."""
+def test_a_lookup_matches_a_log_read() -> None:
+    """A lookup returns the same event as a log read, or None if the revision does not exist."""
     machine = SmallMachine()
     machine.publish("a", "b", "c")
     machine.publish("d", meta=["ann", 7, 3, 1])
-    known = Lookup()
+    cache = Lookup()
 
-    found = [known.event_at(machine.connection, revision) for revision in range(6)]
+    found = [cache.event_at(machine.connection, revision) for revision in range(6)]
 
     assert found[1:5] == log.read(machine.connection, 1, 10, 1 << 20)
     assert (found[0], found[5]) == (None, None)
 
 
-def test_an_event_that_retention_took_is_not_found() -> None:
-    """Neither is it remembered from before, nor are its neighbours lost."""
+def test_a_deleted_event_is_not_found() -> None:
+    """A deleted event is not served from the cache, and the rest of its batch is still found."""
     machine = SmallMachine()
     machine.publish("a", "b")
-    known = Lookup()
-    assert known.event_at(machine.connection, 1) is not None
+    cache = Lookup()
+    assert cache.event_at(machine.connection, 1) is not None
     (batch,) = log.batches(machine.connection, 1)
 
     log.remove_events(machine.connection, batch, log.places(batch)[1:])
 
-    left = known.event_at(machine.connection, 2)
-    assert known.event_at(machine.connection, 1) is None
+    left = cache.event_at(machine.connection, 2)
+    assert cache.event_at(machine.connection, 1) is None
     assert left is not None
     assert left.key == "b"
 
 
-def test_neighbours_cost_one_look_into_their_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A command about each event of a large batch must not read it as often as it has events."""
+def test_a_batch_is_parsed_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Looking up every event of a large batch parses the batch only once."""
     machine = SmallMachine()
     machine.publish(*map(str, range(500)))
     opened: list[int] = []
@@ -47,27 +47,27 @@ def test_neighbours_cost_one_look_into_their_batch(monkeypatch: pytest.MonkeyPat
         opened.append(len(blob))
         return places(blob)
 
-    monkeypatch.setattr(lookup, "_offsets", counted)
-    known = Lookup()
+    monkeypatch.setattr(lookup, "_places", counted)
+    cache = Lookup()
 
-    keys = [known.event_at(machine.connection, 1 + n) for n in range(500)]
+    keys = [cache.event_at(machine.connection, 1 + n) for n in range(500)]
 
     assert [event.key for event in keys if event] == [str(n) for n in range(500)]
     assert len(opened) == 1
 
 
-def test_what_is_held_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The oldest batch goes first; one that is larger than the bound is held alone."""
+def test_the_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cache evicts the oldest batch when it exceeds its byte limit."""
     assert limits.LOOKUP_BYTES_MAX > 0
     machine = SmallMachine()
     for key in "abc":
         machine.publish(key)
     size = machine.connection.execute("SELECT max(length(events)) FROM event_batches").get
     monkeypatch.setattr(lookup, "LOOKUP_BYTES_MAX", 2 * size)
-    known = Lookup()
+    cache = Lookup()
 
     for revision in (1, 2, 3):
-        assert known.event_at(machine.connection, revision) is not None
+        assert cache.event_at(machine.connection, revision) is not None
 
-    assert [first for first, _ in known._opened] == [2, 3]
-    assert known._held_bytes == 2 * size
+    assert [first for first, _ in cache._opened] == [2, 3]
+    assert cache._held_bytes == 2 * size

@@ -1,4 +1,4 @@
-"""Two patterns against each other: overlap, cover, and which is the more specific one."""
+"""Relations between two patterns: overlap, cover and specificity."""
 
 from itertools import product
 
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from pubsub.topics import Pattern, pattern_covers, patterns_overlap, specificity
 
-WORDS = ("a", "b", "c")  # "c" stands in no pattern: it is any other word
+WORDS = ("a", "b", "c")  # "c" appears in no pattern and represents any other word
 TOPICS = [".".join(topic) for length in range(1, 6) for topic in product(WORDS, repeat=length)]
 
 segments = st.lists(st.sampled_from(["a", "b", "*"]), min_size=1, max_size=4)
@@ -22,22 +22,22 @@ def _matching(pattern: str) -> frozenset[str]:
 
 
 @given(patterns, patterns)
-def test_overlap_is_a_topic_that_matches_both(left: str, right: str) -> None:
-    """As the enumeration of all topics says, and the same the other way around."""
+def test_patterns_overlap_if_a_topic_matches_both(left: str, right: str) -> None:
+    """Two patterns overlap, in either order, exactly when some topic matches both."""
     both = _matching(left) & _matching(right)
 
     assert patterns_overlap(left, right) == patterns_overlap(right, left) == bool(both)
 
 
 @given(patterns, patterns)
-def test_a_pattern_covers_what_it_matches_all_of(wide: str, narrow: str) -> None:
-    """Every topic of the narrow one is one of the wide one."""
+def test_cover_is_inclusion_of_matched_topics(wide: str, narrow: str) -> None:
+    """One pattern covers another exactly when it matches all of the other's topics."""
     assert pattern_covers(wide, narrow) == (_matching(narrow) <= _matching(wide))
 
 
 @given(patterns, patterns)
-def test_what_is_covered_is_more_specific(wide: str, narrow: str) -> None:
-    """A pattern inside another one comes before it; two different ones are never equal."""
+def test_a_covered_pattern_is_more_specific(wide: str, narrow: str) -> None:
+    """A pattern sorts before any pattern that covers it, and different patterns never tie."""
     if wide == narrow:
         assert specificity(wide) == specificity(narrow)
     elif pattern_covers(wide, narrow):
@@ -50,8 +50,8 @@ def test_what_is_covered_is_more_specific(wide: str, narrow: str) -> None:
     "ordered",
     [["logs.audit", "logs.*", "logs.>", "*.audit", "*.*", ">"], ["a.b.c", "a.b.>", "a.*.c", "a.>"]],
 )
-def test_words_come_first_then_stars(ordered: list[str]) -> None:
-    """The earlier segment decides."""
+def test_literals_sort_before_wildcards(ordered: list[str]) -> None:
+    """Literals sort before `*` and `*` before `>`, with earlier segments taking precedence."""
     shuffled = [*ordered[2:], *ordered[:2]]
 
     assert sorted(shuffled, key=specificity) == ordered

@@ -1,4 +1,4 @@
-"""Which readers an event concerns."""
+"""The index that finds the readers interested in an event."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ events = st.lists(st.tuples(topics, st.none() | keys), min_size=1, max_size=8)
 def test_each_reader_is_found_once(
     readers: list[tuple[tuple[str, str], bool]], events: list[tuple[str, str | None]]
 ) -> None:
-    """As by asking each of them, also after some have gone."""
-    interests: ReaderIndex[int] = ReaderIndex()
+    """The index finds the same readers as a check of each one, also after some are removed."""
+    interests: Interests[int] = Interests()
     for number, ((pattern, prefix), _) in enumerate(readers):
         interests.add(number, Pattern(pattern), prefix)
 

@@ -1,4 +1,4 @@
-"""Retention: rules, their order, groups that hold it back, the cap, what readers are told."""
+"""Retention: rules and their precedence, protected groups, the cap and compaction notices."""
 
 from collections.abc import Callable
 from typing import Any
@@ -22,12 +22,12 @@ PATTERNS = (">", "logs.>", "logs.*", "logs.a", "*.a", "orders.a", "*", "y.>")
 
 @pytest.fixture
 def machine() -> SmallMachine:
-    """A state without rules."""
+    """Create a state machine without retention rules."""
     return SmallMachine()
 
 
 def publish(machine: SmallMachine, topic: str, *sizes: int) -> int:
-    """One entry with an event for each payload size."""
+    """Publish one entry with an event for each payload size."""
 
     def emit(apply: Apply) -> int:
         revisions = [apply.emit(topic, "k", [b"x" * size, None, None], None) for size in sizes]
@@ -37,7 +37,7 @@ def publish(machine: SmallMachine, topic: str, *sizes: int) -> int:
 
 
 def settle(machine: SmallMachine, batches_max: int = ALL) -> int:
-    """What the leader does; returns how many slices it took."""
+    """Trim as the leader does until nothing is due, and return the number of slices."""
     slices = 0
     while retention.is_due(machine.connection, machine.wall_ms):
         assert isinstance(machine.do(retention.trim, batches_max), int)
@@ -60,7 +60,7 @@ def code(result: object) -> str:
 
 
 class Model:
-    """The same as lists, and everything from the beginning each time."""
+    """A naive model of retention that keeps lists and rescans them from the start each time."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
@@ -78,33 +78,33 @@ class Model:
         for rule, (age, count, size) in self.rules.items():
             limit = self.last - 1
             for pattern, floor, protected in self.floors.values():
-                # dumb overlap: of patterns over a handful of topics, and of any others for certain
+                # Test for overlap by brute force, with enough topics to cover these patterns.
                 everything = [*TOPICS, "y.z", "q", "a", "z.a", "logs.z", "logs.z.z", "q.q.q", "y.a"]
                 both = (Pattern(pattern).matches, Pattern(rule).matches)
                 addressed = Pattern(rule).matches("hooks.group.event_replayed")
                 if protected and (addressed or any(all(m(t) for m in both) for t in everything)):
                     limit = min(limit, floor)
-            mine = [event for event in self.events if self.rule_of(event) == rule]
-            self._take(mine, limit, age, count, size, wall_ms)
+            matching = [event for event in self.events if self.rule_of(event) == rule]
+            self._take(matching, limit, age, count, size, wall_ms)
         self._take(list(self.events), self.last - 1, None, *self.cap, wall_ms)
 
     def _take(
         self,
-        mine: list[Event],
+        matching: list[Event],
         limit: int,
         age: int | None,
         count: int | None,
         size: int | None,
         wall_ms: int,
     ) -> None:
-        while mine and mine[0].revision <= limit:
-            oldest = mine[0]
-            is_over = (count is not None and len(mine) > count) or (
-                size is not None and sum(event.size_bytes for event in mine) > size
+        while matching and matching[0].revision <= limit:
+            oldest = matching[0]
+            exceeds_limit = (count is not None and len(matching) > count) or (
+                size is not None and sum(event.size_bytes for event in matching) > size
             )
-            if not is_over and (age is None or oldest.wall_ms + age > wall_ms):
+            if not exceeds_limit and (age is None or oldest.wall_ms + age > wall_ms):
                 return
-            mine.pop(0)
+            matching.pop(0)
             self.events.remove(oldest)
             self.gone.append(oldest)
 
@@ -128,11 +128,11 @@ steps = st.lists(
 
 @settings(max_examples=300)
 @given(steps, st.none() | st.tuples(st.integers(1, 12), size))
-def test_keeps_what_a_dumb_model_keeps(
+def test_retention_matches_a_naive_model(
     steps: list[Any], cap: tuple[int, int | None] | None
 ) -> None:
-    """Rules that overlap, come and go, groups that hold and a cap: the same events stay, the same
-    are counted, and no reader misses one without being told."""
+    """With random rules, groups and a cap, events, counts and compaction notices match the
+    model."""
     machine, model = SmallMachine(), Model()
     if cap is not None:
         assert machine.do(retention.set_cap, *cap) is True
@@ -154,7 +154,7 @@ def _do(machine: SmallMachine, model: Model, step: Any, capped: bool) -> None:
         case ("wait", ms):
             machine.wall_ms += ms
         case ("set", pattern, *bounds):
-            # the model takes at once what the machine takes before anything else changes
+            # The model trims all at once, so finish trimming before the rules change.
             _settle(machine, model, ALL)
             machine.do(retention.set_rule, pattern, *bounds)
             model.rules[pattern] = tuple(bounds)
@@ -183,7 +183,7 @@ def _do(machine: SmallMachine, model: Model, step: Any, capped: bool) -> None:
 def _settle(machine: SmallMachine, model: Model, batches_max: int) -> None:
     while retention.is_due(machine.connection, machine.wall_ms):
         settle(machine, batches_max)
-        _follow(machine, model)  # the cap may have said something, which is an event
+        _follow(machine, model)  # the cap may have emitted an event
         model.settle(machine.wall_ms)
         assert revisions(machine) == [event.revision for event in model.events]
     model.settle(machine.wall_ms)
@@ -199,9 +199,9 @@ def _check_counts(machine: SmallMachine, model: Model) -> None:
     for rule in retention.listing(machine.connection):
         if rule["events"] is not None:
             pattern = rule["pattern"]
-            mine = [e for e in model.events if pattern is None or model.rule_of(e) == pattern]
-            assert rule["events"] == len(mine)
-            assert rule["bytes"] == sum(event.size_bytes for event in mine)
+            matching = [e for e in model.events if pattern is None or model.rule_of(e) == pattern]
+            assert rule["events"] == len(matching)
+            assert rule["bytes"] == sum(event.size_bytes for event in matching)
 
 
 def _check_told(machine: SmallMachine, model: Model, pattern: str, start: int) -> None:
@@ -210,16 +210,16 @@ def _check_told(machine: SmallMachine, model: Model, pattern: str, start: int) -
         for event in model.gone
         if event.revision >= start and Pattern(pattern).matches(event.topic)
     ]
-    told = retention.compacted(machine.connection, pattern, start)
+    compacted = retention.compacted(machine.connection, pattern, start)
     if missed:
-        assert told is not None
-        assert told.first_revision > max(missed)
+        assert compacted is not None
+        assert compacted.first_revision > max(missed)
     elif all(event.revision < start for event in model.gone):
-        assert told is None
+        assert compacted is None
 
 
 def test_the_newest_event_stays(machine: SmallMachine) -> None:
-    """The table alone must know which revision comes next, whatever the rules say."""
+    """The newest event is never deleted, because the next revision is derived from it."""
     machine.do(retention.set_rule, ">", 1, 1)
     publish(machine, "x", 1, 1, 1)
     machine.wall_ms += 1_000
@@ -230,8 +230,8 @@ def test_the_newest_event_stays(machine: SmallMachine) -> None:
     assert log.last_revision(machine.connection) == 3
 
 
-def test_a_slice_is_bounded(machine: SmallMachine) -> None:
-    """One command looks at so many batches and no more; the next one goes on."""
+def test_one_trim_is_bounded_in_batches(machine: SmallMachine) -> None:
+    """One trim command scans a limited number of batches, and the next one continues from there."""
     for _ in range(10):
         publish(machine, "x", 1)
     machine.do(retention.set_rule, "x", None, 1)
@@ -240,10 +240,10 @@ def test_a_slice_is_bounded(machine: SmallMachine) -> None:
     assert revisions(machine) == [10]
 
 
-def test_a_slice_is_bounded_in_bytes(
+def test_one_trim_is_bounded_in_bytes(
     machine: SmallMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However many batches are allowed, a command does not read more than some megabytes."""
+    """A trim command stops at RETENTION_SLICE_BYTES_MAX, however many batches it may scan."""
     monkeypatch.setattr(retention, "RETENTION_SLICE_BYTES_MAX", 2_500)
     for _ in range(6):
         publish(machine, "x", 1_000)
@@ -255,7 +255,7 @@ def test_a_slice_is_bounded_in_bytes(
 
 
 def test_an_idle_log_is_left_alone(machine: SmallMachine) -> None:
-    """Nothing is due while nothing changes, also when a group holds what is too old."""
+    """No trim is due while nothing changes, even if a group is holding back expired events."""
     publish(machine, "x", 1, 1)
     machine.do(groups.define, "g", "x", 1, "earliest", 1)
     machine.do(retention.set_rule, "x", 10, 1)
@@ -266,8 +266,8 @@ def test_an_idle_log_is_left_alone(machine: SmallMachine) -> None:
     assert not retention.is_due(machine.connection, machine.wall_ms + 1_000_000)
 
 
-def test_a_group_that_gets_on_lets_go(machine: SmallMachine) -> None:
-    """What a protected group has passed goes, and no event more."""
+def test_retention_follows_a_protected_group(machine: SmallMachine) -> None:
+    """Only the events that a protected group has passed are deleted."""
     publish(machine, "x", 1, 1, 1, 1)
     machine.do(groups.define, "g", "x", 1, "earliest", 1)
     machine.do(retention.set_rule, ">", 10)
@@ -282,7 +282,7 @@ def test_a_group_that_gets_on_lets_go(machine: SmallMachine) -> None:
 
 
 def test_other_groups_hold_nothing(machine: SmallMachine) -> None:
-    """A group of other topics and one that is not protected do not keep the log."""
+    """Groups that are unprotected or read other topics do not hold back retention."""
     publish(machine, "x", 1, 1, 1)
     machine.do(groups.define, "g", "y.>", 1, "earliest", 1)
     machine.do(groups.define, "h", "x", 1, "earliest", 1, {"protected": False})
@@ -293,8 +293,8 @@ def test_other_groups_hold_nothing(machine: SmallMachine) -> None:
     assert revisions(machine) == [3]
 
 
-def test_whoever_may_be_addressed_holds_what_is_addressed(machine: SmallMachine) -> None:
-    """A replayed event belongs to a group whose own pattern knows nothing of its topic."""
+def test_protected_groups_hold_addressed_events(machine: SmallMachine) -> None:
+    """A protected group holds back replay events even though its pattern does not match them."""
     publish(machine, "hooks.group.event_replayed", 1, 1)
     machine.do(groups.define, "g", "orders.>", 1, "earliest", 1)
     machine.do(retention.set_rule, "hooks.group.*", None, 1)
@@ -304,34 +304,33 @@ def test_whoever_may_be_addressed_holds_what_is_addressed(machine: SmallMachine)
     assert revisions(machine) == [1, 2]
 
 
-def test_the_cap_outweighs_groups_and_says_so_once(machine: SmallMachine) -> None:
-    """One event names the groups that lost something; the next one comes when they lose again
-    after they had caught up."""
+def test_the_cap_overrides_groups_and_reports_it_once(machine: SmallMachine) -> None:
+    """The cap overrides groups and reports those that lost events, once until they catch up."""
     machine.do(groups.define, "g", "x", 1, "earliest", 1)
     machine.do(groups.define, "h", "y", 1, "earliest", 1)
     machine.do(retention.set_cap, 3)
-    loud: Callable[[], list[tuple[int, Any]]] = lambda: [  # noqa: E731
+    cap_events: Callable[[], list[tuple[int, Any]]] = lambda: [  # noqa: E731
         (event.revision, event.data)
         for event in events(machine)
         if event.topic == "hooks.system.retention_capped"
     ]
     publish(machine, "x", 1, 1, 1, 1, 1)
     settle(machine)
-    assert loud() == [(6, (3, ("g",)))]
+    assert cap_events() == [(6, (3, ("g",)))]
     assert revisions(machine) == [4, 5, 6]
 
     publish(machine, "x", 1)
     settle(machine)
-    assert loud() == [(6, (3, ("g",)))]  # told
+    assert cap_events() == [(6, (3, ("g",)))]  # already reported
 
     machine.do(groups.seek, "g", 7)
     publish(machine, "x", 1, 1, 1, 1)
     settle(machine)
-    assert loud() == [(12, (9, ("g",)))]
+    assert cap_events() == [(12, (9, ("g",)))]
 
 
-def test_a_cap_is_taken_away(machine: SmallMachine) -> None:
-    """Two nils, and the log grows again."""
+def test_a_cap_can_be_removed(machine: SmallMachine) -> None:
+    """Setting both limits to None removes the cap."""
     machine.do(retention.set_cap, 1)
     assert machine.do(retention.set_cap, None) is True
     publish(machine, "x", 1, 1)
@@ -340,8 +339,8 @@ def test_a_cap_is_taken_away(machine: SmallMachine) -> None:
     assert retention.listing(machine.connection) == []
 
 
-def test_a_rule_without_limits_keeps_for_ever(machine: SmallMachine) -> None:
-    """It takes its topics out of the reach of a less specific one."""
+def test_a_rule_without_limits_keeps_events_forever(machine: SmallMachine) -> None:
+    """A rule without limits exempts its topics from less specific rules."""
     publish(machine, "logs.audit", 1)
     publish(machine, "logs.debug", 1)
     publish(machine, "x", 1)
@@ -355,8 +354,8 @@ def test_a_rule_without_limits_keeps_for_ever(machine: SmallMachine) -> None:
     assert retention.compacted(machine.connection, "logs.debug", 3) is None
 
 
-def test_a_new_rule_does_not_hide_what_was_taken_before_it(machine: SmallMachine) -> None:
-    """A more specific rule keeps others away from now on, and readers are told of the past."""
+def test_a_new_rule_does_not_hide_earlier_deletions(machine: SmallMachine) -> None:
+    """Readers are still notified of earlier deletions after a new rule protects the topic."""
     publish(machine, "logs.audit", 1, 1, 1)
     machine.do(retention.set_rule, "logs.>", None, 1)
     settle(machine)
@@ -366,24 +365,23 @@ def test_a_new_rule_does_not_hide_what_was_taken_before_it(machine: SmallMachine
     assert retention.compacted(machine.connection, "logs.audit", 1) == Compacted(3)
 
 
-def test_what_was_taken_is_remembered_within_bounds(
+def test_the_trim_history_is_bounded(
     machine: SmallMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rules that come and go leave no more than so many rows; what is forgotten of the oldest is
-    told of all topics instead."""
+    """The trim history is bounded, and its oldest rows are then reported for all topics."""
     monkeypatch.setattr(retention_rules, "RETENTION_TRIMS_MAX", 3)
     for number in range(6):
         retention_rules.note_trim(machine.connection, f"t{number}", number + 1)
 
     count = machine.connection.execute("SELECT count(*) FROM retention_trims").get
     assert count == 3
-    told = [retention.compacted(machine.connection, f"t{number}", 1) for number in range(6)]
-    assert all(told)
-    assert told[5] == Compacted(7)
+    compacted = [retention.compacted(machine.connection, f"t{number}", 1) for number in range(6)]
+    assert all(compacted)
+    assert compacted[5] == Compacted(7)
 
 
 def test_rules_are_bounded(machine: SmallMachine) -> None:
-    """One rule more than the limit is refused; the known ones still change, and the cap is none."""
+    """At the rule limit, which excludes the cap, new rules are rejected but updates succeed."""
     machine.do(retention.set_cap, 5)
     for number in range(limits.RETENTION_RULES_MAX):
         assert machine.do(retention.set_rule, f"t{number}", 5) is True
@@ -411,7 +409,7 @@ def test_rules_are_bounded(machine: SmallMachine) -> None:
 def test_bad_arguments_change_nothing(
     machine: SmallMachine, operation: Any, arguments: Any, expected: str
 ) -> None:
-    """A refusal, and the state is as before."""
+    """Invalid arguments are rejected and leave the state unchanged."""
     machine.do(retention.set_cap, 5)
     before = machine.dump()
 
@@ -419,8 +417,8 @@ def test_bad_arguments_change_nothing(
     assert machine.dump() == before
 
 
-def test_a_misspelt_rule_is_named(machine: SmallMachine) -> None:
-    """The nearest pattern that has a rule."""
+def test_a_misspelt_rule_gets_a_suggestion(machine: SmallMachine) -> None:
+    """The error for an unknown rule suggests the closest existing pattern."""
     machine.do(retention.set_rule, "orders.>", 5)
 
     result = machine.do(retention.delete_rule, "order.>")
@@ -430,8 +428,8 @@ def test_a_misspelt_rule_is_named(machine: SmallMachine) -> None:
     )
 
 
-def test_the_entry_tells_memory_what_went(machine: SmallMachine) -> None:
-    """The newest revision that was taken, in the entry that took it and in no other."""
+def test_an_entry_reports_the_revision_it_trimmed_to(machine: SmallMachine) -> None:
+    """`Apply.trimmed_to` holds the newest deleted revision, only in the entry that deleted it."""
     publish(machine, "x", 1, 1, 1)
     machine.do(retention.set_rule, "x", None, 1)
     seen: list[int] = []

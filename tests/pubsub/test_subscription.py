@@ -11,8 +11,7 @@ from pubsub.topics import Pattern
 
 
 class ListSource:
-    """A log that is a list of topics; the first one has revision `first`, what was before it is
-    gone."""
+    """An event log built from a list of topics. Revisions below `first` count as deleted."""
 
     def __init__(self, topics: list[str], first: int = 1) -> None:
         self.first = first
@@ -30,7 +29,7 @@ class ListSource:
         return Compacted(self.trimmed_to + 1) if from_revision <= self.trimmed_to else None
 
     def take(self, revision: int, matters: bool = True) -> None:
-        """Retention takes one event."""
+        """Delete one event, as retention does."""
         self.events = [event for event in self.events if event.revision != revision]
         if matters:
             self.trimmed_to = revision
@@ -43,7 +42,7 @@ class ListSource:
 def test_delivers_every_match_once_in_order(
     topics: list[str], pumps: list[tuple[int, int, int]]
 ) -> None:
-    """However credits and bounds fall, the reader gets all matches in order, numbered 1, 2, 3..."""
+    """For any credits and limits, the reader gets all matches in order, numbered from 1."""
     source = ListSource(topics)
     subscription = Subscription(Pattern("a"), 1)
     got: list[tuple[int, int]] = []
@@ -62,7 +61,7 @@ def test_delivers_every_match_once_in_order(
 
 
 def test_without_credits_nothing_is_read() -> None:
-    """A reader that grants nothing costs nothing and keeps its place."""
+    """A subscription without credits reads nothing and keeps its position."""
     subscription = Subscription(Pattern(">"), 1)
 
     pumped = subscription.pump(ListSource(["a"]), 10)
@@ -71,7 +70,7 @@ def test_without_credits_nothing_is_read() -> None:
 
 
 def test_more_says_whether_to_pump_again() -> None:
-    """There is more to do until the head of the log is reached or the credits are used up."""
+    """`more` is true until the end of the log is reached or the credits run out."""
     source = ListSource(["a", "b", "a"])
     subscription = Subscription(Pattern("a"), 1, credits=5)
 
@@ -81,21 +80,21 @@ def test_more_says_whether_to_pump_again() -> None:
     assert not subscription.pump(source, 3).more
 
 
-def test_a_bookmark_on_request() -> None:
-    """A quiet reader learns how far the log was looked at, once for each step forward."""
+def test_a_bookmark_is_returned_once_per_advance() -> None:
+    """`bookmark` returns how far the log has been scanned, once per advance."""
     source = ListSource(["b", "b", "a", "b"])
     subscription = Subscription(Pattern("a"), 1, credits=5)
 
     subscription.pump(source, 2)
     assert (subscription.bookmark(), subscription.bookmark()) == (2, None)
     subscription.pump(source, 1)
-    assert subscription.bookmark() is None  # the event itself said so
+    assert subscription.bookmark() is None  # the delivered event already shows the position
     subscription.pump(source, 1)
     assert subscription.bookmark() == 4
 
 
 def test_a_bookmark_is_due_after_many_misses() -> None:
-    """A reader of a rare topic hears from its subscription now and then without asking."""
+    """A subscription sends a bookmark unprompted after BOOKMARK_REVISIONS unmatched events."""
     source = ListSource(["b"] * limits.BOOKMARK_REVISIONS)
     subscription = Subscription(Pattern("a"), 1, credits=1)
 
@@ -106,7 +105,7 @@ def test_a_bookmark_is_due_after_many_misses() -> None:
 
 
 def test_compaction_ends_the_subscription() -> None:
-    """A reader that retention overtook is told where the log starts and gets nothing more."""
+    """A reader overtaken by retention receives the log's first revision and no more events."""
     subscription = Subscription(Pattern(">"), 3, credits=5)
 
     for _ in range(2):
@@ -115,7 +114,7 @@ def test_compaction_ends_the_subscription() -> None:
 
 
 def test_credits_are_bounded() -> None:
-    """Grants beyond the limit do not add up, and a negative grant takes nothing away."""
+    """Credits are capped at CREDITS_MAX, and a negative grant is ignored."""
     subscription = Subscription(Pattern(">"), 1, credits=limits.CREDITS_MAX)
     subscription.grant(1)
     subscription.grant(-5)
@@ -124,7 +123,7 @@ def test_credits_are_bounded() -> None:
 
 
 def test_a_gap_of_other_topics_is_no_compaction() -> None:
-    """What retention took and the reader does not want does not end its subscription."""
+    """Deleting events that do not match the pattern does not end the subscription."""
     source = ListSource(["a", "b", "a"])
     source.take(2, matters=False)
     subscription = Subscription(Pattern("a"), 1, credits=5)
@@ -135,8 +134,8 @@ def test_a_gap_of_other_topics_is_no_compaction() -> None:
     assert (pumped.compacted, subscription.next_revision) == (None, 4)
 
 
-def test_who_takes_what_is_left_is_not_told_of_old_gaps() -> None:
-    """A reader that began with the earliest is only told of what went since then."""
+def test_intact_from_ignores_earlier_gaps() -> None:
+    """A reader with `intact_from` is notified only of deletions from that revision on."""
     source = ListSource(["a"] * 6)
     source.take(2)
     strict = Subscription(Pattern("a"), 1, credits=9)
@@ -148,8 +147,8 @@ def test_who_takes_what_is_left_is_not_told_of_old_gaps() -> None:
     assert lenient.pump(source, 10).compacted == Compacted(6)
 
 
-def test_what_is_not_published_takes_no_number_and_no_credit() -> None:
-    """It is looked at as what does not match, so bookmarks go on over it."""
+def test_unpublished_events_use_no_number_or_credit() -> None:
+    """An event that fails `is_published` is treated as unmatched, so bookmarks advance past it."""
     source = ListSource(["a", "b", "a", "b", "b"])
     subscription = Subscription(Pattern(">"), 1, credits=2)
 

@@ -1,4 +1,4 @@
-"""Topics, patterns and spelling."""
+"""Validation and matching of topics and patterns, and spelling suggestions."""
 
 import pytest
 from hypothesis import given
@@ -33,7 +33,7 @@ def naive_matches(pattern: list[str], topic: list[str]) -> bool:
 
 @given(patterns, topics)
 def test_matches_as_the_naive_matcher(pattern: str, topic: str) -> None:
-    """A compiled pattern decides like the definition, segment by segment."""
+    """A compiled pattern agrees with a naive segment-by-segment matcher."""
     expected = naive_matches(pattern.split("."), topic.split("."))
 
     assert expected == Pattern(pattern).matches(topic)
@@ -55,7 +55,7 @@ def test_matches_as_the_naive_matcher(pattern: str, topic: str) -> None:
         ("a+b.*", "aab.c", False),
     ],
 )
-def test_wildcards(pattern: str, topic: str, expected: bool) -> None:
+def test_wildcards_match_whole_segments(pattern: str, topic: str, expected: bool) -> None:
     """A star is exactly one segment, a final > is one or more, everything else is literal."""
     assert expected is Pattern(pattern).matches(topic)
 
@@ -81,8 +81,8 @@ def test_wildcards(pattern: str, topic: str, expected: bool) -> None:
         ("é" * (SEGMENT_BYTES_MAX // 2 + 1), "longer than 256 bytes"),
     ],
 )
-def test_bad_topics_are_named(text: object, complaint: str) -> None:
-    """Each breach of the grammar is refused with the segment that breaks it."""
+def test_invalid_topics_are_rejected(text: object, complaint: str) -> None:
+    """An invalid topic is rejected with a message that identifies the problem."""
     problem = validate_topic(text)
 
     assert problem is not None
@@ -93,36 +93,36 @@ def test_bad_topics_are_named(text: object, complaint: str) -> None:
     "text",
     ["a", "a.b-c_d", "日本.été", "x" * SEGMENT_BYTES_MAX, ".".join("a" * TOPIC_SEGMENTS_MAX)],
 )
-def test_good_topics(text: str) -> None:
-    """Printable text of any script within the bounds is a topic, and a pattern."""
+def test_valid_topics_are_accepted(text: str) -> None:
+    """Printable text in any script is a valid topic and pattern, within the length limits."""
     assert validate_topic(text) is None
     assert validate_pattern(text) is None
 
 
 @pytest.mark.parametrize("text", [">.a", "a.>.b", "a*", "a.b>", "**", "a.>>", "a. "])
-def test_bad_patterns(text: str) -> None:
-    """A wildcard stands alone in its segment and > stands last."""
+def test_invalid_patterns_are_rejected(text: str) -> None:
+    """A wildcard must be a whole segment, and `>` must be the last one."""
     assert validate_pattern(text) is not None
     with pytest.raises(ValueError, match="pattern"):
         Pattern(text)
 
 
 @pytest.mark.parametrize("text", ["", None, "a b", "a\n", "x" * 257])
-def test_bad_names(text: object) -> None:
-    """Names of groups and members are short printable texts without whitespace."""
+def test_invalid_names_are_rejected(text: object) -> None:
+    """Group and member names must be short printable strings without whitespace."""
     problem = validate_name(text, "group")
 
     assert problem is not None
     assert problem.startswith("group: ")
 
 
-def test_good_names() -> None:
-    """Names may hold what topics may not: dots and wildcards."""
+def test_names_may_contain_dots_and_wildcards() -> None:
+    """Names may contain dots and wildcard characters."""
     assert validate_name("hook:a.b*c>", "group") is None
 
 
-def test_reserved_topics() -> None:
-    """The cluster's own topics are those below hooks, and hooks itself."""
+def test_hooks_topics_are_reserved() -> None:
+    """The topic `hooks` and all topics below it are reserved for the cluster."""
     assert is_reserved("hooks.kv.write_committed")
     assert is_reserved("hooks")
     assert not is_reserved("hooksmith.sold")
@@ -138,13 +138,13 @@ def test_reserved_topics() -> None:
         ("", None),
     ],
 )
-def test_closest(name: str, expected: str | None) -> None:
-    """The nearest spelling is found, and nothing is suggested when nothing is near."""
+def test_closest_suggests_a_similar_name(name: str, expected: str | None) -> None:
+    """`closest` returns the most similar name, or None if no name is similar."""
     names = ["hooks.kv.write_committed", "hooks.kv.ttl_expired", "hooks.cluster.node_added"]
 
     assert expected == closest(name, names)
 
 
 def test_closest_does_not_depend_on_the_order() -> None:
-    """Of equally near names the first in text order wins."""
+    """Among equally similar names, `closest` returns the first in sort order."""
     assert closest("abcd", ["abce", "abca"]) == closest("abcd", ["abca", "abce"]) == "abca"

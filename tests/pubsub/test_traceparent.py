@@ -1,4 +1,4 @@
-"""What is a W3C traceparent."""
+"""Validation of W3C traceparent values."""
 
 import pytest
 
@@ -11,8 +11,8 @@ PARENT = "b7ad6b7169203331"
 @pytest.mark.parametrize(
     "text", [f"00-{TRACE}-{PARENT}-01", f"00-{TRACE}-{PARENT}-00", f"cc-{TRACE}-{PARENT}-01-more"]
 )
-def test_good_ones(text: str) -> None:
-    """The form of version 00, and what a later version may append to it."""
+def test_valid_traceparents_are_accepted(text: str) -> None:
+    """Version 00 is accepted, and so is a later version with extra fields."""
     assert validate_traceparent(text) is None
 
 
@@ -30,8 +30,8 @@ def test_good_ones(text: str) -> None:
         (f"00-{TRACE}-{'0' * 16}-01", "parent id"),
     ],
 )
-def test_bad_ones(text: object, complaint: str) -> None:
-    """Each breach is named."""
+def test_invalid_traceparents_are_rejected(text: object, complaint: str) -> None:
+    """An invalid traceparent is rejected with a message that identifies the problem."""
     problem = validate_traceparent(text)
     assert problem is not None
     assert complaint in problem

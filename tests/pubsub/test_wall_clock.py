@@ -1,4 +1,4 @@
-"""The wall clock is put right, and whatever has a duration does not notice."""
+"""Wall clock corrections, which must not affect durations."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HOUR_MS = 3_600_000
 
 
 def stamp(machine: SmallMachine) -> int:
-    """What the wall clock shows on an event that is published now."""
+    """Publish an event and return its timestamp."""
     first = machine.publish("k")
     found = log.read(machine.connection, first, 1, 1 << 20)
     assert isinstance(found, list)
@@ -25,8 +25,9 @@ def stamp(machine: SmallMachine) -> int:
     return found[0].wall_ms
 
 
-def test_it_jumps_forwards_and_waits_where_it_was_ahead() -> None:
-    """From the entry after the correction on; it never runs back."""
+def test_the_clock_jumps_forward_but_never_back() -> None:
+    """A correction applies from the next entry; the clock jumps forward or waits, never going
+    back."""
     machine = SmallMachine()
     machine.wall_ms = HOUR_MS
     assert stamp(machine) == HOUR_MS
@@ -43,7 +44,8 @@ def test_it_jumps_forwards_and_waits_where_it_was_ahead() -> None:
 
 @pytest.mark.parametrize("offset_ms", [None, True, 1.5, "x", -1_001, 2**62])
 def test_a_malformed_correction_is_refused(offset_ms: Any) -> None:
-    """No wall clock shows a time before 1970, or one that SQLite cannot add to."""
+    """An offset is rejected if it is not an integer, leads before 1970 or could overflow in
+    SQLite."""
     machine = SmallMachine()
     machine.wall_ms = 1_000
     assert isinstance(machine.do(wall_clock.correct, offset_ms), Rejection)
@@ -62,15 +64,16 @@ steps = st.lists(
 
 @settings(max_examples=300)
 @given(steps, st.integers(1, 60))
-def test_no_event_is_old_too_soon(script: list[tuple[str, int]], max_age_ms: int) -> None:
-    """Retention counts the time that passed, however the wall clock was set meanwhile; and when
-    the clock is right all that is old enough goes. Many corrections become few."""
+def test_corrections_do_not_expire_events_early(
+    script: list[tuple[str, int]], max_age_ms: int
+) -> None:
+    """Retention uses elapsed time despite clock corrections, and keeps few of them stored."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(wall_clock, "CLOCK_CORRECTIONS_MAX", 3)
         machine = SmallMachine()
         machine.wall_ms = 10_000
         machine.do(retention.set_rule, ">", max_age_ms)
-        made_ms: dict[int, int] = {}
+        published_ms: dict[int, int] = {}
         shown_ms = 0
         for name, number in script:
             if name == "pass":
@@ -78,14 +81,14 @@ def test_no_event_is_old_too_soon(script: list[tuple[str, int]], max_age_ms: int
             elif name == "correct":
                 machine.do(wall_clock.correct, number)
             else:
-                made_ms[machine.publish("k")] = machine.wall_ms
+                published_ms[machine.publish("k")] = machine.wall_ms
             while retention.is_due(machine.connection, machine.wall_ms):
                 if machine.do(retention.trim, 100) == 0:
                     break
             events = log.read(machine.connection, 1, 1_000, 1 << 20)
             assert isinstance(events, list)
             left = {event.revision for event in events if isinstance(event, Event)}
-            gone = [at for revision, at in made_ms.items() if revision not in left]
+            gone = [at for revision, at in published_ms.items() if revision not in left]
             assert all(at + max_age_ms <= machine.wall_ms for at in gone)
             if events:
                 assert events[-1].wall_ms >= shown_ms
@@ -93,6 +96,6 @@ def test_no_event_is_old_too_soon(script: list[tuple[str, int]], max_age_ms: int
         machine.wall_ms += 1_000
         while retention.is_due(machine.connection, machine.wall_ms):
             machine.do(retention.trim, 100)
-        assert log.first_revision(machine.connection) == max(made_ms, default=1)
+        assert log.first_revision(machine.connection) == max(published_ms, default=1)
         count = machine.connection.execute("SELECT count(*) FROM clock_corrections").get
         assert count <= 3

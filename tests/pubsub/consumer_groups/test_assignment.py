@@ -1,4 +1,4 @@
-"""Assignment: balanced, sticky, in two steps between the living, the same everywhere."""
+"""Partition assignment: balanced, sticky, deterministic, and two-step between live members."""
 
 from itertools import product
 from random import Random
@@ -30,7 +30,7 @@ def fresh(count: int) -> list[Partition]:
 
 
 def holder(partition: Partition, members: list[str]) -> str | None:
-    """Where a partition is or is going, as far as that member lives."""
+    """Return the partition's next owner, or else its owner, considering only live members."""
     for member in (partition.next_owner, partition.owner):
         if member in members:
             return member
@@ -38,7 +38,7 @@ def holder(partition: Partition, members: list[str]) -> str | None:
 
 
 def fewest_moves(before: list[str | None], members: list[str]) -> int:
-    """By trying all balanced assignments: how many partitions that have a holder must move."""
+    """Return the minimum number of held partitions that must move, found by brute force."""
     share, more = divmod(len(before), len(members))
     balanced = sorted([share + 1] * more + [share] * (len(members) - more))
     return min(
@@ -49,8 +49,10 @@ def fewest_moves(before: list[str | None], members: list[str]) -> int:
 
 
 @given(groups())
-def test_balanced_with_the_fewest_moves(case: tuple[list[Partition], list[str]]) -> None:
-    """Every member ends with its share, and no assignment that does so moves less."""
+def test_assignment_is_balanced_with_the_fewest_moves(
+    case: tuple[list[Partition], list[str]],
+) -> None:
+    """Every member gets its share, and no other balanced assignment moves fewer partitions."""
     before, members = case
     after, _ = assign("g", before, members, 9)
     old = [holder(partition, members) for partition in before]
@@ -67,8 +69,10 @@ def test_balanced_with_the_fewest_moves(case: tuple[list[Partition], list[str]])
 
 
 @given(groups())
-def test_moves_at_once_only_from_the_dead(case: tuple[list[Partition], list[str]]) -> None:
-    """A live owner keeps its partition and token until it gives it up; a dead one loses it now."""
+def test_only_partitions_of_dead_members_move_immediately(
+    case: tuple[list[Partition], list[str]],
+) -> None:
+    """A live owner keeps its partition and token until release; a dead one loses it immediately."""
     before, members = case
     after, token = assign("g", before, members, 9)
 
@@ -90,7 +94,7 @@ def test_moves_at_once_only_from_the_dead(case: tuple[list[Partition], list[str]
 def test_the_order_of_members_does_not_matter(
     case: tuple[list[Partition], list[str]], random: Random
 ) -> None:
-    """Two nodes that list the members differently still agree."""
+    """Two nodes that list the members in different orders compute the same assignment."""
     before, members = case
     shuffled = members[:]
     random.shuffle(shuffled)
@@ -99,7 +103,7 @@ def test_the_order_of_members_does_not_matter(
 
 
 @given(groups())
-def test_a_second_look_changes_nothing(case: tuple[list[Partition], list[str]]) -> None:
+def test_assignment_is_idempotent(case: tuple[list[Partition], list[str]]) -> None:
     """Assigning again with the same members is a no-op."""
     before, members = case
     after, token = assign("g", before, members, 9)
@@ -107,8 +111,8 @@ def test_a_second_look_changes_nothing(case: tuple[list[Partition], list[str]]) 
     assert assign("g", after, members, token) == (after, token)
 
 
-def test_a_newcomer_takes_only_its_share() -> None:
-    """A third member of sixteen partitions takes five, and nothing moves between the other two."""
+def test_a_new_member_takes_only_its_share() -> None:
+    """A third member takes 5 of 16 partitions, and nothing moves between the other two."""
     two, token = assign("g", fresh(16), ["a", "b"], 0)
     three, _ = assign("g", two, ["a", "b", "c"], token)
 
@@ -118,27 +122,28 @@ def test_a_newcomer_takes_only_its_share() -> None:
     assert [p.owner for p in two] == [p.owner for p in three]
 
 
-def test_a_move_is_called_off_when_the_newcomer_dies() -> None:
-    """If the next owner dies before the hand-over, the old owner simply keeps its partition."""
+def test_a_move_is_cancelled_when_the_next_owner_dies() -> None:
+    """If the next owner dies before the handover, the current owner keeps the partition."""
     two, token = assign("g", fresh(4), ["a", "b"], 0)
     three, token = assign("g", two, ["a", "b", "c"], token)
 
     assert assign("g", three, ["a", "b"], token) == (two, token)
 
 
-def test_what_has_not_arrived_is_given_up_first() -> None:
-    """A member with too many passes on what is still on its way to it, so less is drained."""
+def test_pending_transfers_are_dropped_first() -> None:
+    """A member over its share first drops pending transfers, so fewer partitions are drained."""
     arrived = [Partition(n, "b", n + 1, None, 0) for n in (0, 1)]
-    on_its_way = [Partition(2, "a", 3, "b", 0)]
+    pending = [Partition(2, "a", 3, "b", 0)]
     rest = [Partition(3, "a", 4, None, 0)]
     for group in "efghij":
-        after, _ = assign(group, [*arrived, *on_its_way, *rest], ["a", "b"], 4)
+        after, _ = assign(group, [*arrived, *pending, *rest], ["a", "b"], 4)
 
         assert after == [*arrived, Partition(2, "a", 3, None, 0), *rest]
 
 
-def test_an_owner_with_room_calls_the_move_off() -> None:
-    """What its next owner no longer wants stays where it is, whoever else has room."""
+def test_an_owner_below_its_share_cancels_the_move() -> None:
+    """When a transfer is dropped, an owner below its share keeps the partition, even if other
+    members have capacity."""
     before = [Partition(0, "a", 1, "b", 0), *(Partition(n, "b", n + 1, None, 0) for n in (1, 2, 3))]
     for group in "efghij":
         after, _ = assign(group, before, ["a", "b", "c"], 4)
@@ -146,17 +151,17 @@ def test_an_owner_with_room_calls_the_move_off() -> None:
         assert after[0] == Partition(0, "a", 1, None, 0)
 
 
-def test_the_lightest_is_given_up() -> None:
-    """Of what it owns, a member gives up what it weighs least for: the choice of rendezvous."""
+def test_partitions_with_the_lowest_weight_are_released() -> None:
+    """A member releases the partitions for which its rendezvous weight is lowest."""
     before = [Partition(n, "a", n + 1, None, 0) for n in range(8)]
     after, _ = assign("g", before, ["a", "b"], 8)
 
-    given_up = {p.number for p in after if p.next_owner == "b"}
-    assert given_up == set(sorted(range(8), key=lambda n: rendezvous("g", n, "a"))[:4])
+    released = {p.number for p in after if p.next_owner == "b"}
+    assert released == set(sorted(range(8), key=lambda n: rendezvous("g", n, "a"))[:4])
 
 
 def test_a_single_partition_waits_for_a_member() -> None:
-    """Without members nobody owns anything, and the first member gets everything."""
+    """A partition is unowned while the group is empty, and goes to the first member."""
     assert assign("g", fresh(1), [], 0) == (fresh(1), 0)
     assert assign("g", fresh(1), ["a"], 0) == ([Partition(0, "a", 1, None, 0)], 1)
 
@@ -166,7 +171,7 @@ def test_a_single_partition_waits_for_a_member() -> None:
     [("", 0), ("a", 3), ("packages/bash/5.2", 2), ("日本", 12), ("orders.created", 13)],
 )
 def test_the_partition_of_a_key_is_golden(key: str, expected: int) -> None:
-    """A key's partition never changes: a group's floors depend on it for ever."""
+    """A key's partition never changes, because stored floors depend on it."""
     assert expected == partition_of(key, 16)
     assert partition_of(key, 1) == 0
 
@@ -177,7 +182,7 @@ def test_the_rendezvous_weight_is_golden() -> None:
 
 
 def test_an_assignment_is_golden() -> None:
-    """Every process and every release assigns alike, or nodes would disagree on the owner."""
+    """Every process and release computes the same assignment, so that nodes agree on owners."""
     after, token = assign("g", fresh(16), ["c", "a", "b"], 0)
 
     assert token == 16
@@ -186,6 +191,6 @@ def test_an_assignment_is_golden() -> None:
 
 @given(st.text(max_size=20), st.sampled_from([1, 2, 4, 8, 16, 256]))
 def test_a_partition_is_in_range(key: str, partitions: int) -> None:
-    """Every key has a partition of the group, and doubling a group splits each in two."""
+    """Every key maps to a valid partition, and doubling the count splits each partition in two."""
     assert 0 <= partition_of(key, partitions) < partitions
     assert partition_of(key, partitions * 2) % partitions == partition_of(key, partitions)

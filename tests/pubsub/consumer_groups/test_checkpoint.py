@@ -13,7 +13,7 @@ TTL = 10_000
 
 @pytest.fixture
 def machine() -> SmallMachine:
-    """A group of one partition, owned by "a" under token 1, and five events."""
+    """Create five events and a group with one partition, owned by "a" with token 1."""
     machine = SmallMachine()
     machine.publish("k", "k", "k", meta=["ann", "c-1", None, 3])
     machine.publish("k", "k")
@@ -56,7 +56,8 @@ def counters(machine: SmallMachine) -> tuple[int, int, int]:
 
 
 def test_records_completions_above_the_floor(machine: SmallMachine) -> None:
-    """Completions are kept one by one above the floor and dropped once it has passed them."""
+    """Completions above the floor are stored individually and dropped once the floor passes
+    them."""
     assert save(machine, item(1, [3, 4], completed=3)) == []
     assert state(machine) == (1, [3, 4])
     assert save(machine, item(3, [5], completed=2)) == []
@@ -67,15 +68,15 @@ def test_records_completions_above_the_floor(machine: SmallMachine) -> None:
 
 
 def test_the_floor_never_goes_back(machine: SmallMachine) -> None:
-    """An old checkpoint that arrives late under a valid token takes nothing back."""
+    """A stale checkpoint with a valid token does not lower the floor or undo completions."""
     save(machine, item(3, [5]))
 
     assert save(machine, item(1, [2, 4])) == []
     assert state(machine) == (3, [4, 5])
 
 
-def test_completing_again_is_harmless(machine: SmallMachine) -> None:
-    """A checkpoint sent twice, because its answer was lost, is kept and counted once."""
+def test_a_repeated_checkpoint_is_idempotent(machine: SmallMachine) -> None:
+    """A checkpoint that is resent after a lost response is stored and counted once."""
     for progress in (item(0, [3, 3], completed=1), item(1, [3], completed=1)):
         assert save(machine, progress) == save(machine, progress) == []
 
@@ -87,22 +88,22 @@ def test_completing_again_is_harmless(machine: SmallMachine) -> None:
     ("member", "token"), [("b", 1), ("a", 0), ("a", 2), (None, 1), (7, 1), ("nobody", 1)]
 )
 def test_a_foreign_or_old_token_is_fenced(machine: SmallMachine, member: Any, token: int) -> None:
-    """Only the owner under its present token may complete anything."""
+    """Only the owner with its current token can complete events."""
     before = machine.dump()
 
     assert code(save(machine, item(1, token=token), [[0, 1, [["put", ["x"]]]]], member)) == "fenced"
     assert before == machine.dump()
 
 
-def test_nobody_owns_an_unowned_partition(machine: SmallMachine) -> None:
-    """A member without a name is not the owner of what has no owner."""
+def test_a_checkpoint_of_an_unowned_partition_is_fenced(machine: SmallMachine) -> None:
+    """A member of None does not count as the owner of an unowned partition."""
     machine.do(groups.leave, "a")
 
     assert code(save(machine, item(1), member=None)) == "fenced"
 
 
-def test_one_fenced_partition_refuses_all(machine: SmallMachine) -> None:
-    """A checkpoint is refused as a whole if any of its partitions is not the member's."""
+def test_one_fenced_partition_rejects_the_checkpoint(machine: SmallMachine) -> None:
+    """A checkpoint is rejected entirely if the member does not own one of its partitions."""
     machine.do(groups.define, "h", ">", 2, "earliest", 1)
     machine.do(groups.join, "h", "a", TTL)
     before = machine.dump()
@@ -115,7 +116,7 @@ def test_one_fenced_partition_refuses_all(machine: SmallMachine) -> None:
 
 
 def test_effects_are_applied_once(machine: SmallMachine) -> None:
-    """What an event caused is applied with its completion and never again."""
+    """An event's effects are applied with its completion and never again."""
     effects = [[0, 2, [["put", ["x"]], ["put", ["y"]]]]]
 
     assert save(machine, item(0, [2]), effects) == []
@@ -127,22 +128,23 @@ def test_effects_are_applied_once(machine: SmallMachine) -> None:
 
 
 def test_effects_carry_their_cause(machine: SmallMachine) -> None:
-    """An effect names the event that caused it, one hop further, in the same correlation."""
+    """An effect carries its cause's revision and correlation id, and one more hop."""
     save(machine, item(4), [[0, 2, [["put", ["x"]]]], [0, 4, [["put", ["y"]]]]])
 
     assert machine.metas == [["svc", "c-1", 2, 4], ["svc", 4, 4, 1]]
 
 
-def test_effects_of_an_event_that_is_gone_name_it_still(machine: SmallMachine) -> None:
-    """If retention took the event under a hard cap, its effects are applied all the same."""
+def test_effects_of_a_deleted_event_are_applied(machine: SmallMachine) -> None:
+    """Effects are applied even if a retention cap has deleted the event that caused them."""
     machine.connection.execute("DELETE FROM event_batches")
 
     assert save(machine, item(4), [[0, 4, [["put", ["x"]]]]]) == []
     assert machine.metas == [["svc", 4, 4, 1]]
 
 
-def test_refused_effects_are_a_unit_and_a_dead_letter(machine: SmallMachine) -> None:
-    """One refused operation takes back all of its event's effects; other events are untouched."""
+def test_rejected_effects_roll_back_and_dead_letter(machine: SmallMachine) -> None:
+    """One rejected operation rolls back all effects of its event and dead-letters only that
+    event."""
     effects = [
         [0, 1, [["put", ["x"]], ["burn", []]]],
         [0, 2, [["burn", []]]],
@@ -172,8 +174,10 @@ def test_refused_effects_are_a_unit_and_a_dead_letter(machine: SmallMachine) -> 
     "operations",
     [7, [7], [["put"]], [["put", "x"]], [[1, []]], [["put", ["x"]], None], {"put": ["x"]}],
 )
-def test_malformed_effects_are_refused_alone(machine: SmallMachine, operations: Any) -> None:
-    """A handler that returns nonsense loses its event to the dead letters and stops nobody."""
+def test_malformed_effects_do_not_affect_other_events(
+    machine: SmallMachine, operations: Any
+) -> None:
+    """Malformed effects are rejected without blocking the effects of other events."""
     refused = save(machine, item(2), [[0, 1, operations], [0, 2, [["put", ["y"]]]]])
 
     assert [entry[2] for entry in refused] == ["malformed"]
@@ -181,15 +185,15 @@ def test_malformed_effects_are_refused_alone(machine: SmallMachine, operations: 
 
 
 def test_too_many_effects_of_one_event_are_refused(machine: SmallMachine) -> None:
-    """The operations of one event are bounded like those of a batch."""
+    """An event with more than EFFECT_OPERATIONS_MAX operations has none of them applied."""
     operations = [["put", ["x"]]] * (limits.EFFECT_OPERATIONS_MAX + 1)
 
     assert save(machine, item(1), [[0, 1, operations]])[0][2] == "limit_exceeded"
     assert machine.value("x") is None
 
 
-def test_a_chain_of_effects_ends(machine: SmallMachine) -> None:
-    """A handler that writes what it watches is stopped after a number of hops, by name."""
+def test_a_chain_of_effects_stops_at_the_hop_limit(machine: SmallMachine) -> None:
+    """Effects beyond the hop limit fail with `hops_exceeded`, which stops self-triggering loops."""
     revision = machine.publish("k", meta=["ann", "c", None, limits.EFFECT_HOPS_MAX])
 
     refused = save(machine, item(revision), [[0, revision, [["put", ["x"]]]]])
@@ -198,7 +202,7 @@ def test_a_chain_of_effects_ends(machine: SmallMachine) -> None:
 
 
 def test_dead_letters_are_kept_and_counted(machine: SmallMachine) -> None:
-    """An event that was given up is completed and listed with its error until it is discarded."""
+    """A dead-lettered event is completed, and is listed with its error until it is discarded."""
     machine.wall_ms = 77
     long = "é" * limits.ERROR_BYTES_MAX
 
@@ -213,16 +217,16 @@ def test_dead_letters_are_kept_and_counted(machine: SmallMachine) -> None:
     assert counters(machine) == (1, 1, 0)
 
 
-def test_a_completed_event_does_not_die_again(machine: SmallMachine) -> None:
-    """A late report of giving up an event that was completed is ignored."""
+def test_a_completed_event_is_not_dead_lettered(machine: SmallMachine) -> None:
+    """A late dead-letter report for an event that is already completed is ignored."""
     save(machine, item(1, [3]))
 
     assert save(machine, item(1, [3], dead=[[1, 5, "no"], [3, 5, "no"]])) == []
     assert counters(machine) == (0, 0, 0)
 
 
-def test_a_replayed_event_dies_in_its_old_place(machine: SmallMachine) -> None:
-    """After a seek back a dead letter replaces the one of the same event."""
+def test_a_new_dead_letter_replaces_the_old_one(machine: SmallMachine) -> None:
+    """After a backward seek, a new dead letter replaces the existing one for the same event."""
     save(machine, item(1, dead=[[1, 5, "no"]]))
     machine.do(groups.seek, "g", "earliest")
 
@@ -232,7 +236,7 @@ def test_a_replayed_event_dies_in_its_old_place(machine: SmallMachine) -> None:
 
 
 def test_a_full_list_of_dead_letters_stops_the_group(machine: SmallMachine) -> None:
-    """Without room for more the checkpoint is refused, and goes through once there is room."""
+    """Checkpoints that add dead letters are rejected while the dead-letter list is full."""
     most = limits.DEAD_LETTERS_MAX
     machine.publish(*["k"] * most)
     save(machine, item(most, dead=[[n + 1, 5, "no"] for n in range(most)]))
@@ -248,7 +252,7 @@ def test_a_full_list_of_dead_letters_stops_the_group(machine: SmallMachine) -> N
 
 
 def test_completions_above_a_floor_are_bounded(machine: SmallMachine) -> None:
-    """A partition whose floor is stuck cannot pile up completions without end."""
+    """A partition with a stuck floor cannot accumulate more than COMPLETIONS_MAX completions."""
     most = limits.COMPLETIONS_MAX
     machine.publish(*["k"] * most)
     done = range(2, most + 2)
@@ -292,15 +296,15 @@ def test_completions_above_a_floor_are_bounded(machine: SmallMachine) -> None:
 def test_malformed_checkpoints_change_nothing(
     machine: SmallMachine, progress: Any, effects: Any
 ) -> None:
-    """A checkpoint of a wrong shape, or of events not in the log, is refused as a whole."""
+    """A checkpoint that is malformed or refers to events beyond the log is rejected entirely."""
     before = machine.dump()
 
     assert code(save(machine, progress, effects)) == "malformed"
     assert before == machine.dump()
 
 
-def test_malformed_lists_of_partitions(machine: SmallMachine) -> None:
-    """The list itself is checked, a partition named twice too, and the group must exist."""
+def test_malformed_partition_lists_are_rejected(machine: SmallMachine) -> None:
+    """A malformed partition list, a duplicate partition and an unknown group are all rejected."""
 
     def result(group: Any, items: Any) -> str | None:
         return code(machine.do(groups.checkpoint, group, "a", items, []))

@@ -1,4 +1,4 @@
-"""Competing groups: leases, answers, their ends, and what a fetch may cost."""
+"""Competing groups: leases, settling, lease expiry and the limits on a fetch."""
 
 from typing import Any
 
@@ -15,7 +15,7 @@ LEASE = 30_000
 
 
 def make(*keys: str, **options: Any) -> SmallMachine:
-    """A group "g" with these events to read, and two members."""
+    """Create a competing group "g" with two members and one event for each key."""
     machine = SmallMachine()
     machine._apply.version = failures.TOLD_SINCE
     machine.publish(*keys)
@@ -24,8 +24,8 @@ def make(*keys: str, **options: Any) -> SmallMachine:
 
 
 def define(machine: SmallMachine, name: str, pattern: str = "orders.>", **options: Any) -> None:
-    wanted = {"mode": "competing", **options}
-    assert machine.do(groups.define, name, pattern, 1, "earliest", 1, wanted) == 0
+    settings = {"mode": "competing", **options}
+    assert machine.do(groups.define, name, pattern, 1, "earliest", 1, settings) == 0
     for member in ("a", "b"):
         machine.do(groups.join, name, member, TTL)
 
@@ -35,8 +35,8 @@ def fetch(machine: SmallMachine, member: str = "a", events_max: int = 10, group:
 
 
 def settle(machine: SmallMachine, *items: Any, effects: Any = (), member: str = "a") -> Any:
-    answers = [list(item) for item in items]
-    return machine.do(competing.settle, "g", member, answers, effects, meta=["svc"])
+    rows = [list(item) for item in items]
+    return machine.do(competing.settle, "g", member, rows, effects, meta=["svc"])
 
 
 def state(machine: SmallMachine, group: str = "g") -> dict[str, Any]:
@@ -51,7 +51,7 @@ def code(result: Any) -> str | None:
 
 
 def test_members_share_the_events() -> None:
-    """Each fetch gets what nobody has yet, under a token of its own."""
+    """Each fetch leases events that no member has yet, under a new token."""
     machine = make("k", "k", "l")
 
     assert fetch(machine, "a", 2) == [1, LEASE, [[1, 1], [2, 1]]]
@@ -60,8 +60,8 @@ def test_members_share_the_events() -> None:
     assert [row["events"] for row in state(machine)["leases"]] == [2, 1]
 
 
-def test_the_floor_follows_what_is_completed() -> None:
-    """It stands before the first event that is not, whoever has it."""
+def test_the_floor_follows_completions() -> None:
+    """The floor stays just below the first event that is not completed."""
     machine = make("k", "k", "l")
     fetch(machine)
 
@@ -74,8 +74,8 @@ def test_the_floor_follows_what_is_completed() -> None:
 @pytest.mark.parametrize(
     ("verdict", "argument"), [("ack", None), ("nack", None), ("extend", None), ("dead", "no")]
 )
-def test_an_answer_after_the_lease_is_refused(verdict: str, argument: Any) -> None:
-    """From the deadline on, even while nobody else has the event."""
+def test_a_settle_after_the_deadline_is_fenced(verdict: str, argument: Any) -> None:
+    """A settle is fenced from the lease deadline on, even if the event was not leased again."""
     machine = make("k")
     fetch(machine)
     machine.elapsed_ms = LEASE
@@ -85,8 +85,8 @@ def test_an_answer_after_the_lease_is_refused(verdict: str, argument: Any) -> No
     assert before == machine.dump()
 
 
-def test_an_answer_counts_once() -> None:
-    """Sent again it is refused, changes nothing, and repeats no effect."""
+def test_a_repeated_ack_is_fenced() -> None:
+    """A repeated ack is fenced and does not apply its effects again."""
     machine = make("k")
     fetch(machine)
     ack, effects = (1, 1, "ack", None), [[1, [["put", ["x"]]]]]
@@ -96,8 +96,8 @@ def test_an_answer_counts_once() -> None:
     assert machine.value("x") == 1
 
 
-def test_only_who_has_the_lease_answers() -> None:
-    """Another member, or the right one under an older token, is refused."""
+def test_only_the_lease_holder_can_settle() -> None:
+    """A settle from another member, or with the wrong token, is fenced."""
     machine = make("k", "l")
     fetch(machine, "a")
     settle(machine, (1, 1, "nack", None))
@@ -109,8 +109,8 @@ def test_only_who_has_the_lease_answers() -> None:
     assert settle(machine, (1, 2, "ack", None)) == []
 
 
-def test_an_extension_never_shortens() -> None:
-    """The lease of that event alone ends later; the others keep their end."""
+def test_an_extension_never_shortens_a_lease() -> None:
+    """An extension affects only its own event and never moves the deadline earlier."""
     machine = make("k", "l")
     fetch(machine)
     assert settle(machine, (1, 1, "extend", 50_000), (1, 1, "extend", 600)) == []
@@ -121,8 +121,8 @@ def test_an_extension_never_shortens() -> None:
     assert fetch(machine)[2] == [[2, 2]]
 
 
-def test_the_backoff_rises_and_stays() -> None:
-    """The pause before the second delivery, the third, and all later ones."""
+def test_the_last_backoff_value_repeats() -> None:
+    """Redeliveries follow `backoff_ms` and repeat its last value until `max_deliveries`."""
     machine = make("k", backoff_ms=[100, 300], max_deliveries=4)
     for pause in (100, 300, 300):
         token, _, events = fetch(machine)
@@ -139,8 +139,8 @@ def test_the_backoff_rises_and_stays() -> None:
 
 
 @pytest.mark.parametrize("way", ["ack", "ack with effects", "skip", "dead", "seek"])
-def test_what_was_said_of_failures_goes_with_the_event(way: str) -> None:
-    """Into its dead letter, or away."""
+def test_failure_history_is_removed_with_the_event(way: str) -> None:
+    """An event's failure history moves to its dead letter, or is deleted when it is completed."""
     machine = make("k", backoff_ms=[0])
     fetch(machine)
     settle(machine, (1, 1, "nack", [0, "first"]))
@@ -157,14 +157,14 @@ def test_what_was_said_of_failures_goes_with_the_event(way: str) -> None:
     if way == "dead":
         shown = dead_letters.show(machine.connection, "g", 1)
         assert not isinstance(shown, Rejection)
-        told = [(each["number"], each["error"]) for each in shown["failures"]]
-        assert told == [(1, "first"), (2, "second")]
+        recorded = [(each["number"], each["error"]) for each in shown["failures"]]
+        assert recorded == [(1, "first"), (2, "second")]
         machine.do(groups.discard, "g", [1])
     assert machine.connection.execute("SELECT count(*) FROM dead_letter_failures").get == 0
 
 
-def test_who_leaves_gives_back_at_once() -> None:
-    """What a member had when it left was no delivery, and is due without a pause."""
+def test_leaving_releases_leases_immediately() -> None:
+    """When a member leaves, its events are due immediately and the attempt is not counted."""
     machine = make("k", backoff_ms=[5_000])
     fetch(machine)
 
@@ -174,8 +174,8 @@ def test_who_leaves_gives_back_at_once() -> None:
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_who_dies_has_failed(again: bool) -> None:
-    """The end of a session, or a new run under the same name, counts and waits its pause."""
+def test_a_dead_member_counts_as_a_failed_attempt(again: bool) -> None:
+    """Session expiry, or rejoining under the same name, counts as a failed attempt with backoff."""
     machine = make("k", backoff_ms=[5_000])
     fetch(machine)
     machine.do(groups.keepalive, "b")
@@ -192,8 +192,8 @@ def test_who_dies_has_failed(again: bool) -> None:
     assert fetch(machine, "b")[2] == [[1, 2]]
 
 
-def test_a_member_whose_session_is_over_gets_nothing() -> None:
-    """Nor does one that never joined, or joined another group."""
+def test_only_current_members_can_fetch() -> None:
+    """A fetch is rejected if the member has expired, never joined, or joined another group."""
     machine = make("k")
     machine.do(groups.define, "h", ">", 1, "latest", 1, {"mode": "competing"})
     machine.do(groups.join, "h", "c", 2 * TTL)
@@ -203,8 +203,8 @@ def test_a_member_whose_session_is_over_gets_nothing() -> None:
         assert code(machine.do(competing.fetch, "g", member, 1, 1)) == "unknown_member"
 
 
-def test_leases_end_in_slices() -> None:
-    """One command gives back a bounded number of events, and says so."""
+def test_leases_expire_in_slices() -> None:
+    """One expire command releases a bounded number of events and returns the count."""
     count = limits.LEASES_ENDED_EVENTS_MAX
     machine = make(*["k"] * (count + 1), max_in_flight=count * 2)
     fetch(machine, events_max=count - 1)
@@ -218,7 +218,7 @@ def test_leases_end_in_slices() -> None:
 
 
 def test_a_gap_of_other_topics_is_crossed_in_bounded_steps() -> None:
-    """A fetch that finds nothing among so many events moves on, and so does the floor."""
+    """A fetch that reaches its scan limit without a match still advances the cursor and floor."""
     machine = make("k")
     other = limits.FETCH_LOOK_EVENTS_MAX + 5
     machine.publish(*["k"] * other, topic="other")
@@ -230,8 +230,8 @@ def test_a_gap_of_other_topics_is_crossed_in_bounded_steps() -> None:
     assert fetch(machine)[2] == [[last, 1]]
 
 
-def test_what_is_in_flight_is_bounded() -> None:
-    """No more is leased until something is answered for."""
+def test_in_flight_events_are_bounded() -> None:
+    """At `max_in_flight`, no more events are leased until one is settled."""
     machine = make(*["k"] * 5, max_in_flight=3)
 
     assert len(fetch(machine)[2]) == 3
@@ -243,8 +243,8 @@ def test_what_is_in_flight_is_bounded() -> None:
     assert fetch(machine, "b")[2] == [[4, 1]]
 
 
-def test_a_key_is_with_one_member_at_a_time() -> None:
-    """Later events of a key wait for the first; those of other keys do not."""
+def test_a_key_is_leased_to_one_member_at_a_time() -> None:
+    """In an ordered group, an event waits for earlier events with the same key only."""
     machine = make("k", "k", "l", "k", ordered=True)
 
     assert fetch(machine)[2] == [[1, 1], [3, 1]]
@@ -261,16 +261,16 @@ def test_a_key_is_with_one_member_at_a_time() -> None:
     assert fetch(machine)[2] == [[4, 1]]
 
 
-def test_events_without_a_key_are_in_the_order_of_their_topic() -> None:
-    """As in a partitioned group."""
+def test_events_without_a_key_are_ordered_by_topic() -> None:
+    """Events without a key are ordered by topic, as in a partitioned group."""
     machine = make(None, None, ordered=True)  # type: ignore[arg-type]
     machine.publish(None, topic="orders.paid")  # type: ignore[arg-type]
 
     assert fetch(machine)[2] == [[1, 1], [3, 1]]
 
 
-def test_a_held_event_that_is_skipped_holds_nobody() -> None:
-    """The one after it comes when the first of the key is answered for."""
+def test_a_skipped_held_event_does_not_block_its_key() -> None:
+    """After a held event is skipped, the next one is delivered once the key's first is settled."""
     machine = make("k", "k", "k", ordered=True)
     fetch(machine)
 
@@ -282,8 +282,8 @@ def test_a_held_event_that_is_skipped_holds_nobody() -> None:
     assert state(machine)["held"] == 0
 
 
-def test_effects_are_caused_by_the_event_that_is_acked() -> None:
-    """All of one event, with its actor and hop, or none; a refused one is a dead letter."""
+def test_an_ack_applies_effects_atomically() -> None:
+    """An ack applies its event's effects atomically, and dead-letters the event if one fails."""
     machine = make("k", "l")
     fetch(machine)
     effects = [[1, [["put", ["x"]], ["put", ["y"]]]], [2, [["put", ["z"]], ["burn", []]]]]
@@ -298,7 +298,7 @@ def test_effects_are_caused_by_the_event_that_is_acked() -> None:
 
 
 def test_a_full_list_of_dead_letters_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What finds no room waits with its error, holds the floor, and is written when there is."""
+    """While the dead-letter list is full, a dead event keeps its error and holds back the floor."""
     monkeypatch.setattr("pubsub.consumer_groups.competing_tables.DEAD_LETTERS_MAX", 1)
     machine = make("k", "l")
     fetch(machine)
@@ -313,8 +313,8 @@ def test_a_full_list_of_dead_letters_loses_nothing(monkeypatch: pytest.MonkeyPat
     assert (letter["revision"], letter["error"]) == (2, "two")
 
 
-def test_a_replayed_event_is_for_the_group_that_it_names() -> None:
-    """Whatever the pattern says; no other group gets it."""
+def test_a_replayed_event_goes_only_to_its_group() -> None:
+    """A replayed event goes only to the group that it names, regardless of patterns."""
     machine = SmallMachine()
     define(machine, "g")
     define(machine, "h", ">")
@@ -324,8 +324,8 @@ def test_a_replayed_event_is_for_the_group_that_it_names() -> None:
     assert fetch(machine, group="h") == [0, 0, []]
 
 
-def test_an_event_that_is_gone_is_not_delivered_again() -> None:
-    """A hard cap of retention may take what waits; the group goes on without it."""
+def test_a_deleted_event_is_not_redelivered() -> None:
+    """If a retention cap deletes an event awaiting redelivery, the group continues without it."""
     machine = make("k", "l", ordered=True)
     machine.publish("k")
     token, _, _ = fetch(machine)
@@ -336,8 +336,8 @@ def test_an_event_that_is_gone_is_not_delivered_again() -> None:
     assert fetch(machine)[2] == [[3, 1]]
 
 
-def test_a_group_that_retention_overtook_goes_on_with_what_is_left() -> None:
-    """As a partitioned one does."""
+def test_a_group_overtaken_by_retention_continues() -> None:
+    """An unprotected group that retention has overtaken continues with the remaining events."""
     machine = SmallMachine()
     define(machine, "g", protected=False)
     for _ in range(4):
@@ -352,7 +352,7 @@ def test_a_group_that_retention_overtook_goes_on_with_what_is_left() -> None:
 
 
 def test_members_own_no_partition() -> None:
-    """A competing group assigns nothing, and takes no checkpoint."""
+    """A competing group assigns no partitions and accepts no checkpoints."""
     machine = make("k")
 
     assert groups.assignments(machine.connection, "a") == []
@@ -361,7 +361,7 @@ def test_members_own_no_partition() -> None:
 
 
 def test_seek_ends_every_lease() -> None:
-    """And forgets what waited or was held: all of it is read again."""
+    """A seek ends all leases and clears waiting and held events, so that they are read again."""
     machine = make("k", "k", "l", ordered=True)
     fetch(machine)
     settle(machine, (3, 1, "nack", [9_000, None]))
@@ -373,7 +373,7 @@ def test_seek_ends_every_lease() -> None:
 
 
 def test_a_removed_group_leaves_nothing() -> None:
-    """No lease, no key, no settings."""
+    """Removing a group deletes its leases, keys and settings."""
     machine = make("k", "k", "l", ordered=True)
     fetch(machine)
     settle(machine, (3, 1, "nack", [9_000, None]))
@@ -421,7 +421,7 @@ def test_a_removed_group_leaves_nothing() -> None:
     ],
 )
 def test_bad_input_changes_nothing(operation: Any, arguments: Any, expected: str) -> None:
-    """Refused as a whole, by code, before anything is written."""
+    """Invalid input is rejected with an error code before anything is written."""
     machine = make("k", "l")
     machine.do(groups.define, "p", ">", 1, "latest", 1)
     fetch(machine)
@@ -431,16 +431,16 @@ def test_bad_input_changes_nothing(operation: Any, arguments: Any, expected: str
     assert before == machine.dump()
 
 
-def test_an_answer_of_nobody_is_late() -> None:
-    """A member that is no text has no lease."""
+def test_a_settle_from_a_non_string_member_is_fenced() -> None:
+    """A settle from a member that is not a string is fenced."""
     machine = make("k")
     fetch(machine)
 
     assert settle(machine, (1, 1, "ack", None), member=7)[0][1] == "fenced"  # type: ignore[arg-type]
 
 
-def test_ordering_that_is_switched_off_lets_what_was_held_go() -> None:
-    """Events that were read while it was on keep their order; new ones have none."""
+def test_disabling_ordering_affects_only_new_events() -> None:
+    """After ordering is disabled, held events keep their order and new events are unordered."""
     machine = make("k", "k", ordered=True)
     fetch(machine)
     options = {"mode": "competing"}

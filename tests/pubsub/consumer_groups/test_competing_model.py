@@ -1,8 +1,8 @@
-"""Competing groups against a dumb model, which keeps every event in one dictionary.
+"""Compare competing groups with a naive model that keeps every event in one dictionary.
 
-The model says what each fetch hands out and what each answer is told. After each step the counts,
-the floor and the dead letters must be its own, and a second node, which remembers no outline from
-one entry to the next, must have the same rows.
+The model predicts the result of each fetch and settle. After each step, the counts, floor and dead
+letters must match it. A second node, which caches no event summaries between entries, must have the
+same rows.
 """
 
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ from tests.pubsub.small_machine import SmallMachine
 TTL = 3_000
 LEASE = 600
 IN_FLIGHT, DELIVERIES, BACKOFF = 4, 3, (100, 300)
-LOOK, WAITING, HELD, LETTERS = 5, 4, 3, 2  # the bounds, made small enough to be met
+LOOK, WAITING, HELD, LETTERS = 5, 4, 3, 2  # small enough for the tests to reach these limits
 members = st.sampled_from(["a", "a", "b"])
 keys = st.sampled_from(["k", "l", None])
 verdicts = st.sampled_from(
@@ -36,7 +36,7 @@ verdicts = st.sampled_from(
 
 
 class Leased:
-    """A row of leases."""
+    """A lease, corresponding to one row of the lease table."""
 
     def __init__(self, token: int, member: str | None, deadline: int) -> None:
         self.token, self.member, self.deadline = token, member, deadline
@@ -44,8 +44,11 @@ class Leased:
 
 
 class Model:
-    """One group. `places` has each event that was read and is not completed: its place, attempts
-    and, for one that waits, when it is due, or the error of its letter."""
+    """A model of one group.
+
+    `places` maps each event that was read but not completed to its state, its attempts and either
+    its due time (if waiting) or its error (if waiting to be dead-lettered).
+    """
 
     def __init__(self, ordered: bool) -> None:
         self.ordered = ordered
@@ -75,7 +78,7 @@ class Model:
         return topic if key is None else key
 
     def gone(self, revision: int) -> None:
-        """It is completed: the next of its key need not be held any more."""
+        """Remove a completed event and release the next held event with the same key."""
         del self.places[revision]
         if self.ordered:
             key = self.order_key(revision)
@@ -92,8 +95,8 @@ class Model:
             self.places[revision] = ["dying", attempts, error]
 
     def bury_dying(self) -> None:
-        room = LETTERS - len(self.letters)
-        for revision in [r for r in sorted(self.places) if self.places[r][0] == "dying"][:room]:
+        capacity = LETTERS - len(self.letters)
+        for revision in [r for r in sorted(self.places) if self.places[r][0] == "dying"][:capacity]:
             self.bury(revision, *self.places[revision][1:])
 
     def failed(self, revision: int, error: str, delay: int | None = None) -> None:
@@ -112,8 +115,8 @@ class Model:
                 lease.member = None if left else member
 
     def expire_leases(self) -> int:
-        over = [lease for lease in self.leases if lease.deadline <= self.now]
-        for lease in sorted(over, key=lambda lease: lease.deadline):
+        expired = [lease for lease in self.leases if lease.deadline <= self.now]
+        for lease in sorted(expired, key=lambda lease: lease.deadline):
             self.leases.remove(lease)
             for revision in lease.events:
                 if lease.member is None:
@@ -121,7 +124,7 @@ class Model:
                     self.places[revision] = ["waiting", attempts, self.now]
                 else:
                     self.failed(revision, "the lease ended without an answer")
-        return sum(len(lease.events) for lease in over)
+        return sum(len(lease.events) for lease in expired)
 
     def fetch(self, member: str, events_max: int, bytes_max: int) -> Any:
         if self.sessions.get(member, 0) <= self.now:
@@ -149,14 +152,14 @@ class Model:
         self.leases.append(lease)
         return [self.token, lease.deadline, found]
 
-    def candidates(self, room: int) -> Iterator[int]:
-        """What may be leased, in order; `reached`: how far the cursor goes if all of it is."""
+    def candidates(self, capacity: int) -> Iterator[int]:
+        """Yield leasable revisions in order, and track in `reached` how far the cursor may move."""
         self.reached = self.cursor
         waiting = [(p[2], r) for r, p in self.places.items() if p[0] == "waiting"]
         due = [r for due, r in sorted(waiting) if due <= self.now]
-        yield from due[: max(0, room)]
-        room -= len(due)
-        if room <= 0 or self.count("waiting") + self.count("dying") >= WAITING:
+        yield from due[: max(0, capacity)]
+        capacity -= len(due)
+        if capacity <= 0 or self.count("waiting") + self.count("dying") >= WAITING:
             return
         for revision in range(self.cursor + 1, min(self.cursor + LOOK, len(self.log)) + 1):
             if self.count("held") >= HELD:
@@ -171,8 +174,8 @@ class Model:
             self.reached = revision - 1
             yield revision
             self.reached = revision
-            room -= 1
-            if not room:
+            capacity -= 1
+            if not capacity:
                 return
 
     def find(self, member: str, token: int, revision: int) -> Leased | None:
@@ -182,7 +185,7 @@ class Model:
         return None
 
     def settle(self, member: str, item: list[Any], effect: str | None) -> str | None:
-        """Take one answer; what it is told if it is refused."""
+        """Settle one event, and return the error code if that is rejected."""
         revision, token, verdict, argument = item
         lease = self.find(member, token, revision)
         if lease is None:
@@ -240,7 +243,7 @@ class Model:
 
 
 class CompetingAgainstAModel(RuleBasedStateMachine):
-    """One group of two possible members."""
+    """One group with up to two members."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -313,12 +316,12 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
     @rule()
     def sessions_end(self) -> None:
         model = self.model
-        over = [name for name, at in model.sessions.items() if at <= model.now]
-        for member in over:
+        expired = [name for name, at in model.sessions.items() if at <= model.now]
+        for member in expired:
             model.end_leases(member, left=False)
             del model.sessions[member]
         model.expire_leases()
-        assert self.both(groups.expire, model.now) == len(over)
+        assert self.both(groups.expire, model.now) == len(expired)
 
     @rule()
     def leases_end(self) -> None:
@@ -341,7 +344,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), verdict=verdicts, pause=st.sampled_from([0, 100, 300, LEASE]))
     def work(self, data: st.DataObject, verdict: tuple[str, Any], pause: int) -> None:
-        """A member takes what it can get, and answers in time, or not."""
+        """Fetch as much as possible, then settle it before or after the deadline."""
         if self.model.sessions.get("a", 0) <= self.model.now:
             self.join("a")
         before = len(self.handed_out)
@@ -355,7 +358,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
     @precondition(lambda self: self.handed_out)
     @rule(data=st.data())
     def settle(self, data: st.DataObject) -> None:
-        """Answers of one member, late and wrong ones too."""
+        """Settle events as one member, including expired leases and those of other members."""
         member, *_ = data.draw(st.sampled_from(self.handed_out[-8:]))
         deliveries = [(r, t) for _, r, t in self.handed_out[-12:]]
         chosen = data.draw(st.lists(st.sampled_from(deliveries), max_size=6))
@@ -385,7 +388,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), what=st.sampled_from(["pause", "seek", "skip", "discard"]))
     def operator(self, data: st.DataObject, what: str) -> None:
-        """An operator's hand: rare, so that the group gets somewhere."""
+        """Run an operator action. These share one rule, so that the group still makes progress."""
         model = self.model
         if what == "pause":
             paused = data.draw(st.booleans())
@@ -435,7 +438,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
             assert first.value(name) == count
 
     def keeps_order(self) -> None:
-        """Of each key only the first event that is not completed may be with a member."""
+        """Check that only the first uncompleted event of each key can be leased."""
         model = self.model
         if not model.ordered:
             return

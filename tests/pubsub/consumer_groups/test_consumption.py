@@ -1,5 +1,7 @@
-"""What a member of a partitioned group is sent: floors, completions, moves, credits, against the
-real operations."""
+"""The stream to a member of a partitioned group: floors, completions, moves and credits.
+
+These tests run against the real group operations.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ TTL = 10_000
 
 
 class Source:
-    """The log of a small machine."""
+    """An event source that reads the log of a `SmallMachine`."""
 
     def __init__(self, machine: SmallMachine) -> None:
         self.machine = machine
@@ -31,7 +33,7 @@ class Source:
 
 
 class Member:
-    """A member's stream, and what came over it."""
+    """A member's stream, with the changes and events received on it."""
 
     def __init__(self, machine: SmallMachine, name: str, credits: int = 100) -> None:
         self.machine = machine
@@ -49,7 +51,7 @@ class Member:
 
 @pytest.fixture
 def machine() -> SmallMachine:
-    """A group of two partitions, and ten events of five keys."""
+    """Create ten events with five keys, and a group with two partitions."""
     machine = SmallMachine()
     machine.publish(*"abcde", *"abcde")
     machine.do(groups.define, "g", "orders.>", 2, "earliest", 0)
@@ -57,7 +59,7 @@ def machine() -> SmallMachine:
 
 
 def of_partition(number: int, last: int = 10) -> list[int]:
-    """The revisions of the events that fall into a partition."""
+    """Return the revisions of the events in a partition."""
     return [n for n in range(1, last + 1) if partition_of("abcde"[(n - 1) % 5], 2) == number]
 
 
@@ -73,8 +75,8 @@ def save(machine: SmallMachine, member: str, number: int, floor: int, **fields: 
     return machine.do(groups.checkpoint, "g", member, [row], [])
 
 
-def test_everything_comes_once_in_order(machine: SmallMachine) -> None:
-    """One member gets all partitions, first told that they are its own."""
+def test_every_event_is_sent_once_in_order(machine: SmallMachine) -> None:
+    """A sole member is assigned all partitions and then receives every event once, in order."""
     machine.do(groups.join, "g", "m", TTL)
     member = Member(machine, "m")
     sent = member.pump()
@@ -86,8 +88,8 @@ def test_everything_comes_once_in_order(machine: SmallMachine) -> None:
     assert member.consumption.bookmark() == 10
 
 
-def test_credits_and_limits_cut_the_stream_anywhere(machine: SmallMachine) -> None:
-    """However little is allowed at a time, nothing is left out."""
+def test_small_credits_and_limits_lose_no_events(machine: SmallMachine) -> None:
+    """No event is lost, however small the credits and limits are."""
     machine.do(groups.join, "g", "m", TTL)
     own = list(range(1, 11))
     for _ in range(5):
@@ -102,8 +104,8 @@ def test_credits_and_limits_cut_the_stream_anywhere(machine: SmallMachine) -> No
     assert member.revisions == own
 
 
-def test_a_new_owner_begins_at_the_floor_and_skips_what_is_done(machine: SmallMachine) -> None:
-    """Floors and completions are those of the cluster."""
+def test_a_new_owner_starts_at_the_floor_and_skips_completions(machine: SmallMachine) -> None:
+    """A new stream starts at the replicated floor and skips completed events."""
     machine.do(groups.join, "g", "m", TTL)
     first, *middle, last = of_partition(0)
     assert save(machine, "m", 0, first, done=[last]) == []
@@ -113,7 +115,7 @@ def test_a_new_owner_begins_at_the_floor_and_skips_what_is_done(machine: SmallMa
 
 
 def test_a_partition_that_is_taken_over_does_not_repeat_the_others(machine: SmallMachine) -> None:
-    """The pass goes back to its floor; the others remember how far they were."""
+    """Taking over a partition rewinds to its floor without resending other partitions' events."""
     machine.do(groups.join, "g", "m", TTL)
     machine.do(groups.join, "g", "n", TTL)
     member = Member(machine, "m")
@@ -126,8 +128,9 @@ def test_a_partition_that_is_taken_over_does_not_repeat_the_others(machine: Smal
     assert member.revisions == of_partition(1 - leaving) + of_partition(leaving)
 
 
-def test_a_partition_to_be_released_is_sent_no_more_of(machine: SmallMachine) -> None:
-    """And its next owner gets the rest once it was given up."""
+def test_a_releasing_partition_sends_no_more_events(machine: SmallMachine) -> None:
+    """A releasing partition sends no more events, and its next owner gets the rest after
+    release."""
     machine.do(groups.join, "g", "m", TTL)
     first, second = Member(machine, "m", credits=3), Member(machine, "n")
     first.pump()
@@ -147,8 +150,8 @@ def test_a_partition_to_be_released_is_sent_no_more_of(machine: SmallMachine) ->
     assert sorted(first.revisions + second.revisions) == list(range(1, 11))
 
 
-def test_joining_again_and_seeking_begin_anew(machine: SmallMachine) -> None:
-    """New tokens: what was in hand is void, and comes again from the floor."""
+def test_rejoining_and_seeking_restart_from_the_floor(machine: SmallMachine) -> None:
+    """Rejoining or seeking issues new tokens, and delivery restarts from the floor."""
     machine.do(groups.join, "g", "m", TTL)
     member = Member(machine, "m")
     member.pump()
@@ -163,8 +166,8 @@ def test_joining_again_and_seeking_begin_anew(machine: SmallMachine) -> None:
     assert member.revisions[20:] == [9, 10]
 
 
-def test_who_is_no_member_is_refused(machine: SmallMachine) -> None:
-    """Before it joined, after it left, and when the group is gone."""
+def test_a_non_member_is_rejected(machine: SmallMachine) -> None:
+    """The stream is rejected before the member joins, after it leaves, and without the group."""
     member = Member(machine, "m")
     refusal = member.pump().refusal
     assert refusal is not None
@@ -182,8 +185,8 @@ def test_who_is_no_member_is_refused(machine: SmallMachine) -> None:
     assert refusal.code == "unknown_group"
 
 
-def test_a_pattern_that_changes_counts_from_then_on(machine: SmallMachine) -> None:
-    """What is remembered of topics is that of the pattern in force."""
+def test_a_changed_pattern_applies_to_later_events(machine: SmallMachine) -> None:
+    """After the group's pattern changes, topics are matched against the new pattern."""
     machine.do(groups.join, "g", "m", TTL)
     member = Member(machine, "m")
     member.pump()
@@ -198,7 +201,7 @@ def test_a_pattern_that_changes_counts_from_then_on(machine: SmallMachine) -> No
 
 
 def test_a_paused_group_is_sent_nothing(machine: SmallMachine) -> None:
-    """And goes on where it was."""
+    """A paused group receives no events, and continues from the same position when resumed."""
     machine.do(groups.join, "g", "m", TTL)
     machine.do(groups.pause, "g")
     member = Member(machine, "m")
@@ -208,8 +211,9 @@ def test_a_paused_group_is_sent_nothing(machine: SmallMachine) -> None:
     assert member.revisions == list(range(1, 11))
 
 
-def test_a_long_way_without_a_match_makes_a_bookmark(machine: SmallMachine) -> None:
-    """So that the member can tell the cluster how far it is."""
+def test_many_unmatched_events_produce_a_bookmark(machine: SmallMachine) -> None:
+    """A long run of unmatched events produces a bookmark, so that the member can report
+    progress."""
     machine.do(groups.join, "g", "m", TTL)
     member = Member(machine, "m")
     member.pump()

@@ -1,7 +1,7 @@
-"""Members that come, go, read and ack at random: every event is dealt with, by one at a time.
+"""Members join, leave, read and ack at random; each event is handled, by one member at a time.
 
-The real operations, the real streams and the real cursors; only the network between them is left
-out, so that every order of steps can happen.
+The operations, streams and cursors are real. Only the network is left out, so that the steps can
+happen in any order.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ TTL = 10_000
 
 
 class Stream:
-    """What a client keeps of one membership."""
+    """The client-side state of one membership."""
 
     def __init__(self, machine: SmallMachine, member: str) -> None:
         self.machine = machine
@@ -84,7 +84,7 @@ class Stream:
 
 
 class Group(RuleBasedStateMachine):
-    """Three members of one group of four partitions."""
+    """Up to three members of a group with four partitions."""
 
     @initialize()
     def start(self) -> None:
@@ -124,9 +124,9 @@ class Group(RuleBasedStateMachine):
     @rule(data=st.data())
     def ack(self, data: st.DataObject) -> None:
         stream = self.streams[data.draw(st.sampled_from(sorted(self.streams)))]
-        in_hand = [(c.number, r) for c in stream.cursors.values() for r in c.open]
-        if in_hand:
-            number, revision = data.draw(st.sampled_from(sorted(in_hand)))
+        in_flight = [(c.number, r) for c in stream.cursors.values() for r in c.open]
+        if in_flight:
+            number, revision = data.draw(st.sampled_from(sorted(in_flight)))
             stream.cursors[number].settle(revision)
             self.acked[revision] = None
 
@@ -138,15 +138,15 @@ class Group(RuleBasedStateMachine):
     @precondition(lambda self: self.streams)
     @rule(data=st.data())
     def reconnect(self, data: st.DataObject) -> None:
-        """The same membership over a new stream: what is in hand comes again and is dropped."""
+        """Open a new stream for the same membership. Redelivered in-flight events are dropped."""
         stream = self.streams[data.draw(st.sampled_from(sorted(self.streams)))]
         stream.fold()
         stream.consumption = Consumption("g", stream.member, 1_000)
         stream.position = 0
         before = {n: (c.token, dict(c.open)) for n, c in stream.cursors.items()}
         sent = stream.consumption.pump(Source(self.machine), self.machine.connection, 0)
-        told = {change.partition: change.token for change in sent.changes}
-        stream.cursors = {n: c for n, c in stream.cursors.items() if told.get(n) == c.token}
+        assigned = {change.partition: change.token for change in sent.changes}
+        stream.cursors = {n: c for n, c in stream.cursors.items() if assigned.get(n) == c.token}
         for kind, number, token in sent.changes:
             if kind == ASSIGNED and number not in stream.cursors:
                 stream.cursors[number] = Cursor(number, token)
@@ -157,7 +157,7 @@ class Group(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_recorded_that_is_in_hand(self) -> None:
-        """What a member holds under the token in force is not completed."""
+        """Check that no event in flight under the current token is recorded as completed."""
         if not hasattr(self, "machine"):
             return
         described = groups.describe(self.machine.connection, "g")
@@ -171,7 +171,7 @@ class Group(RuleBasedStateMachine):
             assert all(r > item["floor"] and r not in done for r in cursor.open)
 
     def teardown(self) -> None:
-        """One member that is left alone deals with everything, and the floors reach the end."""
+        """Check that a single remaining member handles every event and the floors reach the end."""
         if not hasattr(self, "machine"):
             return
         for member in sorted(self.streams):

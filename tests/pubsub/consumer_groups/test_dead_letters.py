@@ -1,4 +1,4 @@
-"""Dead letters: the copy of the event, editing, giving back, throwing away."""
+"""Dead letters: the stored copy of the event, editing, redriving and discarding."""
 
 from typing import Any
 
@@ -21,7 +21,7 @@ from tests.pubsub.small_machine import SmallMachine
 
 @pytest.fixture
 def machine() -> SmallMachine:
-    """A group of one partition with a member, and four events."""
+    """Create four events, and a group with one partition and one member."""
     machine = SmallMachine()
     machine.wall_ms = 1_000
     machine.do(groups.define, "g", ">", 1, "earliest", 1)
@@ -31,7 +31,7 @@ def machine() -> SmallMachine:
 
 
 def die(machine: SmallMachine, *revisions: int, error: str = "no") -> None:
-    """The group gives events up."""
+    """Dead-letter the given events."""
     (assignment,) = groups.assignments(machine.connection, "m")
     letters = [[revision, 3, error] for revision in revisions]
     item = [0, assignment.token, max(revisions), [], False, 0, letters]
@@ -51,8 +51,8 @@ def event(machine: SmallMachine, revision: int) -> Event:
 
 
 def resolved(machine: SmallMachine, revision: int) -> addressing.Resolved:
-    fact = event(machine, revision)
-    found = addressing.resolve(fact, lambda number: log.event_at(machine.connection, number))
+    redriven = event(machine, revision)
+    found = addressing.resolve(redriven, lambda number: log.event_at(machine.connection, number))
     assert found is not None
     return found
 
@@ -67,8 +67,8 @@ def trim_everything(machine: SmallMachine) -> None:
     machine.do(retention.trim, 1_000)
 
 
-def test_a_letter_outlives_its_event(machine: SmallMachine) -> None:
-    """Retention takes the event; the letter still has it, word for word."""
+def test_a_dead_letter_outlives_its_event(machine: SmallMachine) -> None:
+    """A dead letter keeps an exact copy of its event after retention deletes the original."""
     before = event(machine, 2)
     die(machine, 2, 3)
     trim_everything(machine)
@@ -86,19 +86,23 @@ def test_a_letter_outlives_its_event(machine: SmallMachine) -> None:
     ]
 
 
-def test_a_redrive_gives_the_original_back_to_its_group_alone(machine: SmallMachine) -> None:
-    """The letter is gone with the same entry, and what the group gets is the event as it was."""
+def test_a_redrive_sends_the_original_only_to_its_group(machine: SmallMachine) -> None:
+    """A redrive removes the dead letter and sends the unchanged event to its group only."""
     original = event(machine, 2)
     die(machine, 2)
 
     assert machine.do(dead_letters.redrive, "g", [2, 9], meta=["bob"]) == [[2, 5]]
 
-    fact = event(machine, 5)
-    assert (fact.topic, fact.key, fact.actor) == ("hooks.group.event_redriven", "k2", "bob")
-    assert (fact.correlation_id, fact.causation_id) == ("order-7", 2)
-    assert addressing.concerns(fact, "g", Pattern("nothing.at.all"))
-    assert not addressing.concerns(fact, "h", Pattern(">"))
-    assert addressing.original_revision(fact) == 2
+    redriven = event(machine, 5)
+    assert (redriven.topic, redriven.key, redriven.actor) == (
+        "hooks.group.event_redriven",
+        "k2",
+        "bob",
+    )
+    assert (redriven.correlation_id, redriven.causation_id) == ("order-7", 2)
+    assert addressing.concerns(redriven, "g", Pattern("nothing.at.all"))
+    assert not addressing.concerns(redriven, "h", Pattern(">"))
+    assert addressing.original_revision(redriven) == 2
     found = resolved(machine, 5)
     assert (found.replayed, found.redrives) == (True, 1)
     assert found.event._replace(log_index=0, ordinal=0, size_bytes=0) == original._replace(
@@ -110,8 +114,8 @@ def test_a_redrive_gives_the_original_back_to_its_group_alone(machine: SmallMach
     assert (described["dead"], described["dead_held"]) == (1, 0)
 
 
-def test_what_dies_again_is_still_the_original(machine: SmallMachine) -> None:
-    """The second letter stands where the group gave up, and counts the redrives."""
+def test_a_second_dead_letter_refers_to_the_original(machine: SmallMachine) -> None:
+    """A redriven event that fails again still refers to the original and counts its redrives."""
     die(machine, 2)
     machine.do(dead_letters.redrive, "g", [2])
     die(machine, 5, error="again")
@@ -124,8 +128,8 @@ def test_what_dies_again_is_still_the_original(machine: SmallMachine) -> None:
     assert resolved(machine, 6).event.revision == 2
 
 
-def test_what_comes_again_to_another_group_dies_as_the_fact(machine: SmallMachine) -> None:
-    """A group that was told of a redrive as such, and not given the event, gives up just that."""
+def test_another_group_dead_letters_the_redrive_event_itself(machine: SmallMachine) -> None:
+    """A group that the redrive was not for dead-letters the redrive event, not the original."""
     machine.do(groups.define, "other", ">", 1, "earliest", 1)
     machine.do(membership.join, "other", "n", 5_000)
     die(machine, 2)
@@ -135,12 +139,12 @@ def test_what_comes_again_to_another_group_dies_as_the_fact(machine: SmallMachin
     assert machine.do(checkpoint.checkpoint, "other", "n", [item], []) == []
 
     (letter,) = dead_letters.listing(machine.connection, "other") or [{}]
-    fact = "hooks.group.event_redriven"
-    assert (letter["topic"], letter["original_revision"], letter["redrives"]) == (fact, 5, 0)
+    redriven = "hooks.group.event_redriven"
+    assert (letter["topic"], letter["original_revision"], letter["redrives"]) == (redriven, 5, 0)
 
 
-def test_an_edited_letter_goes_back_edited(machine: SmallMachine) -> None:
-    """Payload, content type and headers change; topic, key and history do not."""
+def test_a_redrive_sends_the_edited_event(machine: SmallMachine) -> None:
+    """An edit changes the payload, content type and headers, but not the topic, key or actor."""
     die(machine, 3)
 
     assert machine.do(dead_letters.edit, "g", 3, b"mended", "text/plain", {"a": "b"}) is True
@@ -156,8 +160,8 @@ def test_an_edited_letter_goes_back_edited(machine: SmallMachine) -> None:
     assert event(machine, 3).data[0] == b""  # the log never changes
 
 
-def test_a_fact_of_the_cluster_cannot_be_edited(machine: SmallMachine) -> None:
-    """It says what happened."""
+def test_a_system_event_cannot_be_edited(machine: SmallMachine) -> None:
+    """The dead letter of a system event cannot be edited, because it records what happened."""
 
     def emit(apply: Apply) -> int:
         return apply.emit(2, "k", [1, 1], None)
@@ -168,8 +172,8 @@ def test_a_fact_of_the_cluster_cannot_be_edited(machine: SmallMachine) -> None:
     assert code(machine.do(dead_letters.edit, "g", revision, b"", None, None)) == "not_editable"
 
 
-def test_thrown_away_is_gone(machine: SmallMachine) -> None:
-    """Discarding a letter, or its group, deletes the copy as well."""
+def test_discarding_deletes_the_copy(machine: SmallMachine) -> None:
+    """Discarding a dead letter, or removing its group, also deletes the copy of the event."""
     die(machine, 1, 2, 3)
     assert machine.do(groups.discard, "g", [1, 2, 9]) == 2
     held = machine.connection.execute("SELECT bytes FROM dead_letter_bytes").get
@@ -184,7 +188,8 @@ def test_thrown_away_is_gone(machine: SmallMachine) -> None:
 
 
 def test_copies_are_bounded(machine: SmallMachine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A letter without room for its event is kept, and has it as long as the log has."""
+    """Beyond the limit on copies, a dead letter is still stored and reads its event from the
+    log."""
     monkeypatch.setattr(dead_letter_copies, "LETTER_COPIES_BYTES_MAX", 50)
     die(machine, 1, 2)
 
@@ -200,7 +205,7 @@ def test_copies_are_bounded(machine: SmallMachine, monkeypatch: pytest.MonkeyPat
 
 
 def test_one_redrive_is_bounded(machine: SmallMachine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What does not fit any more waits for the next request; the first always fits."""
+    """A redrive stops at its byte limit, but always includes the first dead letter."""
     monkeypatch.setattr(dead_letters, "REDRIVE_BYTES_MAX", 60)
     die(machine, 1, 2, 3)
 
@@ -208,8 +213,8 @@ def test_one_redrive_is_bounded(machine: SmallMachine, monkeypatch: pytest.Monke
     assert machine.do(dead_letters.redrive, "g", [1, 2, 3]) == [[2, 6]]
 
 
-def test_show_has_the_event(machine: SmallMachine) -> None:
-    """One letter with everything that is known of it."""
+def test_show_includes_the_event(machine: SmallMachine) -> None:
+    """`show` returns a dead letter with its event, and rejects an unknown revision or group."""
     die(machine, 2)
 
     shown = dead_letters.show(machine.connection, "g", 2)
@@ -224,7 +229,7 @@ def test_show_has_the_event(machine: SmallMachine) -> None:
 
 @pytest.mark.parametrize("revisions", [None, 5, ["1"], [-1], [1] * (limits.READ_ROWS_MAX + 1)])
 def test_bad_arguments_change_nothing(machine: SmallMachine, revisions: Any) -> None:
-    """A refusal, and the state is as before."""
+    """Invalid arguments are rejected and leave the state unchanged."""
     die(machine, 1)
     before = machine.dump()
 

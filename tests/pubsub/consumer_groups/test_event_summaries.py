@@ -1,4 +1,4 @@
-"""Outlines: what a fetch looks at is what readers get, without the cost of decoding it."""
+"""Event summaries (outlines), which let a fetch inspect events without decoding them."""
 
 from typing import Any
 
@@ -24,8 +24,9 @@ def packed(topic: Any, key: str | None, data: Any) -> bytes:
 
 
 @given(st.lists(st.none() | st.builds(packed, topics, st.none() | st.text(), st.lists(values))))
-def test_outlines_are_of_the_events_that_readers_get(events: list[bytes | None]) -> None:
-    """Topic, key, recipient and size, in the same places; nil where retention took one."""
+def test_summaries_match_the_decoded_events(events: list[bytes | None]) -> None:
+    """Summaries match the decoded topic, key, recipient and size, and are None for deleted
+    events."""
     blob = array_header(len(events)) + b"".join(event or b"\xc0" for event in events)
 
     found = [(at, item) for at, item in enumerate(outline(blob)) if item is not None]
@@ -37,32 +38,32 @@ def test_outlines_are_of_the_events_that_readers_get(events: list[bytes | None])
     assert len(outline(blob)) == len(events)
 
 
-def test_a_batch_that_lost_an_event_is_looked_at_again() -> None:
-    """It is shorter, so what was remembered of it is not taken for it."""
+def test_a_trimmed_batch_is_summarised_again() -> None:
+    """A batch that lost an event has a different size, so its cached summary is not reused."""
     machine = SmallMachine()
     machine.publish("k", "l")
-    remembered = Outlines()
+    cache = Outlines()
     sizes = [machine.connection.execute("SELECT length(events) FROM event_batches").get]
-    assert None not in remembered.of_batch(machine.connection, 1, sizes[0])
+    assert None not in cache.of_batch(machine.connection, 1, sizes[0])
     (batch,) = log.batches(machine.connection, 1)
 
     log.remove_events(machine.connection, batch, log.places(batch)[1:])
 
     sizes.append(machine.connection.execute("SELECT length(events) FROM event_batches").get)
-    assert remembered.of_batch(machine.connection, 1, sizes[1])[0] is None
+    assert cache.of_batch(machine.connection, 1, sizes[1])[0] is None
 
 
-def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The oldest go first; a batch larger than the bound is kept alone."""
+def test_the_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cache evicts the oldest batches first, and keeps an oversized batch on its own."""
     assert limits.OUTLINES_MAX > 0
     monkeypatch.setattr(event_summaries, "OUTLINES_MAX", 3)
     machine = SmallMachine()
-    remembered = Outlines()
+    cache = Outlines()
     for keys in (["k"], ["k", "l"], ["k"] * 5, ["k"]):
         first = machine.publish(*keys)
         size = machine.connection.execute(
             "SELECT length(events) FROM event_batches WHERE first_revision = ?", (first,)
         ).get
-        assert len(remembered.of_batch(machine.connection, first, size)) == len(keys)
-    assert remembered._held == 1
-    assert list(remembered._batches) == [(9, size)]
+        assert len(cache.of_batch(machine.connection, first, size)) == len(keys)
+    assert cache._held == 1
+    assert list(cache._batches) == [(9, size)]

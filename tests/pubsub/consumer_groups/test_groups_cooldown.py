@@ -1,4 +1,4 @@
-"""The cooldown of partitioned groups: what is free goes at once, the living move rarely."""
+"""The rebalance cooldown delays moves between live members, but not of unowned partitions."""
 
 from typing import Any
 
@@ -41,8 +41,8 @@ def release(machine: SmallMachine, member: str) -> None:
 
 
 @given(assignments())
-def test_without_moves_the_living_keep_all(case: Any) -> None:
-    """Only what is free is given out, to those with the least, and nothing stays free."""
+def test_live_members_keep_their_partitions_without_moves(case: Any) -> None:
+    """With moves disabled, only unowned partitions are assigned, to members below their share."""
     before, members = case
     after, _ = assign("g", before, members, 9, may_move=False)
     share, more = divmod(len(before), max(1, len(members)))
@@ -53,18 +53,18 @@ def test_without_moves_the_living_keep_all(case: Any) -> None:
         assert now is not None or not members
         if held is not None:
             assert now == held
-    given_out = [new.next_owner or new.owner for new in after]
+    assigned = [new.next_owner or new.owner for new in after]
     for member in members:
         had = sum(
             next((m for m in (p.next_owner, p.owner) if m in members), None) == member
             for p in before
         )
-        assert given_out.count(member) <= max(had, share + bool(more))
+        assert assigned.count(member) <= max(had, share + bool(more))
     assert assign("g", after, members, 99, may_move=False)[0] == after
 
 
-def test_a_newcomer_waits_for_the_end_of_the_cooldown() -> None:
-    """The first move is at once; the next one when the cooldown after it is over."""
+def test_a_new_member_waits_for_the_cooldown() -> None:
+    """The first move happens immediately, and the next only after the cooldown."""
     machine = make()
     machine.do(groups.join, "g", "a", TTL)
     machine.do(groups.join, "g", "b", TTL)
@@ -84,8 +84,8 @@ def test_a_newcomer_waits_for_the_end_of_the_cooldown() -> None:
     assert groups.next_rebalance(machine.connection) is None
 
 
-def test_what_a_dead_member_had_is_given_out_at_once() -> None:
-    """Within the cooldown, too; and first to those who have the least."""
+def test_partitions_of_a_departed_member_move_immediately() -> None:
+    """A departed member's partitions go to the least loaded members even during the cooldown."""
     machine = make()
     machine.do(groups.join, "g", "a", TTL)
     machine.do(groups.join, "g", "b", TTL)
@@ -99,8 +99,9 @@ def test_what_a_dead_member_had_is_given_out_at_once() -> None:
     assert groups.next_rebalance(machine.connection) is None
 
 
-def test_a_rolling_restart_moves_nothing_between_the_living() -> None:
-    """Each member comes back within the cooldown and gets what the next one leaves."""
+def test_a_rolling_restart_moves_nothing_between_live_members() -> None:
+    """A member that rejoins during the cooldown gets only the partitions that the next one
+    leaves."""
     machine = make()
     for member in "ab":
         machine.do(groups.join, "g", member, TTL)
@@ -116,12 +117,12 @@ def test_a_rolling_restart_moves_nothing_between_the_living() -> None:
         after = partitions(machine)
         moves += sum(a["owner"] != b["owner"] for a, b in zip(before, after, strict=True))
         assert not any(p["next_owner"] for p in after)
-    assert moves == 6  # two, and then all four of the survivor
+    assert moves == 6  # two, then all four of the survivor's
     assert sum(p["token"] for p in partitions(machine)) > tokens
 
 
-def test_without_a_cooldown_nothing_is_remembered() -> None:
-    """Also of a group that had one before."""
+def test_no_moves_are_recorded_without_a_cooldown() -> None:
+    """After a group's cooldown is removed, the next rebalance clears its record of moves."""
     machine = make()
     for member in "abc":
         machine.do(groups.join, "g", member, TTL)

@@ -1,9 +1,8 @@
-"""Consumer groups against a dumb model, over random lives of members and random checkpoints.
+"""Compare consumer groups with a naive model under random membership changes and checkpoints.
 
-The model knows nothing of how partitions are assigned. It knows who may complete what, and it
-checks after each step what must hold: balance, minimal movement, hand-over in two steps, rising
-tokens, floors that only a seek takes back, effects applied exactly once, and the same rows on a
-second node.
+The model does not know how partitions are assigned, only which member may complete which events.
+After each step it checks balance, minimal movement, two-step handover, increasing tokens, floors
+that only a seek lowers, exactly-once effects, and identical rows on a second node.
 """
 
 from typing import Any
@@ -23,7 +22,7 @@ members = st.sampled_from(["a", "b", "c"])
 
 
 class GroupsAgainstAModel(RuleBasedStateMachine):
-    """One group of four partitions; event n belongs to partition n % 4 by decree."""
+    """One group with four partitions. The test assigns event n to partition n % 4."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,9 +50,9 @@ class GroupsAgainstAModel(RuleBasedStateMachine):
         return first
 
     def changes_members(self, operation: Any, *args: Any, released: str | None = None) -> Any:
-        """Do what changes the members and check how the partitions moved.
+        """Run a membership change and check how the partitions moved.
 
-        `released` is a member whose claims end though it stays: its former run is gone.
+        `released` is a member that rejoined: it stays in the group but loses its previous claims.
         """
         before = self.partitions()
         result = self.both(operation, *args)
@@ -122,48 +121,50 @@ class GroupsAgainstAModel(RuleBasedStateMachine):
         found: list[dict[str, Any]] = description["partitions"]
         return found
 
-    def checkpoint(self, data: st.DataObject, member: str, mine: Assignment) -> Any:
-        """A random checkpoint with an effect for each event; returns what it was to complete."""
+    def checkpoint(self, data: st.DataObject, member: str, assignment: Assignment) -> Any:
+        """Send a random checkpoint with one effect per event; return its result and contents."""
         newest = self.nodes[0].revision
-        floor = data.draw(st.integers(0, min(newest, mine.floor + 5)), label="floor")
-        above = [r for r in range(floor + 1, newest + 1) if r % PARTITIONS == mine.partition]
+        floor = data.draw(st.integers(0, min(newest, assignment.floor + 5)), label="floor")
+        above = [r for r in range(floor + 1, newest + 1) if r % PARTITIONS == assignment.partition]
         done = data.draw(st.lists(st.sampled_from(above), unique=True) if above else st.just([]))
         release = data.draw(st.booleans(), label="release")
-        completes = [r for r in range(1, floor + 1) if r % PARTITIONS == mine.partition] + done
-        effects = [[mine.partition, r, [["put", [f"{self.seeks}/{r}"]]]] for r in completes]
-        item = [mine.partition, mine.token, floor, done, release, len(completes), []]
+        completes = [
+            r for r in range(1, floor + 1) if r % PARTITIONS == assignment.partition
+        ] + done
+        effects = [[assignment.partition, r, [["put", [f"{self.seeks}/{r}"]]]] for r in completes]
+        item = [assignment.partition, assignment.token, floor, done, release, len(completes), []]
         result = self.both(groups.checkpoint, "g", member, [item], effects)
         return result, completes, floor, release
 
     @precondition(lambda self: self.valid())
     @rule(data=st.data())
     def owner_checkpoints(self, data: st.DataObject) -> None:
-        member, mine = data.draw(st.sampled_from(self.valid()))
-        waiting = self.partitions()[mine.partition]["next_owner"]
+        member, assignment = data.draw(st.sampled_from(self.valid()))
+        waiting = self.partitions()[assignment.partition]["next_owner"]
 
-        result, completes, floor, release = self.checkpoint(data, member, mine)
+        result, completes, floor, release = self.checkpoint(data, member, assignment)
 
         assert result == []
         for revision in completes:
-            if revision > self.start and revision not in self.completed[mine.partition]:
-                self.completed[mine.partition].add(revision)
+            if revision > self.start and revision not in self.completed[assignment.partition]:
+                self.completed[assignment.partition].add(revision)
                 key = f"{self.seeks}/{revision}"
                 self.effects[key] = self.effects.get(key, 0) + 1
-        now = self.partitions()[mine.partition]
-        assert now["floor"] == max(floor, mine.floor)
+        now = self.partitions()[assignment.partition]
+        assert now["floor"] == max(floor, assignment.floor)
         if release and waiting is not None:
             assert (now["owner"], now["next_owner"]) == (waiting, None)
-            assert now["token"] > mine.token
+            assert now["token"] > assignment.token
         else:
-            assert (now["owner"], now["token"]) == (member, mine.token)
+            assert (now["owner"], now["token"]) == (member, assignment.token)
 
     @precondition(lambda self: self.old)
     @rule(data=st.data())
     def fenced_member_checkpoints(self, data: st.DataObject) -> None:
-        member, mine = data.draw(st.sampled_from(self.old))
+        member, assignment = data.draw(st.sampled_from(self.old))
         before = [node.dump() for node in self.nodes]
 
-        result, *_ = self.checkpoint(data, member, mine)
+        result, *_ = self.checkpoint(data, member, assignment)
 
         assert isinstance(result, Rejection)
         assert result.code == "fenced"
@@ -190,12 +191,15 @@ class GroupsAgainstAModel(RuleBasedStateMachine):
         for key, count in self.effects.items():
             assert count == first.value(key) == 1, key
         valid = self.valid()
-        tokens = [mine.token for _, mine in valid]
+        tokens = [assignment.token for _, assignment in valid]
         assert len(tokens) == len(set(tokens)), "two owners under one token"
-        now = {(member, mine.partition, mine.token) for member, mine in valid}
-        for member, mine in self.seen:
-            if (member, mine.partition, mine.token) not in now and (member, mine) not in self.old:
-                self.old.append((member, mine))
+        now = {(member, assignment.partition, assignment.token) for member, assignment in valid}
+        for member, assignment in self.seen:
+            if (member, assignment.partition, assignment.token) not in now and (
+                member,
+                assignment,
+            ) not in self.old:
+                self.old.append((member, assignment))
         self.seen = valid
 
 

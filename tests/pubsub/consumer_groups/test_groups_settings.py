@@ -1,4 +1,4 @@
-"""How groups are defined beyond their pattern, and what an operator does to one that runs."""
+"""Group options, and operator actions on a running group: seek, pause and skip."""
 
 from typing import Any
 
@@ -36,8 +36,8 @@ def code(result: Any) -> str | None:
     return result.code if isinstance(result, Rejection) else None
 
 
-def test_what_is_left_out_is_the_default(machine: SmallMachine) -> None:
-    """A description shows every option that has a meaning in the group's mode."""
+def test_omitted_options_have_defaults(machine: SmallMachine) -> None:
+    """A description shows every option of the group's mode, with defaults for omitted ones."""
     assert define(machine, {"mode": "competing", "backoff_ms": [5, 10]}) == 0
 
     description = describe(machine)
@@ -75,8 +75,10 @@ def test_what_is_left_out_is_the_default(machine: SmallMachine) -> None:
         ({**COMPETING, "ordered": 0}, "ordered"),
     ],
 )
-def test_bad_options_are_told(machine: SmallMachine, options: Any, hint: str) -> None:
-    """With what would be right, and nothing is written."""
+def test_bad_options_are_rejected_with_a_hint(
+    machine: SmallMachine, options: Any, hint: str
+) -> None:
+    """An invalid option is rejected with a hint about valid values, and nothing is written."""
     before = machine.dump()
 
     result = define(machine, options)
@@ -87,12 +89,12 @@ def test_bad_options_are_told(machine: SmallMachine, options: Any, hint: str) ->
 
 
 def test_a_competing_group_has_one_partition(machine: SmallMachine) -> None:
-    """It has nothing to divide."""
+    """A competing group with more than one partition is rejected."""
     assert code(define(machine, COMPETING, partitions=2)) == "malformed"
 
 
 def test_options_change_with_the_version(machine: SmallMachine) -> None:
-    """The same ones, or none, confirm a definition; others need a higher version."""
+    """Identical or omitted options confirm a definition; different ones need a higher version."""
     define(machine, {**COMPETING, "lease_ms": 5_000})
 
     assert define(machine, {**COMPETING, "lease_ms": 5_000}) == 0
@@ -104,8 +106,8 @@ def test_options_change_with_the_version(machine: SmallMachine) -> None:
     assert describe(machine)["settings"]["lease_ms"] == 30_000
 
 
-def test_the_mode_is_for_ever(machine: SmallMachine) -> None:
-    """A group that was defined without options is partitioned, and stays it."""
+def test_the_mode_cannot_change(machine: SmallMachine) -> None:
+    """A group defined without options is partitioned, and its mode cannot change."""
     define(machine, None)
 
     assert code(define(machine, COMPETING, version=2)) == "mode_fixed"
@@ -114,7 +116,7 @@ def test_the_mode_is_for_ever(machine: SmallMachine) -> None:
 
 
 def test_retention_waits_for_protected_groups_only(machine: SmallMachine) -> None:
-    """Each with its pattern and the lowest of its floors."""
+    """Only protected groups hold back retention, each with its pattern and lowest floor."""
     define(machine, {"protected": False})
     assert groups.floor_min(machine.connection) is None
     machine.do(groups.define, "h", ">", 4, 3, 1)
@@ -125,8 +127,10 @@ def test_retention_waits_for_protected_groups_only(machine: SmallMachine) -> Non
 
 
 @pytest.mark.parametrize(("wall_ms", "floor"), [(0, 0), (1, 3), (100, 3), (101, 4), (9_999, 4)])
-def test_a_start_by_time(machine: SmallMachine, wall_ms: int, floor: int) -> None:
-    """The first event of that time or later; a time to come means from now on."""
+def test_seek_by_time_finds_the_first_event(
+    machine: SmallMachine, wall_ms: int, floor: int
+) -> None:
+    """A seek by time goes to the first event at or after it, or to the end for a future time."""
     define(machine, None)
     machine.wall_ms = 100
     machine.publish("k4")
@@ -134,16 +138,16 @@ def test_a_start_by_time(machine: SmallMachine, wall_ms: int, floor: int) -> Non
     assert machine.do(groups.seek, "g", ["time", wall_ms]) == floor
 
 
-def test_a_time_is_a_pair(machine: SmallMachine) -> None:
-    """Anything else that resembles one is refused."""
+def test_a_malformed_start_time_is_rejected(machine: SmallMachine) -> None:
+    """A start time that is not a valid `["time", ms]` pair is rejected."""
     define(machine, None)
 
     for start in (["time"], ["time", -1], ["when", 0], ["time", 0, 0]):
         assert code(machine.do(groups.seek, "g", start)) == "malformed"
 
 
-def test_a_paused_group_hands_out_nothing(machine: SmallMachine) -> None:
-    """Until it is resumed; what is in hand may be finished."""
+def test_a_paused_group_delivers_nothing(machine: SmallMachine) -> None:
+    """A paused group leases no events until resumed, but in-flight events can be settled."""
     define(machine, COMPETING)
     machine.do(groups.join, "g", "a", TTL)
     token, *_ = machine.do(competing.fetch, "g", "a", 1, 1)
@@ -159,7 +163,7 @@ def test_a_paused_group_hands_out_nothing(machine: SmallMachine) -> None:
 
 
 def test_owners_see_the_pause(machine: SmallMachine) -> None:
-    """In their assignments, whose version rises with it."""
+    """Pausing and resuming show in the assignments and increase their version."""
     define(machine, None)
     machine.do(groups.join, "g", "a", TTL)
     versions = [groups.assignments_version(machine.connection)]
@@ -172,8 +176,8 @@ def test_owners_see_the_pause(machine: SmallMachine) -> None:
     assert versions == sorted(dict.fromkeys(versions))
 
 
-def test_skipping_an_event_of_a_partition(machine: SmallMachine) -> None:
-    """It is completed, and the partition's owner begins again under a new token."""
+def test_skipping_completes_the_event_and_fences_the_owner(machine: SmallMachine) -> None:
+    """Skipping completes the event and restarts the partition's owner with a new token."""
     define(machine, None, partitions=4)
     machine.do(groups.join, "g", "a", TTL)
     number = partition_of("k2", 4)
@@ -192,8 +196,8 @@ def test_skipping_an_event_of_a_partition(machine: SmallMachine) -> None:
     assert machine.do(groups.skip, "g", 2) is False
 
 
-def test_skipping_an_event_that_is_leased_or_unread(machine: SmallMachine) -> None:
-    """Who has it is told that it is too late; who comes to it passes over it."""
+def test_a_skipped_event_is_neither_settled_nor_delivered(machine: SmallMachine) -> None:
+    """A skipped event can no longer be settled if it is leased, and is not delivered if unread."""
     define(machine, COMPETING)
     machine.do(groups.join, "g", "a", TTL)
     token, *_ = machine.do(competing.fetch, "g", "a", 1, 1)
@@ -201,16 +205,16 @@ def test_skipping_an_event_that_is_leased_or_unread(machine: SmallMachine) -> No
     assert machine.do(groups.skip, "g", 1) is True
     assert machine.do(groups.skip, "g", 2) is True
 
-    answer = machine.do(competing.settle, "g", "a", [[1, token, "ack", None]], [])
-    assert answer[0][1] == "fenced"
+    result = machine.do(competing.settle, "g", "a", [[1, token, "ack", None]], [])
+    assert result[0][1] == "fenced"
     assert machine.do(competing.fetch, "g", "a", 9, 9_999)[2] == [[3, 1]]
     assert describe(machine)["completed"] == 2
     assert machine.connection.execute("SELECT count(*) FROM group_completions").get == 0
 
 
 @pytest.mark.parametrize("options", [None, COMPETING])
-def test_what_is_skipped_ahead_is_bounded(machine: SmallMachine, options: Any) -> None:
-    """As completions above a floor always are."""
+def test_skips_above_the_floor_are_bounded(machine: SmallMachine, options: Any) -> None:
+    """Skipped events count towards the limit on completions above a floor."""
     most = limits.COMPLETIONS_MAX
     machine.publish(*["k"] * most)
     define(machine, options)
@@ -235,7 +239,7 @@ def test_what_is_skipped_ahead_is_bounded(machine: SmallMachine, options: Any) -
 def test_bad_input_changes_nothing(
     machine: SmallMachine, operation: Any, arguments: Any, expected: str
 ) -> None:
-    """Refused by code."""
+    """Invalid arguments to pause, resume and skip are rejected and leave the state unchanged."""
     define(machine, None)
     before = machine.dump()
 
@@ -243,8 +247,8 @@ def test_bad_input_changes_nothing(
     assert before == machine.dump()
 
 
-def test_what_retention_took_cannot_be_skipped(machine: SmallMachine) -> None:
-    """Nobody knows its partition any more."""
+def test_a_deleted_event_cannot_be_skipped(machine: SmallMachine) -> None:
+    """An event deleted by retention cannot be skipped, because its partition is unknown."""
     machine.publish("k4")
     define(machine, None)
     machine.connection.execute("DELETE FROM event_batches WHERE first_revision = 1")

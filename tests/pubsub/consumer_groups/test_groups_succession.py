@@ -1,4 +1,4 @@
-"""A member that starts in the place of another one: everything moves, each part once."""
+"""A member that replaces another takes over all its partitions, each in a single move."""
 
 from typing import Any
 
@@ -29,7 +29,7 @@ def owned(machine: SmallMachine, member: str) -> list[Assignment]:
 
 
 def release_all(machine: SmallMachine, member: str) -> None:
-    """Checkpoint every partition that another member waits for, giving it up."""
+    """Release every partition that another member is waiting for."""
     items = [
         [a.partition, a.token, a.floor, [], True, 0, []]
         for a in owned(machine, member)
@@ -38,8 +38,8 @@ def release_all(machine: SmallMachine, member: str) -> None:
     assert machine.do(groups.checkpoint, "g", member, items, []) == []
 
 
-def test_a_successor_gets_what_there_was_and_nobody_else_gives(machine: SmallMachine) -> None:
-    """What the predecessor has moves once, as it is released; the others keep all of theirs."""
+def test_a_successor_gets_exactly_its_predecessors_partitions(machine: SmallMachine) -> None:
+    """The predecessor's partitions move to the successor on release, and no others move."""
     for member in ("a1", "b1"):
         machine.do(groups.join, "g", member, TTL)
     release_all(machine, "a1")
@@ -57,8 +57,8 @@ def test_a_successor_gets_what_there_was_and_nobody_else_gives(machine: SmallMac
     assert owned(machine, "b1") == before["b1"]
 
 
-def test_who_leaves_gets_nothing_when_another_one_goes(machine: SmallMachine) -> None:
-    """What becomes free while a predecessor still drains goes to those that stay."""
+def test_a_draining_member_gets_no_freed_partitions(machine: SmallMachine) -> None:
+    """Partitions freed while a predecessor is draining go to the members that stay."""
     machine.do(groups.join, "g", "a1", TTL)
     machine.do(groups.join, "g", "b1", TTL)
     release_all(machine, "a1")
@@ -70,7 +70,7 @@ def test_who_leaves_gets_nothing_when_another_one_goes(machine: SmallMachine) ->
 
 
 def test_a_predecessor_stays_when_its_successor_dies(machine: SmallMachine) -> None:
-    """Without anybody who stays, the one that was to leave keeps what it has."""
+    """If no other member remains, the predecessor keeps its partitions."""
     machine.do(groups.join, "g", "a1", TTL)
     machine.do(groups.join, "g", "a2", TTL, "a1")
     machine.do(groups.leave, "a2")
@@ -78,8 +78,8 @@ def test_a_predecessor_stays_when_its_successor_dies(machine: SmallMachine) -> N
     assert not any(each.releasing for each in owned(machine, "a1"))
 
 
-def test_joining_again_is_no_longer_leaving(machine: SmallMachine) -> None:
-    """A member that starts anew counts as one that stays."""
+def test_rejoining_clears_the_leaving_mark(machine: SmallMachine) -> None:
+    """A predecessor that rejoins is no longer marked as leaving."""
     machine.do(groups.join, "g", "a1", TTL)
     machine.do(groups.join, "g", "a2", TTL, "a1")
     machine.do(groups.join, "g", "a1", TTL)
@@ -90,18 +90,16 @@ def test_joining_again_is_no_longer_leaving(machine: SmallMachine) -> None:
 
 
 @pytest.mark.parametrize("predecessor", ["a2", 7, "", "x\n"])
-def test_a_predecessor_that_cannot_be_one_is_refused(
-    machine: SmallMachine, predecessor: Any
-) -> None:
-    """Only the name of another member is one; refused, nobody has joined."""
+def test_an_invalid_predecessor_is_rejected(machine: SmallMachine, predecessor: Any) -> None:
+    """A join is rejected unless its predecessor is a valid name other than the member's own."""
     refused = machine.do(groups.join, "g", "a2", TTL, predecessor)
     assert isinstance(refused, Rejection)
     assert refused.code == "malformed"
     assert owned(machine, "a2") == []
 
 
-def test_a_predecessor_that_is_gone_is_no_matter(machine: SmallMachine) -> None:
-    """Whoever starts again after a crash need not know whether its old self is still counted."""
+def test_an_unknown_predecessor_is_ignored(machine: SmallMachine) -> None:
+    """An unknown predecessor is ignored, so a restarted process need not know if it has expired."""
     machine.do(groups.join, "g", "a2", TTL, "a1")
     assert len(owned(machine, "a2")) == 16
     machine.do(groups.join, "g", "a1", TTL)
@@ -110,7 +108,7 @@ def test_a_predecessor_that_is_gone_is_no_matter(machine: SmallMachine) -> None:
 
 
 def test_a_removed_group_and_a_member_that_left_leave_no_mark(machine: SmallMachine) -> None:
-    """The table of the leaving holds only who is a member."""
+    """The `group_leavers` table holds only current members."""
     count = "SELECT count(*) FROM group_leavers"
     machine.do(groups.join, "g", "a1", TTL)
     machine.do(groups.join, "g", "a2", TTL, "a1")
@@ -137,10 +135,10 @@ def cases(draw: st.DrawFn) -> tuple[list[Partition], list[str], list[str]]:
 
 
 @given(cases(), st.booleans())
-def test_the_leaving_end_with_nothing(
+def test_leaving_members_end_with_no_partitions(
     case: tuple[list[Partition], list[str], list[str]], may_move: bool
 ) -> None:
-    """Each partition is, or is on its way to, one that stays; a live owner keeps it until then."""
+    """Every partition ends up with a member that stays, and a live owner keeps it until release."""
     before, members, leaving = case
     after, token = assign("g", before, members, 99, leaving=leaving, may_move=may_move)
     staying = [member for member in members if member not in leaving] or members

@@ -1,4 +1,4 @@
-"""How long a member believes in what it has, and what it says of leased events when."""
+"""Client-side lease tracking: when a lease expires, and when settles are sent."""
 
 from math import inf
 
@@ -19,12 +19,12 @@ ACK = "ack"
 
 
 def said(revision: int, token: int = 7, waiter: str | None = None) -> Said[str]:
-    """An ack."""
+    """Build an ack."""
     return [revision, token, ACK, None], None, waiter
 
 
-def test_a_lease_counts_from_when_it_was_asked_for() -> None:
-    """An answer that comes late, or after a newer one, makes it no longer and no shorter."""
+def test_a_lease_runs_from_its_request_time() -> None:
+    """A lease runs from its request time, and a response that arrives out of order is ignored."""
     lease = Lease(10)
     lease.renew(5)
     lease.renew(3)
@@ -34,7 +34,7 @@ def test_a_lease_counts_from_when_it_was_asked_for() -> None:
 
 
 def test_an_event_is_settled_once_and_under_its_own_lease() -> None:
-    """What was settled, or leased to somebody else since, is refused; room comes back by half."""
+    """An event can be settled only once, under its own lease, which frees its capacity."""
     events: LeasedEvents[str] = LeasedEvents(4, 30.0)
     first = events.take(7, 0.0, [1, 2, 3], 0.0)
     other = events.take(8, 0.0, [4], 0.0)
@@ -54,8 +54,9 @@ def test_an_event_is_settled_once_and_under_its_own_lease() -> None:
     assert [item[0] for item, _, _ in events.gather(0.0)] == [1, 2]
 
 
-def test_a_settle_waits_for_company_unless_somebody_waits_for_it() -> None:
-    """Or unless there are many, or the member ends."""
+def test_settles_linger_unless_awaited() -> None:
+    """Settles linger to form a batch, unless one is awaited, the batch is full or the member
+    stops."""
     events: LeasedEvents[str] = LeasedEvents(1_000, 30.0)
     assert events.due_at(is_ending=True) == inf
     assert events.say(said(1), 5.0)
@@ -69,8 +70,8 @@ def test_a_settle_waits_for_company_unless_somebody_waits_for_it() -> None:
     assert (sum(news), news[0], news[-1], events.due_at()) == (2, True, True, 0.0)
 
 
-def test_a_quick_member_has_more_in_hand() -> None:
-    """Up to its bound, and no more than at first once it is slow; what is in hand takes room."""
+def test_a_fast_member_gets_more_events_in_flight() -> None:
+    """The in-flight limit grows up to its maximum for a fast member and resets for a slow one."""
     events: LeasedEvents[str] = LeasedEvents(4, 30.0, grows_to=12)
     fixed: LeasedEvents[str] = LeasedEvents(4, 30.0)
     assert (events.room(0.0), events.room(9.0)) == (4, 4), "nothing was handled yet"
@@ -85,8 +86,8 @@ def test_a_quick_member_has_more_in_hand() -> None:
     assert events.room(41.0) == 1, "never nothing"
 
 
-def test_what_is_settled_goes_with_the_next_fetch() -> None:
-    """It does not wait for company then."""
+def test_pending_settles_are_sent_with_the_next_fetch() -> None:
+    """Pending settles stop lingering when a fetch is about to be sent."""
     events: LeasedEvents[str] = LeasedEvents(4, 30.0)
     events.say(said(1), 5.0)
     assert events.due_at() > 5.0
@@ -94,8 +95,8 @@ def test_what_is_settled_goes_with_the_next_fetch() -> None:
     assert events.due_at() < 5.0
 
 
-def test_more_time_is_asked_for_once_when_half_is_over() -> None:
-    """And again when half of what was granted is."""
+def test_an_extension_is_requested_at_half_the_lease() -> None:
+    """An extension is requested once at half the lease, and again at half the extended lease."""
     events: LeasedEvents[str] = LeasedEvents(10, 30.0)
     lease = events.take(7, 0.0, [1, 2], 0.0)
     assert not events.extend(14.0)
@@ -111,11 +112,11 @@ def test_more_time_is_asked_for_once_when_half_is_over() -> None:
     assert events.extend(31.0)
 
 
-def test_a_settle_names_an_event_once_and_is_bounded() -> None:
-    """What does not fit goes with the next; what is too large for any goes alone."""
+def test_a_settle_batch_is_bounded_and_has_no_duplicates() -> None:
+    """A duplicate or overflowing item goes in the next batch, and an oversized item goes alone."""
     events: LeasedEvents[str] = LeasedEvents(10, 30.0)
     large = Verdict([["kv.put", ["k", b"v"]]], SETTLE_BYTES_MAX + 1)
-    for word in (said(1), said(2), said(1), ([3, 7, ACK, None], large, None), said(4)):
-        events.say(word, 0.0)
+    for outcome in (said(1), said(2), said(1), ([3, 7, ACK, None], large, None), said(4)):
+        events.say(outcome, 0.0)
     batches = [[item[0] for item, _, _ in events.gather(0.0)] for _ in range(4)]
     assert batches == [[1, 2], [1], [3], [4]]

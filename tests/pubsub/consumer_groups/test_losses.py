@@ -1,4 +1,4 @@
-"""What retention takes unread is counted for the group that wanted it."""
+"""Events that retention deletes before a group has read them are counted as lost."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.pubsub.small_machine import SmallMachine
 
 
 def machine_with_groups() -> SmallMachine:
-    """Two groups that nobody protects, of one and of four partitions, and three more events of
-    another topic."""
+    """Create unprotected groups with one and four partitions, six matching events and three
+    others."""
     machine = SmallMachine()
     machine._apply.version = 4
     options = {"protected": False}
@@ -31,15 +31,15 @@ def lost(machine: SmallMachine, group: str) -> int:
 
 
 def take_all(machine: SmallMachine) -> None:
-    """All that is old goes: everything but the newest event."""
+    """Advance the clock and run retention, which deletes all eligible events except the newest."""
     machine.wall_ms += 100_000
     while retention.is_due(machine.connection, machine.wall_ms):
         machine.do(retention.trim, 100)
 
 
 @pytest.mark.parametrize("pattern", [">", "orders.*"])
-def test_what_went_unread_is_counted(pattern: str) -> None:
-    """Of the group's pattern, once, whether whole batches go or some of their events."""
+def test_deleted_unread_events_are_counted(pattern: str) -> None:
+    """Each deleted unread event that matches the group's pattern is counted once."""
     machine = machine_with_groups()
     machine.do(retention.set_rule, pattern, 1_000)
     take_all(machine)
@@ -50,8 +50,8 @@ def test_what_went_unread_is_counted(pattern: str) -> None:
     assert machine.connection.execute("SELECT count(*) FROM group_losses").get == 1
 
 
-def test_what_was_completed_is_no_loss() -> None:
-    """Below the floor of its partition, or by itself above it."""
+def test_completed_events_are_not_counted() -> None:
+    """An event below its partition's floor, or completed above it, is not counted as lost."""
     machine = machine_with_groups()
     machine.connection.execute("UPDATE group_partitions SET floor = 4 WHERE group_id = 1")
     machine.connection.execute("INSERT INTO group_completions VALUES(1, 0, 5)")
@@ -59,14 +59,15 @@ def test_what_was_completed_is_no_loss() -> None:
     machine.connection.execute(
         "UPDATE group_partitions SET floor = 9 WHERE group_id = 2 AND partition = ?", (partition,)
     )
-    there = sum(partition_of(f"k{number}", 4) == partition for number in range(6))
+    in_partition = sum(partition_of(f"k{number}", 4) == partition for number in range(6))
     machine.do(retention.set_rule, ">", 1_000)
     take_all(machine)
-    assert (lost(machine, "one"), lost(machine, "four")) == (2, 6 - there)
+    assert (lost(machine, "one"), lost(machine, "four")) == (2, 6 - in_partition)
 
 
 def test_an_older_entry_counts_nothing() -> None:
-    """Nodes of a release that has no such table come to the same state."""
+    """Entries of an older version count no losses, so nodes without the table reach the same
+    state."""
     machine = machine_with_groups()
     machine._apply.version = 3
     machine.do(retention.set_rule, ">", 1_000)

@@ -1,4 +1,4 @@
-"""Replays: what is handed out again, how fast, and what is left out."""
+"""Replays: which events are delivered again, and at what rate."""
 
 from typing import Any
 
@@ -17,7 +17,8 @@ ALL = limits.REPLAY_STEP_EVENTS_MAX
 
 @pytest.fixture(params=[3, replays.OUTLINED_SINCE])
 def machine(request: pytest.FixtureRequest) -> SmallMachine:
-    """A group of orders, and events of three topics; entries of an older release, and ours."""
+    """Create a group for orders and events on three topics, with an older or newer entry
+    version."""
     machine = SmallMachine()
     machine._apply.version = request.param
     machine.do(groups.define, "g", "orders.>", 1, "earliest", 1)
@@ -27,7 +28,7 @@ def machine(request: pytest.FixtureRequest) -> SmallMachine:
 
 
 def run(machine: SmallMachine, events_max: int = ALL) -> int:
-    """What the leader does, until nothing is due; returns how many steps it took."""
+    """Run replay steps as the leader does until none is due, and return the number of steps."""
     steps = 0
     while due := replays.due(machine.connection, machine.elapsed_ms):
         for replay_id in due:
@@ -38,7 +39,7 @@ def run(machine: SmallMachine, events_max: int = ALL) -> int:
 
 
 def replayed(machine: SmallMachine) -> list[int]:
-    """The originals of what was handed out again, in order."""
+    """Return the original revisions of the replayed events, in order."""
     found = log.read(machine.connection, 1, 1_000_000, 1 << 30)
     return [event.data[1] for event in found if event.topic == addressing.REPLAYED]
 
@@ -52,18 +53,25 @@ def code(result: object) -> str:
     return result.code
 
 
-def test_a_group_gets_its_events_again_and_stays_where_it_is(machine: SmallMachine) -> None:
-    """Those that match its pattern, each as an event addressed to it."""
+def test_a_replay_redelivers_without_moving_the_floor(machine: SmallMachine) -> None:
+    """A replay sends matching events to the group as addressed events without moving its floor."""
     floor = groups.floor_min(machine.connection)
     assert machine.do(replays.start, "g", 1, None, None, meta=["ann"]) == 1
 
     run(machine)
 
     assert replayed(machine) == [1, 2, 5, 6]
-    fact = log.event_at(machine.connection, 7)
-    assert fact is not None
-    assert (fact.key, fact.actor, fact.data, fact.causation_id) == ("k1", "ann", ("g", 1), 1)
-    found = addressing.resolve(fact, lambda number: log.event_at(machine.connection, number))
+    replay_event = log.event_at(machine.connection, 7)
+    assert replay_event is not None
+    assert (replay_event.key, replay_event.actor, replay_event.data, replay_event.causation_id) == (
+        "k1",
+        "ann",
+        ("g", 1),
+        1,
+    )
+    found = addressing.resolve(
+        replay_event, lambda number: log.event_at(machine.connection, number)
+    )
     assert found is not None
     assert found == (log.event_at(machine.connection, 1), True, 0)
     assert groups.floor_min(machine.connection) == floor
@@ -83,10 +91,10 @@ def test_a_group_gets_its_events_again_and_stays_where_it_is(machine: SmallMachi
         (1, None, {"pattern": "other"}, []),
     ],
 )
-def test_it_is_narrowed_down(
+def test_a_replay_can_be_filtered(
     machine: SmallMachine, start: int, end: int | None, options: Any, expected: list[int]
 ) -> None:
-    """By revisions, by a pattern, by a key; never beyond what the group's own pattern matches."""
+    """A replay can be filtered by revision, pattern and key, within the group's own pattern."""
     machine.do(replays.start, "g", start, end, options)
 
     run(machine)
@@ -101,10 +109,10 @@ def test_it_is_narrowed_down(
     st.integers(1, 40),
     st.sets(st.integers(1, 60)),
 )
-def test_steps_of_any_size_hand_out_the_same(
+def test_step_size_does_not_change_the_result(
     batches: list[int], events_max: int, start: int, gone: set[int]
 ) -> None:
-    """Everything once and in order, but for what retention took."""
+    """With any step size, every retained event is replayed once and in order."""
     machine = SmallMachine()
     machine.do(groups.define, "g", "orders.>", 1, "earliest", 1)
     for size in batches:
@@ -124,8 +132,8 @@ def test_steps_of_any_size_hand_out_the_same(
     assert listed(machine, "state") == [("done",)]
 
 
-def test_what_was_replayed_is_not_replayed_again(machine: SmallMachine) -> None:
-    """A second replay over the whole log hands out the originals and no facts about them."""
+def test_replay_events_are_not_replayed(machine: SmallMachine) -> None:
+    """A second replay of the whole log emits the originals, not the first replay's events."""
     machine.do(groups.define, "all", ">", 1, "earliest", 1)
     for _ in range(2):
         machine.do(replays.start, "all", 1, None, None)
@@ -134,15 +142,14 @@ def test_what_was_replayed_is_not_replayed_again(machine: SmallMachine) -> None:
     assert replayed(machine) == [1, 2, 3, 4, 5, 6] * 2
 
 
-def test_the_rate_is_kept_by_the_elapsed_clock(machine: SmallMachine) -> None:
-    """One at once, then as many as the time that has passed allows, with no more saved up than a
-    second's worth."""
+def test_the_rate_limit_uses_the_elapsed_clock(machine: SmallMachine) -> None:
+    """A replay sends one event immediately, then keeps to its rate with a burst of one second."""
     machine.publish(*(["k"] * 100), topic="orders.c")
     machine.do(replays.start, "g", 7, None, {"rate_per_s": 10})
     counts = []
     for elapsed_ms in (0, 99, 100, 350, 10_000, 10_100):
         machine.elapsed_ms = elapsed_ms
-        machine.wall_ms += 1_000_000  # a wall clock that jumps changes nothing
+        machine.wall_ms += 1_000_000  # a wall clock jump has no effect
         run(machine)
         counts.append(len(replayed(machine)))
 
@@ -150,7 +157,7 @@ def test_the_rate_is_kept_by_the_elapsed_clock(machine: SmallMachine) -> None:
 
 
 def test_a_slow_replay_is_not_due_all_the_time(machine: SmallMachine) -> None:
-    """The leader proposes a step only when it would get on."""
+    """A rate-limited replay is due only when a step would make progress."""
     machine.do(replays.start, "g", 1, None, {"rate_per_s": 1})
     run(machine)
 
@@ -159,22 +166,22 @@ def test_a_slow_replay_is_not_due_all_the_time(machine: SmallMachine) -> None:
 
 
 def test_a_step_is_bounded(machine: SmallMachine) -> None:
-    """In the events that it looks at, also where none of them matches."""
+    """A step scans a bounded number of events, even if none of them match."""
     is_older = machine._apply.version < replays.OUTLINED_SINCE
-    looked = ALL if is_older else limits.REPLAY_LOOK_EVENTS_MAX
+    scanned = ALL if is_older else limits.REPLAY_LOOK_EVENTS_MAX
     for _ in range(2):
-        machine.publish(*(["k"] * looked), topic="other")
+        machine.publish(*(["k"] * scanned), topic="other")
     machine.do(replays.start, "g", 7, None, None)
 
     assert machine.do(replays.step, 1, ALL) == 0
     ((state, following),) = listed(machine, "state", "next_revision")
     assert state == "running"
-    assert looked <= following - 7 < looked + 64
+    assert scanned <= following - 7 < scanned + 64
     assert run(machine) <= 2
 
 
-def test_cancelled_is_over(machine: SmallMachine) -> None:
-    """What was handed out stays; nothing more comes."""
+def test_a_cancelled_replay_stops(machine: SmallMachine) -> None:
+    """A cancelled replay keeps the events already emitted and emits no more."""
     machine.do(replays.start, "g", 1, None, None)
     machine.do(replays.step, 1, 1)
 
@@ -187,7 +194,7 @@ def test_cancelled_is_over(machine: SmallMachine) -> None:
 
 
 def test_a_removed_group_ends_its_replays(machine: SmallMachine) -> None:
-    """Nobody is left to get anything, and an id is not used twice."""
+    """Removing a group deletes its replays, and their ids are not reused."""
     machine.do(replays.start, "g", 1, None, None)
     machine.do(groups.remove, "g")
 
@@ -197,8 +204,8 @@ def test_a_removed_group_ends_its_replays(machine: SmallMachine) -> None:
     assert machine.do(replays.start, "g", 1, None, None) == 2
 
 
-def test_they_are_bounded(machine: SmallMachine) -> None:
-    """Those that ended make room, those under way do not."""
+def test_the_number_of_replays_is_bounded(machine: SmallMachine) -> None:
+    """At REPLAYS_MAX, finished replays are evicted but running ones are not."""
     machine.do(replays.start, "g", 1, 1, None)
     run(machine)
     for _ in range(limits.REPLAYS_MAX):
@@ -208,16 +215,16 @@ def test_they_are_bounded(machine: SmallMachine) -> None:
     assert code(machine.do(replays.start, "g", 1, None, None)) == "limit_exceeded"
 
 
-def test_an_original_that_is_gone_resolves_to_nothing(machine: SmallMachine) -> None:
-    """Retention was faster than the group: there is nothing left to handle."""
+def test_a_deleted_original_resolves_to_none(machine: SmallMachine) -> None:
+    """A replay event resolves to None if retention has deleted the original."""
     machine.do(replays.start, "g", 1, 1, None)
     run(machine)
-    fact = log.event_at(machine.connection, 7)
-    assert fact is not None
+    replay_event = log.event_at(machine.connection, 7)
+    assert replay_event is not None
     machine.do(retention.set_cap, 1)
     machine.do(retention.trim, 100)
 
-    assert addressing.resolve(fact, lambda n: log.event_at(machine.connection, n)) is None
+    assert addressing.resolve(replay_event, lambda n: log.event_at(machine.connection, n)) is None
 
 
 @pytest.mark.parametrize(
@@ -236,15 +243,15 @@ def test_an_original_that_is_gone_resolves_to_nothing(machine: SmallMachine) -> 
     ],
 )
 def test_bad_arguments_change_nothing(machine: SmallMachine, arguments: Any, expected: str) -> None:
-    """A refusal, and the state is as before."""
+    """Invalid arguments are rejected and leave the state unchanged."""
     before = machine.dump()
 
     assert code(machine.do(replays.start, *arguments)) == expected
     assert machine.dump() == before
 
 
-def test_other_events_stand_for_themselves() -> None:
-    """What is not addressed concerns a group by its pattern, and resolves to itself."""
+def test_an_unaddressed_event_resolves_to_itself() -> None:
+    """An ordinary event has no recipient and resolves to itself."""
     machine = SmallMachine()
     machine.publish("k")
     event = log.event_at(machine.connection, 1)
@@ -255,7 +262,7 @@ def test_other_events_stand_for_themselves() -> None:
     assert addressing.resolve(event, lambda n: None) == (event, False, 0)
 
 
-def test_a_key_is_as_it_was() -> None:
+def test_a_missing_key_stays_missing() -> None:
     """An event without a key is replayed without one."""
     machine = SmallMachine()
 
@@ -267,15 +274,15 @@ def test_a_key_is_as_it_was() -> None:
     machine.do(replays.start, "g", 1, None, None)
     run(machine)
 
-    fact = log.event_at(machine.connection, 2)
-    assert fact is not None
-    assert fact.key is None
+    replay_event = log.event_at(machine.connection, 2)
+    assert replay_event is not None
+    assert replay_event.key is None
 
 
-def test_a_step_looks_over_what_it_does_not_want_without_reading_it(
+def test_a_step_decodes_only_matching_events(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A few events among very many are found in a few steps, and only they are decoded."""
+    """A replay finds rare events in a few steps and decodes only those."""
     machine = SmallMachine()
     machine._apply.version = replays.OUTLINED_SINCE
     machine.do(groups.define, "g", "orders.>", 1, "earliest", 1)

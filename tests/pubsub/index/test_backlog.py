@@ -1,4 +1,4 @@
-"""What waits for a group is what is for it."""
+"""A group's backlog counts only the events that are meant for it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TOPICS = ["orders.made", "orders.paid", "logs.web"]
 
 
 def indexed(machine: SmallMachine, up_to: int) -> list[Source]:
-    """An index of the first events: one run on disk, and what came later in memory."""
+    """Index the first `up_to` events, with one run on disk and the rest in memory."""
     connection = apsw.Connection(":memory:")
     event_index.create(connection, "test")
     recent = Recent(1)
@@ -37,8 +37,8 @@ def indexed(machine: SmallMachine, up_to: int) -> list[Source]:
     return event_query.sources(connection, recent)
 
 
-def test_events_of_others_do_not_wait() -> None:
-    """Nor what was sent to another group; what was sent to this one does."""
+def test_events_for_other_groups_are_not_counted() -> None:
+    """The backlog includes events addressed to the group, but not other topics or groups."""
     machine = SmallMachine()
     machine.publish("k", topic="orders.made")
     for _ in range(50):
@@ -58,10 +58,10 @@ def test_events_of_others_do_not_wait() -> None:
     st.integers(0, 30),
     st.integers(0, 30),
 )
-def test_it_counts_as_a_reader_would(
+def test_the_backlog_matches_a_full_scan(
     topics: list[str], pattern: str, floor: int, up_to: int
 ) -> None:
-    """With an index of all, of some or of none of the events."""
+    """The backlog matches a full scan whether all, some or none of the events are indexed."""
     machine = SmallMachine()
     for topic in topics:
         machine.publish("k", topic=topic)
@@ -73,8 +73,8 @@ def test_it_counts_as_a_reader_would(
     assert found == Backlog(len(wanted), wanted[0] if wanted else None)
 
 
-def test_what_nobody_looked_at_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without an index, a look at a long log is bounded."""
+def test_unscanned_events_count_as_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without an index the scan is bounded, and events beyond the bound count as backlog."""
     machine = SmallMachine()
     for _ in range(9):
         machine.publish("k", topic="logs.web")

@@ -1,4 +1,4 @@
-"""The event index answers as a scan of all events does, however far it is and whatever it lost."""
+"""The event index returns the same results as a full scan, even when it lags or loses state."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ PATTERNS = ("a", "a.b", "a.*", "a.>", ">", "*", "b.>", "x.*", "x", "*.c.d", "hoo
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Everything that takes many events happens with few."""
+    """Shrink the index's limits, so that a few events exercise every path."""
     shrink(monkeypatch)
 
 
 def shrink(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Small runs, blocks, merges and reads."""
+    """Use small runs, blocks, merges and reads."""
     monkeypatch.setattr(event_terms, "RUN_EVENTS", 8)
     monkeypatch.setattr(event_index, "BLOCK_POSTINGS", 4)
     monkeypatch.setattr(event_merge, "FAN_IN", 2)
@@ -46,7 +46,7 @@ def shrink(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Home:
-    """A log, and an index of it that is built step by step."""
+    """An event log with an index that is built step by step."""
 
     def __init__(self, first_revision: int = 1) -> None:
         self.state = apsw.Connection(":memory:")
@@ -60,7 +60,8 @@ class Home:
         self.recent = Recent(first_revision)
 
     def append(self, entry: Sequence[Sequence[Any]]) -> None:
-        """One entry of events `[topic, key, actor, correlation id, causation id]`."""
+        """Append one entry with events of the form `[topic, key, actor, correlation,
+        causation]`."""
         packed = [
             msgpack.packb([topic, key, [b"x", None, None], [actor, correlation, causation]])
             for topic, key, actor, correlation, causation in entry
@@ -74,7 +75,7 @@ class Home:
         self.following += len(packed)
 
     def index(self, steps: int) -> None:
-        """Do what a node's task does."""
+        """Run steps of the node's indexing task."""
         for _ in range(steps):
             following = max(self.recent.last_revision + 1, log.first_revision(self.state))
             found = None
@@ -93,7 +94,7 @@ class Home:
             self.merger.step(log.first_revision(self.state))
 
     def restart(self) -> None:
-        """All that is in memory is lost."""
+        """Discard all in-memory state."""
         known = event_index.position(self.disk)
         assert known is not None
         self.merger = Merger(self.disk)
@@ -101,12 +102,12 @@ class Home:
         self.recent = Recent(following)
 
     def trim(self, below: int) -> None:
-        """Retention takes the oldest events, and the index hears of it."""
+        """Delete the oldest events, as retention does, and notify the index."""
         self.take(lambda event: event.revision < below)
 
-    def take(self, is_given_up: Callable[[Event], bool]) -> None:
-        """Retention takes events from anywhere but the end."""
-        gone = {event.revision for event in self.everything[:-1] if is_given_up(event)}
+    def take(self, should_delete: Callable[[Event], bool]) -> None:
+        """Delete the events that match the predicate, except the newest."""
+        gone = {event.revision for event in self.everything[:-1] if should_delete(event)}
         self.everything = [event for event in self.everything if event.revision not in gone]
         for batch in list(log.batches(self.state, 1)):
             places = log.places(batch)
@@ -122,7 +123,7 @@ class Home:
         return event_query.sources(self.disk, self.recent)
 
     def pages(self, wanted: Filter, low: int, high: int, **options: Any) -> Iterator[Any]:
-        """All pages of a query."""
+        """Yield all pages of a query."""
         options = {"limit": 3, "bytes_max": 1 << 20, "examined_max": 50, **options}
         while True:
             page = event_query.query(self.state, self.sources(), wanted, low, high, **options)
@@ -137,12 +138,12 @@ class Home:
                 low = page.next_revision
 
     def query(self, wanted: Filter, low: int = 1, high: int = HIGHEST, **options: Any) -> list[int]:
-        """The revisions of all events that are found."""
+        """Return the revisions of all events that a query finds."""
         pages = self.pages(wanted, low, high, **options)
         return [event.revision for page in pages for event in page.events]
 
     def scan(self, wanted: Filter, low: int = 1, high: int = HIGHEST) -> list[int]:
-        """The same, the dumb way."""
+        """Return the revisions of all matching events, using a linear scan."""
         return [
             event.revision
             for event in self.everything
@@ -184,12 +185,13 @@ BEGINNINGS = (1, (1 << 32) - 20)  # a run never crosses a multiple of 2**32
 
 @settings(max_examples=300)
 @given(st.lists(steps, max_size=40), st.sampled_from(BEGINNINGS))
-def test_a_query_finds_what_a_scan_finds(does: list[Any], beginning: int) -> None:
-    """Appended, indexed, merged, trimmed and restarted in any order, in both directions."""
+def test_a_query_finds_what_a_scan_finds(actions: list[Any], beginning: int) -> None:
+    """Queries in both directions match a scan after any mix of appends, merges, trims and
+    restarts."""
     with pytest.MonkeyPatch.context() as monkeypatch:
         shrink(monkeypatch)
         home = Home(beginning)
-        for name, argument in does:
+        for name, argument in actions:
             if name == "append":
                 home.append(argument)
             elif name == "index":
@@ -209,7 +211,7 @@ def test_a_query_finds_what_a_scan_finds(does: list[Any], beginning: int) -> Non
 
 
 def filled(events_count: int = 300, **fields: Any) -> Home:
-    """A home whose event number n has the key n, among others; all of it is indexed."""
+    """Return a fully indexed log in which event n has the key `key-n`."""
     home = Home()
     for number in range(1, events_count + 1):
         topic = "rare.topic" if number % 100 == 0 else f"orders.{number % 3}"
@@ -219,7 +221,7 @@ def filled(events_count: int = 300, **fields: Any) -> Home:
 
 
 def test_a_finished_index_leaves_few_runs() -> None:
-    """Merging goes on until no level has enough neighbours, and what was merged is deleted."""
+    """Merging continues until no level has enough runs to merge, and deletes the merged runs."""
     home = filled(1_000)
     while home.merger.has_work:
         home.merger.step(1)
@@ -234,7 +236,7 @@ def test_a_finished_index_leaves_few_runs() -> None:
 
 
 def test_a_query_by_a_rare_term_reads_few_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is proportional to what it finds: nothing else is read from the log."""
+    """A query reads from the log in proportion to the number of its results."""
     home = filled()
     read: list[int] = []
     whole = log.read
@@ -254,8 +256,8 @@ def test_a_query_by_a_rare_term_reads_few_events(monkeypatch: pytest.MonkeyPatch
     assert sum(read) < 60
 
 
-def test_what_all_events_of_a_run_have_takes_no_room() -> None:
-    """A stream of one topic by one actor has postings of its keys alone, in merged runs as well."""
+def test_a_term_shared_by_a_whole_run_needs_no_postings() -> None:
+    """A term shared by all events of a run needs no postings, even after a merge."""
     home = Home()
     home.append([["a", None, "ann", None, None]] * 16)
     home.index(20)
@@ -274,8 +276,8 @@ def test_what_all_events_of_a_run_have_takes_no_room() -> None:
     assert home.query(Filter(actor="ann"), 10, 20) == list(range(10, 21))
 
 
-def test_terms_of_one_kind_are_not_those_of_another() -> None:
-    """A key is no actor, and a number no text."""
+def test_terms_of_different_kinds_do_not_collide() -> None:
+    """A key does not match an equal actor, and an integer id does not match its string form."""
     home = Home()
     home.append([["a", "ann", "bob", 5, "5"], ["a", "bob", "ann", "5", 5]])
     home.index(20)
@@ -286,8 +288,8 @@ def test_terms_of_one_kind_are_not_those_of_another() -> None:
     assert home.query(Filter(causation_id=5)) == [2]
 
 
-def test_terms_with_one_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The index names candidates; the events themselves decide."""
+def test_hash_collisions_do_not_affect_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hash collisions do not affect results, because candidates are checked against the events."""
     monkeypatch.setattr(event_terms, "crc32", lambda data, seed: 7)
     home = filled(60)
     assert home.query(Filter(key="key-33")) == [33]
@@ -295,14 +297,14 @@ def test_terms_with_one_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> 
     assert home.query(Filter(correlation_id=3), descending=True) == list(range(39, 29, -1))
 
 
-def test_a_page_is_bounded_in_what_it_looks_at() -> None:
-    """A query that finds nothing in much says where to go on instead of holding up a node."""
+def test_a_page_examines_a_bounded_number_of_events() -> None:
+    """A query that examines many events without a match returns a continuation point."""
     home = filled(100)
     pages = list(home.pages(Filter(pattern=Pattern(">"), actor="nobody"), 1, HIGHEST))
     assert [page.events for page in pages] == [[] for _ in pages]
     pages = list(home.pages(Filter(key="key-1", pattern=None, actor=None), 1, HIGHEST))
     assert len(pages) == 1
-    home.recent = Recent(10_000)  # nothing of the tail is indexed
+    home.recent = Recent(10_000)  # the tail is not indexed
     home.disk.execute("UPDATE runs SET state = 2")
     pages = list(home.pages(Filter(actor="nobody"), 1, HIGHEST, examined_max=30))
     assert len(pages) >= 3
@@ -310,7 +312,7 @@ def test_a_page_is_bounded_in_what_it_looks_at() -> None:
 
 
 def test_a_page_is_bounded_in_bytes() -> None:
-    """The first event always fits, so that every page gets further."""
+    """A page respects its byte limit but always includes one event, so that paging advances."""
     home = filled(20)
     size = home.everything[0].size_bytes
     pages = list(home.pages(Filter(), 1, HIGHEST, bytes_max=1, limit=10))
@@ -320,8 +322,8 @@ def test_a_page_is_bounded_in_bytes() -> None:
     assert sum(len(page.events) for page in pages) == 20
 
 
-def test_too_many_topics_are_not_listed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A part with more topics than it lists is scanned for a pattern with wildcards."""
+def test_a_run_with_too_many_topics_is_scanned(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run with too many topics to list is scanned when the pattern has wildcards."""
     monkeypatch.setattr(event_index, "INDEX_RUN_TOPICS_MAX", 20)
     home = Home()
     home.append([[f"many.{number}", None, None, None, None] for number in range(100)])
@@ -332,8 +334,8 @@ def test_too_many_topics_are_not_listed(monkeypatch: pytest.MonkeyPatch) -> None
     assert home.query(Filter(pattern=Pattern("many.17"))) == [18]
 
 
-def test_what_the_log_lost_leaves_the_index() -> None:
-    """Runs that lie wholly below the log's beginning go, in slices."""
+def test_trimmed_runs_are_removed_from_the_index() -> None:
+    """Runs that lie entirely before the start of the log are deleted in slices."""
     home = filled(200)
     home.trim(150)
     while home.merger.has_work:
@@ -346,7 +348,7 @@ def test_what_the_log_lost_leaves_the_index() -> None:
 
 
 def test_a_position_is_stored_with_the_run() -> None:
-    """Either both are there after a crash or neither is."""
+    """The index position is stored with its run, so that a crash keeps both or neither."""
     home = filled(8)
     home.index(2)
     known = event_index.position(home.disk)
@@ -356,13 +358,13 @@ def test_a_position_is_stored_with_the_run() -> None:
 
 
 def test_a_foreign_file_has_no_position() -> None:
-    """Another format is built anew rather than believed."""
+    """A database in another format has no position, so the index is rebuilt."""
     connection = apsw.Connection(":memory:")
     assert event_index.position(connection) is None
 
 
 def test_a_trace_begins_with_its_cause() -> None:
-    """A correlation that is a revision names the event that all others go back to."""
+    """The trace of a correlation id that is a revision starts with the event at that revision."""
     home = Home()
     home.append([["a", "k", None, None, None]])
     home.append([["b", None, None, 1, 1], ["c", None, None, "x", 1], ["d", None, None, 1, 2]])
@@ -375,15 +377,15 @@ def test_a_trace_begins_with_its_cause() -> None:
 
 
 def trace(home: Home, correlation_id: int | str, limit: int = 10) -> tuple[list[Event], bool]:
-    """All events of a correlation."""
+    """Return the events of a correlation, and whether there are more."""
     return event_query.trace(
         home.state, home.sources(), correlation_id,
         limit=limit, bytes_max=1 << 20, examined_max=1_000,
     )  # fmt: skip
 
 
-def test_an_event_is_got_by_its_revision() -> None:
-    """One that is not there yet or no more is no event."""
+def test_get_returns_an_event_by_revision() -> None:
+    """`get` returns the event at a revision, or None if it is deleted or does not exist yet."""
     home = filled(20)
     got = event_query.get(home.state, 7)
     assert got is not None
@@ -394,10 +396,10 @@ def test_an_event_is_got_by_its_revision() -> None:
 
 
 @pytest.mark.parametrize("wanted", [Filter(key="k"), Filter(Pattern("logs.*"), actor="ann")])
-def test_events_that_are_gone_are_not_looked_up_one_by_one(
+def test_deleted_events_are_not_looked_up_one_by_one(
     wanted: Filter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The oldest event is old, so the index still has all that retention took after it."""
+    """A query needs few reads to skip deleted events that are still in the index."""
     home = Home()
     home.append([["audit", "a", "ann", None, None]])
     for number in range(500):

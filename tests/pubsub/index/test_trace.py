@@ -1,4 +1,4 @@
-"""Events of a correlation, drawn as a tree of what caused what."""
+"""Rendering the events of a correlation as a causation tree."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,17 +8,17 @@ from pubsub.index.trace import Branch, lines, tree
 
 
 def event(revision: int, causation_id: int | str | None = None) -> Event:
-    """One with a cause."""
+    """Build an event with the given cause."""
     return Event(revision, "t", None, (), None, 1, causation_id, 0, None, 0, revision, 0, 10)
 
 
 def drawn(*events: Event) -> list[str]:
-    """The lines of the tree."""
+    """Return the rendered lines of the tree."""
     return [f"{line.prefix}{line.event.revision}" for line in lines(tree(events))]
 
 
 def test_a_tree_shows_what_caused_what() -> None:
-    """Each event stands below its cause, siblings in the order of the log."""
+    """Each event appears below its cause, with siblings in log order."""
     events = [event(1), event(2, 1), event(3, 1), event(4, 2), event(5, 3), event(6, 4)]
     assert drawn(*reversed(events)) == [
         "1",
@@ -31,25 +31,24 @@ def test_a_tree_shows_what_caused_what() -> None:
 
 
 def test_an_event_without_a_known_cause_is_a_root() -> None:
-    """Its cause may be gone, of another cluster, or nonsense that a client sent."""
+    """An event whose cause is deleted, in another cluster or invalid becomes a root."""
     events = [event(5, 2), event(6, "elsewhere-5"), event(7, 7), event(8, 9), event(9)]
     assert drawn(*events) == ["5", "6", "7", "8", "9"]
 
 
-def test_an_event_that_comes_twice_stands_there_once() -> None:
-    """The pages of a query may overlap the root that was asked for before."""
+def test_a_duplicate_event_appears_once() -> None:
+    """A duplicate event appears once, because a query's pages may repeat the root."""
     assert drawn(event(1), event(1), event(2, 1)) == ["1", "└─ 2"]
 
 
 def test_a_long_chain_is_drawn() -> None:
-    """Nothing recurses."""
+    """A chain of thousands of events renders without reaching the recursion limit."""
     assert len(drawn(*(event(n, n - 1) for n in range(1, 3_000)))) == 2_999
 
 
 @given(st.dictionaries(st.integers(1, 30), st.none() | st.integers(0, 40) | st.text(max_size=2)))
-def test_every_event_is_there_once(causes: dict[int, int | str | None]) -> None:
-    """Whatever the causes say, each event has one line, and its depth is that of its cause plus
-    one."""
+def test_every_event_appears_once(causes: dict[int, int | str | None]) -> None:
+    """For any causes, each event has exactly one line, one level deeper than its cause."""
     events = [event(revision, cause) for revision, cause in causes.items()]
     found = list(lines(tree(events)))
     assert sorted(line.event.revision for line in found) == sorted(causes)
@@ -59,7 +58,7 @@ def test_every_event_is_there_once(causes: dict[int, int | str | None]) -> None:
         assert depths[revision] == (depths[cause] + 1 if is_known else 0)  # type: ignore[index]
 
 
-def test_a_tree_of_nothing_is_empty() -> None:
-    """No events, no roots."""
+def test_a_tree_without_events_is_empty() -> None:
+    """A tree built from no events has no roots."""
     roots: list[Branch] = tree([])
     assert roots == []

@@ -1,4 +1,4 @@
-"""Jobs that are given to another queue: they stay the same jobs."""
+"""Moving jobs to another queue, where they keep their ids and state."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ OTHER = "job.urgent"
 
 @pytest.fixture
 def queue() -> Queue:
-    """The queue "mail", and an empty one, "urgent", with the same worker."""
+    """Create the queue "mail" and an empty queue "urgent", with the same worker."""
     made = Queue(backoff_ms=[1_000])
     assert made.driver.do("queue.define", "urgent") is True
     made.driver.do("group.join", OTHER, WORKER, 3_600_000)
     return made
 
 
-def _move(queue: Queue, *identities: int, back: bool = False) -> Any:
+def _move(queue: Queue, *job_ids: int, back: bool = False) -> Any:
     names = ("urgent", "mail") if back else ("mail", "urgent")
-    return queue.driver.do("job.move", names[0], list(identities), names[1])
+    return queue.driver.do("job.move", names[0], list(job_ids), names[1])
 
 
 def _claim(queue: Queue, count: int = 10) -> list[int]:
-    """From the other queue; all are completed."""
+    """Claim jobs from the "urgent" queue and complete them."""
     token, _, leased = queue.driver.do("group.fetch", OTHER, WORKER, count, 1 << 20)
-    for identity, _ in leased:
-        items = [[identity, token, "ack", None]]
+    for job_id, _ in leased:
+        items = [[job_id, token, "ack", None]]
         assert queue.driver.do("group.settle", OTHER, WORKER, items, []) == []
-    return [identity for identity, _ in leased]
+    return [job_id for job_id, _ in leased]
 
 
-def _show(queue: Queue, identity: int, name: str = "mail") -> dict[str, Any]:
-    found = listing.show(queue.driver.machine.connection, name, identity)
+def _show(queue: Queue, job_id: int, name: str = "mail") -> dict[str, Any]:
+    found = listing.show(queue.driver.machine.connection, name, job_id)
     assert isinstance(found, dict), found
     return found
 
@@ -52,30 +52,31 @@ def _counts(queue: Queue, name: str) -> tuple[int, int, int]:
     return tuple(found)
 
 
-def test_all_of_a_job_goes_with_it(queue: Queue) -> None:
-    """Payload, options and attempts; who asks by the old queue finds it, also for its end."""
-    identity = queue.submit(
+def test_a_moved_job_keeps_its_state(queue: Queue) -> None:
+    """A moved job keeps its payload, options and attempts, and is still found by its old queue."""
+    job_id = queue.submit(
         b"all", priority="high", key="k", tags=["t"], tenant="ann", unique_key="u", max_attempts=7
     )
     queue.claim()
-    queue.say(identity, "nack", [None, "no luck"])
-    before = _show(queue, identity)
-    assert _move(queue, identity) == 1
-    after = _show(queue, identity)
-    assert after == {**before, "queue": "urgent"} == _show(queue, identity, "urgent")
+    queue.say(job_id, "nack", [None, "no luck"])
+    before = _show(queue, job_id)
+    assert _move(queue, job_id) == 1
+    after = _show(queue, job_id)
+    assert after == {**before, "queue": "urgent"} == _show(queue, job_id, "urgent")
     assert _counts(queue, "job.mail") == (0, 0, 0)
     event = queue.driver.events()[-1]
-    assert (event.topic, event.key) == ("hooks.job.moved", str(identity))
-    assert event.data == ("urgent", identity, "send", "mail")
+    assert (event.topic, event.key) == ("hooks.job.moved", str(job_id))
+    assert event.data == ("urgent", job_id, "send", "mail")
     queue.later(1_000)
-    assert (queue.claim(), _claim(queue)) == ([], [identity])
-    end = listing.end_of(queue.driver.machine.connection, "mail", identity)
+    assert (queue.claim(), _claim(queue)) == ([], [job_id])
+    end = listing.end_of(queue.driver.machine.connection, "mail", job_id)
     assert isinstance(end, dict)
     assert end["state"] == "completed"
 
 
-def test_what_runs_or_is_over_stays(queue: Queue) -> None:
-    """The others go, each with its state; a dead one stays dead, and can be given back there."""
+def test_running_and_completed_jobs_do_not_move(queue: Queue) -> None:
+    """Running and completed jobs stay, while ready, scheduled and dead jobs move with their
+    state."""
     done, running, dead, ready = [queue.submit() for _ in range(4)]
     later = queue.submit(delay_ms=60_000)
     queue.run()
@@ -89,13 +90,13 @@ def test_what_runs_or_is_over_stays(queue: Queue) -> None:
     letters = groups.dead_letters(queue.driver.machine.connection, OTHER)
     assert not isinstance(letters, Rejection)
     assert [letter["revision"] for letter in letters] == [dead]
-    assert queue.driver.do("job.retry", "mail", [dead]) == 1  # by where it was
+    assert queue.driver.do("job.retry", "mail", [dead]) == 1  # using its old queue
     assert _claim(queue) == [dead, ready]
     assert queue.say(running, "ack") == []
 
 
 def test_jobs_of_a_key_keep_their_order(queue: Queue) -> None:
-    """Also behind one that failed and waits; the next one of the old queue is free."""
+    """Moved jobs with one key stay in order, even during backoff, and unblock the old queue."""
     first, second, third = [queue.submit(key="k") for _ in range(3)]
     queue.claim()
     queue.say(first, "nack", [None, "no luck"])
@@ -107,22 +108,22 @@ def test_jobs_of_a_key_keep_their_order(queue: Queue) -> None:
     assert _claim(queue) + _claim(queue) == [first, second]
 
 
-def test_two_that_failed_meet(queue: Queue) -> None:
-    """Each was the one of its key whose turn it was; neither holds up the other for ever."""
+def test_two_failed_jobs_of_one_key_do_not_deadlock(queue: Queue) -> None:
+    """Two failed jobs with one key both run again after they end up in the same queue."""
     ours, theirs = queue.submit(key="k"), queue.submit(key="k")
     assert _move(queue, theirs) == 1
     queue.claim()
     queue.say(ours, "nack", [None, "no luck"])
     token, _, _ = queue.driver.do("group.fetch", OTHER, WORKER, 1, 1 << 20)
-    answers = [[theirs, token, "nack", [None, "no luck"]]]
-    assert queue.driver.do("group.settle", OTHER, WORKER, answers, []) == []
+    items = [[theirs, token, "nack", [None, "no luck"]]]
+    assert queue.driver.do("group.settle", OTHER, WORKER, items, []) == []
     assert _move(queue, ours) == 1
     queue.later(10_000)
     assert sorted(_claim(queue) + _claim(queue)) == [ours, theirs]
 
 
-def test_all_or_none(queue: Queue) -> None:
-    """A unique key that is taken there refuses the whole; so does a queue that is not there."""
+def test_a_move_is_atomic(queue: Queue) -> None:
+    """A unique key conflict or an invalid target queue rejects the whole move."""
     plain, unique = queue.submit(), queue.submit(unique_key="u")
     queue.driver.do("job.submit", "urgent", "send", b"", None, None, {"unique_key": "u"})
     refused = _move(queue, plain, unique)
@@ -135,13 +136,13 @@ def test_all_or_none(queue: Queue) -> None:
         assert (refused.code, _show(queue, unique)["queue"]) == (code, "mail")
 
 
-def test_there_and_back(queue: Queue) -> None:
-    """By both names it is found, and is in one of them."""
-    identity = queue.submit()
-    assert _move(queue, identity) == 1
-    assert _move(queue, identity) == 0  # it is there
-    assert _move(queue, identity, back=True) == 1
-    assert _show(queue, identity, "urgent")["queue"] == "mail"
-    assert queue.driver.do("job.cancel", "urgent", [identity]) == 1
+def test_a_job_can_be_moved_back(queue: Queue) -> None:
+    """A job that is moved and moved back is in one queue, but is found by either name."""
+    job_id = queue.submit()
+    assert _move(queue, job_id) == 1
+    assert _move(queue, job_id) == 0  # already moved
+    assert _move(queue, job_id, back=True) == 1
+    assert _show(queue, job_id, "urgent")["queue"] == "mail"
+    assert queue.driver.do("job.cancel", "urgent", [job_id]) == 1
     assert queue.driver.do("queue.remove", "urgent") == 0
-    assert _show(queue, identity, "urgent")["state"] == "cancelled"
+    assert _show(queue, job_id, "urgent")["state"] == "cancelled"
