@@ -1,8 +1,7 @@
-"""A few nodes driven by hand: production `Core` and `Driver`, simulated disks, no time of its own.
+"""A small test cluster: the production `Core` and `Driver` with simulated disks and a manual clock.
 
-Links are FIFO sessions. A message leaves when its node steps and arrives when the test settles or
-delivers; every one makes the round trip through msgpack and `messages.check`. Time passes only
-when the test says so.
+Links are FIFO sessions. A message is sent when its node steps, and arrives when the test calls
+`settle` or `deliver`. Every message passes through msgpack and `messages.check`.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ EPOCH_MS = 1_700_000_000_000
 STEP_S = 0.01
 TIMING = Timing()
 PATIENCE_S = 5.0
-"""Far more than an election takes."""
+"""The timeout of `until`, which is far longer than an election."""
 
 
 class Sent(NamedTuple):
@@ -42,7 +41,7 @@ class Sent(NamedTuple):
 
 
 class Timeouts(Random):
-    """Election timeouts by hand: shortest for who shall stand first, longest for the others."""
+    """Scripted election timeouts: the shortest for the chosen candidate, the longest for others."""
 
     eager = False
 
@@ -51,7 +50,7 @@ class Timeouts(Random):
 
 
 class Ensemble:
-    """`voters`, `learners` and `outsiders` are names of one letter each; all are connected."""
+    """A fully connected cluster. Each letter of `voters`, `learners` and `outsiders` is a node."""
 
     def __init__(
         self,
@@ -90,7 +89,7 @@ class Ensemble:
     # --- nodes ---
 
     def start(self, name: str) -> None:
-        """A new process on what the disk has."""
+        """Start a new process from the node's disk."""
         self._processes += 1
         self._random[name] = Timeouts(self._processes)
         self._random[name].eager = name == self._eager
@@ -114,7 +113,7 @@ class Ensemble:
         )
 
     def crash(self, name: str) -> None:
-        """The process is gone, with everything that was under way from and to it."""
+        """Kill the node's process and drop all messages in flight to and from it."""
         del self.drivers[name]
         for other in self.names:
             if (name, other) in self._links:
@@ -124,7 +123,7 @@ class Ensemble:
         return self.drivers[name].core
 
     def values(self, name: str) -> dict[str, tuple[int, str]]:
-        """What the node's state holds: the log index and the value of each key."""
+        """Return the log index and value of each key in the node's state."""
         return self.states[name].rows.values
 
     # --- links ---
@@ -157,13 +156,13 @@ class Ensemble:
     # --- steps ---
 
     def step(self, name: str, *arrived: tuple[str, Message]) -> None:
-        """One turn of the node's loop, and what it can do without waiting."""
+        """Run one iteration of the node's loop, plus any further work that is ready."""
         more = self.drivers[name].step(self.now, arrived)
         while more:
             more = self.drivers[name].step(self.now, ())
 
     def deliver(self, count: int) -> int:
-        """Let up to `count` messages arrive at this moment; returns how many did."""
+        """Deliver up to `count` messages without advancing time, and return how many."""
         delivered = 0
         while delivered < count:
             ready = [link for link, queue in self._links.items() if queue and link not in self.held]
@@ -178,11 +177,11 @@ class Ensemble:
         return delivered
 
     def settle(self) -> None:
-        """Let everything under way arrive at this moment, and what it leads to."""
+        """Deliver messages until none are in flight, without advancing time."""
         assert self.deliver(10_000) < 10_000, "the nodes never fall silent"
 
     def advance(self, seconds: float) -> None:
-        """Let time pass at once: every living node has a turn, then everything arrives."""
+        """Advance the clock in one jump, step every live node, and deliver all messages."""
         self.now += seconds
         for name in list(self.drivers):
             self.step(name)
@@ -193,22 +192,22 @@ class Ensemble:
             self.advance(STEP_S)
 
     def until(self, condition: Callable[[], bool]) -> None:
-        """Let time pass until `condition()` holds."""
+        """Advance time until `condition()` is true."""
         end = self.now + PATIENCE_S
         while not condition():
             assert self.now < end, "it does not come true"
             self.advance(STEP_S)
 
     def elect(self, name: str) -> Core:
-        """Let time pass until `name` leads and may serve."""
+        """Advance time until `name` is the leader and ready to serve."""
         self._make_eager(name)
         self.until(lambda: self.core(name).ready_to_lead)
         return self.core(name)
 
     def favour(self, name: str) -> None:
-        """Should the leader fall silent from now on, `name` will be the first to stand."""
+        """Make `name` the first node to start an election if the leader goes silent."""
         self._make_eager(name)
-        self.pass_time(3 * TIMING.heartbeat)  # timeouts are drawn when a heartbeat arrives
+        self.pass_time(3 * TIMING.heartbeat)  # timeouts are picked when a heartbeat arrives
 
     def _make_eager(self, name: str) -> None:
         self._eager = name
@@ -218,28 +217,28 @@ class Ensemble:
     # --- requests ---
 
     def propose(self, name: str, key: str, value: str = "v") -> list[object]:
-        """Hand an operation to a node; every answer that it gets is in the returned list."""
-        answers: list[object] = []
-        self.core(name).proposals.add(operations.pack(0, 0, "set", [key, value]), answers.append)
+        """Propose an operation at a node, and return a list that collects its results."""
+        results: list[object] = []
+        self.core(name).proposals.add(operations.pack(0, 0, "set", [key, value]), results.append)
         self.step(name)
-        return answers
+        return results
 
     def read(self, name: str) -> list[object]:
-        """Ask a node for a linearizable read."""
-        answers: list[object] = []
-        self.core(name).read(answers.append)
+        """Request a linearizable read from a node."""
+        results: list[object] = []
+        self.core(name).read(results.append)
         self.step(name)
-        return answers
+        return results
 
     def change(self, leader: str, change: Any, name: str) -> list[object]:
-        """Ask a node for a change of the members."""
-        answers: list[object] = []
-        self.core(leader).change_members(change, name, f"uid-{name}", f"{name}:1", answers.append)
+        """Request a membership change from a node."""
+        results: list[object] = []
+        self.core(leader).change_members(change, name, f"uid-{name}", f"{name}:1", results.append)
         self.step(leader)
-        return answers
+        return results
 
     def sent(self, source: str, kind: str) -> list[Sent]:
-        """What `source` sent of one type, since the traffic was last cleared."""
+        """Return the messages of one type that `source` sent since `traffic` was cleared."""
         return [s for s in self.traffic if s.source == source and s.message["type"] == kind]
 
 
@@ -248,7 +247,7 @@ def member(name: str, role: Any = "voter") -> Member:
 
 
 def hold(nodes: Ensemble, kind: str) -> Callable[[Sent], Message]:
-    """Stops a link behind which a message of one type waits, until the test lets it go."""
+    """Return an `alter` function that pauses any link on which a `kind` message is sent."""
 
     def held(sent: Sent) -> Message:
         if sent.message["type"] == kind:
@@ -259,7 +258,7 @@ def hold(nodes: Ensemble, kind: str) -> Callable[[Sent], Message]:
 
 
 def led(voters: str = "abc", learners: str = "", bounds: Bounds | None = None) -> Ensemble:
-    """Nodes that `a` leads, with everything told and nothing under way."""
+    """Return an idle cluster in which `a` is the leader and all followers are up to date."""
     nodes = Ensemble(voters, learners, bounds=bounds)
     nodes.elect("a")
     nodes.advance(TIMING.heartbeat)

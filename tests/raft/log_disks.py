@@ -1,4 +1,4 @@
-"""The two log stores behind one interface, with power losses, for tests of both."""
+"""A common test interface for the SQLite and simulated log stores, with power losses."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ Content = tuple[int, str | None, list[Entry]]
 
 
 class LogDisk(ABC):
-    """A disk with one log on it, which starts empty."""
+    """A disk that holds one initially empty log."""
 
     log: Log
 
     @abstractmethod
     def lose_power(self) -> Log:
-        """What a new process finds: what was committed, whatever else was going on."""
+        """Simulate a power loss and return the reopened log, which has only committed changes."""
 
     def close(self) -> None:
         self.log.close()
 
 
 class SqliteDisk(LogDisk):
-    """`raft.db` in a folder. A power loss continues on a copy of the files as they are."""
+    """`raft.db` in a folder. A power loss is simulated by reopening a copy of its files."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -49,7 +49,7 @@ class SqliteDisk(LogDisk):
 
 
 class SimulatedDisk(LogDisk):
-    """The simulator's."""
+    """The simulator's in-memory disk."""
 
     def __init__(self) -> None:
         self._platter = Platter()
@@ -61,11 +61,11 @@ class SimulatedDisk(LogDisk):
 
 
 def content(log: Log) -> Content:
-    """All that consensus can see of a log."""
+    """Return everything that consensus can see of a log: its term, vote and entries."""
     return log.term, log.voted_for, log.slice(log.first.index, len(log), 1 << 62)
 
 
 def fill(log: Log, first: int, last: int, term: int = 1) -> None:
-    """Append entries, each with a command of its own."""
+    """Append entries, each with a distinct command."""
     for index in range(first, last + 1):
         log.append(Entry(b"\x00command %d of term %d" % (index, term), index, term))

@@ -1,4 +1,4 @@
-"""A network in memory for tests of the transport: sessions that can be slow in one direction."""
+"""An in-memory network for transport tests, whose sessions can be delayed in one direction."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from cluster.net.network import CONNECTIONS_MAX, Handler, Listener, Session
 
 
 class MemorySession:
-    """One end of a connection. What is sent arrives at once, or when the test lets it."""
+    """One end of a connection. Data arrives immediately, unless the test holds it back."""
 
     def __init__(self, address: str) -> None:
         self.peer = PeerIdentity(address)
         self.other: MemorySession | None = None
         self.close_reason: str | None = None
-        self.held = False  # what arrives is not handed out
-        self.ended = False  # by the other side
-        self.silent = False  # until the test says so
+        self.held = False  # `receive` withholds the data that has arrived
+        self.ended = False  # closed by the other side
+        self.silent = False  # set by the test
         self._arrived: deque[bytes] = deque()
         self._news = trio.Event()
 
@@ -51,7 +51,7 @@ class MemorySession:
             self.other._news.set()
 
     def keep_watch(self) -> None:
-        """There is no machine that could fall silent by itself."""
+        """Do nothing, because only the test can make this session silent."""
 
     def is_silent(self) -> bool:
         return self.silent
@@ -60,7 +60,7 @@ class MemorySession:
         await trio.lowlevel.checkpoint()
 
     def close(self, reason: str = "closed") -> None:
-        """At once on this side; the other side first gets what was sent before."""
+        """Close this end immediately. The other end first receives the data already sent."""
         self.close_reason = self.close_reason or reason
         self._news.set()
         if self.other is not None:
@@ -68,7 +68,7 @@ class MemorySession:
             self.other._news.set()
 
     def let_go(self) -> None:
-        """Hand out what was held."""
+        """Deliver the data that was held back."""
         self.held = False
         self._news.set()
 
@@ -86,8 +86,10 @@ class _Listening:
 
 
 class MemoryNetwork:
-    """Implements `cluster.net.network.Network`. `answers_held` names addresses that answer late,
-    and `calls_held` those that hear late of who dials them."""
+    """An in-memory `cluster.net.network.Network`.
+
+    Data from the addresses in `answers_held`, and to those in `calls_held`, is held back.
+    """
 
     def __init__(self) -> None:
         self.handlers: dict[str, tuple[Handler, trio.Nursery]] = {}
@@ -138,5 +140,5 @@ class MemoryNetwork:
         return _Listening(self, f"{host}:{port}")
 
     def dialled(self, address: str) -> list[MemorySession]:
-        """The open sessions that were dialled to `address`."""
+        """Return the open sessions that were dialled to `address`."""
         return [s for dialled, s in self.sessions if dialled == address and not s.closed]

@@ -1,4 +1,4 @@
-"""Waiting for callers who are about to be back: when it helps, and what it costs if not."""
+"""The leader's short delay for batching proposals: when it helps, and what it costs otherwise."""
 
 from __future__ import annotations
 
@@ -14,70 +14,72 @@ ROUND_S = 0.001
 
 
 def entries_of(callers: int, back_s: float, rounds_s: float, seed: int = 1) -> list[int]:
-    """The sizes of the entries of a leader whose callers come back at some time up to `back_s`
-    after their answers; an entry is answered after a round."""
-    random, gathering = Random(seed), BatchDelay()
+    """Simulate a leader and return the sizes of its entries.
+
+    An entry takes one round to commit, and each caller returns within `back_s` of its response.
+    """
+    random, delay = Random(seed), BatchDelay()
     arrivals = sorted(random.random() * 0.01 for _ in range(callers))
-    answers: list[tuple[float, int]] = []  # of entries that are under way
+    in_flight: list[tuple[float, int]] = []  # due time and size of each entry in flight
     sizes: list[int] = []
     waiting = 0
     now = 0.0
     while now < rounds_s:
-        now = min([*arrivals[:1], *(at for at, _ in answers), gathering.deadline])
+        now = min([*arrivals[:1], *(at for at, _ in in_flight), delay.deadline])
         while arrivals and arrivals[0] <= now:
             arrivals.pop(0)
             waiting += 1
-        for at, size in [answer for answer in answers if answer[0] <= now]:
-            answers.remove((at, size))
+        for at, size in [entry for entry in in_flight if entry[0] <= now]:
+            in_flight.remove((at, size))
             arrivals = sorted([*arrivals, *(now + random.random() * back_s for _ in range(size))])
-        if waiting and not gathering.waits(now, waiting):
+        if waiting and not delay.waits(now, waiting):
             sizes.append(waiting)
-            answers.append((now + ROUND_S, waiting))
-            gathering.appended(waiting, sum(size for _, size in answers))
+            in_flight.append((now + ROUND_S, waiting))
+            delay.appended(waiting, sum(size for _, size in in_flight))
             waiting = 0
     return sizes
 
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("callers", [1, 2, 8, 40])
-def test_callers_that_are_soon_back_end_up_in_one_entry(callers: int, seed: int) -> None:
-    """Wherever they began: the entries of a while later hold all of them."""
+def test_fast_callers_converge_on_one_entry(callers: int, seed: int) -> None:
+    """Callers that return quickly converge on one shared entry, whenever they started."""
     sizes = entries_of(callers, 0.0004, 1.0, seed)
     later = sizes[len(sizes) // 2 :]
     assert sum(later) >= 0.95 * callers * len(later)
 
 
-def test_waiting_in_vain_is_given_up() -> None:
-    """Callers with other things to do are waited for once in a while, and that is all."""
-    gathering = BatchDelay()
+def test_unsuccessful_waits_back_off() -> None:
+    """If waiting keeps failing to collect more proposals, the leader waits only occasionally."""
+    delay = BatchDelay()
     waits = 0
-    gathering.appended(1, 2)
+    delay.appended(1, 2)
     for turn in range(1_000):
         now = float(turn)
-        if gathering.waits(now, 1):
+        if delay.waits(now, 1):
             waits += 1
-            assert not gathering.waits(now + MAX_DELAY_S, 1)
-        gathering.appended(1, 2)
+            assert not delay.waits(now + MAX_DELAY_S, 1)
+        delay.appended(1, 2)
     assert waits <= 2 + 1_000 / SKIPS_MAX + SKIPS_MAX.bit_length()
 
 
-def test_it_is_complete_with_as_many_as_were_under_way() -> None:
-    """Those who are not answered yet are not expected back, but they may come."""
-    gathering = BatchDelay()
-    assert not gathering.is_complete(0)
-    assert gathering.is_complete(1)
-    gathering.appended(2, 5)
-    assert [gathering.is_complete(waiting) for waiting in (1, 4, 5, 6)] == [
+def test_a_batch_is_complete_at_the_in_flight_count() -> None:
+    """A batch is complete once it has as many proposals as were last in flight."""
+    delay = BatchDelay()
+    assert not delay.is_complete(0)
+    assert delay.is_complete(1)
+    delay.appended(2, 5)
+    assert [delay.is_complete(waiting) for waiting in (1, 4, 5, 6)] == [
         False, False, True, True,
     ]  # fmt: skip
 
 
-def test_who_is_alone_never_waits() -> None:
-    """A single caller, request after request."""
-    gathering = BatchDelay()
+def test_a_single_caller_never_waits() -> None:
+    """A single caller that sends requests one after another is never delayed."""
+    delay = BatchDelay()
     for turn in range(100):
-        assert not gathering.waits(float(turn), 1)
-        gathering.appended(1, 1)
+        assert not delay.waits(float(turn), 1)
+        delay.appended(1, 1)
 
 
 @given(
@@ -89,16 +91,16 @@ def test_who_is_alone_never_waits() -> None:
 def test_nothing_waits_for_longer_than_a_millisecond(
     turns: list[tuple[float, int, int, bool]],
 ) -> None:
-    """Whatever happens: from when something first waited."""
-    gathering = BatchDelay()
+    """No batch is delayed by more than MAX_DELAY_S from the start of its wait."""
+    delay = BatchDelay()
     now, since, waiting = 0.0, None, 0
-    for pause, came, elsewhere, forced in turns:
+    for pause, arrived, elsewhere, forced in turns:
         now += pause
-        waiting += came
-        if gathering.waits(now, waiting) and not forced:
+        waiting += arrived
+        if delay.waits(now, waiting) and not forced:
             since = now if since is None else since
             assert now < since + MAX_DELAY_S
-            assert gathering.deadline == pytest.approx(since + MAX_DELAY_S)
+            assert delay.deadline == pytest.approx(since + MAX_DELAY_S)
         else:
-            gathering.appended(waiting, waiting + elsewhere)
+            delay.appended(waiting, waiting + elsewhere)
             waiting, since = 0, None

@@ -1,4 +1,4 @@
-"""The stamped clocks: what one wrong machine, a jump or a stall may and may not do to them."""
+"""The cluster clock's timestamps when a machine's clock is wrong, jumps or stalls."""
 
 import pytest
 from hypothesis import given
@@ -19,7 +19,7 @@ VOTERS = ("a", "b", "c")
 
 
 class Machine:
-    """The leader's machine: its monotonic clock, the true time and how far its own is off."""
+    """The leader's machine, with its monotonic clock, the true time and its wall clock's error."""
 
     def __init__(self, off_ms: int = 0, floor: tuple[int, int] = (0, 0)) -> None:
         self.now = 50.0
@@ -43,7 +43,7 @@ class Machine:
 
 
 def test_a_leader_an_hour_off_is_outvoted() -> None:
-    """The median is that of the two others, whichever way the leader is wrong."""
+    """A leader whose clock is an hour off in either direction stamps the other voters' time."""
     for off_ms in (HOUR_MS, -HOUR_MS):
         machine = Machine(off_ms)
         machine.hear("b", 5)
@@ -53,7 +53,7 @@ def test_a_leader_an_hour_off_is_outvoted() -> None:
 
 
 def test_a_voter_an_hour_off_moves_nothing() -> None:
-    """One voter in three is never the median alone."""
+    """One wrong clock among three voters does not move the median."""
     machine = Machine()
     machine.hear("b", HOUR_MS)
     machine.hear("c", 3)
@@ -61,7 +61,7 @@ def test_a_voter_an_hour_off_moves_nothing() -> None:
 
 
 def test_of_two_voters_the_earlier_clock_counts() -> None:
-    """Late is safe, early is not: an expiry may come late and never too soon."""
+    """With two voters the earlier clock is used, because late expiry is safe and early is not."""
     machine = Machine(HOUR_MS)
     machine.hear("b")
     machine.now += 1.0
@@ -69,8 +69,8 @@ def test_of_two_voters_the_earlier_clock_counts() -> None:
     assert wall == machine.true_ms
 
 
-def test_time_counts_once_however_late_a_caller_looked() -> None:
-    """A change of members is stamped with the time of the last tick, which is over."""
+def test_an_outdated_now_does_not_count_time_twice() -> None:
+    """A stamp with an outdated `now`, as for a membership change, does not count time twice."""
     machine = Machine(floor=(EPOCH_MS, 0))
     before = machine.stamp()
     machine.stamp(0.5)
@@ -78,8 +78,8 @@ def test_time_counts_once_however_late_a_caller_looked() -> None:
     assert machine.stamp(0.5) == (before[0] + 1000, before[1] + 1000)
 
 
-def test_too_few_known_clocks_keep_the_pace() -> None:
-    """A leader that knows only its own clock of three goes on from the log's newest stamp."""
+def test_without_a_quorum_of_clocks_stamps_continue_from_the_log() -> None:
+    """A leader that knows only its own clock of three continues from the log's newest stamp."""
     machine = Machine(HOUR_MS, floor=(EPOCH_MS, 0))
     assert machine.stamp(0.5)[0] == EPOCH_MS + 500
     machine.hear("b")
@@ -87,14 +87,14 @@ def test_too_few_known_clocks_keep_the_pace() -> None:
 
 
 def test_the_gap_between_two_leaders_is_caught_up_at_once() -> None:
-    """Wall time goes on without a leader: the first stamp with a quorum of clocks shows it."""
+    """The first stamp with a quorum of clocks includes the time that passed without a leader."""
     machine = Machine(floor=(EPOCH_MS - HOUR_MS, 0))
     machine.hear("b")
     assert machine.stamp()[0] == machine.true_ms
 
 
-def test_a_new_leader_goes_on_where_the_one_before_it_was() -> None:
-    """Its own clock is an hour late, and it has heard one voter only: nothing stands still."""
+def test_a_new_leader_continues_from_its_predecessors_time() -> None:
+    """A new leader with a slow clock continues from the previous leader's time without stalling."""
     machine = Machine(-HOUR_MS, floor=(EPOCH_MS - HOUR_MS, 0))
     machine.clock.follow(machine.true_ms, machine.now, 1)
     machine.now += 5.0
@@ -105,8 +105,8 @@ def test_a_new_leader_goes_on_where_the_one_before_it_was() -> None:
     assert machine.stamp(0.5)[0] == machine.true_ms
 
 
-def test_the_last_of_the_voters_may_still_be_caught_up_with_at_once() -> None:
-    """After a restart of all, a leader that is late hears one voter before the other."""
+def test_the_last_voter_can_still_cause_a_jump_forward() -> None:
+    """After a full restart, a slow leader can still jump forward on hearing from the last voter."""
     machine = Machine(-HOUR_MS, floor=(EPOCH_MS - HOUR_MS, 0))
     machine.hear("b")
     assert machine.stamp()[0] < machine.true_ms
@@ -114,9 +114,8 @@ def test_the_last_of_the_voters_may_still_be_caught_up_with_at_once() -> None:
     assert machine.stamp(0.1)[0] == machine.true_ms
 
 
-def test_a_leader_that_followed_nobody_goes_on_with_what_a_voter_followed() -> None:
-    """It was started just now; the voter's clock was an hour late when the stamps began, and keys
-    were put by them: catching up at once would expire them."""
+def test_a_newly_started_leader_adopts_a_voters_cluster_time() -> None:
+    """A newly started leader adopts the time that a voter followed, so keys do not expire early."""
     machine = Machine(floor=(EPOCH_MS - 2 * HOUR_MS, 0))
     machine.clock.observe("b", machine.true_ms, machine.now, [machine.true_ms - HOUR_MS, 1])
     machine.now += 3.0
@@ -127,9 +126,8 @@ def test_a_leader_that_followed_nobody_goes_on_with_what_a_voter_followed() -> N
     assert machine.stamp(11.0)[0] == machine.true_ms - HOUR_MS + int(11_000 * (SLEW_MAX - 1))
 
 
-def test_of_two_leaders_the_newer_ones_clock_goes_on() -> None:
-    """It went on half a second late, because the nodes that elected it had only memories; a voter
-    followed the one before it."""
+def test_the_time_of_the_newer_leader_wins() -> None:
+    """The time from the more recent leader wins, even if it is behind an older leader's."""
     machine = Machine()
     machine.clock.follow(machine.true_ms - 500, machine.now, 12)
     machine.clock.observe("b", machine.true_ms, machine.now, [machine.true_ms, 11])
@@ -137,8 +135,8 @@ def test_of_two_leaders_the_newer_ones_clock_goes_on() -> None:
     assert machine.stamp()[0] == machine.true_ms - 500
 
 
-def test_a_voter_that_followed_is_believed_before_anything_is_placed() -> None:
-    """It is heard a moment after the election."""
+def test_a_voters_cluster_time_is_adopted_after_the_election() -> None:
+    """A voter's cluster time is still adopted if it arrives just after the election."""
     machine = Machine(floor=(EPOCH_MS, 0))
     machine.clock.observe("b", machine.true_ms, machine.now, [machine.true_ms - 9_000, 0])
     late, _ = machine.stamp()
@@ -148,15 +146,14 @@ def test_a_voter_that_followed_is_believed_before_anything_is_placed() -> None:
     assert machine.stamp()[0] == machine.true_ms
 
 
-def test_after_a_restart_of_all_the_median_of_what_they_remember_counts() -> None:
-    """Each knows how far its own clock was from the stamped one, which was an hour late; one clock
-    was set meanwhile."""
+def test_a_full_restart_uses_the_median_of_stored_offsets() -> None:
+    """After a full restart, the median of the stored offsets outvotes a clock that was changed."""
     old = Machine()
     old.clock.follow(old.true_ms - HOUR_MS, old.now, 1)
     remembered = old.clock.to_remember(old.now)
     assert remembered == -HOUR_MS
     assert old.clock.to_remember(old.now) is None
-    machine = Machine(HOUR_MS, floor=(EPOCH_MS - 2 * HOUR_MS, 0))  # ours is the one that was set
+    machine = Machine(HOUR_MS, floor=(EPOCH_MS - 2 * HOUR_MS, 0))  # our clock was changed
     machine.clock = ClusterClock("a", lambda: machine.true_ms + machine.off_ms, remembered)
     claim = (machine.true_ms - HOUR_MS - REMEMBERED_MS, 0)
     assert machine.clock.claim(machine.now) == (claim[0] + HOUR_MS, 0)
@@ -168,9 +165,8 @@ def test_after_a_restart_of_all_the_median_of_what_they_remember_counts() -> Non
     assert machine.stamp()[0] == claim[0]
 
 
-def test_where_nobody_knows_the_time_operations_wait_for_the_clocks() -> None:
-    """What is stamped by a late clock and then jumped over would expire at once. The wait is
-    bounded: a voter may be dead."""
+def test_operations_wait_a_bounded_time_for_clocks() -> None:
+    """Without a known time, operations wait up to SETTLE_S so that a jump cannot expire them."""
     machine = Machine(-HOUR_MS)
     machine.hear("b")
     assert not machine.clock.is_settled(machine.now, VOTERS)
@@ -183,8 +179,8 @@ def test_where_nobody_knows_the_time_operations_wait_for_the_clocks() -> None:
     assert machine.stamp(1.0)[0] == late + int(1000 * SLEW_MAX)
 
 
-def test_a_reading_that_came_late_is_not_believed() -> None:
-    """What a clock showed when it was read quickly is nearer to the truth; a set clock is."""
+def test_a_delayed_reading_is_discounted() -> None:
+    """Clock readings delayed in transit are discounted, but a real clock change is followed."""
     machine = Machine(HOUR_MS)
     machine.hear("b")
     machine.hear("c")
@@ -201,7 +197,7 @@ def test_a_reading_that_came_late_is_not_believed() -> None:
 
 
 def test_a_jump_forward_is_slewed() -> None:
-    """When a quorum's clocks jump, the stamps catch up little faster than real time."""
+    """When a quorum's clocks jump forward, the stamps catch up slightly faster than real time."""
     machine = Machine()
     machine.hear("b")
     first, _ = machine.stamp()
@@ -214,7 +210,7 @@ def test_a_jump_forward_is_slewed() -> None:
 
 
 def test_a_jump_backward_is_slewed() -> None:
-    """Never back, and never still: what expires in ten seconds does so in eleven."""
+    """When a quorum's clocks jump back, the stamps slow down but never stop or go back."""
     machine = Machine()
     machine.hear("b")
     first, _ = machine.stamp()
@@ -227,7 +223,7 @@ def test_a_jump_backward_is_slewed() -> None:
 
 
 def test_a_jump_of_the_leaders_clock_moves_no_other() -> None:
-    """What voters said is kept against the monotonic clock, not against the one that jumps."""
+    """Voters' readings are tied to the monotonic clock, so a jump on the leader has no effect."""
     machine = Machine()
     machine.hear("b")
     machine.hear("c")
@@ -237,7 +233,7 @@ def test_a_jump_of_the_leaders_clock_moves_no_other() -> None:
 
 
 def all_known(off_ms: int = 0) -> Machine:
-    """A leader that has heard all voters, in a cluster whose wall clock can be put right."""
+    """Return a leader that has heard all voters, in a cluster that supports clock corrections."""
     machine = Machine(off_ms)
     machine.clock.offset_ms = 0
     machine.hear("b", off_ms)
@@ -247,14 +243,15 @@ def all_known(off_ms: int = 0) -> Machine:
 
 
 def set_all(machine: Machine, off_ms: int) -> None:
-    """The wall clocks of all three are set."""
+    """Set the wall clocks of all three voters."""
     machine.off_ms = off_ms
     machine.hear("b", off_ms)
     machine.hear("c", off_ms)
 
 
-def test_what_a_machine_slept_is_time_that_passed() -> None:
-    """For what has a duration, whoever leads after it; sessions and leases do not notice."""
+def test_suspended_time_counts_except_for_leases() -> None:
+    """Time spent suspended counts for durations under any leader, but not for sessions and
+    leases."""
     machine = all_known()
     machine.slept_ms = 8 * HOUR_MS
     steady, elapsed = machine.stamp(0.5)
@@ -267,7 +264,7 @@ def test_what_a_machine_slept_is_time_that_passed() -> None:
 
 @pytest.mark.parametrize("off_ms", [50 * 366 * 24 * HOUR_MS, -8 * HOUR_MS, 5_000])
 def test_a_majority_that_agrees_on_another_time_sets_the_wall_clock(off_ms: int) -> None:
-    """Soon, and by an offset alone: the steady clock keeps its pace."""
+    """A time that a majority agrees on becomes an offset, and the steady clock keeps its pace."""
     machine = all_known()
     before, _ = machine.stamp()
     set_all(machine, off_ms)
@@ -280,8 +277,8 @@ def test_a_majority_that_agrees_on_another_time_sets_the_wall_clock(off_ms: int)
     assert machine.clock.new_offset(machine.now, VOTERS) is None
 
 
-def test_what_is_seen_for_a_moment_sets_no_clock() -> None:
-    """A leader that was stopped reads late what the others said meanwhile."""
+def test_a_brief_disagreement_causes_no_correction() -> None:
+    """A brief disagreement, such as readings delayed by a paused leader, causes no correction."""
     machine = all_known()
     for off_ms in (-3_000, 0, -3_000, 0):
         set_all(machine, off_ms)
@@ -290,8 +287,8 @@ def test_what_is_seen_for_a_moment_sets_no_clock() -> None:
             machine.now += AGREED_S / 5
 
 
-def test_one_wrong_clock_sets_nothing() -> None:
-    """Nor two of three that are wrong in different ways: nobody can know who is right."""
+def test_clocks_without_a_majority_cause_no_correction() -> None:
+    """One wrong clock, or two that are wrong in different ways, causes no correction."""
     machine = all_known()
     machine.hear("b", HOUR_MS)
     machine.now += 5.0
@@ -303,9 +300,8 @@ def test_one_wrong_clock_sets_nothing() -> None:
     assert machine.stamp(10.0)[0] == before + 10_000
 
 
-def test_a_clock_that_is_set_after_the_start_changes_no_memory() -> None:
-    """A board without a battery starts with a wrong clock, and hears of a time server before the
-    cluster has a leader."""
+def test_setting_the_clock_does_not_change_the_recalled_time() -> None:
+    """Setting the clock after startup, as on a board without a battery, keeps the recalled time."""
     machine = Machine(-HOUR_MS)
     machine.clock = ClusterClock("a", lambda: machine.true_ms + machine.off_ms, HOUR_MS)
     before = machine.clock.recall(machine.now)
@@ -316,14 +312,14 @@ def test_a_clock_that_is_set_after_the_start_changes_no_memory() -> None:
 
 
 def test_elapsed_time_runs_only_under_a_leader() -> None:
-    """It goes on where the log left it, whatever time passed without one."""
+    """Elapsed time resumes from the log's last value, ignoring any period without a leader."""
     machine = Machine(floor=(EPOCH_MS, 70_000))
     assert machine.stamp()[1] == 70_000
     assert machine.stamp(0.5)[1] == 70_500
 
 
-def test_a_stall_of_the_leader_expires_nobody() -> None:
-    """A process that was stopped for an hour counts a second of it."""
+def test_a_leader_stall_barely_advances_elapsed_time() -> None:
+    """A leader that was stopped for an hour adds only STALL_MAX_S to the elapsed time."""
     machine = Machine()
     assert machine.stamp(3600.0)[1] == STALL_MAX_S * 1000
     for _ in range(10):
@@ -344,7 +340,7 @@ STEPS = st.lists(
 
 @given(STEPS)
 def test_stamps_never_go_back_and_are_never_early(steps: list[tuple[str, int, float]]) -> None:
-    """Whatever clocks do, both stamps only rise, and the wall is never ahead of every clock."""
+    """Neither stamp ever decreases, and the wall stamp is never ahead of every machine's clock."""
     machine = Machine()
     highest = 0
     newest = (0, 0)

@@ -1,4 +1,4 @@
-"""A few nodes driven by hand: what is sent and when, and a leader that lives is left in peace."""
+"""The Raft core in a scripted cluster: what it sends and when, and leader stability."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from tests.raft.ensemble import TIMING, Ensemble, led
 
 
 def propose_apart(nodes: Ensemble, count: int) -> list[list[object]]:
-    """At the leader; each is an entry of its own while there may be more. What they are told."""
-    told = []
+    """Propose at the leader, as separate entries while it allows, and return the result lists."""
+    outcomes = []
     for number in range(count):
-        told.append(nodes.propose("a", str(number)))
+        outcomes.append(nodes.propose("a", str(number)))
         if nodes.core("a").delays_append(nodes.now):
-            nodes.advance(MAX_DELAY_S)  # in vain, and therefore seldom
-    return told
+            nodes.advance(MAX_DELAY_S)  # rare, because unsuccessful waits back off
+    return outcomes
 
 
-# --- what is sent ---
+# --- messages ---
 
 
-def test_followers_that_are_equally_far_get_the_very_same_message() -> None:
-    """It is made and packed once. One whose session began anew is on a flight of its own."""
+def test_followers_at_the_same_position_share_a_message() -> None:
+    """Followers at the same position share one message object, unless one of them reconnected."""
     nodes = led()
     nodes.propose("a", "x")
     to_b, to_c = nodes.sent("a", "append_entries")
@@ -46,82 +46,83 @@ def test_followers_that_are_equally_far_get_the_very_same_message() -> None:
     assert nodes.values("b").keys() == nodes.values("c").keys() == {"x", "y"}
 
 
-# --- what becomes an entry ---
+# --- batching ---
 
 
-def test_what_waits_together_becomes_one_entry() -> None:
-    """Group commit: one entry for callers anywhere, and one message per follower."""
+def test_pending_proposals_share_one_entry() -> None:
+    """Pending local and forwarded proposals are committed together in one entry."""
     nodes = led()
     index = nodes.core("a").log.last.index + 1
-    answers: list[list[object]] = []
+    responses: list[list[object]] = []
     nodes.held.add(("b", "a"))
     for number in range(20):
-        answers.append(nodes.propose("b", str(number)))
+        responses.append(nodes.propose("b", str(number)))
     arrived = [("b", sent.message) for sent in nodes.sent("b", "forward")]
     nodes.cut("a", "b")
     nodes.join("a", "b")
     nodes.held.clear()
-    assert [type(answer) for told in answers for answer in told] == [LeaderChanged] * 20
+    assert [type(result) for outcomes in responses for result in outcomes] == [LeaderChanged] * 20
 
-    told: list[object] = []
+    outcomes: list[object] = []
     for number in range(20):
         nodes.core("a").proposals.add(
-            operations.pack(0, 0, "set", [f"own-{number}", "v"]), told.append
+            operations.pack(0, 0, "set", [f"own-{number}", "v"]), outcomes.append
         )
     nodes.step("a", *arrived)
     nodes.settle()
-    assert told == [(index, position) for position in range(20)]
+    assert outcomes == [(index, position) for position in range(20)]
     assert [nodes.values("a")[str(number)][0] for number in range(20)] == [index] * 20
 
 
-def test_a_leader_with_much_under_way_lets_proposals_gather() -> None:
-    """The log runs ahead of the state by a bound; what waits becomes fewer, larger entries."""
+def test_proposals_are_batched_at_the_unapplied_limit() -> None:
+    """At the limit on unapplied entries, further proposals wait and form fewer, larger entries."""
     nodes = led()
     nodes.held |= {("b", "a"), ("c", "a")}
     last = nodes.core("a").log.last.index
-    answers = propose_apart(nodes, 3 * UNAPPLIED_ENTRIES_MAX)
+    responses = propose_apart(nodes, 3 * UNAPPLIED_ENTRIES_MAX)
     assert nodes.core("a").log.last.index == last + UNAPPLIED_ENTRIES_MAX
     nodes.held.clear()
     nodes.settle()
-    assert all(len(answer) == 1 for answer in answers)
+    assert all(len(result) == 1 for result in responses)
     assert nodes.core("a").log.last.index < last + 2 * UNAPPLIED_ENTRIES_MAX
 
 
 def test_callers_that_come_back_together_share_an_entry() -> None:
-    """The first of them waits for the others, and for a millisecond at most."""
+    """The first returning caller waits for the others, for at most MAX_DELAY_S."""
     nodes = led()
     core = nodes.core("a")
-    told: list[object] = []
+    outcomes: list[object] = []
 
-    def come(*names: str) -> None:
+    def propose(*names: str) -> None:
         for name in names:
-            core.proposals.add(operations.pack(0, 0, "set", [name, "v"]), told.append)
+            core.proposals.add(operations.pack(0, 0, "set", [name, "v"]), outcomes.append)
         nodes.step("a")
 
-    come("x", "y", "z")
+    propose("x", "y", "z")
     nodes.settle()
     last = core.log.last.index
-    come("x")
+    propose("x")
     assert core.deadline() == pytest.approx(nodes.now + MAX_DELAY_S)
-    come("y")
+    propose("y")
     assert (core.log.last.index, core.has_work()) == (last, False)
-    come("z")
+    propose("z")
     assert core.log.last.index == last + 1
     nodes.settle()
-    assert told[3:] == [(last + 1, 0), (last + 1, 1), (last + 1, 2)]
+    assert outcomes[3:] == [(last + 1, 0), (last + 1, 1), (last + 1, 2)]
 
-    come("x")
+    propose("x")
     nodes.advance(MAX_DELAY_S / 2)
     assert core.log.last.index == last + 1
     nodes.advance(MAX_DELAY_S)
     assert core.log.last.index == last + 2
     nodes.settle()
-    come("x")  # whoever waited in vain expects nobody
+    propose("x")  # after an unsuccessful wait, the leader appends immediately
     assert core.log.last.index == last + 3
 
 
-def test_what_waits_for_another_reason_keeps_nobody_awake() -> None:
-    """Time to wait for others is over, and yet nothing may be appended: the loop sleeps."""
+def test_blocked_proposals_do_not_cause_busy_waiting() -> None:
+    """If the batch delay is over but a transfer blocks appends, the loop sleeps instead of
+    spinning."""
     nodes = led()
     core = nodes.core("a")
     for value in ("x", "y"):
@@ -136,8 +137,8 @@ def test_what_waits_for_another_reason_keeps_nobody_awake() -> None:
     assert core.deadline() > nodes.now
 
 
-def test_what_fills_an_entry_waits_for_nobody() -> None:
-    """There is no room for those who are missing."""
+def test_a_full_entry_is_not_delayed() -> None:
+    """A proposal that fills an entry is appended without the batch delay."""
     nodes = led(bounds=Bounds(entry_bytes_max=100))
     core = nodes.core("a")
     for value in ("x", "y"):
@@ -150,23 +151,24 @@ def test_what_fills_an_entry_waits_for_nobody() -> None:
 
 
 def test_an_entry_is_bounded() -> None:
-    """In operations: what exceeds it becomes the next entry of the same tick."""
+    """Operations beyond `entry_operations_max` go into further entries."""
     nodes = led(bounds=Bounds(entry_operations_max=4))
     last = nodes.core("a").log.last.index
     payloads = [operations.pack(0, 0, "set", [str(n), "v"]) for n in range(10)]
-    answers: list[object] = []
+    responses: list[object] = []
     for payload in payloads:
-        nodes.core("a").proposals.add(payload, answers.append)
+        nodes.core("a").proposals.add(payload, responses.append)
     nodes.step("a")
     nodes.settle()
-    assert answers == [(last + 1 + n // 4, n % 4) for n in range(10)]
+    assert responses == [(last + 1 + n // 4, n % 4) for n in range(10)]
 
 
 # --- before and after the fsync ---
 
 
 def test_entries_leave_before_the_fsync_and_acknowledgements_after() -> None:
-    """The leader's own copy counts only when it is on its disk (thesis §10.2.1)."""
+    """The leader sends entries before its fsync, but counts only durable copies (thesis
+    §10.2.1)."""
     nodes = led()
     core = nodes.core("a")
     core.proposals.add(operations.pack(0, 0, "set", ["x", "v"]), lambda result: None)
@@ -194,8 +196,8 @@ def test_entries_leave_before_the_fsync_and_acknowledgements_after() -> None:
     assert core.commit_index == core.log.last.index
 
 
-def test_what_is_committed_is_applied_when_it_is_on_the_own_disk() -> None:
-    """A follower that lagged may hear of an entry and of its commit at once."""
+def test_a_committed_entry_is_applied_only_when_durable() -> None:
+    """A follower that receives an entry with its commit applies it only after its own fsync."""
     nodes = led()
     nodes.isolate("c")
     nodes.propose("a", "x")
@@ -216,7 +218,8 @@ def test_what_is_committed_is_applied_when_it_is_on_the_own_disk() -> None:
 
 
 def test_a_term_is_on_disk_before_its_entries_leave() -> None:
-    """A single voter leads at once: what it sends its learner waits for the fsync nevertheless."""
+    """A single voter that becomes leader sends nothing to its learner before its term is
+    durable."""
     nodes = Ensemble("a", "b")
     core = nodes.core("a")
     nodes.now += TIMING.election_max
@@ -231,9 +234,9 @@ def test_a_term_is_on_disk_before_its_entries_leave() -> None:
 
 
 def test_a_leader_without_a_quorum_steps_down() -> None:
-    """After an election timeout without answers; its callers hear that the outcome is unknown."""
+    """An isolated leader steps down after an election timeout, and pending outcomes are unknown."""
     nodes = led()
-    answered = nodes.propose("a", "before")
+    results = nodes.propose("a", "before")
     nodes.settle()
     nodes.isolate("a")
     lost = nodes.propose("a", "after")
@@ -242,12 +245,12 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
     nodes.pass_time(TIMING.election_max)
     assert nodes.core("a").role == "follower"
     assert nodes.core("a").leader is None
-    assert len(answered) == 1
-    assert [type(answer) for answer in lost] == [LeaderChanged]
+    assert len(results) == 1
+    assert [type(result) for result in lost] == [LeaderChanged]
 
 
 def test_a_leader_with_a_quorum_stays() -> None:
-    """One follower that is away changes nothing."""
+    """A leader keeps its role and term while one follower of two is unreachable."""
     nodes = led()
     nodes.isolate("c")
     nodes.pass_time(5 * TIMING.election_max)
@@ -255,8 +258,8 @@ def test_a_leader_with_a_quorum_stays() -> None:
     assert nodes.core("a").term == 1
 
 
-def test_a_node_that_cannot_hear_the_leader_deposes_nobody() -> None:
-    """Its pre-votes are refused by who hears the leader, so that no term rises (thesis §9.6)."""
+def test_a_node_cut_off_from_the_leader_cannot_depose_it() -> None:
+    """Nodes that hear the leader refuse pre-votes, so that no term increases (thesis §9.6)."""
     nodes = led()
     nodes.cut("a", "c")
     nodes.pass_time(5 * TIMING.election_max)
@@ -273,7 +276,7 @@ def test_a_node_that_cannot_hear_the_leader_deposes_nobody() -> None:
 
 
 def test_a_stray_request_for_votes_moves_no_term() -> None:
-    """Who hears a leader does not even look at it, unless the leader itself asked for it."""
+    """A node with a live leader ignores a vote request, unless it is for a leadership transfer."""
     nodes = led()
     last = nodes.core("a").log.last
     request = {
@@ -288,7 +291,7 @@ def test_a_stray_request_for_votes_moves_no_term() -> None:
 
 
 def test_an_outdated_log_wins_no_pre_vote() -> None:
-    """Whoever lacks a committed entry is not even encouraged to stand (§5.4.1)."""
+    """A node that lacks a committed entry is refused pre-votes (§5.4.1)."""
     nodes = led()
     nodes.isolate("c")
     nodes.propose("a", "x")
@@ -306,7 +309,7 @@ def test_an_outdated_log_wins_no_pre_vote() -> None:
 
 
 def test_a_vote_counts_once_and_from_a_voter() -> None:
-    """A repeated vote, a learner's or a stranger's makes nobody a leader."""
+    """Duplicate votes, old votes, and votes from learners or non-members do not count."""
     nodes = Ensemble("abcde", "f")
     nodes.alter = lambda sent: None if sent.message["type"] == "response_vote" else sent.message
     nodes.until(lambda: nodes.core("a").is_candidate)
@@ -322,18 +325,18 @@ def test_a_vote_counts_once_and_from_a_voter() -> None:
 
 
 def test_a_proposal_without_a_leader_fails_after_a_while() -> None:
-    """Definitely: it was handed to nobody."""
+    """A proposal that never reaches a leader times out with the definite error `NoLeader`."""
     nodes = Ensemble()
     nodes.isolate("a")
-    answered = nodes.propose("a", "x")
+    results = nodes.propose("a", "x")
     nodes.pass_time(TIMING.election_min)
-    assert answered == []
+    assert results == []
     nodes.pass_time(TIMING.election_max)
-    assert [type(answer) for answer in answered] == [NoLeader]
+    assert [type(result) for result in results] == [NoLeader]
 
 
 def test_an_old_leaders_entries_are_replaced() -> None:
-    """What it appended alone goes when it comes back, and its caller never hears a result."""
+    """A deposed leader's unreplicated entries are replaced, and its caller gets `LeaderChanged`."""
     nodes = led()
     nodes.favour("b")
     nodes.isolate("a")
@@ -346,14 +349,15 @@ def test_an_old_leaders_entries_are_replaced() -> None:
     nodes.until(lambda: "kept" in nodes.values("a"))
     assert nodes.values("a") == nodes.values("b")
     assert "lost" not in nodes.values("a")
-    assert [type(answer) for answer in lost] == [LeaderChanged]
+    assert [type(result) for result in lost] == [LeaderChanged]
     assert len(kept) == 1
 
 
-def test_the_rounds_of_a_former_leadership_confirm_nothing() -> None:
-    """A heartbeat of a's first term reaches b late, and its answer reaches a when a leads again: it
-    must not stand for a round of reads that began since. Seed 48 with three whole nodes, a frozen
-    leader that was elected again, served a read that way."""
+def test_read_rounds_of_an_earlier_term_confirm_nothing() -> None:
+    """A reply to a heartbeat from the leader's earlier term does not confirm a read.
+
+    Seed 48 with three full nodes served a read that way, from a paused leader that was re-elected.
+    """
     nodes = led()
     first = nodes.core("a").term
     for cut_off, leader in (("a", "b"), ("b", "a")):
@@ -374,7 +378,8 @@ def test_the_rounds_of_a_former_leadership_confirm_nothing() -> None:
 
 
 def test_a_node_that_forgot_what_it_acknowledged_stops() -> None:
-    """A heartbeat commits what the leader knows that it has: a shorter log was put back."""
+    """A node stops if a heartbeat commits past its log, because it has lost acknowledged
+    entries."""
     nodes = led()
     last = nodes.core("b").log.last.index
     heartbeat = {
@@ -390,72 +395,73 @@ def test_a_node_that_forgot_what_it_acknowledged_stops() -> None:
 
 
 @pytest.mark.parametrize("delivered", range(0, 40, 2))
-def test_forwarded_proposals_are_answered_once_when_the_leader_dies(delivered: int) -> None:
-    """At whatever moment: a result means that it is there, a definite error that it never will be,
-    and anything else may be either."""
+def test_forwarded_proposals_get_one_response_if_the_leader_dies(delivered: int) -> None:
+    """Whenever the leader dies, each proposal gets one response that is consistent with the
+    state."""
     nodes = led()
     nodes.favour("b")
-    answers: dict[str, list[object]] = {}
+    responses: dict[str, list[object]] = {}
     for number in range(6):
-        answers[f"c{number}"] = nodes.propose("c", f"c{number}")
-        answers[f"b{number}"] = nodes.propose("b", f"b{number}")
+        responses[f"c{number}"] = nodes.propose("c", f"c{number}")
+        responses[f"b{number}"] = nodes.propose("b", f"b{number}")
         nodes.deliver(delivered // 6)
     nodes.crash("a")
     nodes.until(lambda: any(nodes.core(name).ready_to_lead for name in "bc"))
-    answers["late"] = nodes.propose("c", "late")
+    responses["late"] = nodes.propose("c", "late")
     nodes.pass_time(2 * TIMING.election_max)
 
     values = nodes.values("b")
     assert values == nodes.values("c")
-    for key, told in answers.items():
-        assert len(told) == 1, key
-        if isinstance(told[0], tuple):
-            assert values[key][0] == told[0][0]
-        elif isinstance(told[0], NotLeader | NoLeader):
+    for key, outcomes in responses.items():
+        assert len(outcomes) == 1, key
+        if isinstance(outcomes[0], tuple):
+            assert values[key][0] == outcomes[0][0]
+        elif isinstance(outcomes[0], NotLeader | NoLeader):
             assert key not in values
         else:
-            assert isinstance(told[0], LeaderChanged)
-    assert isinstance(answers["late"][0], tuple)
+            assert isinstance(outcomes[0], LeaderChanged)
+    assert isinstance(responses["late"][0], tuple)
 
 
-def test_a_deposed_leader_refuses_what_it_did_not_place() -> None:
-    """A bundle that waits at a leader that steps down goes back: it was certainly not done."""
+def test_a_deposed_leader_rejects_unappended_proposals() -> None:
+    """A leader that steps down rejects unappended forwarded proposals with the definite
+    `NotLeader`."""
     nodes = led()
     nodes.alter = lambda sent: None if sent.message["type"] == "append_reply" else sent.message
     propose_apart(nodes, UNAPPLIED_ENTRIES_MAX)
-    answered = nodes.propose("b", "x")
+    results = nodes.propose("b", "x")
     nodes.until(lambda: not nodes.core("a").is_leader)
-    assert [type(answer) for answer in answered] == [NotLeader]
+    assert [type(result) for result in results] == [NotLeader]
 
 
-def test_a_follower_that_hears_of_no_place_says_that_it_does_not_know() -> None:
-    """The session broke with the bundle under way: it may be in the leader's log."""
+def test_a_lost_forward_reply_gives_an_unknown_outcome() -> None:
+    """If the session breaks before the leader responds to a forward, the outcome is unknown."""
     nodes = led()
     nodes.held.add(("a", "b"))
-    answered = nodes.propose("b", "x")
+    results = nodes.propose("b", "x")
     nodes.settle()
-    assert answered == []
+    assert results == []
     nodes.cut("a", "b")
-    assert [type(answer) for answer in answered] == [LeaderChanged]
+    assert [type(result) for result in results] == [LeaderChanged]
     nodes.advance(TIMING.heartbeat)
     assert "x" in nodes.values("c")
 
 
 def test_proposals_wait_at_a_follower_for_a_session_with_the_leader() -> None:
-    """Known but not connected is not enough to hand anything on."""
+    """A follower holds proposals while it knows the leader but is not connected to it."""
     nodes = led()
     nodes.cut("a", "b")
-    answered = nodes.propose("b", "x")
+    results = nodes.propose("b", "x")
     nodes.advance(TIMING.heartbeat)
-    assert answered == []
+    assert results == []
     nodes.join("a", "b")
     nodes.advance(TIMING.heartbeat)
-    assert len(answered) == 1
+    assert len(results) == 1
     assert "x" in nodes.values("b")
 
 
-def test_a_slow_disk_makes_its_peers_patient() -> None:
-    """A leader that says that an fsync took a second is not deposed in that time."""
+def test_a_slow_leader_disk_extends_election_timeouts() -> None:
+    """Followers extend their election timeout when the leader reports a slow fsync."""
     nodes = led()
     nodes.core("a").persisted(1.0)
     nodes.advance(TIMING.heartbeat)
@@ -466,8 +472,8 @@ def test_a_slow_disk_makes_its_peers_patient() -> None:
     assert nodes.sent("b", "pre_vote")
 
 
-def test_a_leader_is_patient_with_slow_disks_of_its_followers() -> None:
-    """Their silence may be an fsync: check-quorum waits as much longer."""
+def test_slow_follower_disks_extend_the_quorum_timeout() -> None:
+    """The leader extends its check-quorum timeout when followers report a slow fsync."""
     nodes = led()
     for name in "bc":
         nodes.core(name).persisted(1.0)
@@ -479,8 +485,8 @@ def test_a_leader_is_patient_with_slow_disks_of_its_followers() -> None:
     assert not nodes.core("a").is_leader
 
 
-def test_a_node_that_was_paused_does_not_blame_the_others() -> None:
-    """It could not have heard anybody: neither leader nor follower gives up for its own stall."""
+def test_a_nodes_own_stall_does_not_cause_a_timeout() -> None:
+    """Neither a leader nor a follower counts its own stall towards its timeouts."""
     nodes = led()
     nodes.now += 10.0
     for name in "ab":
@@ -495,20 +501,20 @@ def test_a_node_that_was_paused_does_not_blame_the_others() -> None:
     assert nodes.core("a").is_leader
 
 
-def test_a_pause_is_forgiven_before_anything_that_arrived_in_it() -> None:
-    """Who asks first hears that the leader lives, though its heartbeats are read only then."""
+def test_a_stall_is_discounted_before_queued_messages() -> None:
+    """After a stall, a follower refuses a pre-vote even before it reads the queued heartbeats."""
     nodes = led()
     last = nodes.core("b").log.last
     position = {"last_log_index": last.index, "last_log_term": last.term}
     nodes.now += 10.0
-    asked = [("c", {"type": "pre_vote", "term": 2, **position})]
-    nodes.drivers["b"].step(nodes.now, asked, stalled=10.0)
+    requests = [("c", {"type": "pre_vote", "term": 2, **position})]
+    nodes.drivers["b"].step(nodes.now, requests, stalled=10.0)
     assert [s.message["granted"] for s in nodes.sent("b", "pre_vote_reply")] == [False]
 
 
-def test_a_pause_buys_the_leader_no_time_beyond_it() -> None:
-    """A heartbeat that waited is as good as one that is heard now, and no better: when the leader
-    dies after a pause of ten seconds, the others do not wait ten seconds more."""
+def test_a_follower_stall_does_not_delay_a_later_election() -> None:
+    """A heartbeat queued during a stall counts as received now, so a later election is not
+    delayed."""
     nodes = led()
     nodes.favour("c")
     nodes.held |= {("a", "b"), ("a", "c")}
@@ -523,8 +529,9 @@ def test_a_pause_buys_the_leader_no_time_beyond_it() -> None:
     assert nodes.now - died < 2 * TIMING.election_max
 
 
-def test_a_pause_of_the_leader_buys_itself_no_time_beyond_it() -> None:
-    """Answers that waited count as of now: without any more of them it steps down as usual."""
+def test_a_leader_stall_does_not_delay_stepping_down() -> None:
+    """Replies queued during a stall count as received now, so the leader still steps down on
+    time."""
     nodes = led()
     nodes.held |= {("b", "a"), ("c", "a")}
     nodes.advance(TIMING.heartbeat)

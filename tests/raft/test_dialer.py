@@ -1,4 +1,5 @@
-"""Finding peers: at home, elsewhere, and where somebody else lives now."""
+"""Dialling peers at their configured (home) address, at other addresses, and after address
+swaps."""
 
 from __future__ import annotations
 
@@ -20,10 +21,8 @@ NO_ADDRESSES = [
 
 
 @pytest.mark.parametrize("address", NO_ADDRESSES)
-async def test_text_that_is_no_address_ends_nothing(
-    autojump_clock: MockClock, address: str
-) -> None:
-    """It may stand in the log since a release that took it: the node is found elsewhere."""
+async def test_an_invalid_address_is_skipped(autojump_clock: MockClock, address: str) -> None:
+    """An invalid address, which an older release may have logged, is skipped for a valid one."""
     network = RealNames()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
@@ -34,8 +33,8 @@ async def test_text_that_is_no_address_ends_nothing(
         assert not a.transport.dialling.is_at_home("b")
 
 
-async def test_a_node_that_is_at_home_again_is_had_there(autojump_clock: MockClock) -> None:
-    """A session at another address is only lent."""
+async def test_the_dialer_returns_to_the_home_address(autojump_clock: MockClock) -> None:
+    """A session to another address is replaced once the peer responds at its home address."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b) as nursery:
@@ -48,8 +47,8 @@ async def test_a_node_that_is_at_home_again_is_had_there(autojump_clock: MockClo
         assert network.dialled("b:1") == []
 
 
-async def test_a_home_where_somebody_else_lives_now(autojump_clock: MockClock) -> None:
-    """After an exchange of addresses everybody is found, and nobody is disturbed for it."""
+async def test_a_home_address_taken_by_another_node_is_skipped(autojump_clock: MockClock) -> None:
+    """A peer is found when another node has its home address, and that node's link stays stable."""
     network = MemoryNetwork()
     a, b, c = (Node(network, name) for name in "abc")
     async with running(a, b, c):
@@ -66,8 +65,9 @@ async def test_a_home_where_somebody_else_lives_now(autojump_clock: MockClock) -
         assert len(c.links()) == settled
 
 
-async def test_members_are_told_where_others_are(autojump_clock: MockClock) -> None:
-    """Before the link is whole: it may be how the other side finds the way back."""
+async def test_addresses_are_sent_before_the_link_is_up(autojump_clock: MockClock) -> None:
+    """Known addresses are sent before the link is up, because the peer may need them to dial
+    back."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
@@ -77,7 +77,8 @@ async def test_members_are_told_where_others_are(autojump_clock: MockClock) -> N
 
 
 class RealNames(MemoryNetwork):
-    """Names are encoded as the resolver does, which raises for some."""
+    """A network that encodes host names as the real resolver does, and so raises for invalid
+    ones."""
 
     async def connect(self, host: str, port: int, *rest: object) -> object:  # type: ignore[override]
         host.encode("idna")

@@ -1,4 +1,4 @@
-"""The loop that drives a node: when it wakes, and how long it says that it could not listen."""
+"""The loop that drives a Raft node: when it wakes, and how it measures stalls."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _Log:
 
 
 class _Core:
-    """Wants a turn every heartbeat, like a leader."""
+    """A fake core that needs a step at every heartbeat, like a leader."""
 
     applied_index = 1
     term = 3
@@ -45,7 +45,7 @@ class _Core:
 
 
 class Steps:
-    """Stands for the driver: each step takes as long as it is told, and is noted."""
+    """A fake driver that records each step and takes a configurable time for it."""
 
     def __init__(self, clock: MockClock) -> None:
         self.core = _Core()
@@ -76,8 +76,8 @@ async def running(steps: Steps, mark: Callable[[int, int], None] = lambda term, 
         nursery.cancel_scope.cancel()
 
 
-async def test_messages_are_worked_on_at_once(mock_clock: MockClock) -> None:
-    """Not even the loop takes a turn, and what arrives together is one step."""
+async def test_messages_are_processed_immediately(mock_clock: MockClock) -> None:
+    """Messages are processed synchronously, and those that arrive together share one step."""
     steps = Steps(mock_clock)
     async with running(steps) as engine:
         assert steps.noted == []
@@ -90,10 +90,10 @@ async def test_messages_are_worked_on_at_once(mock_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize(("is_alone", "everybody"), [(False, False), (True, False), (False, True)])
-async def test_who_has_nobody_to_wait_for_is_served_at_once(
+async def test_hasten_steps_immediately_if_no_more_is_expected(
     is_alone: bool, everybody: bool, mock_clock: MockClock
 ) -> None:
-    """Others may share the step if it comes with the next turn of the loop."""
+    """`hasten` steps immediately only if no other proposal is expected to share the step."""
     steps = Steps(mock_clock)
     async with running(steps) as engine:
         steps.core.everybody = everybody
@@ -106,8 +106,9 @@ async def test_who_has_nobody_to_wait_for_is_served_at_once(
         assert len(steps.noted) == 1
 
 
-async def test_a_mere_echo_needs_no_step_unless_it_comes_late(mock_clock: MockClock) -> None:
-    """After a stall the peers are forgiven first, and that is a step's business."""
+async def test_an_echo_needs_a_step_only_after_a_stall(mock_clock: MockClock) -> None:
+    """A message that needs no tick causes a step only after a stall, which the step must
+    discount."""
     steps = Steps(mock_clock)
     async with running(steps) as engine:
         engine.received("b", [{"type": "one"}])
@@ -129,7 +130,7 @@ async def test_an_idle_follower_updates_its_log_mark(mock_clock: MockClock) -> N
 
 
 async def test_an_earlier_deadline_after_a_message_is_kept(autojump_clock: MockClock) -> None:
-    """The loop slept until a later one."""
+    """A deadline set while processing a message wakes the loop from a longer sleep."""
     steps = Steps(autojump_clock)
     async with running(steps) as engine:
         engine.received("b", [{"type": "one"}])
@@ -138,10 +139,10 @@ async def test_an_earlier_deadline_after_a_message_is_kept(autojump_clock: MockC
 
 
 @pytest.mark.parametrize("put_off_at", [0.2, 0.9])
-async def test_a_step_that_is_put_off_comes_then_and_not_before(
+async def test_a_postponed_step_runs_at_its_new_deadline(
     put_off_at: float, autojump_clock: MockClock
 ) -> None:
-    """Whether the timer was moved for it, or wakes the loop for nothing."""
+    """A postponed step runs at its new deadline, whether or not the timer was moved."""
     steps = Steps(autojump_clock)
     async with running(steps) as engine:
         engine.received("b", [{"type": "one"}])
@@ -154,7 +155,8 @@ async def test_a_step_that_is_put_off_comes_then_and_not_before(
 
 
 async def test_a_step_that_fails_for_a_message_stops_the_engine(mock_clock: MockClock) -> None:
-    """The task that received the message goes on; the engine's own raises."""
+    """An error in a step is raised in the engine's task, not in the task that received the
+    message."""
     steps = Steps(mock_clock)
 
     def fail(now: float, arrived: object, stalled: float) -> bool:
@@ -168,8 +170,8 @@ async def test_a_step_that_fails_for_a_message_stops_the_engine(mock_clock: Mock
             await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_what_arrives_before_it_runs_waits(mock_clock: MockClock) -> None:
-    """A peer never sends again what it believes to be under way."""
+async def test_messages_are_queued_until_the_engine_runs(mock_clock: MockClock) -> None:
+    """Messages received before the engine runs are queued, because peers do not resend them."""
     steps: Any = Steps(mock_clock)
     engine = Engine(steps, after_step=lambda applied: None, mark=lambda term, index: None)
     engine.received("b", [{"type": "one"}])
@@ -180,8 +182,8 @@ async def test_what_arrives_before_it_runs_waits(mock_clock: MockClock) -> None:
     assert [arrived for _, arrived, _ in steps.noted] == [[("b", {"type": "one"})]]
 
 
-async def test_nothing_is_worked_on_once_it_has_ended(mock_clock: MockClock) -> None:
-    """A message can still be on its way when the files are closed already."""
+async def test_messages_are_ignored_after_the_engine_stops(mock_clock: MockClock) -> None:
+    """Messages received after the engine stops are ignored, because its files may be closed."""
     steps = Steps(mock_clock)
     async with running(steps) as engine:
         pass
@@ -189,8 +191,8 @@ async def test_nothing_is_worked_on_once_it_has_ended(mock_clock: MockClock) -> 
     assert steps.noted == []
 
 
-async def test_it_goes_on_while_there_is_work(mock_clock: MockClock) -> None:
-    """Without waiting for anything."""
+async def test_the_engine_steps_while_there_is_work(mock_clock: MockClock) -> None:
+    """The engine keeps stepping without a delay while the driver has more work."""
     steps = Steps(mock_clock)
     steps.more = 5
     async with running(steps) as engine:
@@ -199,8 +201,8 @@ async def test_it_goes_on_while_there_is_work(mock_clock: MockClock) -> None:
     assert len(steps.noted) == 6
 
 
-async def test_a_deadline_wakes_it(autojump_clock: MockClock) -> None:
-    """Step after step, a heartbeat apart."""
+async def test_a_deadline_wakes_the_engine(autojump_clock: MockClock) -> None:
+    """The engine steps at each of the core's deadlines and reports no stall."""
     steps = Steps(autojump_clock)
     steps.core.due = trio.current_time() + HEARTBEAT_S
     async with running(steps):
@@ -210,8 +212,7 @@ async def test_a_deadline_wakes_it(autojump_clock: MockClock) -> None:
 
 
 async def test_a_slow_step_counts_once_as_a_stall(autojump_clock: MockClock) -> None:
-    """The heartbeat that was due meanwhile is late for the same reason: a leader that forgave
-    its peers twice the time would never notice that they are gone."""
+    """A slow step is not counted again for the late heartbeat, or dead peers would go unnoticed."""
     steps = Steps(autojump_clock)
     steps.takes_s = 0.3
     async with running(steps) as engine:
@@ -221,7 +222,7 @@ async def test_a_slow_step_counts_once_as_a_stall(autojump_clock: MockClock) -> 
 
 
 async def test_oversleeping_is_a_stall(mock_clock: MockClock) -> None:
-    """A process that was stopped heard nobody, and learns for how long."""
+    """A process that was stopped reports the time past its deadline as a stall."""
     steps = Steps(mock_clock)
     async with running(steps) as engine:
         engine.wake()
@@ -232,8 +233,8 @@ async def test_oversleeping_is_a_stall(mock_clock: MockClock) -> None:
     assert steps.noted[1][2] == pytest.approx(10.0 - HEARTBEAT_S)
 
 
-async def test_it_notes_how_far_the_log_is_now_and_then(autojump_clock: MockClock) -> None:
-    """Lazily: not with every step."""
+async def test_the_log_mark_is_updated_periodically(autojump_clock: MockClock) -> None:
+    """The log mark is updated periodically, not at every step."""
     marks: list[tuple[int, int]] = []
     steps = Steps(autojump_clock)
     async with running(steps, lambda term, index: marks.append((term, index))) as engine:

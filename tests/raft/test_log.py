@@ -1,4 +1,4 @@
-"""The Raft log, the same for `raft.db` and for the simulator's disk; then a model of both."""
+"""The Raft log, tested on both `raft.db` and the simulated disk, and against a model."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LogDisk]:
     disk.close()
 
 
-def test_a_fresh_log_has_the_entry_that_every_log_begins_with(disk: LogDisk) -> None:
-    """And no term and no vote; nothing has to be written."""
+def test_a_new_log_has_only_the_initial_entry(disk: LogDisk) -> None:
+    """A new log has only the initial entry, no term or vote, and nothing to write."""
     assert content(disk.log) == (0, None, [FIRST])
     assert (disk.log.first, disk.log.last, len(disk.log)) == (FIRST, FIRST, 1)
     assert disk.log.persisted_index == 1
@@ -31,7 +31,7 @@ def test_a_fresh_log_has_the_entry_that_every_log_begins_with(disk: LogDisk) -> 
 
 
 def test_an_entry_is_persisted_by_the_commit_after_it(disk: LogDisk) -> None:
-    """In memory at once, on the disk with the commit."""
+    """An appended entry is visible immediately and durable after the next commit."""
     log = disk.log
     fill(log, 2, 4)
     assert (log.last.index, log.persisted_index, log.dirty) == (4, 1, True)
@@ -42,7 +42,7 @@ def test_an_entry_is_persisted_by_the_commit_after_it(disk: LogDisk) -> None:
 
 
 def test_nothing_survives_without_a_commit(disk: LogDisk) -> None:
-    """No entry, no truncation, no term, no vote, no note: the state is that of the last commit."""
+    """A power loss discards all uncommitted entries, truncations, terms, votes and notes."""
     log = disk.log
     fill(log, 2, 5)
     log.set_term(1, "a")
@@ -60,8 +60,8 @@ def test_nothing_survives_without_a_commit(disk: LogDisk) -> None:
     assert found.noted("installing") == 3
 
 
-def test_all_between_two_commits_survives_together(disk: LogDisk) -> None:
-    """What a process may do in one tick, in any order."""
+def test_a_commit_persists_all_changes_together(disk: LogDisk) -> None:
+    """Any mix of changes before a commit survives a power loss together."""
     log = disk.log
     fill(log, 2, 5)
     log.set_term(3, None)
@@ -79,7 +79,7 @@ def test_all_between_two_commits_survives_together(disk: LogDisk) -> None:
 
 
 def test_a_term_is_dirty_until_it_is_on_disk(disk: LogDisk) -> None:
-    """A leader's entries may leave before the fsync, but not before its own term is on disk."""
+    """`term_dirty` is set until the commit, because a leader must not send entries before then."""
     fill(disk.log, 2, 2)
     assert not disk.log.term_dirty
     disk.log.set_term(4, "b")
@@ -90,8 +90,8 @@ def test_a_term_is_dirty_until_it_is_on_disk(disk: LogDisk) -> None:
     assert (found.term, found.voted_for) == (4, "b")
 
 
-def test_truncation_takes_back_what_counted_as_persisted(disk: LogDisk) -> None:
-    """What replaces it is not on disk only because something with its index was."""
+def test_truncation_lowers_the_persisted_index(disk: LogDisk) -> None:
+    """Truncation lowers `persisted_index`, because the replacement entries are not yet durable."""
     log = disk.log
     fill(log, 2, 6)
     log.commit()
@@ -104,7 +104,7 @@ def test_truncation_takes_back_what_counted_as_persisted(disk: LogDisk) -> None:
 
 
 def test_compaction_moves_the_base(disk: LogDisk) -> None:
-    """The base itself stays, so that the entry behind it can be checked against it."""
+    """Compaction keeps the base entry, so that the next entry can be checked against it."""
     log = disk.log
     fill(log, 2, 9)
     log.commit()
@@ -121,8 +121,8 @@ def test_compaction_moves_the_base(disk: LogDisk) -> None:
     assert [entry.index for entry in content(disk.lose_power())[2]] == [6, 7, 8, 9, 10]
 
 
-def test_a_reset_begins_anew(disk: LogDisk) -> None:
-    """A snapshot's last entry is the base, whether the log was shorter or longer."""
+def test_a_reset_replaces_the_log_with_a_new_base(disk: LogDisk) -> None:
+    """A reset makes the snapshot's last entry the base, whether the log was shorter or longer."""
     log = disk.log
     fill(log, 2, 4)
     log.commit()
@@ -141,7 +141,7 @@ def test_a_reset_begins_anew(disk: LogDisk) -> None:
 
 
 def test_slices_are_bounded(disk: LogDisk) -> None:
-    """In number and in bytes, but never empty while there is an entry: a large one goes alone."""
+    """A slice is bounded by count and bytes, but returns an oversized entry on its own."""
     log = disk.log
     for index in range(2, 8):
         log.append(Entry(bytes(100), index, 1))
@@ -151,8 +151,9 @@ def test_slices_are_bounded(disk: LogDisk) -> None:
     assert log.slice(8, 9, 1 << 20) == []
 
 
-def test_what_is_kept_is_bounded_in_number_and_bytes(disk: LogDisk) -> None:
-    """Where to cut so that no more stays behind the cut."""
+def test_index_before_respects_count_and_bytes(disk: LogDisk) -> None:
+    """`index_before` returns the compaction point that keeps at most the given entries and
+    bytes."""
     log = disk.log
     for index in range(2, 12):
         log.append(Entry(bytes(100), index, 1))
@@ -161,8 +162,8 @@ def test_what_is_kept_is_bounded_in_number_and_bytes(disk: LogDisk) -> None:
     assert log.index_before(100, 1 << 20) == 1
 
 
-def test_what_no_caller_may_ask_for_is_our_bug(disk: LogDisk) -> None:
-    """A gap, a cut into the base, a base that is not there: loudly, before anything is written."""
+def test_invalid_calls_raise_before_writing(disk: LogDisk) -> None:
+    """A gap, a truncation of the base or an invalid compaction index raises before any write."""
     log = disk.log
     fill(log, 2, 5)
     log.compact(3)
@@ -191,8 +192,8 @@ STEPS = st.lists(
 @pytest.mark.parametrize("kind", ["sqlite", "simulated"])
 @settings(max_examples=40)
 @given(steps=STEPS)
-def test_both_behave_like_a_list(kind: str, steps: list[tuple[str, int]]) -> None:
-    """Any sequence of changes, commits and power losses, against two lists of entries."""
+def test_both_logs_behave_like_a_list(kind: str, steps: list[tuple[str, int]]) -> None:
+    """Both logs match a list model under any sequence of changes, commits and power losses."""
     with tempfile.TemporaryDirectory() as folder:
         disk: LogDisk = SqliteDisk(Path(folder)) if kind == "sqlite" else SimulatedDisk()
         entries, term = [FIRST], 0

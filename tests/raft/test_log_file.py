@@ -1,4 +1,4 @@
-"""`raft.db` as a file: what is found out about it, and a disk that refuses."""
+"""The `raft.db` file: corruption detection, sweeping and disk errors."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ from tests.raft.log_disks import Content, SqliteDisk, content, fill
 
 ENTRIES = 120
 PLACES = 150
-"""Every byte takes minutes; an odd step meets every kind of place on a page."""
+"""The number of positions to flip, since all would take minutes.
+
+An odd step varies page offsets.
+"""
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A log with some entries, closed."""
+    """Create a closed log with some entries."""
     path = tmp_path / "raft.db"
     SqliteLog.create(path)
     log = SqliteLog.open(path)
@@ -37,7 +40,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def tamper(path: Path, statement: str) -> None:
-    """Change rows behind the log's back."""
+    """Modify the database directly, bypassing the log."""
     connection = apsw.Connection(str(path))
     connection.execute(statement)
     connection.close()
@@ -61,15 +64,15 @@ def tamper(path: Path, statement: str) -> None:
         ("DROP TABLE meta", "no such table"),
     ],
 )
-def test_a_log_that_is_not_whole_is_refused(path: Path, statement: str, detail: str) -> None:
-    """A gap, a changed entry, a changed vote: the message says what does not fit."""
+def test_a_corrupt_log_is_rejected(path: Path, statement: str, detail: str) -> None:
+    """A gap, a changed entry or changed metadata raises `CorruptLog` with the details."""
     tamper(path, statement)
     with pytest.raises(CorruptLog, match=detail):
         SqliteLog.open(path)
 
 
 def test_a_foreign_tail_is_refused(path: Path, tmp_path: Path) -> None:
-    """Whole entries of another log with the right indexes do not continue this chain."""
+    """Valid entries from another log with the right indexes fail the checksum chain."""
     other = SqliteDisk(tmp_path)
     fill(other.log, 2, 20, term=2)
     other.log.commit()
@@ -83,16 +86,16 @@ def test_a_foreign_tail_is_refused(path: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"SQLite format 3\0", b"nothing of ours " * 500])
-def test_a_file_that_is_no_log_is_refused(tmp_path: Path, data: bytes) -> None:
-    """Whatever stands there is not written over."""
+def test_a_file_that_is_not_a_log_is_rejected(tmp_path: Path, data: bytes) -> None:
+    """Opening a file that is not a Raft log raises `CorruptLog` instead of overwriting it."""
     path = tmp_path / "raft.db"
     path.write_bytes(data)
     with pytest.raises(CorruptLog):
         SqliteLog.open(path)
 
 
-def test_a_folder_that_is_gone_is_a_disk_that_refuses(tmp_path: Path) -> None:
-    """Not a corrupt log: there may be a whole one where it is mounted."""
+def test_a_missing_folder_is_a_storage_failure(tmp_path: Path) -> None:
+    """A missing folder is a storage failure, not corruption, because it may just be unmounted."""
     with pytest.raises(StorageFailed):
         SqliteLog.open(tmp_path / "gone" / "raft.db")
 
@@ -101,7 +104,7 @@ def test_a_folder_that_is_gone_is_a_disk_that_refuses(tmp_path: Path) -> None:
 
 
 def member_directory(folder: Path) -> tuple[Path, Content]:
-    """A data directory with a log of several pages, its mark up to date, and a state."""
+    """Create a data directory with a state, a log of several pages and an up-to-date mark."""
     directory = DataDir.open(folder, "a", lambda: "uid")
     directory.join("cluster", [["a", "uid", "a:1", "voter"]])
     state.open_state(directory.state_path).close()
@@ -116,14 +119,14 @@ def member_directory(folder: Path) -> tuple[Path, Content]:
     marker.write(log.term, log.persisted_index)
     marker.close()
     expected = content(log)
-    shutil.copytree(folder, folder.with_name("crashed"))  # with its write-ahead file
+    shutil.copytree(folder, folder.with_name("crashed"))  # includes the write-ahead log
     log.close()
     directory.close()
     return folder, expected
 
 
 def judged(folder: Path) -> Content | None:
-    """What a node that starts on `folder` works with; None if it does not trust what is there."""
+    """Return the log that a node starting on `folder` would use, or None if it distrusts it."""
     try:
         directory = DataDir.open(folder, "a", lambda: "another")
     except DataDirError:
@@ -142,8 +145,7 @@ def judged(folder: Path) -> Content | None:
 
 @pytest.mark.parametrize("name", ["raft.db", "raft.db-wal"])
 def test_a_flipped_byte_is_noticed_or_harmless(tmp_path: Path, name: str) -> None:
-    """Wherever it is, in the database or in its write-ahead file: the node finds its whole log, or
-    refuses it, or finds that it ends before its mark. Never does it go on with something else."""
+    """After a byte flip in either file, a node reads its whole log or detects the damage."""
     folder, expected = member_directory(tmp_path / "data")
     source = folder if name == "raft.db" else folder.with_name("crashed")
     assert judged_copy(source, tmp_path / "whole") == expected
@@ -169,8 +171,8 @@ def judged_copy(source: Path, copy: Path) -> Content | None:
 
 
 @pytest.mark.parametrize("kept", [0, 1, 3, 7])
-def test_a_file_that_lost_its_end_is_noticed(tmp_path: Path, kept: int) -> None:
-    """Cut at a page or in the middle of one, in the database or in its write-ahead file."""
+def test_a_truncated_file_is_detected(tmp_path: Path, kept: int) -> None:
+    """Truncation of the database or its write-ahead log is detected, at or within a page."""
     folder, _ = member_directory(tmp_path / "data")
     for source, name in ((folder, "raft.db"), (folder.with_name("crashed"), "raft.db-wal")):
         size = (source / name).stat().st_size
@@ -186,7 +188,7 @@ def test_a_file_that_lost_its_end_is_noticed(tmp_path: Path, kept: int) -> None:
 
 
 def rows(log: SqliteLog, path: Path) -> int:
-    """Entries that stand in the file, below the base or not."""
+    """Count the entries stored in the file, including those below the base."""
     log.commit()
     copy = path.with_name("looked-at")
     for suffix in ("", "-wal"):
@@ -199,8 +201,8 @@ def rows(log: SqliteLog, path: Path) -> int:
     return count
 
 
-def test_an_unfinished_sweep_goes_on_after_a_restart(tmp_path: Path) -> None:
-    """Rows below the base are no part of the log, and the next process removes them."""
+def test_an_unfinished_sweep_resumes_after_a_restart(tmp_path: Path) -> None:
+    """Rows below the base are not part of the log, and the next process deletes them."""
     disk = SqliteDisk(tmp_path)
     fill(disk.log, 2, 30)
     disk.log.compact(25)
@@ -219,7 +221,7 @@ def test_an_unfinished_sweep_goes_on_after_a_restart(tmp_path: Path) -> None:
 
 
 def test_a_sweep_is_bounded_in_bytes(tmp_path: Path) -> None:
-    """Large rows go one at a time, so that a tick stays short."""
+    """A sweep deletes large rows one at a time, so that a tick stays short."""
     disk = SqliteDisk(tmp_path)
     for index in range(2, 8):
         disk.log.append(Entry(bytes(1000), index, 1))
@@ -231,45 +233,46 @@ def test_a_sweep_is_bounded_in_bytes(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_whoever_keeps_a_mark_hears_before_the_log_becomes_shorter(tmp_path: Path) -> None:
-    """With the term that is on disk, not the one that the same commit brings."""
+def test_on_shorter_is_called_before_the_log_shrinks(tmp_path: Path) -> None:
+    """`on_shorter` is called before the log shrinks, with the durable term and not the pending
+    one."""
     disk = SqliteDisk(tmp_path)
     log = disk.log
-    told: list[tuple[int, int]] = []
-    log.on_shorter = lambda term, last: told.append((term, last))
+    calls: list[tuple[int, int]] = []
+    log.on_shorter = lambda term, last: calls.append((term, last))
     fill(log, 2, 9)
     log.set_term(1, None)
     log.commit()
     log.set_term(2, None)
     log.truncate(6)
-    assert told == [(1, 5)]
+    assert calls == [(1, 5)]
     log.commit()
     log.reset(Entry(b"", 3, 2))
-    assert told == [(1, 5), (2, 3)]
+    assert calls == [(1, 5), (2, 3)]
     log.reset(Entry(b"", 300, 2))
-    assert len(told) == 2
+    assert len(calls) == 2
     disk.close()
 
 
-# --- a disk that refuses ---
+# --- disk errors ---
 
 
-def test_a_log_that_another_program_keeps_open_is_no_corruption(
+def test_a_locked_log_is_not_reported_as_corrupt(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The message says what to do; once that program has ended, all is as it was."""
+    """A log locked by another program raises `StorageFailed`, and opens once it is released."""
     monkeypatch.setattr(sqlite_log, "BUSY_MS", 10)
-    visitor = apsw.Connection(str(path))
-    visitor.execute("SELECT count(*) FROM entries").fetchall()
+    other_program = apsw.Connection(str(path))
+    other_program.execute("SELECT count(*) FROM entries").fetchall()
     with pytest.raises(StorageFailed, match="another program keeps it locked"):
         SqliteLog.open(path)
-    visitor.close()
+    other_program.close()
     SqliteLog.open(path).close()
 
 
 @contextmanager
 def file_size_limit(size: int) -> Iterator[None]:
-    """No file of this process may grow beyond `size` bytes: a disk that is full."""
+    """Simulate a full disk by limiting every file of this process to `size` bytes."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
     try:
@@ -279,7 +282,7 @@ def file_size_limit(size: int) -> Iterator[None]:
 
 
 def test_a_full_disk_fails_the_commit(tmp_path: Path) -> None:
-    """Nothing counts as persisted, and what was committed before is whole."""
+    """A commit on a full disk persists nothing and leaves earlier commits intact."""
     disk = SqliteDisk(tmp_path)
     fill(disk.log, 2, 5)
     disk.log.set_term(1, "a")
@@ -295,7 +298,7 @@ def test_a_full_disk_fails_the_commit(tmp_path: Path) -> None:
 
 
 def test_a_database_that_may_not_grow_fails_the_commit(path: Path) -> None:
-    """A bound inside of SQLite is the same to us as a disk without room."""
+    """Reaching SQLite's page limit raises `StorageFailed`, like a full disk."""
     connection = apsw.Connection(str(path))
     connection.pragma("max_page_count", connection.pragma("page_count"))
     log = SqliteLog(connection, str(path))

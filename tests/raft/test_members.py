@@ -1,4 +1,4 @@
-"""Changes of the members and of leadership, on a few nodes driven by hand."""
+"""Membership changes and leadership transfers in a scripted cluster."""
 
 from __future__ import annotations
 
@@ -17,41 +17,41 @@ def led(voters: str = "abc", learners: str = "", outsiders: str = "") -> Ensembl
     return nodes
 
 
-def reason(answers: list[object]) -> str:
-    (answer,) = answers
-    assert isinstance(answer, Rejected)
-    return answer.reason
+def reason(responses: list[object]) -> str:
+    (result,) = responses
+    assert isinstance(result, Rejected)
+    return result.reason
 
 
 # --- learners ---
 
 
 def test_a_learner_does_not_count() -> None:
-    """What only the leader and learners have is not committed."""
+    """An entry that only the leader and learners have is not committed."""
     nodes = led("ab", "cde")
     nodes.isolate("b")
-    answered = nodes.propose("a", "x")
+    results = nodes.propose("a", "x")
     nodes.settle()
     for learner in "cde":
         assert nodes.core(learner).log.last == nodes.core("a").log.last
-    assert answered == []
+    assert results == []
     nodes.join("a", "b")
     nodes.settle()
-    assert len(answered) == 1
+    assert len(results) == 1
 
 
-def test_a_learner_keeps_no_leader_in_office() -> None:
-    """Its answers are no quorum (check-quorum), nor do they confirm a read."""
+def test_a_learner_does_not_keep_a_leader_in_power() -> None:
+    """A learner's responses count neither for check-quorum nor for confirming a read."""
     nodes = led("ab", "c")
     nodes.isolate("b")
-    answered = nodes.read("a")
+    results = nodes.read("a")
     nodes.pass_time(3 * TIMING.election_max)
     assert not nodes.core("a").is_leader
-    assert [type(answer) for answer in answered] == [NoLeader]
+    assert [type(result) for result in results] == [NoLeader]
 
 
-def test_a_learner_never_stands_and_is_never_asked() -> None:
-    """However long it hears of no leader."""
+def test_a_learner_takes_no_part_in_elections() -> None:
+    """A learner never starts an election and is never asked for a vote, even without a leader."""
     nodes = led("ab", "c")
     nodes.crash("a")
     nodes.pass_time(10 * TIMING.election_max)
@@ -63,11 +63,11 @@ def test_a_learner_never_stands_and_is_never_asked() -> None:
 
 
 def test_a_learner_applies_and_serves_like_the_others() -> None:
-    """It hands proposals to the leader and asks it for reads."""
+    """A learner forwards proposals and reads to the leader, and applies entries like a voter."""
     nodes = led("ab", "c")
-    answered = nodes.propose("c", "x")
+    results = nodes.propose("c", "x")
     nodes.settle()
-    assert len(answered) == 1
+    assert len(results) == 1
     read = nodes.read("c")
     nodes.settle()
     assert read == [None]
@@ -78,12 +78,12 @@ def test_a_learner_applies_and_serves_like_the_others() -> None:
 
 
 def test_a_node_is_added_learns_and_is_promoted() -> None:
-    """From outsider to voter; then it counts."""
+    """A new node joins as a learner, and counts towards the quorum once it is promoted."""
     nodes = led(outsiders="d")
     assert nodes.core("d").role == "outsider"
-    answered = nodes.change("a", "added_learner", "d")
+    results = nodes.change("a", "added_learner", "d")
     nodes.advance(TIMING.heartbeat)
-    assert len(answered) == 1
+    assert len(results) == 1
     assert nodes.core("d").role == "learner"
     promoted = nodes.change("a", "promoted", "d")
     nodes.advance(TIMING.heartbeat)
@@ -102,7 +102,7 @@ def test_a_node_is_added_learns_and_is_promoted() -> None:
 
 
 def test_a_learner_that_lags_is_not_promoted() -> None:
-    """As a voter it would count and have nothing; once it has caught up it may."""
+    """A learner cannot be promoted until it has caught up with the leader."""
     nodes = led(outsiders="d")
     nodes.change("a", "added_learner", "d")
     nodes.advance(TIMING.heartbeat)
@@ -124,7 +124,8 @@ def test_a_learner_that_lags_is_not_promoted() -> None:
 
 
 def test_one_change_at_a_time() -> None:
-    """The next must wait until the last is committed and applied (thesis §4.1)."""
+    """A membership change is rejected until the previous one is committed and applied (thesis
+    §4.1)."""
     nodes = led(outsiders="de")
     nodes.held |= {("b", "a"), ("c", "a"), ("d", "a")}
     first = nodes.change("a", "added_learner", "d")
@@ -138,7 +139,8 @@ def test_one_change_at_a_time() -> None:
 
 
 def test_a_new_leader_changes_nothing_before_its_first_entry_is_committed() -> None:
-    """Otherwise changes of two leaders could overlap, and with them two disjoint quorums."""
+    """A new leader must commit an entry first, or two leaders' changes could form disjoint
+    quorums."""
     nodes = Ensemble(outsiders="d")
     nodes.alter = hold(nodes, "append_reply")
     nodes.until(lambda: nodes.core("a").is_leader)
@@ -152,8 +154,8 @@ def test_a_new_leader_changes_nothing_before_its_first_entry_is_committed() -> N
     assert not isinstance(added[0], Exception)
 
 
-def test_what_cannot_be_changed_is_refused_with_a_reason() -> None:
-    """Nothing of it enters the log."""
+def test_an_invalid_change_is_rejected_with_a_reason() -> None:
+    """An invalid membership change is rejected with a reason and is not appended to the log."""
     nodes = led("abc", "d")
     last = nodes.core("a").log.last
     assert reason(nodes.change("a", "added_learner", "b")) == "member_exists"
@@ -161,12 +163,12 @@ def test_what_cannot_be_changed_is_refused_with_a_reason() -> None:
     assert reason(nodes.change("a", "promoted", "z")) == "unknown_member"
     assert reason(nodes.change("a", "removed", "z")) == "unknown_member"
     assert reason(nodes.change("a", "removed", "a")) == "member_leads"
-    assert [type(answer) for answer in nodes.change("b", "removed", "c")] == [NotLeader]
+    assert [type(result) for result in nodes.change("b", "removed", "c")] == [NotLeader]
     assert nodes.core("a").log.last == last
 
 
-def test_a_removed_node_disturbs_nobody() -> None:
-    """It gets no entries any more, and its pre-votes are refused while the leader lives."""
+def test_a_removed_node_does_not_disrupt_the_cluster() -> None:
+    """A removed node can neither depose the leader nor count towards its quorum."""
     nodes = led()
     removed = nodes.change("a", "removed", "c")
     nodes.advance(TIMING.heartbeat)
@@ -176,29 +178,30 @@ def test_a_removed_node_disturbs_nobody() -> None:
     assert nodes.core("a").is_leader
     assert nodes.core("a").term == 1
     nodes.isolate("b")
-    answered = nodes.propose("a", "x")
+    results = nodes.propose("a", "x")
     nodes.settle()
-    assert answered == [], "the removed node does not count"
+    assert results == [], "the removed node does not count"
 
 
 def test_a_change_that_was_not_committed_is_rolled_back() -> None:
-    """With the entry goes the configuration, and the caller does not know (thesis §4.1)."""
+    """Overwriting a membership entry reverts its configuration and fails its caller (thesis
+    §4.1)."""
     nodes = led(outsiders="d")
     nodes.favour("b")
     nodes.isolate("a")
-    answered = nodes.change("a", "added_learner", "d")
+    results = nodes.change("a", "added_learner", "d")
     assert nodes.core("a").members.learners == ("d",)
     nodes.elect("b")
     for other in "bc":
         nodes.join("a", other)
     nodes.until(lambda: nodes.core("a").leader == "b" and nodes.core("a").members.learners == ())
     assert nodes.core("a").members == nodes.founders
-    assert len(answered) == 1
-    assert isinstance(answered[0], Exception)
+    assert len(results) == 1
+    assert isinstance(results[0], Exception)
 
 
-def test_a_promotion_that_was_rolled_back_counts_no_more() -> None:
-    """When that leader leads again, two of its three voters are a majority."""
+def test_a_rolled_back_promotion_does_not_affect_the_quorum() -> None:
+    """A leader whose promotion entry was rolled back uses the old quorum when it leads again."""
     nodes = led("abc", "d")
     nodes.favour("b")
     for other in "bc":
@@ -215,13 +218,13 @@ def test_a_promotion_that_was_rolled_back_counts_no_more() -> None:
     nodes.favour("a")
     nodes.core("b").transfer_leadership(nodes.now, "a", lambda result: None)
     nodes.until(lambda: nodes.core("a").ready_to_lead)
-    answered = nodes.propose("a", "x")
+    results = nodes.propose("a", "x")
     nodes.settle()
-    assert len(answered) == 1
+    assert len(results) == 1
 
 
-def test_a_configuration_is_found_again_in_the_log() -> None:
-    """A new process counts from the newest membership entry, applied or not."""
+def test_the_configuration_is_recovered_from_the_log() -> None:
+    """A restarted node uses the newest membership entry in its log, whether applied or not."""
     nodes = led(outsiders="d")
     nodes.change("a", "added_learner", "d")
     nodes.settle()
@@ -235,61 +238,61 @@ def test_a_configuration_is_found_again_in_the_log() -> None:
 
 
 def transfer(nodes: Ensemble, target: str | None) -> list[object]:
-    answers: list[object] = []
-    nodes.core("a").transfer_leadership(nodes.now, target, answers.append)
+    responses: list[object] = []
+    nodes.core("a").transfer_leadership(nodes.now, target, responses.append)
     nodes.step("a")
-    return answers
+    return responses
 
 
 @pytest.mark.parametrize("target", ["b", None])
-def test_leadership_goes_to_who_is_named_or_best(target: str | None) -> None:
-    """At once, without waiting for an election timeout."""
+def test_leadership_moves_to_the_named_or_best_follower(target: str | None) -> None:
+    """Leadership moves to the named or best follower without waiting for an election timeout."""
     nodes = led()
     if target is None:
         nodes.isolate("c")
-    answered = transfer(nodes, target)
+    results = transfer(nodes, target)
     nodes.settle()
     nodes.advance(0.001)
     assert nodes.core("b").is_leader
-    assert answered == [None]
+    assert results == [None]
     assert nodes.core("a").leader == "b"
 
 
-def test_a_transfer_holds_proposals_and_gives_up() -> None:
-    """While it is under way nothing new is appended; when it fails, everything goes on."""
+def test_a_transfer_holds_proposals_until_it_times_out() -> None:
+    """Proposals are held during a transfer, and proceed once it times out."""
     nodes = led()
     nodes.held.add(("b", "a"))
     nodes.propose("a", "before")
     nodes.settle()
-    answered = transfer(nodes, "b")
+    results = transfer(nodes, "b")
     last = nodes.core("a").log.last
     held = nodes.propose("a", "held")
     nodes.pass_time(TIMING.election_max / 2)
     assert nodes.core("a").log.last == last
-    assert (answered, held) == ([], [])
+    assert (results, held) == ([], [])
     nodes.pass_time(TIMING.election_max)
-    assert reason(answered) == "transfer_failed"
+    assert reason(results) == "transfer_failed"
     assert nodes.core("a").is_leader
     assert len(held) == 1
     assert isinstance(held[0], tuple)
 
 
 def test_held_proposals_go_to_the_new_leader() -> None:
-    """Each is answered once, with its result."""
+    """Proposals held during a transfer go to the new leader and get exactly one response each."""
     nodes = led()
     nodes.held.add(("a", "b"))
     transfer(nodes, "b")
-    answers = [nodes.propose("a", "x"), nodes.propose("c", "y")]
+    responses = [nodes.propose("a", "x"), nodes.propose("c", "y")]
     nodes.held.clear()
     nodes.pass_time(TIMING.election_max)
     assert nodes.core("b").is_leader
     assert nodes.values("b").keys() >= {"x"}
-    assert [len(answer) for answer in answers] == [1, 1]
-    assert isinstance(answers[0][0], tuple)
+    assert [len(result) for result in responses] == [1, 1]
+    assert isinstance(responses[0][0], tuple)
 
 
-def test_a_transfer_that_cannot_be_is_refused() -> None:
-    """To a learner, to a stranger, to one that is away, twice, or from a follower."""
+def test_an_invalid_transfer_is_rejected() -> None:
+    """A transfer to a non-voter or offline node, during another, or from a follower is rejected."""
     nodes = led("abc", "d")
     assert reason(transfer(nodes, "d")) == "unknown_member"
     assert reason(transfer(nodes, "z")) == "unknown_member"
@@ -299,13 +302,13 @@ def test_a_transfer_that_cannot_be_is_refused() -> None:
     nodes.held.add(("a", "b"))
     assert transfer(nodes, "b") == []
     assert reason(transfer(nodes, "b")) == "transfer_pending"
-    answers: list[object] = []
-    nodes.core("b").transfer_leadership(nodes.now, None, answers.append)
-    assert [type(answer) for answer in answers] == [NotLeader]
+    responses: list[object] = []
+    nodes.core("b").transfer_leadership(nodes.now, None, responses.append)
+    assert [type(result) for result in responses] == [NotLeader]
 
 
-def test_only_the_leader_can_make_a_node_stand() -> None:
-    """Of this term, and only a voter."""
+def test_only_the_leader_can_trigger_an_election() -> None:
+    """`timeout_now` starts an election only on a voter, and only if the current leader sent it."""
     nodes = led("abc", "d")
     nodes.step("b", ("c", {"type": "timeout_now", "term": 1}))
     nodes.step("b", ("a", {"type": "timeout_now", "term": 0}))
@@ -319,8 +322,10 @@ def test_only_the_leader_can_make_a_node_stand() -> None:
 
 
 def test_a_removal_that_would_cost_the_quorum_is_refused() -> None:
-    """With one voter of three silent the other is needed; the silent one may go. Seed 1113 found
-    a cluster that had removed its last healthy follower."""
+    """With one of three voters down, only that voter can be removed.
+
+    Seed 1113 found a cluster that had removed its last healthy follower.
+    """
     nodes = led()
     nodes.isolate("c")
     nodes.pass_time(2 * TIMING.election_max)
@@ -332,7 +337,10 @@ def test_a_removal_that_would_cost_the_quorum_is_refused() -> None:
 
 
 def test_a_new_leader_removes_no_voter_before_it_has_heard_enough_others() -> None:
-    """It knows nothing of them yet: the last healthy one must not go. Seed 10110 found it."""
+    """A new leader refuses a removal until enough of the remaining voters have responded.
+
+    Seed 10110 found a new leader that removed the last healthy voter.
+    """
     nodes = led()
     nodes.isolate("c")
     nodes.until(lambda: nodes.core("a").ready_to_lead)

@@ -1,4 +1,4 @@
-"""Configurations: who counts, and the single-server changes between them."""
+"""Raft configurations: quorums and single-server changes."""
 
 import pytest
 from hypothesis import given
@@ -10,8 +10,8 @@ from tests.raft.ensemble import member
 ABC = Membership(member(name) for name in "abc")
 
 
-def test_members_are_ordered_by_name_whatever_their_order_was() -> None:
-    """Two nodes that read the same rows in another order agree on every decision."""
+def test_members_are_sorted_by_name() -> None:
+    """Members are sorted by name, so nodes that read rows in different orders still agree."""
     backwards = Membership(member(name) for name in "cba")
     assert backwards == ABC
     assert hash(backwards) == hash(ABC)
@@ -20,7 +20,7 @@ def test_members_are_ordered_by_name_whatever_their_order_was() -> None:
 
 
 def test_only_voters_make_a_quorum() -> None:
-    """A learner, a stranger or the same voter twice is no vote."""
+    """Learners, non-members and duplicate votes do not count towards a quorum."""
     members = ABC.with_learner("d", "uid-d", "d:1")
     assert members.quorum == 2
     assert members.is_quorum(["a", "c"])
@@ -29,7 +29,7 @@ def test_only_voters_make_a_quorum() -> None:
 
 @given(st.sets(st.sampled_from("abcdefg"), min_size=1), st.data())
 def test_two_quorums_always_share_a_voter(names: set[str], data: st.DataObject) -> None:
-    """Also across a single-server change: the quorums of before and after overlap."""
+    """Quorums from before and after a single-server change always overlap."""
     before = Membership(member(name) for name in names)
     changed = data.draw(st.sampled_from("abcdefg"))
     after = (
@@ -43,8 +43,9 @@ def test_two_quorums_always_share_a_voter(names: set[str], data: st.DataObject) 
         assert one & other
 
 
-def test_a_new_node_learns_then_votes_then_goes() -> None:
-    """Each change gives a new configuration and leaves the old one as it was."""
+def test_changes_return_a_new_configuration() -> None:
+    """Adding, promoting and removing each return a new configuration and leave the old
+    unchanged."""
     learning = ABC.with_learner("d", "uid-d", "d:1")
     assert (learning.voters, learning.learners) == (("a", "b", "c"), ("d",))
     voting = learning.with_voter("d")
@@ -53,8 +54,8 @@ def test_a_new_node_learns_then_votes_then_goes() -> None:
     assert learning.learners == ("d",)
 
 
-def test_a_name_stands_for_one_directory() -> None:
-    """The uid tells a directory that was wiped from the one that had the name before."""
+def test_a_member_is_identified_by_name_and_uid() -> None:
+    """A member's uid distinguishes a wiped data directory from the original with the same name."""
     assert ABC.has("a", "uid-a")
     assert not ABC.has("a", "another")
     assert not ABC.has("d", "uid-d")
@@ -63,16 +64,16 @@ def test_a_name_stands_for_one_directory() -> None:
         ABC.with_learner("a", "another", "a:2")
 
 
-def test_decoding_gives_back_what_was_encoded() -> None:
-    """And refuses a role that it does not know instead of guessing."""
+def test_a_configuration_round_trips() -> None:
+    """A configuration survives encoding and decoding, and an unknown role is rejected."""
     members = ABC.with_learner("d", "uid-d", "d:1")
     assert Membership.decode(members.encode()) == members
     with pytest.raises(ValueError, match="witness"):
         Membership.decode([["a", "uid-a", "a:1", "witness"]])
 
 
-def test_the_clusters_id_is_its_founders() -> None:
-    """Every founder computes the same; another directory under a name founds another cluster."""
+def test_the_cluster_id_derives_from_the_initial_members() -> None:
+    """The cluster id depends on the initial members' identities, not their order or addresses."""
     assert cluster_id(ABC) == cluster_id(Membership(member(name) for name in "cab"))
     assert len(cluster_id(ABC)) == 32
     elsewhere = [m._replace(address="elsewhere:1") for m in ABC.members]

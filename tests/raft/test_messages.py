@@ -1,4 +1,4 @@
-"""Frames from a peer: whatever arrives, it is taken, ignored or refused, and nothing breaks."""
+"""Validation of peer frames: any input is accepted, ignored or rejected without a crash."""
 
 from __future__ import annotations
 
@@ -65,12 +65,12 @@ def framed(kind: str, **changes: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("kind", VALID)
-def test_each_kind_is_taken_whole(kind: str) -> None:
-    """None of the keys that its receiver uses may be missing or of another type."""
+def test_each_message_type_requires_its_keys(kind: str) -> None:
+    """A valid message of each type is accepted, but not with a missing or mistyped key."""
     assert check(framed(kind)) == {"type": kind, **VALID[kind]}
-    for key in VALID[kind].keys() - {"result"}:  # of an admin request: anything
+    for key in VALID[kind].keys() - {"result"}:  # an admin result may have any type
         assert check(framed(kind, **{key: {"odd": 1}})) is None, key
-    for key in VALID[kind].keys() - {"prevLogIdx"}:  # without it, it is a heartbeat
+    for key in VALID[kind].keys() - {"prevLogIdx"}:  # without it, the message is a heartbeat
         lacking = {name: value for name, value in VALID[kind].items() if name != key}
         assert check([GROUP, {"type": kind, **lacking}]) is None, key
 
@@ -96,8 +96,8 @@ def test_each_kind_is_taken_whole(kind: str) -> None:
         {"stall": float("nan")},
     ],
 )
-def test_entries_that_no_leader_sends_are_refused(changes: dict[str, Any]) -> None:
-    """Gaps, terms that go back or are newer than the leader's, numbers out of range."""
+def test_invalid_entries_are_rejected(changes: dict[str, Any]) -> None:
+    """Entries with gaps, decreasing or future terms, or out-of-range numbers are rejected."""
     assert check(framed("append_entries", **changes)) is None
 
 
@@ -105,46 +105,46 @@ def test_entries_that_no_leader_sends_are_refused(changes: dict[str, Any]) -> No
     "changes",
     [{"index": 0}, {"index": NUMBER_MAX}, {"log_term": 4}, {"members": [["a"]]}, {"members": [1]}],
 )
-def test_copies_that_no_leader_sends_are_refused(changes: dict[str, Any]) -> None:
-    """A snapshot of no entry, of a later term than its leader's, or without a configuration."""
+def test_invalid_snapshot_chunks_are_rejected(changes: dict[str, Any]) -> None:
+    """A snapshot chunk with an invalid index, a future term or invalid members is rejected."""
     assert check(framed("snapshot_chunk", **changes)) is None
 
 
-def test_a_node_says_where_clients_reach_it() -> None:
-    """Or nothing of that, as earlier releases; but no rubbish."""
-    for told, is_right in (
+def test_the_client_address_is_optional_but_validated() -> None:
+    """The client address in `whereabouts` must be valid, but older releases may omit it."""
+    for fields, is_valid in (
         ({}, True),
         ({"client": ["a", "u", "h:1"]}, True),
         ({"client": [1]}, False),
     ):
-        message = {"type": "whereabouts", "known": [], **told}
-        assert (check([GROUP, message]) is not None) is is_right
+        message = {"type": "whereabouts", "known": [], **fields}
+        assert (check([GROUP, message]) is not None) is is_valid
 
 
-def test_what_a_newer_release_sends_passes() -> None:
-    """An unknown kind, and a key that we do not know; but not another group of Raft."""
+def test_messages_from_a_newer_release_are_accepted() -> None:
+    """Unknown message types and keys are accepted, but another Raft group is rejected."""
     assert check([GROUP, {"type": "gossip"}]) == {"type": "gossip"}
     assert check(framed("timeout_now", hint=1)) is not None
     assert check([GROUP + 1, {"type": "timeout_now", "term": 3}]) is None
 
 
 @given(VALUES)
-def test_garbage_is_no_message(frame: Any) -> None:
-    """Whatever msgpack can decode, the check answers and never raises."""
+def test_check_never_raises_on_garbage(frame: Any) -> None:
+    """`check` never raises for any value that msgpack can decode."""
     checked = check(frame)
     assert checked is None or isinstance(checked["type"], str)
 
 
 def garbled(data: st.DataObject) -> list[Any]:
-    """A message of some kind with a few of its values replaced."""
+    """Draw a valid message and replace a few of its values."""
     kind = data.draw(st.sampled_from(sorted(VALID)))
     changes = data.draw(st.dictionaries(st.sampled_from(sorted(VALID[kind])), VALUES, max_size=3))
     return framed(kind, **changes)
 
 
 @given(st.data())
-def test_garbled_messages_are_no_worse(data: st.DataObject) -> None:
-    """One wrong value in an otherwise good message."""
+def test_check_never_raises_on_garbled_messages(data: st.DataObject) -> None:
+    """`check` never raises for a message with a few invalid values."""
     checked = check(garbled(data))
     assert checked is None or isinstance(checked["type"], str)
 
@@ -153,9 +153,9 @@ def test_garbled_messages_are_no_worse(data: st.DataObject) -> None:
 @settings(max_examples=40)
 @given(data=st.data())
 def test_a_checked_message_breaks_no_node(receiver: str, data: st.DataObject) -> None:
-    """A leader and a follower outlive whatever a member sends of what claims nothing of the log.
+    """No message that passes `check` crashes a node, unless it makes claims about the log.
 
-    (What a leader claims is believed: a lie about commits or terms is found by other means.)
+    A leader's claims are trusted; false commits or terms are detected by other means.
     """
     nodes = Ensemble()
     nodes.elect("a")

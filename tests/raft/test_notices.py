@@ -1,4 +1,4 @@
-"""A few nodes driven by hand: how followers hear of a commit."""
+"""How and when followers learn of a commit, in a scripted cluster."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from tests.raft.ensemble import Ensemble, led
 
 
 def quiet_to(nodes: Ensemble) -> list[str]:
-    """Whom the leader told of a commit in a message of its own."""
+    """Return the followers to which the leader sent a separate commit notice."""
     return [s.target for s in nodes.sent("a", "append_entries") if "quiet" in s.message]
 
 
 def test_the_next_entries_bring_the_commit() -> None:
-    """While more is coming, nobody is woken only to hear of a commit."""
+    """While entries keep coming, they carry the commit index and no separate notice is sent."""
     nodes = led()
     nodes.propose("a", "x")
     nodes.settle()
@@ -27,8 +27,8 @@ def test_the_next_entries_bring_the_commit() -> None:
     assert quiet_to(nodes) == []
 
 
-def test_a_commit_is_told_after_a_millisecond() -> None:
-    """When nothing else comes; it needs no answer."""
+def test_a_commit_notice_is_sent_after_a_millisecond() -> None:
+    """Without further entries, a commit notice is sent after COMMIT_NOTICE_S and gets no reply."""
     nodes = led()
     nodes.propose("a", "x")
     nodes.settle()
@@ -45,8 +45,8 @@ def test_a_commit_is_told_after_a_millisecond() -> None:
     assert len(quiet_to(nodes)) == 2
 
 
-def test_where_entries_follow_each_other_a_commit_is_told_later() -> None:
-    """Only when the next entry is overdue: twice the time that the last one took to come."""
+def test_the_commit_notice_is_delayed_in_a_stream() -> None:
+    """In a stream of entries, the commit notice waits for twice the last interval between them."""
     nodes = led()
     for value in ("x", "y"):
         nodes.propose("a", value)
@@ -63,11 +63,11 @@ def test_where_entries_follow_each_other_a_commit_is_told_later() -> None:
     assert "z" in nodes.values("b"), "after a longer pause it is a lone entry"
 
 
-def test_a_caller_at_a_follower_does_not_wait_for_the_millisecond() -> None:
-    """The follower where it waits is told at once, and no other."""
+def test_a_follower_with_a_caller_is_notified_immediately() -> None:
+    """Only a follower with a waiting caller is notified of the commit immediately."""
     nodes = led()
-    answered = nodes.propose("b", "x")
+    results = nodes.propose("b", "x")
     nodes.settle()
-    assert answered == [(nodes.values("a")["x"][0], 0)]
+    assert results == [(nodes.values("a")["x"][0], 0)]
     assert set(quiet_to(nodes)) == {"b"}
     assert "x" not in nodes.values("c")

@@ -1,4 +1,4 @@
-"""Greetings between nodes: who is believed, who is refused, and with which word."""
+"""The handshake between nodes: which peers are accepted, and the codes for refusing others."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROWS = MEMBERS.encode()
 
 
 def hello(name: str, uid: str | None = None, **changes: Any) -> Hello:
-    """What a member of the cluster says of itself, with changes."""
+    """Build the `Hello` of a cluster member, with some fields overridden."""
     known = Hello(name, uid or f"uid-{name}", f"{name}:1", CLUSTER, ROWS, ROWS, 10)
     return known._replace(**changes)
 
@@ -36,8 +36,8 @@ def code(own: Hello, other: Hello, subject: Subject | None = None) -> str | None
 @pytest.mark.parametrize(
     "value", [hello("a"), hello("a", cluster_id=None, founders=[], members=[], members_index=0)]
 )
-def test_a_greeting_arrives_as_it_left(value: Hello) -> None:
-    """Through msgpack, where tuples become lists."""
+def test_handshake_messages_round_trip(value: Hello) -> None:
+    """A `Hello` and a `Refusal` survive msgpack, which turns tuples into lists."""
     assert decode(msgpack.unpackb(msgpack.packb(value.encode()))) == value
     refusal = Refusal("wrong_cluster", "for people")
     assert decode(msgpack.unpackb(msgpack.packb(refusal.encode()))) == refusal
@@ -51,14 +51,14 @@ GARBAGE = st.recursive(
 
 
 @given(GARBAGE)
-def test_a_strangers_first_words_break_nothing(value: Any) -> None:
-    """Anything may be said to an open port."""
+def test_decode_never_raises_on_garbage(value: Any) -> None:
+    """`decode` never raises, whatever an unauthenticated peer sends."""
     assert decode(value) is None or isinstance(decode(value), Hello | Refusal)
 
 
 @given(st.integers(0, 6), GARBAGE)
-def test_a_greeting_with_one_wrong_field_is_none(position: int, value: Any) -> None:
-    """Each field is checked; what remains can be used without further questions."""
+def test_every_hello_field_is_validated(position: int, value: Any) -> None:
+    """A `Hello` with an arbitrary value in one field is either rejected or well-formed."""
     fields: list[Any] = list(hello("a"))
     fields[position] = value
     decoded = decode([MAGIC, VERSION, fields])
@@ -72,25 +72,25 @@ def test_a_greeting_with_one_wrong_field_is_none(position: int, value: Any) -> N
     "members",
     [[["b", "u", "b:1", "king"]], [["b", "u", "b:1", "voter"]] * 2],
 )
-def test_a_configuration_that_cannot_be_is_no_greeting(members: list[list[str]]) -> None:
-    """A node that joins keeps what it is told of the founders."""
+def test_a_hello_with_invalid_members_is_rejected(members: list[list[str]]) -> None:
+    """A `Hello` with an invalid member list is rejected, because a joining node would store it."""
     assert decode(hello("b", members=members).encode()) is None
 
 
-def test_another_version_or_magic_is_no_greeting() -> None:
-    """There is one version today."""
+def test_an_unknown_version_or_magic_is_rejected() -> None:
+    """A `Hello` with an unknown protocol version or magic string is rejected."""
     assert decode([MAGIC, VERSION + 1, list(hello("a"))]) is None
     assert decode(["else", VERSION, list(hello("a"))]) is None
 
 
-def test_a_node_without_tls_is_told_that_others_have_it() -> None:
-    """The alert of a port with TLS is a refusal with a reason."""
+def test_a_plaintext_peer_learns_that_tls_is_required() -> None:
+    """A TLS port's response to plaintext decodes as a refusal that explains the mismatch."""
     (first, *_) = msgpack.Unpacker(BytesIO(plaintext_response(b"\x93")))
     assert decode(first) == Refusal("tls", SPEAKS_TLS)
 
 
-def test_members_talk() -> None:
-    """Also one that belongs to no cluster yet, and one that is no member (it waits to be added)."""
+def test_members_and_joining_nodes_are_accepted() -> None:
+    """Members, nodes without a cluster yet, and nodes waiting to be added are all accepted."""
     assert code(hello("a"), hello("b")) is None
     assert code(hello("a"), hello("d")) is None
     assert code(hello("a"), hello("b", cluster_id=None)) is None
@@ -98,18 +98,18 @@ def test_members_talk() -> None:
 
 
 def test_another_cluster_is_refused() -> None:
-    """However its members are called."""
+    """A node from another cluster is refused even if it has a member's name."""
     assert code(hello("a"), hello("b", cluster_id="another")) == "wrong_cluster"
 
 
-def test_a_second_node_of_the_own_name_is_refused() -> None:
-    """The own uid under the own name is this node itself, which is harmless."""
+def test_a_duplicate_name_is_refused() -> None:
+    """A peer with our name is refused unless it also has our uid, in which case it is this node."""
     assert code(hello("a"), hello("a", "else")) == "duplicate_name"
     assert code(hello("a"), hello("a")) is None
 
 
-def test_a_certificate_speaks_for_its_node_only() -> None:
-    """Neither another node's nor a client's certificate will do."""
+def test_a_certificate_is_valid_only_for_its_node() -> None:
+    """A peer that presents another node's certificate or a client certificate is refused."""
     node = Subject(name="b", kind=Kind.NODE)
     assert code(hello("a"), hello("b"), node) is None
     assert code(hello("a"), hello("c"), node) == "wrong_certificate"
@@ -118,7 +118,7 @@ def test_a_certificate_speaks_for_its_node_only() -> None:
 
 
 def test_a_member_with_another_directory_is_refused() -> None:
-    """It has forgotten what the member acknowledged; without a cluster it is told to wait."""
+    """A member with a wiped directory is refused, or left waiting if it has no cluster yet."""
     assert code(hello("a"), hello("b", "wiped")) == "forgotten_data"
     waiting = hello("b", "wiped", cluster_id=None)
     assert code(hello("a"), waiting) is None
@@ -127,14 +127,14 @@ def test_a_member_with_another_directory_is_refused() -> None:
     assert not stands_in(MEMBERS, hello("d", cluster_id=None))
 
 
-def test_a_newer_configuration_may_know_better() -> None:
-    """Who was removed and added again may be the one that brings us up to date."""
+def test_a_newer_configuration_can_vouch_for_a_new_uid() -> None:
+    """A re-added member with a new uid is accepted if its newer configuration includes that uid."""
     again = [["b", "again", "b:1", "voter"]]
     assert code(hello("a"), hello("b", "again", members=again, members_index=11)) is None
     assert code(hello("a"), hello("b", "again", members=again, members_index=9)) == "forgotten_data"
     assert code(hello("a"), hello("b", "again", members_index=11)) == "forgotten_data"
 
 
-def test_an_outsider_does_not_judge() -> None:
-    """Its view of the members may be years old."""
+def test_a_non_member_does_not_check_uids() -> None:
+    """A non-member does not check uids, because its view of the members may be outdated."""
     assert code(hello("a", "outsider"), hello("b", "again")) is None

@@ -1,4 +1,4 @@
-"""Waiting for a place in the log, and for results: every caller is answered exactly once."""
+"""The proposal queue: batching, forwarding, and exactly one response for each caller."""
 
 from collections.abc import Callable
 
@@ -9,7 +9,7 @@ from cluster.raft.proposals import Forwarded, Proposals
 
 
 class Callers:
-    """Callers with names, and what each was told."""
+    """Creates named callbacks and records the result that each receives."""
 
     def __init__(self) -> None:
         self.told: dict[str, object] = {}
@@ -25,8 +25,9 @@ class Callers:
         return {name: type(result) for name, result in self.told.items()}
 
 
-def test_what_waits_becomes_one_entry_in_its_order() -> None:
-    """Bounded in number and in bytes, but an operation above the bound goes alone."""
+def test_batches_are_ordered_and_bounded() -> None:
+    """Batches keep their order and are bounded by count and bytes; an oversized proposal goes
+    alone."""
     queue = Proposals()
     for payload in (b"1", b"22", b"333", b"4" * 100, b"5"):
         queue.add(payload, None)
@@ -39,7 +40,7 @@ def test_what_waits_becomes_one_entry_in_its_order() -> None:
 
 
 def test_a_followers_bundle_stays_together() -> None:
-    """It is answered with one place in one entry, so that it is never split."""
+    """A forwarded bundle is never split, because its reply names one offset in one entry."""
     queue = Proposals()
     queue.add(b"own", None)
     bundle, next_bundle = Forwarded("b", 1), Forwarded("b", 2)
@@ -50,8 +51,8 @@ def test_a_followers_bundle_stays_together() -> None:
     assert [p.origin for p in queue.take(2, 1000)] == [next_bundle]
 
 
-def test_more_than_may_wait_is_refused_at_once() -> None:
-    """A bound on bytes and one on operations; a refusal leaves the queue as it was."""
+def test_a_full_queue_rejects_proposals() -> None:
+    """Beyond the byte or operation limit, a proposal gets `Overloaded` and is not queued."""
     callers = Callers()
     queue = Proposals()
     large = bytes(proposals.PENDING_BYTES_MAX // 2)
@@ -67,8 +68,8 @@ def test_more_than_may_wait_is_refused_at_once() -> None:
     assert queue.is_full(0)
 
 
-def test_results_go_to_who_waits_for_the_entry() -> None:
-    """Each caller of an entry gets the result at its own place in it."""
+def test_each_caller_gets_its_own_result() -> None:
+    """Each caller gets the result at its own offset in the applied entry."""
     callers = Callers()
     queue = Proposals()
     queue.wait(7, 2, 0, [callers("a"), None, callers("b")])
@@ -81,8 +82,8 @@ def test_results_go_to_who_waits_for_the_entry() -> None:
     assert callers.told["later"] == 20
 
 
-def test_another_terms_entry_in_the_same_place_answers_nobody_falsely() -> None:
-    """An overwritten entry's callers hear that the outcome is unknown."""
+def test_an_overwritten_entry_has_an_unknown_outcome() -> None:
+    """The callers of an entry overwritten in another term get an unknown outcome."""
     callers = Callers()
     queue = Proposals()
     queue.wait(7, 2, 0, [callers("a")])
@@ -91,7 +92,7 @@ def test_another_terms_entry_in_the_same_place_answers_nobody_falsely() -> None:
 
 
 def test_a_snapshot_that_jumps_over_an_entry_leaves_its_outcome_unknown() -> None:
-    """Entries behind it are still waited for."""
+    """Entries covered by a snapshot get an unknown outcome, while later ones still get results."""
     callers = Callers()
     queue = Proposals()
     for index in (5, 6, 7):
@@ -102,33 +103,33 @@ def test_a_snapshot_that_jumps_over_an_entry_leaves_its_outcome_unknown() -> Non
     assert callers.told["7"] == "result"
 
 
-def test_a_forwarded_bundle_waits_where_the_leader_put_it() -> None:
-    """The follower answers its own callers when it has applied that entry itself."""
+def test_a_forwarded_bundle_gets_results_from_its_entry() -> None:
+    """A follower responds to its callers when it applies the entry that contains their bundle."""
     callers = Callers()
     queue = Proposals()
     queue.add(b"1", callers("one"))
     queue.add(b"2", callers("two"))
-    identity, payloads = queue.forward("a", queue.take(9, 1000))
+    bundle_id, payloads = queue.forward("a", queue.take(9, 1000))
     assert payloads == [b"1", b"2"]
-    queue.placed(identity, 9, 4, 3, applied=8)
+    queue.placed(bundle_id, 9, 4, 3, applied=8)
     queue.applied(9, 4, ["x", "x", "x", "first", "second"])
     assert callers.told == {"one": "first", "two": "second"}
 
 
-def test_a_place_that_is_told_too_late_is_an_unknown_outcome() -> None:
-    """The entry was applied before anybody could wait for its results."""
+def test_a_late_forward_reply_gives_an_unknown_outcome() -> None:
+    """If the forward reply arrives after its entry was applied, the outcome is unknown."""
     callers = Callers()
     queue = Proposals()
     queue.add(b"1", callers("one"))
-    identity, _ = queue.forward("a", queue.take(9, 1000))
-    queue.placed(identity, 9, 4, 0, applied=9)
+    bundle_id, _ = queue.forward("a", queue.take(9, 1000))
+    queue.placed(bundle_id, 9, 4, 0, applied=9)
     assert callers.kinds() == {"one": LeaderChanged}
-    queue.placed(identity, 10, 4, 0, applied=9)
+    queue.placed(bundle_id, 10, 4, 0, applied=9)
     queue.applied(10, 4, ["nobody's"])
 
 
-def test_what_was_never_handed_on_fails_definitely() -> None:
-    """What a leader refused too; what it may have taken has an unknown outcome."""
+def test_unsent_proposals_fail_definitely() -> None:
+    """Unsent and refused proposals fail definitely, while other forwarded ones are unknown."""
     callers = Callers()
     queue = Proposals(first_identity=77)
     for name in ("refused", "lost", "placed", "pending"):
@@ -152,8 +153,8 @@ def test_what_was_never_handed_on_fails_definitely() -> None:
     assert queue.pending_bytes == 0
 
 
-def test_a_deposed_leader_gives_bundles_back_and_keeps_its_own() -> None:
-    """Each bundle is named once; its operations were placed nowhere."""
+def test_a_deposed_leader_drops_only_forwarded_bundles() -> None:
+    """`drop_forwarded` returns each unappended bundle once and keeps local proposals queued."""
     callers = Callers()
     queue = Proposals()
     bundle = Forwarded("b", 5)
@@ -167,7 +168,7 @@ def test_a_deposed_leader_gives_bundles_back_and_keeps_its_own() -> None:
 
 
 def test_transactions_with_ranges_share_no_entry() -> None:
-    """A few bytes may ask for thousands of rows, and an entry is applied without a pause."""
+    """Range transactions get separate entries, because applying an entry cannot be paused."""
     proposals = Proposals()
     light = pack(1, 2, "txn", [[], [["put", "k", b"range"]]])
     heavy = pack(2**62, 2**62, "txn", [[], [["range", "", ""]]])

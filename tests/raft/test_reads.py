@@ -1,4 +1,4 @@
-"""ReadIndex rounds, and the reads of a few nodes: nothing stale is ever confirmed."""
+"""ReadIndex rounds and linearizable reads: a stale read is never confirmed."""
 
 import pytest
 
@@ -8,97 +8,98 @@ from tests.raft.ensemble import TIMING, Ensemble, hold
 
 
 def test_a_round_confirms_itself_and_all_before_it() -> None:
-    """Each read gets the commit index of the moment in which its round began."""
+    """Confirming a round gives each of its reads the commit index from when the round opened."""
     rounds = ReadRounds()
-    told: list[tuple[str, int | None]] = []
-    rounds.add(lambda index: told.append(("one", index)))
+    results: list[tuple[str, int | None]] = []
+    rounds.add(lambda index: results.append(("one", index)))
     rounds.open_round(5)
-    rounds.add(lambda index: told.append(("two", index)))
-    rounds.add(lambda index: told.append(("three", index)))
+    rounds.add(lambda index: results.append(("two", index)))
+    rounds.add(lambda index: results.append(("three", index)))
     rounds.open_round(7)
-    rounds.add(lambda index: told.append(("four", index)))
+    rounds.add(lambda index: results.append(("four", index)))
     rounds.confirm(0)
-    assert told == []
+    assert results == []
     rounds.confirm(1)
-    assert told == [("one", 5)]
+    assert results == [("one", 5)]
     rounds.confirm(2)
-    assert told[1:] == [("two", 7), ("three", 7)]
+    assert results[1:] == [("two", 7), ("three", 7)]
     assert rounds.waiting
 
 
 def test_lost_leadership_fails_every_read() -> None:
-    """Those of open rounds and those that have none yet; once."""
+    """Losing leadership fails every read exactly once, whether or not its round has opened."""
     rounds = ReadRounds()
-    told: list[int | None] = []
-    rounds.add(told.append)
+    results: list[int | None] = []
+    rounds.add(results.append)
     rounds.open_round(5)
-    rounds.add(told.append)
+    rounds.add(results.append)
     rounds.fail()
     rounds.fail()
     rounds.confirm(9)
-    assert told == [None, None]
+    assert results == [None, None]
     assert not rounds.waiting
 
 
 @pytest.mark.parametrize("reader", ["a", "b"])
 def test_a_read_sees_what_was_acknowledged_before(reader: str) -> None:
-    """At the leader and at a follower, when it is answered the local state has the write."""
+    """A read on the leader or a follower completes only once the local state has earlier writes."""
     nodes = Ensemble()
     nodes.elect("a")
     written = nodes.propose("a", "x")
     nodes.settle()
     assert len(written) == 1
-    answered = nodes.read(reader)
-    assert answered == []
+    results = nodes.read(reader)
+    assert results == []
     nodes.settle()
-    assert answered == [None]
+    assert results == [None]
     assert "x" in nodes.values(reader)
 
 
 def test_a_leader_that_is_cut_off_serves_no_read() -> None:
-    """It cannot know whether it was replaced: the read waits for the next leader, for a while."""
+    """An isolated leader serves no read; the read waits for a new leader and then times out."""
     nodes = Ensemble()
     nodes.elect("a")
     nodes.isolate("a")
-    answered = nodes.read("a")
+    results = nodes.read("a")
     nodes.until(lambda: not nodes.core("a").is_leader)
-    assert answered == []
+    assert results == []
     nodes.pass_time(2 * TIMING.election_max)
-    assert [type(answer) for answer in answered] == [NoLeader]
+    assert [type(result) for result in results] == [NoLeader]
 
 
-def test_an_answer_of_an_earlier_round_confirms_nothing() -> None:
-    """Only what a voter says after the read arrived proves that the leader still leads."""
+def test_a_response_to_an_earlier_round_confirms_nothing() -> None:
+    """Only responses to heartbeats sent after a read arrived can confirm that read."""
     nodes = Ensemble()
     nodes.elect("a")
     nodes.held |= {("b", "a"), ("c", "a")}
-    nodes.advance(TIMING.heartbeat)  # heartbeats that are answered, and the answers are under way
-    answered = nodes.read("a")
+    nodes.advance(TIMING.heartbeat)  # the responses to these heartbeats stay in flight
+    results = nodes.read("a")
     nodes.held |= {("a", "b"), ("a", "c")}
     nodes.held -= {("b", "a"), ("c", "a")}
     nodes.settle()
-    assert answered == []
+    assert results == []
     nodes.held.clear()
     nodes.settle()
-    assert answered == [None]
+    assert results == [None]
 
 
 def test_a_new_leader_reads_only_after_its_first_entry_is_committed() -> None:
-    """Before, it does not know how far the cluster has committed (thesis §6.4)."""
+    """A new leader serves reads only after its first commit shows the commit index (thesis
+    §6.4)."""
     nodes = Ensemble()
     nodes.alter = hold(nodes, "append_reply")
     nodes.until(lambda: nodes.core("a").is_leader)
-    answered = nodes.read("a")
+    results = nodes.read("a")
     nodes.settle()
-    assert answered == []
+    assert results == []
     nodes.alter = lambda sent: sent.message
     nodes.held.clear()
     nodes.settle()
-    assert answered == [None]
+    assert results == [None]
 
 
 def test_a_new_leader_serves_nothing_older_than_its_predecessor() -> None:
-    """It does not know yet that `x` is committed, and a voter that lacks it confirms the round."""
+    """A new leader's first read includes a write that it did not yet know was committed."""
     nodes = Ensemble()
     nodes.elect("a")
     nodes.favour("b")
@@ -112,57 +113,58 @@ def test_a_new_leader_serves_nothing_older_than_its_predecessor() -> None:
     nodes.alter = hold(nodes, "response_vote")
     nodes.until(lambda: nodes.core("b").is_candidate)
     seen: list[tuple[object, bool]] = []
-    nodes.core("b").read(lambda answer: seen.append((answer, "x" in nodes.values("b"))))
+    nodes.core("b").read(lambda result: seen.append((result, "x" in nodes.values("b"))))
     nodes.held.clear()
     nodes.settle()
     assert seen == [(None, True)]
 
 
-def test_reads_of_one_moment_share_a_round() -> None:
-    """A hundred reads cost each follower one message."""
+def test_simultaneous_reads_share_a_round() -> None:
+    """A hundred simultaneous reads cost one message per follower."""
     nodes = Ensemble()
     nodes.elect("a")
     nodes.settle()
     nodes.traffic.clear()
-    told: list[object] = []
+    results: list[object] = []
     for _ in range(100):
-        nodes.core("a").read(told.append)
+        nodes.core("a").read(results.append)
     nodes.step("a")
     nodes.settle()
-    assert told == [None] * 100
+    assert results == [None] * 100
     assert len(nodes.sent("a", "append_entries")) == 2
 
 
 def test_a_read_without_a_leader_fails_after_a_while() -> None:
-    """Definitely, because nothing was asked of anybody."""
+    """A read that never reaches a leader times out with the definite error `NoLeader`."""
     nodes = Ensemble()
-    answered = nodes.read("a")
+    results = nodes.read("a")
     nodes.isolate("a")
     nodes.pass_time(2 * TIMING.election_max)
-    assert [type(answer) for answer in answered] == [NoLeader]
+    assert [type(result) for result in results] == [NoLeader]
 
 
-def test_a_read_at_a_follower_is_asked_again_when_its_session_breaks() -> None:
-    """The leader may still have answered, but a read that is asked again does no harm."""
+def test_a_follower_retries_a_read_after_a_disconnect() -> None:
+    """A follower retries a read after reconnecting to the leader, which is harmless to repeat."""
     nodes = Ensemble()
     nodes.elect("a")
     nodes.held.add(("a", "b"))
-    answered = nodes.read("b")
+    results = nodes.read("b")
     nodes.cut("a", "b")
-    assert answered == []
+    assert results == []
     nodes.held.clear()
     nodes.join("a", "b")
     nodes.pass_time(2 * TIMING.heartbeat)
-    assert answered == [None]
+    assert results == [None]
 
 
 @pytest.mark.parametrize("reader", ["a", "c"])
 def test_reads_wait_for_the_next_leader(reader: str) -> None:
-    """Those that a leader or one of its followers had asked for when it was cut off."""
+    """Reads pending on a leader or follower when the leader is cut off complete under the next
+    one."""
     nodes = Ensemble()
     nodes.elect("a")
     nodes.held |= {("b", "a"), ("c", "a")}
-    answered = nodes.read(reader)
+    results = nodes.read(reader)
     nodes.favour("b")
     nodes.isolate("a")
     nodes.until(lambda: nodes.core("b").ready_to_lead)
@@ -171,4 +173,4 @@ def test_reads_wait_for_the_next_leader(reader: str) -> None:
         nodes.join("a", other)
     nodes.pass_time(TIMING.election_min)
     assert nodes.core("a").leader == "b"
-    assert answered == [None]
+    assert results == [None]

@@ -1,17 +1,17 @@
-"""The leader's view of one follower: one probe at a time, a window in flight, no way back."""
+"""The leader's `Progress` for one follower: probing, the in-flight window and commit notices."""
 
 from cluster.raft.replication import WINDOW_BYTES, Progress
 
 
 def matched(match: int) -> Progress:
-    """A peer that has answered that it has everything up to `match`."""
+    """Return the progress of a peer that has acknowledged everything up to `match`."""
     progress = Progress(match + 1, True)
     progress.acknowledged(match)
     return progress
 
 
-def test_a_new_peer_is_asked_with_one_message() -> None:
-    """Until its first success its log may differ, so that only one probe is under way."""
+def test_a_new_peer_gets_one_probe_at_a_time() -> None:
+    """A new peer gets one probe at a time until the first success, because its log may differ."""
     progress = Progress(10, True)
     assert progress.can_send(9)
     progress.sent_probe = True
@@ -21,8 +21,8 @@ def test_a_new_peer_is_asked_with_one_message() -> None:
     assert not progress.can_send(9)
 
 
-def test_who_is_away_or_gets_a_snapshot_is_sent_no_entries() -> None:
-    """Nothing is queued for a session that does not exist."""
+def test_a_disconnected_or_snapshotting_peer_gets_no_entries() -> None:
+    """No entries are sent to a peer that is disconnected or is receiving a snapshot."""
     progress = matched(5)
     progress.connected = False
     assert not progress.can_send(9)
@@ -31,7 +31,7 @@ def test_who_is_away_or_gets_a_snapshot_is_sent_no_entries() -> None:
 
 
 def test_the_window_bounds_what_is_in_flight() -> None:
-    """It opens again as entries are acknowledged, each message as a whole."""
+    """The window closes at WINDOW_BYTES and reopens as whole messages are acknowledged."""
     progress = matched(5)
     progress.sent(7, WINDOW_BYTES - 1)
     progress.sent(8, 1)
@@ -43,8 +43,8 @@ def test_the_window_bounds_what_is_in_flight() -> None:
     assert progress.can_send(9)
 
 
-def test_an_old_acknowledgement_takes_nothing_back() -> None:
-    """Neither what the peer has nor what is sent next ever goes back by a success (defect B)."""
+def test_a_stale_acknowledgement_is_ignored() -> None:
+    """A stale acknowledgement lowers neither `match` nor `next` (defect B)."""
     progress = matched(5)
     progress.sent(9, 100)
     progress.acknowledged(8)
@@ -53,7 +53,7 @@ def test_an_old_acknowledgement_takes_nothing_back() -> None:
 
 
 def test_a_restart_is_a_new_flight() -> None:
-    """It never asks for what the peer is known to have, and answers of the old one are told."""
+    """A restart probes from above `match` with a new flight number, which marks old replies."""
     progress = matched(5)
     progress.sent(9, 100)
     progress.sent_commit = 5
@@ -63,8 +63,9 @@ def test_a_restart_is_a_new_flight() -> None:
     assert progress.can_send(5)
 
 
-def test_a_peer_lacks_a_commit_that_it_could_have_and_was_not_told() -> None:
-    """Only as far as it has the entries, and only while it is there."""
+def test_lacks_commit_covers_only_matched_entries() -> None:
+    """A connected peer needs a commit notice only for entries that it has and was not notified
+    of."""
     progress = matched(5)
     assert progress.lacks_commit(7)
     progress.sent_commit = 5
@@ -76,7 +77,7 @@ def test_a_peer_lacks_a_commit_that_it_could_have_and_was_not_told() -> None:
 
 
 def test_a_commit_is_awaited_when_a_caller_at_the_peer_waits_for_it() -> None:
-    """Not before it is committed, and not once the peer was told."""
+    """A peer awaits a commit from when its caller's entry is committed until it is notified."""
     progress = matched(9)
     progress.sent_commit, progress.awaited = 5, 7
     assert not progress.is_awaiting(6)

@@ -1,4 +1,4 @@
-"""Bringing a copy of the state to a peer: chunks lost, repeated, garbled, or not needed at all."""
+"""Sending a snapshot to a peer, with chunks that are lost, repeated, corrupted or unnecessary."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BOUNDS = Bounds(snapshot_chunk_bytes=40)
 
 
 def behind(name: str = "c") -> Ensemble:
-    """`a` leads, and its log no longer has what `name`, just connected again, needs next."""
+    """Return a cluster whose leader `a` has compacted entries that the reconnected `name` needs."""
     nodes = Ensemble(bounds=BOUNDS)
     nodes.elect("a")
     nodes.isolate(name)
@@ -42,7 +42,7 @@ def caught_up(nodes: Ensemble, name: str) -> bool:
 
 
 def test_a_peer_gets_the_state_in_chunks() -> None:
-    """One in flight, each answered; then it has the same values and follows the log again."""
+    """A lagging peer installs a snapshot chunk by chunk and then follows the log again."""
     nodes = behind()
     nodes.until(lambda: caught_up(nodes, "c"))
     assert len(nodes.values("c")) == KEYS
@@ -61,8 +61,8 @@ def test_a_peer_gets_the_state_in_chunks() -> None:
 
 
 @pytest.mark.parametrize("kind", ["snapshot_chunk", "snapshot_reply"])
-def test_a_lost_chunk_or_answer_is_made_up_for(kind: str) -> None:
-    """After a while the chunk is sent again; the receiver takes it once."""
+def test_a_lost_chunk_or_reply_causes_a_resend(kind: str) -> None:
+    """After a lost chunk or reply, the chunk is resent and the snapshot is installed once."""
     nodes = behind()
     lost: list[int] = []
 
@@ -83,7 +83,7 @@ def test_a_lost_chunk_or_answer_is_made_up_for(kind: str) -> None:
 
 
 def test_a_repeated_chunk_is_written_once() -> None:
-    """A resent chunk may cross its answer."""
+    """A duplicate chunk, such as a resend that crossed its reply, is written only once."""
     nodes = behind()
     nodes.until(lambda: len(nodes.sent("a", "snapshot_chunk")) > 0)
     again = [("a", sent.message) for sent in nodes.sent("a", "snapshot_chunk")]
@@ -92,8 +92,8 @@ def test_a_repeated_chunk_is_written_once() -> None:
     assert nodes.values("c") == nodes.values("a")
 
 
-def test_a_copy_that_arrives_garbled_is_thrown_away() -> None:
-    """The digest of the whole does not fit: nothing is touched, and the copy begins again."""
+def test_a_corrupted_snapshot_is_discarded() -> None:
+    """A snapshot with the wrong digest is discarded and sent again from the start."""
     nodes = behind()
     garbled: list[int] = []
 
@@ -112,8 +112,8 @@ def test_a_copy_that_arrives_garbled_is_thrown_away() -> None:
     assert nodes.drivers["c"].snapshots.installed == 1
 
 
-def test_a_receiver_that_restarts_is_sent_the_copy_anew() -> None:
-    """It has the beginning no more, and says so; until the last chunk its log is untouched."""
+def test_a_restarted_receiver_gets_the_snapshot_again() -> None:
+    """A receiver that restarts mid-transfer keeps its log and gets the snapshot from the start."""
     nodes = behind()
     log = nodes.core("c").log
     nodes.alter = lambda sent: (
@@ -136,14 +136,17 @@ def test_a_receiver_that_restarts_is_sent_the_copy_anew() -> None:
     assert nodes.values("c") == nodes.values("a")
 
 
-def test_a_copy_that_the_log_covers_discards_nothing() -> None:
-    """Entries acknowledged to an earlier leader may be the only second copy (Fig. 13, step 6)."""
+def test_a_snapshot_that_the_log_covers_discards_nothing() -> None:
+    """A snapshot that the log already covers discards no entries (Fig. 13, step 6).
+
+    Entries acknowledged to an earlier leader may be the only second copy.
+    """
     nodes = Ensemble()
     nodes.elect("a")
     for number in range(KEYS):
         nodes.propose("a", f"key-{number}")
         nodes.settle()
-    nodes.held |= {("a", "c"), ("c", "a")}  # c has the entries and does not know of their commit
+    nodes.held |= {("a", "c"), ("c", "a")}  # c has the entries but does not know they are committed
     core, source = nodes.core("c"), nodes.core("a")
     committed = core.log.get(core.commit_index)
     assert committed is not None
@@ -163,11 +166,11 @@ def test_a_copy_that_the_log_covers_discards_nothing() -> None:
         nodes.propose("a", "more")
         nodes.held.clear()
         nodes.settle()
-        compact(nodes, "c")  # in the next round the entry is applied and cut
+        compact(nodes, "c")  # in the next iteration the entry is applied and compacted
 
 
-def test_only_the_leader_is_believed() -> None:
-    """An earlier leader's copy, or a follower's, starts nothing and gets no answer."""
+def test_only_the_current_leader_can_send_a_snapshot() -> None:
+    """A snapshot chunk from an earlier term or from a follower is ignored without a reply."""
     nodes = behind()
     nodes.until(lambda: len(nodes.sent("a", "snapshot_chunk")) > 0)
     (first, *_) = nodes.sent("a", "snapshot_chunk")
@@ -180,8 +183,8 @@ def test_only_the_leader_is_believed() -> None:
     assert not nodes.drivers["c"].snapshots.receiving
 
 
-def test_a_leader_that_loses_its_term_lets_go_of_copies() -> None:
-    """The next leader begins one of its own, which replaces the half-received one."""
+def test_a_new_leaders_snapshot_replaces_a_partial_one() -> None:
+    """A new leader's snapshot replaces one that was partly received from the previous leader."""
     nodes = behind()
     nodes.alter = lambda sent: (
         None
@@ -201,7 +204,7 @@ def test_a_leader_that_loses_its_term_lets_go_of_copies() -> None:
 
 
 class Source:
-    """A copy that knows whether it was closed."""
+    """A fake snapshot that records whether it was closed."""
 
     size = 1
 
@@ -218,7 +221,7 @@ class Source:
 
 
 class Copies:
-    """A store whose copies are ready when the test says so."""
+    """A fake store whose snapshots become ready when the test says so."""
 
     def __init__(self) -> None:
         self.asked: list[Callable[[SnapshotSource | None], None]] = []
@@ -231,7 +234,7 @@ class Copies:
 
 
 def sending(nodes: Ensemble) -> tuple[Snapshots, Copies]:
-    """The leader's side alone, once a peer needs a copy."""
+    """Return a standalone sender and its store, once a peer needs a snapshot."""
     nodes.alter = lambda sent: None if sent.message["type"] == "snapshot_chunk" else sent.message
     nodes.until(lambda: bool(nodes.core("a").snapshots_due()))
     copies = Copies()
@@ -242,8 +245,8 @@ def sending(nodes: Ensemble) -> tuple[Snapshots, Copies]:
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
-def test_a_copy_that_nobody_needs_any_more_is_closed(moment: str) -> None:
-    """Whether the peer went away before the copy was ready, or after."""
+def test_an_unneeded_snapshot_is_closed(moment: str) -> None:
+    """A snapshot is closed if its peer disconnects, whether before or after it is ready."""
     nodes = behind()
     snapshots, copies = sending(nodes)
     source = Source(nodes.founders)
@@ -256,8 +259,8 @@ def test_a_copy_that_nobody_needs_any_more_is_closed(moment: str) -> None:
     assert source.closed
 
 
-def test_one_copy_is_made_at_a_time() -> None:
-    """However often the leader looks while it is being made."""
+def test_one_snapshot_is_built_at_a_time() -> None:
+    """The leader does not request another snapshot while one is being built."""
     nodes = behind()
     snapshots, copies = sending(nodes)
     for _ in range(3):
@@ -269,8 +272,8 @@ def test_one_copy_is_made_at_a_time() -> None:
     assert source.closed
 
 
-def test_without_room_for_a_copy_the_leader_asks_again_what_the_peer_needs() -> None:
-    """The peer waits; nothing else is lost, and the next copy may succeed."""
+def test_a_failed_snapshot_is_retried() -> None:
+    """If a snapshot cannot be built, the leader probes the peer again and retries later."""
     nodes = behind()
     snapshots, copies = sending(nodes)
     copies.asked[0](None)
@@ -280,8 +283,8 @@ def test_without_room_for_a_copy_the_leader_asks_again_what_the_peer_needs() -> 
     snapshots.close()
 
 
-def test_the_log_lasts_as_long_as_a_copy_is_on_its_way() -> None:
-    """What follows the copy must still be there, or one copy would follow the other."""
+def test_the_log_is_retained_during_a_snapshot_transfer() -> None:
+    """The leader keeps the entries after a snapshot in transit, or the peer would need another."""
     nodes = behind()
     began = nodes.core("a").applied_index
     nodes.until(lambda: len(nodes.sent("a", "snapshot_chunk")) > 0)

@@ -1,4 +1,4 @@
-"""Sessions between nodes: links of two halves, greetings, strangers, and names that are reused."""
+"""The peer transport: links of two sessions, handshakes, invalid peers and reused names."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PONG: Message = {"type": "pong"}
 
 
 class Node:
-    """A transport and its host, which notes what it is told."""
+    """A transport with a host that records its callbacks."""
 
     def __init__(self, network: MemoryNetwork, name: str, uid: str | None = None) -> None:
         self.name = name
@@ -38,9 +38,9 @@ class Node:
         self.elsewhere: dict[str, str] = {}
         self.transport = Transport(self, network, Random(1), server_tls=None, client_tls=None)
         self.answers = False
-        self.asks = False  # with each new link, and for the last time, as Raft does
+        self.asks = False  # send one ping per new link and never resend, as Raft does
         self.members_index = 0
-        self.dials_back_at: int | None = None  # whom it knows of such an index
+        self.dials_back_at: int | None = None  # dial back from this `members_index` on
 
     def hello(self) -> Hello:
         return Hello(self.name, self.uid, f"{self.name}:1", "cluster", [], [], self.members_index)
@@ -109,7 +109,7 @@ async def linked(a: Node, b: Node) -> None:
 
 
 async def test_a_link_is_up_when_both_have_dialled(autojump_clock: MockClock) -> None:
-    """One direction alone carries nothing; both are told once."""
+    """A link comes up only when both nodes have dialled, and then delivers messages in order."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
@@ -126,11 +126,13 @@ async def test_a_link_is_up_when_both_have_dialled(autojump_clock: MockClock) ->
     assert b.links()[0] == ("up", "a")
 
 
-async def test_what_arrives_before_the_link_is_up_waits_for_it(autojump_clock: MockClock) -> None:
-    """A node of entry version 3 sends as soon as it was greeted. An answer would go nowhere: a
-    probe of the leader would never be answered, nor repeated."""
+async def test_early_messages_are_held_until_the_link_is_up(autojump_clock: MockClock) -> None:
+    """Messages are held until the link is up, because a reply to them would be lost.
+
+    A node of entry version 3 sends right after the handshake, and a leader does not repeat a probe.
+    """
     network = MemoryNetwork()
-    network.answers_held.add("a:1")  # a has greeted b, and b does not know it yet
+    network.answers_held.add("a:1")  # b has not yet received a's handshake response
     a, b = Node(network, "a"), Node(network, "b")
     b.answers = True
     async with running(a, b):
@@ -144,8 +146,8 @@ async def test_what_arrives_before_the_link_is_up_waits_for_it(autojump_clock: M
         await until(lambda: b.received_messages == [("a", PING)])
 
 
-async def test_what_waits_for_a_link_is_bounded(autojump_clock: MockClock) -> None:
-    """A peer that goes on sending to half a link is hung up on."""
+async def test_held_messages_are_bounded(autojump_clock: MockClock) -> None:
+    """A peer that sends more than HELD_MAX messages before the link is up is disconnected."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
@@ -155,10 +157,10 @@ async def test_what_waits_for_a_link_is_bounded(autojump_clock: MockClock) -> No
     assert b.received_messages == []
 
 
-async def test_a_session_whose_other_machine_is_silent_is_replaced(
+async def test_a_silent_session_is_replaced(
     autojump_clock: MockClock,
 ) -> None:
-    """Nobody waits for TCP, which tries again after pauses that double."""
+    """A session to a silent machine is replaced without waiting for TCP's exponential backoff."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
@@ -171,8 +173,8 @@ async def test_a_session_whose_other_machine_is_silent_is_replaced(
     assert silent.close_reason == "the other machine does not answer"
 
 
-async def test_a_break_of_either_half_is_told_and_healed(autojump_clock: MockClock) -> None:
-    """Raft must know that what was under way is lost."""
+async def test_a_broken_session_is_reported_and_reconnected(autojump_clock: MockClock) -> None:
+    """When either session breaks, both nodes report the link down, and then reconnect."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
@@ -186,8 +188,9 @@ async def test_a_break_of_either_half_is_told_and_healed(autojump_clock: MockClo
             assert b.links()[-2:] == [("down", "a"), ("up", "a")]
 
 
-async def test_half_a_link_is_greeted_anew(autojump_clock: MockClock) -> None:
-    """Who was greeted before there was a reason to dial back hears of the reason later."""
+async def test_a_half_open_link_repeats_the_handshake(autojump_clock: MockClock) -> None:
+    """A half-open link repeats its handshake, so that the peer can learn of a reason to dial
+    back."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     b.dials_back_at = 7
@@ -202,7 +205,7 @@ async def test_half_a_link_is_greeted_anew(autojump_clock: MockClock) -> None:
 
 
 async def test_nothing_is_sent_on_a_link_that_is_down(autojump_clock: MockClock) -> None:
-    """It is lost, as the sender was told."""
+    """A message sent while the link is down is dropped and not delivered later."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
@@ -219,8 +222,8 @@ async def greet(network: MemoryNetwork, data: bytes, host: str = "a") -> MemoryS
     return session
 
 
-async def test_strangers_are_turned_away_and_counted(autojump_clock: MockClock) -> None:
-    """No greeting, silence, a greeting that is none: a closed connection each."""
+async def test_invalid_handshakes_are_closed_and_reported(autojump_clock: MockClock) -> None:
+    """A connection with a missing or invalid handshake is closed and reported."""
     network = MemoryNetwork()
     a = Node(network, "a")
     async with running(a):
@@ -235,7 +238,7 @@ async def test_strangers_are_turned_away_and_counted(autojump_clock: MockClock) 
 
 
 async def test_a_malformed_frame_ends_the_session(autojump_clock: MockClock) -> None:
-    """And nothing else."""
+    """A malformed frame closes only its session, and the link recovers."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):
@@ -249,8 +252,8 @@ async def test_a_malformed_frame_ends_the_session(autojump_clock: MockClock) -> 
     assert [event for event, _ in b.told].count("stranger") == 2
 
 
-async def test_who_is_refused_is_told_why(autojump_clock: MockClock) -> None:
-    """On both sides the same word, and no link."""
+async def test_both_sides_learn_the_refusal_code(autojump_clock: MockClock) -> None:
+    """Both sides of a refused handshake get the same code, and no link comes up."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     b.refusal = Refusal("wrong_cluster", "b belongs to another cluster")
@@ -262,7 +265,7 @@ async def test_who_is_refused_is_told_why(autojump_clock: MockClock) -> None:
 
 
 async def test_a_node_does_not_talk_to_itself(autojump_clock: MockClock) -> None:
-    """Its own address among the addresses to join is found out."""
+    """A node that dials its own address detects this and opens no link."""
     network = MemoryNetwork()
     a = Node(network, "a")
     async with running(a):
@@ -272,7 +275,7 @@ async def test_a_node_does_not_talk_to_itself(autojump_clock: MockClock) -> None
 
 
 async def test_two_addresses_of_one_node_do_not_take_turns(autojump_clock: MockClock) -> None:
-    """The second is left alone while the first is up."""
+    """A peer's second address is not dialled while a session to its first is up."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b) as nursery:
@@ -287,10 +290,10 @@ async def test_two_addresses_of_one_node_do_not_take_turns(autojump_clock: MockC
         assert a.transport.is_up("b")
 
 
-async def test_no_answer_is_lost_between_two_sessions_of_one_node(
+async def test_no_reply_is_lost_between_two_sessions_of_one_node(
     autojump_clock: MockClock,
 ) -> None:
-    """b has greeted a again, and sends over the older session until it hears the answer."""
+    """No reply is lost when a peer opens a second session while still sending on the first."""
     network = MemoryNetwork()
     network.answers_held.add("alias:1")
     network.calls_held.add("alias:1")
@@ -302,7 +305,7 @@ async def test_no_answer_is_lost_between_two_sessions_of_one_node(
         b.transport.dial({"a": ["a:1"]}, ["alias:1"])
         await until(lambda: ("answered", "b") in a.told)
         older, newer = network.dialled("a:1")[0], network.dialled("alias:1")[0]
-        older.held = True  # should a leave it, b learns it late
+        older.held = True  # if a closes this session, b finds out late
         assert newer.other is not None
         newer.other.let_go()
         await trio.sleep(0.1)
@@ -317,7 +320,7 @@ async def test_no_answer_is_lost_between_two_sessions_of_one_node(
 async def test_another_node_of_the_same_name_takes_the_whole_link(
     autojump_clock: MockClock,
 ) -> None:
-    """The halves of a link are never of two nodes; and the member's uid can be insisted on."""
+    """A link never mixes sessions of two uids, and `require_uid` restores the expected node."""
     network = MemoryNetwork()
     a, b = Node(network, "a"), Node(network, "b")
     async with running(a, b):

@@ -19,7 +19,7 @@ class Mixed(Ensemble):
 
 
 def written(nodes: Ensemble, value: str) -> int:
-    """The version of the entry that the leader makes of a proposal."""
+    """Propose a write and return the version of the resulting entry."""
     nodes.propose("a", value)
     nodes.settle()
     entry = nodes.core("a").log.last
@@ -30,7 +30,7 @@ def written(nodes: Ensemble, value: str) -> int:
 
 
 def mixed(old: str) -> Mixed:
-    """Three nodes under the leader `a`, some of an older release."""
+    """Return three nodes led by `a`, where those in `old` report an older release."""
     nodes = Mixed("abc")
 
     def older(sent: Sent) -> Message | None:
@@ -47,7 +47,7 @@ def mixed(old: str) -> Mixed:
 
 
 def test_one_member_of_an_older_release_holds_the_version_back() -> None:
-    """Until it comes back as a newer one; then for good, whoever goes."""
+    """The entry version stays old until the last old member upgrades, and never drops again."""
     nodes = mixed("c")
     assert written(nodes, "x") == VERSION_MIN
     nodes.old = ""
@@ -61,7 +61,10 @@ def test_one_member_of_an_older_release_holds_the_version_back() -> None:
 
 
 def test_a_change_of_members_names_the_version_that_all_know() -> None:
-    """From it on what a removed node had is forgotten; members of the first release keep it."""
+    """A membership entry has the newest version that all remaining members support.
+
+    Newer versions delete a removed node's state, while the first release keeps it.
+    """
     for old, version in (("", VERSION), ("b", HEADER_VERSION)):
         nodes = mixed(old)
         assert nodes.change("a", "removed", "c") == []
@@ -70,7 +73,7 @@ def test_a_change_of_members_names_the_version_that_all_know() -> None:
 
 
 def test_a_later_leader_knows_the_version_from_its_state() -> None:
-    """Even if it never met one of the members."""
+    """A new leader uses the agreed version from its state, even if it has not met every member."""
     versions = EntryVersions()
     assert versions.newest(["b", "c"]) == VERSION_MIN
     versions.agreed = VERSION
@@ -78,12 +81,12 @@ def test_a_later_leader_knows_the_version_from_its_state() -> None:
 
 
 def test_a_node_alone_writes_the_newest_version() -> None:
-    """There is nobody to wait for."""
+    """A node without peers writes the newest entry version."""
     assert EntryVersions().newest([]) == VERSION
 
 
-def test_a_peer_of_a_release_to_come_asks_for_nothing_that_this_one_does_not_know() -> None:
-    """The version written is one of ours."""
+def test_a_newer_peer_does_not_raise_the_version_above_ours() -> None:
+    """A peer from a newer release does not raise the version above our own."""
     versions = EntryVersions()
     versions.record("b", VERSION + 5)
     assert versions.newest(["b"]) == VERSION

@@ -1,4 +1,4 @@
-"""`raft.db-wal` after a kill -9 or a power loss: what had been synced is there, or is missed."""
+"""`raft.db-wal` after kill -9 or a power loss: synced data is intact, or its loss is detected."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from tests.raft.log_disks import Content, SqliteDisk, content, fill
 
 HEADER, FRAME = 32, 24 + 4096
 STRADDLING = 42
-"""This frame, and each 64th after it, has its commit field in another sector than its salts."""
+"""This frame, and every 64th after it, has its commit field and salts in different sectors."""
 
 MIXED = [1, 1, 12, 1, 30, 2, 12, 12]
 SINGLE = [100, *[1] * 15]  # the last two are frames 42 and 43
-WIDE = [100, 1, 72, 4]  # frame 42 ends the last but one
+WIDE = [100, 1, 72, 4]  # frame 42 ends the next-to-last transaction
 
 
 def written(folder: Path, sizes: list[int], *, used_before: bool = False) -> tuple[Path, Content]:
-    """A killed node's log: a transaction with each number of entries, of 700 bytes."""
+    """Create a killed node's log, with one transaction of 700-byte entries for each size."""
     disk = SqliteDisk(folder)
-    if used_before:  # there are frames of an earlier round in the file
+    if used_before:  # leave frames from before a checkpoint in the file
         fill(disk.log, 2, 2000)
         disk.log.commit()
         disk.log._connection.wal_checkpoint()
@@ -42,7 +42,7 @@ def written(folder: Path, sizes: list[int], *, used_before: bool = False) -> tup
 
 
 def transactions(wal: bytes) -> list[range]:
-    """The frames of each, counted from 1, as long as the salts are those of the file."""
+    """Return each transaction's frame numbers, from 1, while the salts match the file header."""
     found: list[range] = []
     begin = 1
     for number in range(1, (len(wal) - HEADER) // FRAME + 1):
@@ -56,8 +56,10 @@ def transactions(wal: bytes) -> list[range]:
 
 
 def reopened(path: Path, wal: bytes) -> Content | None:
-    """What a node finds in a copy with this write-ahead file; None if it refuses the log, and then
-    it does so again."""
+    """Open a copy with this write-ahead log, and return its content or None if it is rejected.
+
+    A rejection must leave the file unchanged and repeat on the next open.
+    """
     copy = path.parent.with_name("copy") / path.name
     copy.parent.mkdir()
     shutil.copy(path, copy)
@@ -87,8 +89,8 @@ def flipped(data: bytes, position: int, mask: int) -> bytes:
 def test_a_flip_before_the_last_transaction_is_noticed(
     tmp_path: Path, sizes: list[int], used_before: bool
 ) -> None:
-    """In any frame of it, in its header or its page: the log is refused, now and at the next start;
-    a flip in the last transaction is harmless, noticed, or costs that transaction."""
+    """A flipped byte in any frame rejects the log, except that the last transaction may just be
+    lost."""
     path, expected = written(tmp_path, sizes, used_before=used_before)
     wal = path.with_name("raft.db-wal").read_bytes()
     assert reopened(path, wal) == expected
@@ -97,12 +99,12 @@ def test_a_flip_before_the_last_transaction_is_noticed(
     random = Random(1)
     in_page = [24, 24 + random.randrange(4096), 24 + 3700, FRAME - 1]
     for frames in found:
-        # in the last two damage shows in the fewest places: every byte of the header
+        # damage is hardest to detect in the last two, so flip every header byte
         header = range(24) if frames in found[-2:] else range(1, 24, 4)
         for number in frames:
             for place in [*header, *in_page]:
                 position = HEADER + (number - 1) * FRAME + place
-                # without its commit field a transaction seems to be the beginning of the next
+                # without its commit field, a transaction looks like the start of the next
                 mask = wal[position] or random.randrange(1, 256)
                 after = reopened(path, flipped(wal, position, mask))
                 if frames is found[-1]:
@@ -112,7 +114,7 @@ def test_a_flip_before_the_last_transaction_is_noticed(
 
 
 def test_a_flip_in_the_header_of_the_file_is_noticed(tmp_path: Path) -> None:
-    """SQLite would forget all of the file, and also a single transaction was durable after it."""
+    """A flipped byte in the file header is detected, because SQLite would ignore the whole file."""
     for sizes in ([3, 4, 5], [1]):
         folder = tmp_path / str(len(sizes))
         folder.mkdir()
@@ -124,9 +126,9 @@ def test_a_flip_in_the_header_of_the_file_is_noticed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sizes", [SINGLE, WIDE], ids=["single", "wide"])
-def test_the_straddling_frame_is_met(tmp_path: Path, sizes: list[int]) -> None:
-    """The flips above reach the place where a sector ends in a frame's header, where little is
-    known: in the last transaction but one."""
+def test_the_test_data_covers_the_straddling_frame(tmp_path: Path, sizes: list[int]) -> None:
+    """The test data ends its next-to-last transaction with a frame header that spans two
+    sectors."""
     assert (HEADER + (STRADDLING - 1) * FRAME + 8) % 512 == 0
     path, _ = written(tmp_path, sizes)
     found = transactions(path.with_name("raft.db-wal").read_bytes())
@@ -135,8 +137,7 @@ def test_the_straddling_frame_is_met(tmp_path: Path, sizes: list[int]) -> None:
 
 @pytest.mark.slow
 def test_a_torn_last_transaction_is_accepted(tmp_path: Path) -> None:
-    """Whatever sectors of it are missing, new file or used one: all before it is there. What was
-    torn is gone for good, so that the next transaction can be torn as well."""
+    """Whichever sectors of the last transaction are missing, all earlier transactions survive."""
     for used_before in (False, True):
         folder = tmp_path / str(used_before)
         folder.mkdir()
@@ -146,7 +147,7 @@ def test_a_torn_last_transaction_is_accepted(tmp_path: Path) -> None:
         assert STRADDLING in last
         begin, end = HEADER + (last[0] - 1) * FRAME, HEADER + last[-1] * FRAME
         before = bytearray(wal)
-        for number in last:  # of an earlier round: other salts, and each one ends a transaction
+        for number in last:  # stale frames: different salts, and each one ends a transaction
             offset = HEADER + (number - 1) * FRAME
             rest = Random(number).randbytes(FRAME - 8)
             before[offset : offset + FRAME] = struct.pack(">II", number, 9) + rest
@@ -156,8 +157,8 @@ def test_a_torn_last_transaction_is_accepted(tmp_path: Path) -> None:
             torn = bytearray(wal)
             for sector in range(begin // 512, end // 512 + 1):
                 if random.random() < share or sector == begin // 512:
-                    place = slice(max(begin, sector * 512), min(end, sector * 512 + 512))
-                    torn[place] = before[place] if used_before else bytes(len(torn[place]))
+                    span = slice(max(begin, sector * 512), min(end, sector * 512 + 512))
+                    torn[span] = before[span] if used_before else bytes(len(torn[span]))
             if random.random() < 0.3:
                 del torn[random.randrange(begin, end) :]
             after = reopened(path, bytes(torn))
@@ -165,8 +166,8 @@ def test_a_torn_last_transaction_is_accepted(tmp_path: Path) -> None:
             assert after[2] == expected[2][:-150]
 
 
-def test_nothing_of_a_torn_transaction_outlives_the_opening(tmp_path: Path) -> None:
-    """Else a shorter one written in its place, torn in turn, would stand before the rest of it."""
+def test_opening_removes_a_torn_transaction(tmp_path: Path) -> None:
+    """Opening removes a torn transaction, or its remains could follow a shorter torn one later."""
     path, expected = written(tmp_path, [3, 60])
     wal = path.with_name("raft.db-wal")
     first = transactions(wal.read_bytes())[-1][0]
@@ -182,8 +183,8 @@ def test_nothing_of_a_torn_transaction_outlives_the_opening(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("wal", [b"", b"\0" * 5, bytes(HEADER), bytes(3 * FRAME), b"torn"])
-def test_a_file_without_a_frame_is_no_damage(tmp_path: Path, wal: bytes) -> None:
-    """Its header had not been synced, and so nothing stands behind it."""
+def test_a_file_without_frames_is_not_corrupt(tmp_path: Path, wal: bytes) -> None:
+    """A write-ahead log without a valid frame is accepted, because its header was never synced."""
     SqliteLog.create(tmp_path / "0.db")
     path = tmp_path / "there" / "raft.db"
     path.parent.mkdir()
