@@ -1,7 +1,7 @@
-"""Our class on the bench: the production `Core` and `Driver`, on the simulator's log and toy state.
+"""A `Laboratory` for the production `Core` and `Driver`, with a simulated log and a toy state.
 
-Every message makes the round trip through msgpack, a delivery is one step of the driver, and a
-crash is a power loss: what was not committed to the log, or checkpointed, is gone.
+Every message makes a round trip through msgpack, and each delivery is one driver step. A crash is a
+power loss: anything not committed to the log or checkpointed is lost.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ CopyReady = Callable[[SnapshotSource | None], None]
 
 
 class LongestTimeout(Random):
-    """Always the longest election timeout: who stands for election, the schedule says."""
+    """Always picks the longest election timeout, so that the schedule chooses the candidate."""
 
     def uniform(self, a: float, b: float) -> float:
         return b
 
 
 class WatchedState(ToyState):
-    """Remembers every write that it ever applied. While `busy`, a copy of it is not ready yet."""
+    """Records every write that it ever applied, and delays snapshots while `busy` is set."""
 
     def __init__(self, members: Membership) -> None:
         super().__init__(members)
@@ -56,13 +56,13 @@ class WatchedState(ToyState):
 
     def copied(self) -> None:
         self.busy = False
-        asked, self._asked = self._asked, []
-        for ready in asked:
+        callbacks, self._asked = self._asked, []
+        for ready in callbacks:
             super().copy(ready)
 
 
 class HardenedLaboratory(Laboratory):
-    """`Core` with its default timing. Each write is an entry of its own, as on the stock bench."""
+    """Runs `Core` with its default timing. Each write is a separate entry, as with stock."""
 
     def __init__(self, names: Iterable[str], core_class: type[Core] = Core) -> None:
         super().__init__(names)
@@ -71,9 +71,11 @@ class HardenedLaboratory(Laboratory):
         self.heartbeat_s = self._timing.heartbeat
         self.election_min_s = self._timing.election_min
         self.election_max_s = self._timing.election_max
-        founders = Membership(Member(name, f"uid-{name}", name, "voter") for name in self.names)
+        initial_members = Membership(
+            Member(name, f"uid-{name}", name, "voter") for name in self.names
+        )
         self._platters = {name: Platter() for name in self.names}
-        self._states = {name: WatchedState(founders) for name in self.names}
+        self._states = {name: WatchedState(initial_members) for name in self.names}
         self._drivers: dict[str, Driver] = {}
         self.power_on()
 
@@ -152,21 +154,21 @@ class HardenedLaboratory(Laboratory):
         return list(self._states[name].rows.values)
 
     def ever_applied(self, name: str) -> list[str]:
-        """Every write that the node ever applied, whether or not its state still has it."""
+        """Return every write that the node ever applied, even if it is no longer in its state."""
         return self._states[name].ever_applied
 
     def _step(self, name: str, arrived: list[tuple[str, Any]]) -> None:
         driver = self._drivers[name]
         try:
             more = driver.step(self.clock(name), arrived)
-            while more:  # work that waits for nobody is done at once, as in the engine
+            while more:  # finish ready work immediately, as the engine does
                 more = driver.step(self.clock(name), [])
         except Exception as error:
             raise Crashed(name, error) from error
 
 
 def _labels(command: bytes) -> tuple[str, ...]:
-    if command[:1] != b"\x00":  # the base that a snapshot leaves has no command at all
+    if command[:1] != b"\x00":  # the base entry left by a snapshot has no command
         return ()
     return tuple(msgpack.unpackb(payload)[3][0] for payload in msgpack.unpackb(command[1:])[3])
 

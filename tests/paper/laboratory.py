@@ -1,9 +1,10 @@
-"""A cluster on the bench: nodes, links and clocks, all of them moved by hand.
+"""A test harness in which the test controls a cluster's nodes, links and clocks.
 
-A schedule (`schedules.py`) is written against `Laboratory` and knows nothing of the class under
-test; a subclass puts that class on the bench. Links are FIFO sessions: a message waits until it is
-delivered, and a cut loses what is under way. Each node has its own clock, which moves only when
-the schedule says so (or by the stated cost of reading it). No threads, sockets or real time.
+A schedule (`schedules.py`) is written against `Laboratory` and does not depend on the Raft
+implementation, which a subclass supplies. Links are FIFO sessions: a message waits until it is
+delivered, and cutting a link drops the messages in flight. Each node has its own clock, which
+advances only when the schedule says so (or by a stated cost per read). There are no threads,
+sockets or real time.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from itertools import permutations
 from typing import Any
 
 MESSAGES_MAX = 20_000
-"""More than this in one exchange is a node that never falls silent."""
+"""More messages than this in one exchange mean that a node never stops sending."""
 CAMPAIGN_TRIES = 4
-"""Elections held by hand have no rivals, so that one is enough; pre-vote may cost another."""
+"""A scripted election has no rivals, so one try is enough; pre-vote may need another."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One log entry as a schedule sees it, with the labels of the clients' writes in it."""
+    """A log entry as a schedule sees it, with the labels of the client writes in it."""
 
     index: int
     term: int
@@ -32,7 +33,7 @@ class Entry:
 
 
 class Outcome(Enum):
-    """What the one who asked was told."""
+    """The response that a client received."""
 
     NOTHING = "nothing"
     ACKNOWLEDGED = "acknowledged"
@@ -42,7 +43,7 @@ class Outcome(Enum):
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A write or a membership change, and its answer."""
+    """A write or a membership change, and its outcome."""
 
     label: str
     node: str
@@ -50,7 +51,7 @@ class Request:
 
 
 class Crashed(Exception):
-    """The class under test raised: in production its process would be gone."""
+    """The implementation raised an exception that would crash its process in production."""
 
     def __init__(self, node: str, error: Exception) -> None:
         super().__init__(f"node {node} raised {type(error).__name__}: {error}")
@@ -59,7 +60,7 @@ class Crashed(Exception):
 
 
 class Laboratory(ABC):
-    """The bench. Subclasses say how a node is built, driven and read."""
+    """The base harness. Subclasses define how a node is built, driven and inspected."""
 
     heartbeat_s: float
     election_min_s: float
@@ -79,35 +80,35 @@ class Laboratory(ABC):
         self._running: set[str] = set()
 
     def power_on(self) -> None:
-        """Start every node and join every pair."""
+        """Start every node and connect every pair."""
         for name in self.names:
             self.restart(name)
 
-    # what a subclass supplies
+    # implemented by subclasses
 
     @abstractmethod
     def start(self, name: str) -> None:
-        """Build the node from what its disk holds."""
+        """Build the node from the contents of its disk."""
 
     @abstractmethod
     def stop(self, name: str) -> None:
-        """The process dies; only what is durable stays."""
+        """Kill the node, keeping only its durable state."""
 
     @abstractmethod
     def drive(self, name: str) -> None:
-        """One tick of the node at its present clock, messages out and entries applied."""
+        """Run one tick at the node's current time, sending messages and applying entries."""
 
     @abstractmethod
     def receive(self, source: str, target: str, message: Any) -> None:
-        """Hand a message to the target; what it answers goes on its links."""
+        """Pass a message to the target, and queue its responses on its links."""
 
     @abstractmethod
     def link_changed(self, name: str, peer: str, up: bool) -> None:
-        """Tell a node that a session to a peer began or ended."""
+        """Notify a node that a session to a peer started or ended."""
 
     @abstractmethod
     def submit(self, request: Request, size: int) -> None:
-        """Hand the node a client's write of about `size` bytes (0: only the label)."""
+        """Submit a client write of about `size` bytes, or only its label if `size` is 0."""
 
     @abstractmethod
     def submit_removal(self, request: Request, member: str) -> None:
@@ -115,11 +116,11 @@ class Laboratory(ABC):
 
     @abstractmethod
     def compact(self, name: str) -> None:
-        """Cut the node's log at what it has applied, leaving a snapshot instead."""
+        """Compact the node's log up to its applied index, leaving a snapshot."""
 
     @abstractmethod
     def begin_compaction(self, name: str) -> None:
-        """Begin to compact; the snapshot is still being made when the node ticks next."""
+        """Start a compaction whose snapshot is still being built at the node's next tick."""
 
     @abstractmethod
     def leads(self, name: str) -> bool: ...
@@ -132,11 +133,11 @@ class Laboratory(ABC):
 
     @abstractmethod
     def voters(self, name: str) -> list[str]:
-        """The configuration that the node goes by, itself included if it is a voter."""
+        """Return the voters in the node's current configuration, possibly including itself."""
 
     @abstractmethod
     def applied(self, name: str) -> list[str]:
-        """The labels in the node's state machine, in order."""
+        """Return the labels in the node's state machine, in order."""
 
     # clocks and ticks
 
@@ -144,12 +145,12 @@ class Laboratory(ABC):
         return self._clocks[name]
 
     def pass_time(self, seconds: float, *names: str) -> None:
-        """Move the clocks of these nodes, and of no other."""
+        """Advance the clocks of these nodes only."""
         for name in names:
             self._clocks[name] += seconds
 
     def tick(self, *names: str) -> None:
-        """One heartbeat period passes on these nodes, one after the other, and each ticks."""
+        """Advance each of these nodes in turn by one heartbeat period, and tick it."""
         for name in names:
             self.pass_time(self.heartbeat_s * 1.01, name)  # deadlines are compared strictly
             self.drive(name)
@@ -157,7 +158,7 @@ class Laboratory(ABC):
     # links
 
     def post(self, source: str, target: str, message: Any) -> None:
-        """A node sends. Without a session the message is gone."""
+        """Queue a message, or drop it if there is no session."""
         self.sent += 1
         if (source, target) in self._joined:
             self._links[source, target].append(message)
@@ -169,7 +170,7 @@ class Laboratory(ABC):
         return len(self._links[source, target])
 
     def deliver(self, source: str, target: str, count: int | None = None) -> int:
-        """Deliver the oldest `count` messages (default: those that wait now); how many it were."""
+        """Deliver the oldest `count` messages (default: all queued), and return how many."""
         link = self._links[source, target]
         count = len(link) if count is None else min(count, len(link))
         for _ in range(count):
@@ -177,7 +178,7 @@ class Laboratory(ABC):
         return count
 
     def exchange(self, *names: str) -> None:
-        """Deliver between these nodes until nothing waits."""
+        """Deliver messages between these nodes until none are queued."""
         delivered = 0
         while moved := sum(self.deliver(*pair) for pair in permutations(names, 2)):
             delivered += moved
@@ -192,7 +193,7 @@ class Laboratory(ABC):
                 self.link_changed(source, target, True)
 
     def cut(self, one: str, other: str) -> None:
-        """End the session between two nodes until `join`: what is under way is lost."""
+        """Disconnect two nodes until `join`, dropping the messages in flight."""
         self._apart |= {(one, other), (other, one)}
         self._end_session(one, other)
 
@@ -218,14 +219,14 @@ class Laboratory(ABC):
     # processes
 
     def crash(self, name: str) -> None:
-        """The node dies: its sessions end, and what its disk did not have is gone."""
+        """Crash the node, ending its sessions and losing anything that is not on its disk."""
         self._running.discard(name)
         for peer in self._peers(name):
             self._end_session(name, peer)
         self.stop(name)
 
     def restart(self, name: str) -> None:
-        """Start the node from its disk, and join it to those that the schedule has not cut off."""
+        """Start the node from its disk, and connect it to the peers that are not cut off."""
         self.start(name)
         self._running.add(name)
         for peer in self._peers(name):
@@ -235,7 +236,7 @@ class Laboratory(ABC):
     # clients
 
     def write(self, node: str, *labels: str, size: int = 0) -> list[Request]:
-        """Hand the node one write per label, each an entry of its own."""
+        """Submit one write per label to the node, each as a separate entry."""
         requests = [Request(label, node) for label in labels]
         self.requests += requests
         for request in requests:
@@ -248,19 +249,19 @@ class Laboratory(ABC):
         self.submit_removal(request, member)
         return request
 
-    # larger moves
+    # compound steps
 
     def run(self, *names: str, rounds: int = 8) -> None:
-        """Heartbeat periods in which these nodes tick and talk to each other at once."""
+        """Run heartbeat periods in which these nodes tick and exchange messages immediately."""
         for _ in range(rounds):
             for name in names:
                 self.tick(name)
                 self.exchange(*names)
 
     def elect(self, name: str, *voters: str) -> None:
-        """Make `name` the leader with these votes. What it sends as a leader waits on its links."""
+        """Elect `name` with these voters. Its first messages as leader stay queued."""
         for _ in range(CAMPAIGN_TRIES):
-            # a voter may be loyal to a leader that it heard from within the shortest timeout
+            # a voter may refuse if it heard from a leader within the shortest timeout
             self.pass_time(self.election_min_s * 1.01, *voters)
             self.pass_time(self.election_max_s * 1.01, name)
             self.drive(name)
@@ -272,18 +273,18 @@ class Laboratory(ABC):
                         return
         raise AssertionError(f"{name} was not elected by {voters}")
 
-    # judgement
+    # checks
 
     def acknowledged(self) -> list[str]:
         return [item.label for item in self.requests if item.outcome is Outcome.ACKNOWLEDGED]
 
     def lost(self, *names: str) -> list[str]:
-        """Acknowledged writes that are in no state machine of these nodes."""
+        """Return the acknowledged writes that none of these nodes has applied."""
         kept = {label for name in names for label in self.applied(name)}
         return [label for label in self.acknowledged() if label not in kept]
 
     def holders(self, label: str) -> list[str]:
-        """The nodes whose log holds the write."""
+        """Return the running nodes whose log contains the write."""
         return [
             name
             for name in self.names

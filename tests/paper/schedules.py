@@ -1,9 +1,9 @@
-"""The schedules that break stock PySyncObj (A to I), written for any class on the bench.
+"""The schedules A to I, which break stock PySyncObj and can run against any `Laboratory`.
 
-Each function drives a fresh laboratory through one schedule; its test judges what came of it.
-Links, clocks and processes are the only levers; no schedule looks into a message.
-Where the number of messages that get through decides (A), it is a parameter, and the tests try
-every value: what is one burst of messages for one class is a single message for another.
+Each function drives a new laboratory through one schedule, and its test checks the result.
+Schedules control only links, clocks and processes, and never inspect a message. Where the outcome
+depends on how many messages get through (A), that number is a parameter and the tests try every
+value, because one implementation may send a burst where another sends a single message.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from tests.paper.laboratory import Crashed, Laboratory
 THREE = "abc"
 FIVE = "abcde"
 LARGE_BYTES = 2 << 16
-"""Twice what stock sends in one piece (`appendEntriesBatchSizeBytes`)."""
+"""Twice the chunk size of stock PySyncObj (`appendEntriesBatchSizeBytes`)."""
 
 
 def labels(prefix: str, count: int) -> list[str]:
@@ -21,17 +21,17 @@ def labels(prefix: str, count: int) -> list[str]:
 
 
 def settled(laboratory: Laboratory) -> None:
-    """`a` leads, everybody has its no-op applied, nothing is under way."""
+    """Elect `a`, and run until every node has applied its no-op and no message is in flight."""
     others = [name for name in laboratory.names if name != "a"]
     laboratory.elect("a", *others)
     laboratory.run(*laboratory.names)
 
 
 def acknowledged_while_in_flight(laboratory: Laboratory, size: int, let_through: int) -> None:
-    """A: an acknowledgement arrives while later batches are under way; then the leader dies.
+    """A: an acknowledgement arrives while later batches are in flight, then the leader dies.
 
-    A hundred writes of `size` bytes are more than one batch. `let_through` counts the messages
-    that still reach the follower after it acknowledged all.
+    A hundred writes of `size` bytes must exceed one batch. `let_through` is the number of messages
+    that still reach the follower after it has acknowledged everything.
     """
     settled(laboratory)
     laboratory.write("a", *labels("early", 100), size=size)
@@ -42,18 +42,18 @@ def acknowledged_while_in_flight(laboratory: Laboratory, size: int, let_through:
     laboratory.deliver("a", "b", first_burst)
     laboratory.deliver("b", "a")
     second_burst = laboratory.waiting("a", "b")
-    laboratory.tick("a")  # what it learned makes the leader send again, behind the second burst
+    laboratory.tick("a")  # the acknowledgement makes the leader resend, after the second burst
     laboratory.deliver("a", "b", second_burst)
     laboratory.deliver("b", "a")
     laboratory.tick("a")
     laboratory.deliver("a", "b", let_through)
-    laboratory.crash("a")  # c never heard of any of it
+    laboratory.crash("a")  # c has received none of the writes
     laboratory.elect("b", "c")
     laboratory.run("b", "c")
 
 
 def diverged_follower_returns(laboratory: Laboratory, rounds: int) -> None:
-    """B: a deposed leader with a short orphaned tail returns under the second leader after it."""
+    """B: a deposed leader with a short orphaned tail returns two leaders later."""
     settled(laboratory)
     laboratory.isolate("a")
     laboratory.write("a", *labels("orphan", 3))
@@ -63,14 +63,14 @@ def diverged_follower_returns(laboratory: Laboratory, rounds: int) -> None:
     laboratory.run("b", "c")
     laboratory.crash("b")
     laboratory.restart("b")
-    laboratory.elect("c", "b")  # begins to look for a's place at the end of a much longer log
+    laboratory.elect("c", "b")  # c starts probing a from the end of a much longer log
     laboratory.run("c", "b")
     laboratory.reunite("a")
     laboratory.run("c", "b", "a", rounds=rounds)
 
 
 def large_command(laboratory: Laboratory, size: int) -> int:
-    """C: one write of `size` bytes; a follower that dies of it is restarted. How often it died."""
+    """C: write `size` bytes, restart any node that crashes, and return the number of crashes."""
     settled(laboratory)
     laboratory.cut("a", "c")
     laboratory.write("a", "large", size=size)
@@ -87,7 +87,7 @@ def large_command(laboratory: Laboratory, size: int) -> int:
 
 
 def overlapping_removals(laboratory: Laboratory) -> None:
-    """D: a leader that is cut off removes both others, one right after the other; they elect."""
+    """D: an isolated leader removes both other nodes in a row, while they elect a new leader."""
     settled(laboratory)
     laboratory.isolate("a")
     laboratory.remove("a", "b")
@@ -100,7 +100,7 @@ def overlapping_removals(laboratory: Laboratory) -> None:
 
 
 def orphans_meet_a_snapshot(laboratory: Laboratory) -> None:
-    """E: a deposed leader with unreplicated writes comes back when the others have compacted."""
+    """E: a deposed leader with unreplicated writes returns after the new leader has compacted."""
     settled(laboratory)
     laboratory.isolate("a")
     laboratory.write("a", *labels("orphan", 3))
@@ -114,20 +114,20 @@ def orphans_meet_a_snapshot(laboratory: Laboratory) -> None:
     for _ in range(20):
         laboratory.tick("b")
         while laboratory.deliver("b", "a", 1):
-            laboratory.tick("a")  # applies, and answers its clients, what it believes committed
+            laboratory.tick("a")  # a applies and acknowledges what it believes is committed
             laboratory.deliver("a", "b")
 
 
 def acknowledgement_delayed_over_two_elections(laboratory: Laboratory) -> None:
-    """G: what `b` acknowledged to `a` in one term arrives when `a` leads again, two terms later."""
+    """G: an acknowledgement from `b` reaches `a` two terms later, when `a` is leader again."""
     settled(laboratory)
     laboratory.write("a", *labels("first", 5))
     laboratory.tick("a", "a")
-    laboratory.deliver("a", "b")  # b holds and acknowledges; its answers are under way from here
+    laboratory.deliver("a", "b")  # b appends the entries; its acknowledgements stay in flight
     laboratory.elect("c", "d", "e")
     laboratory.tick("c")
-    laboratory.deliver("c", "a")  # a is deposed, and its tail replaced by c's
-    laboratory.isolate("c")  # d and e know of c's term, and of nothing that it wrote
+    laboratory.deliver("c", "a")  # a is deposed, and its tail is replaced by c's
+    laboratory.isolate("c")  # d and e know c's term but have none of its entries
     laboratory.elect("a", "d", "e")
     laboratory.write("a", "second")
     for _ in range(4):
@@ -137,14 +137,14 @@ def acknowledgement_delayed_over_two_elections(laboratory: Laboratory) -> None:
     laboratory.deliver("b", "a")
     laboratory.tick("a", "a")
     laboratory.crash("a")
-    laboratory.crash("d")  # two of five may go
+    laboratory.crash("d")  # five nodes tolerate two failures
     laboratory.reunite("c")
     laboratory.elect("c", "b", "e")
     laboratory.run("c", "b", "e")
 
 
 def snapshot_wanted_while_one_is_made(laboratory: Laboratory) -> int:
-    """H: a follower needs a snapshot while the leader makes one. Messages sent in that tick."""
+    """H: a follower needs a snapshot while one is being built. Return the messages in that tick."""
     settled(laboratory)
     laboratory.isolate("c")
     laboratory.write("a", *labels("before", 20))
@@ -153,14 +153,14 @@ def snapshot_wanted_while_one_is_made(laboratory: Laboratory) -> int:
     laboratory.write("a", *labels("after", 5))
     laboratory.run("a", "b")
     laboratory.begin_compaction("a")
-    laboratory.reunite("c")  # what c lacks is in no log any more
+    laboratory.reunite("c")  # the entries that c needs have been compacted
     sent_before = laboratory.sent
     laboratory.tick("a")
     return laboratory.sent - sent_before
 
 
 def acknowledgement_of_a_removed_node(laboratory: Laboratory) -> None:
-    """I: the leader removes a node whose acknowledgement is under way."""
+    """I: the leader removes a node whose acknowledgement is in flight."""
     settled(laboratory)
     laboratory.write("a", "last words")
     laboratory.tick("a", "a")

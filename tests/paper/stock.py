@@ -1,9 +1,9 @@
-"""Stock PySyncObj 0.3.17 on the bench: no socket, no poller, no thread, no real clock.
+"""A `Laboratory` for stock PySyncObj 0.3.17, without sockets, pollers, threads or a real clock.
 
-The module is loaded a second time under a private name, and only that copy has its clock, its
-random numbers, its poller and its journal replaced: nothing that others import is touched, and
-not a line of the class itself. The journal is durable at once, which is more than the stock class
-does (it never fsyncs): no violation shown here is for want of a disk.
+The module is loaded a second time under a private name, and only that copy has its clock, random
+numbers, poller and journal replaced. Other importers are unaffected, and the class itself is
+unchanged. The journal is durable immediately, although the stock class never fsyncs, so none of the
+violations shown here is caused by lost disk writes.
 """
 
 from __future__ import annotations
@@ -24,19 +24,20 @@ from pysyncobj.transport import Transport
 from tests.paper.laboratory import Crashed, Entry, Laboratory, Outcome, Request
 
 READING_COST_S = 2e-6
-"""What one reading of the clock costs: loops that run "for 0.1 s" must end in virtual time too."""
+"""The virtual time that a clock read takes, so that loops that run "for 0.1 s" terminate."""
 REGULAR = 0
 
 
 class Member(Node):  # type: ignore[misc]
-    """A node whose hash is the same in every process: the stock class iterates sets of them."""
+    """A node with the same hash in every process, because the stock class iterates sets of
+    nodes."""
 
     def __hash__(self) -> int:
         return zlib.crc32(self.id.encode())
 
 
 class Disk(Journal):  # type: ignore[misc]
-    """A journal in memory. `persist` marks what a crash keeps, `crash` goes back to the mark."""
+    """An in-memory journal. `persist` saves its state, and `crash` restores the saved state."""
 
     def __init__(self) -> None:
         self._entries: list[tuple[bytes, int, int]] = []
@@ -87,8 +88,11 @@ class Disk(Journal):  # type: ignore[misc]
 
 
 class Wire(Transport):  # type: ignore[misc]
-    """Messages go to the bench. A dropped node's messages that are under way still arrive, as in
-    stock: a second connection of the same peer outlives `dropNode`."""
+    """A transport that sends through the laboratory.
+
+    Messages in flight from a dropped node still arrive. This matches stock, where a second
+    connection from the same peer outlives `dropNode`.
+    """
 
     def __init__(self, laboratory: Laboratory, name: str) -> None:
         super().__init__(None, None, None)
@@ -110,7 +114,7 @@ class Wire(Transport):  # type: ignore[misc]
 
 
 class StockLaboratory(Laboratory):
-    """`SyncObj` with its default settings, except for what the keyword arguments change."""
+    """Runs `SyncObj` with its default settings, overridden by the keyword arguments."""
 
     def __init__(self, names: Iterable[str], **settings: Any) -> None:
         super().__init__(names)
@@ -160,7 +164,7 @@ class StockLaboratory(Laboratory):
         self._nodes[request.node].removeNodeFromCluster(Member(member), _answer(request))
 
     def compact(self, name: str) -> None:
-        """Two ticks: one makes the snapshot, the next one cuts the log."""
+        """Compact in two ticks: the first builds the snapshot and the second trims the log."""
         self._nodes[name].forceLogCompaction()
         self.tick(name)
         self.tick(name)
@@ -200,22 +204,22 @@ class StockLaboratory(Laboratory):
 
 
 def load_private_copy(read_clock: Callable[[], float]) -> ModuleType:
-    """`pysyncobj.syncobj` once more, under another name, in the hands of the bench."""
-    name = "pysyncobj._on_the_bench"  # the package part is for its relative imports
+    """Load a private copy of `pysyncobj.syncobj` that the laboratory controls."""
+    name = "pysyncobj._on_the_bench"  # its relative imports need the package name
     path = f"{pysyncobj.__path__[0]}/syncobj.py"
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
         raise ImportError(f"cannot load {path}")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    silence = SimpleNamespace(
+    stub = SimpleNamespace(
         setTimeouts=lambda *_: None, setPreferredAddrFamily=lambda *_: None, poll=lambda *_: None
     )
     replacements: dict[str, object] = {
         "monotonicTime": read_clock,
         "random": SimpleNamespace(random=lambda: 0.999),  # always the longest election timeout
-        "createPoller": lambda _: silence,
-        "globalDnsResolver": lambda: silence,
+        "createPoller": lambda _: stub,
+        "globalDnsResolver": lambda: stub,
         "createJournal": lambda disk: disk,
         "PIPE_NOTIFIER_ENABLED": False,
     }
@@ -227,7 +231,7 @@ def load_private_copy(read_clock: Callable[[], float]) -> ModuleType:
 
 
 def register_class(module: ModuleType) -> Any:
-    """The state machine of the bench: a list of labels."""
+    """Return the state machine class for these tests, which stores a list of labels."""
 
     class Register(module.SyncObj):  # type: ignore[name-defined, misc]
         def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -1,7 +1,7 @@
-"""The schedules A to I against our class: no violation, and the violation again without its rule.
+"""Run schedules A to I against our Raft core, both intact and with a safety rule removed.
 
-`test_stock_defects.py` has the same schedules against the stock class. Where a planted bug takes
-one rule of the hardening away and the schedule then fails, the schedule is known to bite.
+`test_stock_defects.py` runs the same schedules against stock PySyncObj. If a schedule fails once a
+planted bug removes a rule, that shows that it can detect the violation.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from tests.simulation.core_mutants import (
 )
 
 WRITE_BYTES = 30_000
-"""A hundred of these are several of our batches, as 700 bytes are of stock's."""
+"""A hundred such writes span several of our batches, as 700-byte writes do with stock."""
 WAL_HEADER_BYTES, WAL_FRAME_BYTES = 32, 24 + 4096
 
 
 @pytest.mark.parametrize("let_through", range(6))
 def test_a_what_was_acknowledged_survives_the_leader(let_through: int) -> None:
-    """A: wherever the leader dies in its burst, the follower keeps what it acknowledged."""
+    """A: the follower keeps what it acknowledged, wherever in its burst the leader dies."""
     laboratory = HardenedLaboratory(THREE)
     schedules.acknowledged_while_in_flight(laboratory, WRITE_BYTES, let_through)
     assert len(laboratory.acknowledged()) == 200
@@ -46,7 +46,7 @@ def test_a_what_was_acknowledged_survives_the_leader(let_through: int) -> None:
 
 
 class _MovesBack(Progress):
-    """An acknowledgement moves `next` back, as in stock."""
+    """Moves `next` back on an acknowledgement, as stock does."""
 
     __slots__ = ()
 
@@ -58,7 +58,7 @@ class _MovesBack(Progress):
 
 
 class _ResendsAndTruncates(NoTrimming):
-    """Both rules that answer A are gone."""
+    """A core without either of the rules that prevent defect A."""
 
     def _track_peer(self, name: str, next_index: int) -> None:
         connected = self._connected.get(name, False)
@@ -66,7 +66,7 @@ class _ResendsAndTruncates(NoTrimming):
 
 
 def test_a_without_its_rules_writes_are_lost() -> None:
-    """A: trimming and a `next` that never moves back are what keeps the writes."""
+    """A: without trimming and a `next` that never moves back, acknowledged writes are lost."""
     lost = []
     for let_through in range(6):
         laboratory = HardenedLaboratory(THREE, _ResendsAndTruncates)
@@ -76,7 +76,7 @@ def test_a_without_its_rules_writes_are_lost() -> None:
 
 
 def test_b_a_diverged_follower_rejoins() -> None:
-    """B: the follower drops its orphans and has the leader's log after a few rounds."""
+    """B: the follower drops its orphaned entries and matches the leader after a few rounds."""
     laboratory = HardenedLaboratory(THREE)
     schedules.diverged_follower_returns(laboratory, rounds=10)
     assert laboratory.applied("a") == laboratory.applied("c") == schedules.labels("kept", 400)
@@ -87,7 +87,7 @@ def test_b_a_diverged_follower_rejoins() -> None:
     "size", [*range(LARGE_BYTES - 100, LARGE_BYTES + 20, 10), BATCH_BYTES - 20, BATCH_BYTES * 2]
 )
 def test_c_a_command_of_any_size_arrives(size: int) -> None:
-    """C: an entry travels whole, also one that is larger than a batch."""
+    """C: an entry is sent whole, even if it is larger than a batch."""
     laboratory = HardenedLaboratory(THREE)
     assert schedules.large_command(laboratory, size) == 0
     assert laboratory.acknowledged() == ["large"]
@@ -95,7 +95,7 @@ def test_c_a_command_of_any_size_arrives(size: int) -> None:
 
 
 def test_d_one_membership_change_at_a_time() -> None:
-    """D: the second removal is refused, the first cannot commit, and there is one history."""
+    """D: the second removal is rejected, the first cannot commit, and the logs do not diverge."""
     laboratory = HardenedLaboratory(THREE)
     schedules.overlapping_removals(laboratory)
     assert laboratory.voters("a") == ["a", "c"]
@@ -110,14 +110,14 @@ def test_d_one_membership_change_at_a_time() -> None:
 
 
 def test_d_without_its_rule_the_brain_splits() -> None:
-    """D: with changes that overlap, the leader that is cut off commits alone."""
+    """D: if membership changes may overlap, the isolated leader commits on its own."""
     laboratory = HardenedLaboratory(THREE, OverlappingChanges)
     schedules.overlapping_removals(laboratory)
     assert laboratory.acknowledged() == ["here", "there"]
 
 
 def test_e_orphans_are_neither_acknowledged_nor_applied() -> None:
-    """E: nothing moves the commit index over entries that the leader has not verified."""
+    """E: the commit index never moves past entries that the leader has not verified."""
     laboratory = HardenedLaboratory(THREE)
     schedules.orphans_meet_a_snapshot(laboratory)
     orphans = [request for request in laboratory.requests if request.node == "a"]
@@ -127,14 +127,14 @@ def test_e_orphans_are_neither_acknowledged_nor_applied() -> None:
 
 
 def test_e_without_its_rule_orphans_are_applied() -> None:
-    """E: a commit index that is taken from any message applies the orphans."""
+    """E: a node that takes the commit index from any message applies its orphaned entries."""
     laboratory = HardenedLaboratory(THREE, CommitsUnverified)
     schedules.orphans_meet_a_snapshot(laboratory)
     assert laboratory.ever_applied("a") == schedules.labels("orphan", 3)
 
 
 def test_f_a_kill_during_compaction_loses_no_entry(tmp_path: Path) -> None:
-    """F: whatever part of a compaction's writes reached the file, the kept entries are there."""
+    """F: the retained entries survive a kill at any point in a compaction's writes."""
     path = tmp_path / "raft.db"
     SqliteLog.create(path)
     log = SqliteLog.open(path)
@@ -164,7 +164,7 @@ def _wal_bytes(path: Path) -> int:
 
 
 def _after_a_kill(path: Path, wal_before: int) -> Iterator[Path]:
-    """The files as a kill leaves them after each write of the last commit, and within one."""
+    """Yield copies of the files as a kill leaves them after or during each write of a commit."""
     wal_after = _wal_bytes(path)
     copy = path.with_name("killed.db")
     boundaries = range(wal_before or WAL_HEADER_BYTES, wal_after + 1, WAL_FRAME_BYTES)
@@ -178,7 +178,7 @@ def _after_a_kill(path: Path, wal_before: int) -> Iterator[Path]:
 
 
 def test_g_an_acknowledgement_counts_only_in_its_own_term() -> None:
-    """G: the late acknowledgement is of another term and completes no majority."""
+    """G: a late acknowledgement from an earlier term does not count towards a majority."""
     laboratory = HardenedLaboratory(FIVE)
     schedules.acknowledgement_delayed_over_two_elections(laboratory)
     assert laboratory.acknowledged() == []
@@ -186,16 +186,16 @@ def test_g_an_acknowledgement_counts_only_in_its_own_term() -> None:
 
 
 def test_g_without_its_rule_an_acknowledged_write_is_lost() -> None:
-    """G: counting it acknowledges a write that two of five hold, and it is lost with them."""
+    """G: counting the stale acknowledgement commits a write on two of five nodes, and loses it."""
     laboratory = HardenedLaboratory(FIVE, AnyTermsAnswer)
     schedules.acknowledgement_delayed_over_two_elections(laboratory)
     assert laboratory.lost("b", "c", "e") == ["second"]
 
 
 def test_h_a_leader_that_makes_a_snapshot_sends_no_more_than_otherwise() -> None:
-    """H: one message per follower and tick while the copy is made; then the follower catches up."""
+    """H: the leader sends one message per follower per tick while it builds a snapshot."""
     laboratory = HardenedLaboratory(THREE)
-    # the greeting of the new session, and one for each follower
+    # one for the new session's handshake, and one for each follower
     assert schedules.snapshot_wanted_while_one_is_made(laboratory) <= 3
     laboratory.finish_compaction("a")
     laboratory.run(*THREE)
@@ -204,7 +204,7 @@ def test_h_a_leader_that_makes_a_snapshot_sends_no_more_than_otherwise() -> None
 
 
 def test_i_a_removed_nodes_acknowledgement_is_nothing() -> None:
-    """I: it is dropped, counts nowhere, and the rest of the cluster goes on."""
+    """I: a removed node's acknowledgement is ignored, and the rest of the cluster continues."""
     laboratory = HardenedLaboratory(THREE)
     schedules.acknowledgement_of_a_removed_node(laboratory)
     assert laboratory.voters("a") == ["a", "c"]

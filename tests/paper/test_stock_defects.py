@@ -1,8 +1,8 @@
-"""What stock PySyncObj 0.3.17 does: one deterministic violation for each defect A to I.
+"""One deterministic reproduction of each of the defects A to I in stock PySyncObj 0.3.17.
 
-These are the reasons for the rules in `cluster/raft/consensus.py`. A test that fails here after an
-upgrade says that a defect is gone and its rule may go; `test_hardened.py` runs the same schedules
-against our class and finds no violation.
+These defects are the reason for the rules in `cluster/raft/consensus.py`. If a test here fails
+after an upgrade, the defect is fixed and its rule can be removed. `test_hardened.py` runs the same
+schedules against our core and finds no violation.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
 
 
 def test_the_installed_pysyncobj_is_the_one_that_was_examined() -> None:
-    """An upgrade of PySyncObj is a decision: the names and defects were read in this very file."""
+    """The installed `syncobj.py` is the exact file whose private names and defects were
+    examined."""
     source = Path(pysyncobj.__path__[0], "syncobj.py").read_bytes()
     assert hashlib.sha256(source).hexdigest() == SHA256
 
 
-def test_the_bench_shows_a_healthy_stock_cluster_at_work() -> None:
-    """Without a fault, stock replicates, applies and acknowledges: the bench itself is sound."""
+def test_stock_works_without_faults() -> None:
+    """Without faults, stock replicates, applies and acknowledges, so the harness itself is
+    sound."""
     laboratory = StockLaboratory(THREE)
     schedules.settled(laboratory)
     laboratory.write("a", "one", "two")
@@ -41,7 +43,7 @@ def test_the_bench_shows_a_healthy_stock_cluster_at_work() -> None:
 
 
 def test_a_acknowledged_writes_are_lost_with_default_settings() -> None:
-    """A: a resend behind a moved-back nextIndex cuts acknowledged entries off the follower."""
+    """A: a resend after nextIndex moves back truncates entries that the follower acknowledged."""
     laboratory = StockLaboratory(THREE)
     schedules.acknowledged_while_in_flight(laboratory, size=700, let_through=1)
     assert len(laboratory.acknowledged()) == 200
@@ -56,7 +58,8 @@ def test_a_acknowledged_writes_are_lost_with_default_settings() -> None:
 
 
 def test_b_a_diverged_follower_never_rejoins() -> None:
-    """B: every batch of a burst is answered `reset`, the last answer wins, for ever."""
+    """B: each batch of a burst gets a `reset` and the last one wins, so the follower never
+    rejoins."""
     laboratory = StockLaboratory(THREE)
     schedules.diverged_follower_returns(laboratory, rounds=500)
     assert laboratory.applied("c") == schedules.labels("kept", 400)
@@ -65,10 +68,10 @@ def test_b_a_diverged_follower_never_rejoins() -> None:
 
 
 def test_c_a_command_just_below_a_multiple_of_64_kib_kills_its_receiver() -> None:
-    """C: the last but one piece is called `finish`: EOFError, again after every restart.
+    """C: the next-to-last chunk is marked `finish`, which raises EOFError after every restart.
 
-    (With `autoTick` the exception is logged, and the true last piece then happens to complete the
-    pickle. Whoever drives the class, as we do, gets the exception.)
+    With `autoTick`, the exception is logged and the real last chunk happens to complete the pickle.
+    A caller that drives the class itself, as we do, gets the exception.
     """
     laboratory = StockLaboratory(THREE)
     assert schedules.large_command(laboratory, LARGE_BYTES - 40) >= 3
@@ -78,14 +81,15 @@ def test_c_a_command_just_below_a_multiple_of_64_kib_kills_its_receiver() -> Non
 
 @pytest.mark.parametrize("size", [LARGE_BYTES - 400, LARGE_BYTES])
 def test_c_other_sizes_pass(size: int) -> None:
-    """C: it is the size that kills, not the schedule."""
+    """C: the same schedule succeeds with other sizes, so the size is what causes the crash."""
     laboratory = StockLaboratory(THREE)
     assert schedules.large_command(laboratory, size) == 0
     assert laboratory.acknowledged() == ["large"]
 
 
 def test_d_overlapping_membership_changes_split_the_brain() -> None:
-    """D: alone, a leader removes both others before either change is committed, and commits."""
+    """D: an isolated leader removes both others before either change commits, then commits
+    alone."""
     laboratory = StockLaboratory(THREE, dynamicMembershipChange=True)
     schedules.overlapping_removals(laboratory)
     assert laboratory.voters("a") == ["a"]
@@ -98,7 +102,7 @@ def test_d_overlapping_membership_changes_split_the_brain() -> None:
 
 
 def test_e_a_write_is_acknowledged_that_exists_nowhere() -> None:
-    """E: the first snapshot chunk moves the commit index over the deposed leader's orphans."""
+    """E: the first snapshot chunk moves the commit index past the old leader's orphaned entries."""
     laboratory = StockLaboratory(THREE)
     schedules.orphans_meet_a_snapshot(laboratory)
     orphans = schedules.labels("orphan", 3)
@@ -108,7 +112,7 @@ def test_e_a_write_is_acknowledged_that_exists_nowhere() -> None:
 
 
 def test_f_the_kept_log_is_lost_by_a_kill_during_compaction(tmp_path: Path) -> None:
-    """F: `deleteEntriesTo` clears the file and adds again; killed between, the rest is gone."""
+    """F: `deleteEntriesTo` clears the file and re-adds entries, so a kill in between loses them."""
     total, cut = 12, 4
     kept_after = []
     for survive in range(total - cut + 1):
@@ -128,7 +132,7 @@ def test_f_the_kept_log_is_lost_by_a_kill_during_compaction(tmp_path: Path) -> N
 
 
 def test_g_an_entry_held_by_two_of_five_counts_as_committed_and_is_lost() -> None:
-    """G: an acknowledgement carries no term, so one from two elections ago completes a majority."""
+    """G: acknowledgements carry no term, so one from two elections ago completes a majority."""
     laboratory = StockLaboratory(FIVE)
     schedules.acknowledgement_delayed_over_two_elections(laboratory)
     assert "second" in laboratory.acknowledged()
@@ -137,24 +141,24 @@ def test_g_an_entry_held_by_two_of_five_counts_as_committed_and_is_lost() -> Non
 
 
 def test_h_a_busy_serializer_makes_the_leader_send_without_end() -> None:
-    """H: with nothing to send yet, the loop sends empty messages for a whole heartbeat period."""
+    """H: while the snapshot is not ready, the leader sends empty messages for a whole heartbeat."""
     laboratory = StockLaboratory(THREE)
     assert schedules.snapshot_wanted_while_one_is_made(laboratory) > 10_000
 
 
 def test_i_the_late_acknowledgement_of_a_removed_node_kills_the_leader() -> None:
-    """I: `__raftMatchIndex[node]` is gone when the acknowledgement arrives."""
+    """I: a removed node's late acknowledgement raises KeyError on `__raftMatchIndex[node]`."""
     laboratory = StockLaboratory(THREE, dynamicMembershipChange=True)
     with pytest.raises(Crashed, match="node a raised KeyError"):
         schedules.acknowledgement_of_a_removed_node(laboratory)
 
 
 class _KillMinusNine(Exception):
-    """Stands for the end of the process: nothing after it runs."""
+    """Simulates the process being killed."""
 
 
 class _DyingJournal(FileJournal):  # type: ignore[misc]
-    """The stock journal, killed when it has added `survive` entries of a compaction again."""
+    """The stock journal, killed after a compaction has re-added `survive` entries."""
 
     def __init__(self, path: str, survive: int) -> None:
         super().__init__(path)
