@@ -57,7 +57,10 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
         {"name": "new", "keys": "vault/", "require": "data.value + 1 > 0", "mode": "warn"},
     ),
 }  # fmt: skip
-"""By `request.argument` or by `argument`. Any other required argument gets any of these values."""
+"""Candidate values, keyed by `request.argument` or by `argument`.
+
+A required argument that is not listed gets any of these values.
+"""
 
 
 class Requests:
@@ -91,7 +94,6 @@ class Requests:
         }
 
     def arguments(self, row: Request) -> list[Any]:
-        """Return arguments for a request."""
         random = self._random
         is_partitioned = row.name in ("group.checkpoint", "group.consume") and random.random() < 0.7
         self._group = random.choice(("shop-plain", "shop-part") if is_partitioned else GROUPS)
@@ -131,9 +133,9 @@ class Requests:
         return self._pick("SELECT id FROM jobs UNION SELECT id FROM reply_waits")
 
     def _revision(self) -> int:
-        letters = self._tenants.letters(self._group)
-        if letters and self._random.random() < 0.6:
-            return self._random.choice(letters)
+        dead_letters = self._tenants.letters(self._group)
+        if dead_letters and self._random.random() < 0.6:
+            return self._random.choice(dead_letters)
         others = "SELECT original_revision FROM dead_letter_events UNION SELECT id FROM reply_waits"
         return int(self._pick(others))
 

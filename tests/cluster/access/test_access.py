@@ -1,4 +1,4 @@
-"""Tokens, rights of certificates, and roles in the replicated state."""
+"""Tests for tokens, certificate permissions and roles in the replicated state."""
 
 from __future__ import annotations
 
@@ -19,52 +19,52 @@ FIRST, SECOND, THIRD = (letter * 32 for letter in (b"a", b"b", b"c"))
 
 @pytest.fixture
 def driver() -> Iterator[Driver]:
-    """A cluster without any token."""
+    """Yield a driver whose state has no tokens."""
     driver = Driver()
     yield driver
     driver.connection.close()
 
 
-def create(driver: Driver, name: str = "ci", **changed: Any) -> Any:
-    """One that may read keys, for ten days."""
-    given = {
+def create(driver: Driver, name: str = "ci", **overrides: Any) -> Any:
+    """Create a token that can read keys under `app/` and expires after ten days."""
+    fields = {
         "id": f"id-{name}", "hash": FIRST, "grants": ["keys.read:app/"], "roles": [],
-        "lifetime_ms": 10 * DAY_MS, **changed,
+        "lifetime_ms": 10 * DAY_MS, **overrides,
     }  # fmt: skip
-    return driver.do("access.create", name, *given.values(), actor="anna")
+    return driver.do("access.create", name, *fields.values(), actor="anna")
 
 
-def standing(driver: Driver) -> AccessSnapshot:
-    """As a node reads it."""
+def standing(driver: Driver) -> Standing:
+    """Read the current access state, as a node does."""
     return access_state.standing(driver.connection)
 
 
 def holder(driver: Driver, name: str = "ci") -> Holder:
-    """Whoever shows this token."""
+    """Return the holder of the named token."""
     return standing(driver).tokens[f"id-{name}"]
 
 
 def lets_in(driver: Driver, secret_hash: bytes, name: str = "ci") -> bool:
-    """Now."""
+    """Return whether the token accepts this secret at the current time."""
     return holder(driver, name).accepts(secret_hash, driver.machine.steady_ms)
 
 
 def expire(driver: Driver) -> int:
-    """What the leader's timekeeper does once something is due."""
-    done = 0
+    """Apply all expirations that are due, as the leader's timer does."""
+    expired = 0
     while (due_ms := access_state.next_due(driver.connection)) and due_ms <= driver.wall_ms:
-        done += driver.do("access.expire", driver.wall_ms)
-    return done
+        expired += driver.do("access.expire", driver.wall_ms)
+    return expired
 
 
 def refusal(result: Any) -> str:
-    """The code of a refusal."""
+    """Assert that the result is a rejection, and return its code."""
     assert isinstance(result, Rejection), result
     return result.code
 
 
-def test_the_first_token_turns_access_on(driver: Driver) -> None:
-    """For good: without any token left it stays on."""
+def test_first_token_enables_access_control(driver: Driver) -> None:
+    """The first token enables access control, which stays on after all tokens are revoked."""
     driver.do("access.role", "deploys", ["observe"])
     assert not standing(driver).is_on
     assert create(driver) is True
@@ -75,8 +75,8 @@ def test_the_first_token_turns_access_on(driver: Driver) -> None:
     assert standing(driver).is_on
 
 
-def test_a_token_lets_in_until_it_ends(driver: Driver) -> None:
-    """With its own secret, and with the rights that it was given."""
+def test_token_is_valid_until_it_expires(driver: Driver) -> None:
+    """A token accepts only its own secret and carries its grants until it expires."""
     create(driver)
     assert lets_in(driver, FIRST)
     assert not lets_in(driver, SECOND)
@@ -94,8 +94,8 @@ def test_a_token_lets_in_until_it_ends(driver: Driver) -> None:
     assert not holder(driver).is_valid(0)
 
 
-def test_a_revoked_token_never_comes_back(driver: Driver) -> None:
-    """Neither by another secret, nor by more time or other rights; a new one is another."""
+def test_revoked_token_cannot_be_restored(driver: Driver) -> None:
+    """A revoked token cannot be rotated or changed, and reusing its name creates a new token."""
     create(driver)
     assert driver.do("token.revoke", "ci") is True
     assert driver.do("token.revoke", "ci") is False
@@ -108,8 +108,8 @@ def test_a_revoked_token_never_comes_back(driver: Driver) -> None:
     assert not tokens["another"].accepts(FIRST, driver.wall_ms)
 
 
-def test_both_secrets_are_good_for_a_while(driver: Driver) -> None:
-    """After a rotation; the lifetime begins anew."""
+def test_both_secrets_are_valid_during_the_grace_period(driver: Driver) -> None:
+    """Rotation restarts the lifetime and keeps the old secret valid for the grace period."""
     create(driver)
     driver.wall_ms += 5 * DAY_MS
     assert driver.do("access.rotate", "ci", "id-ci", SECOND, DAY_MS) is True
@@ -125,8 +125,8 @@ def test_both_secrets_are_good_for_a_while(driver: Driver) -> None:
     assert lets_in(driver, SECOND)
 
 
-def test_an_old_secret_does_not_live_longer_for_a_rotation(driver: Driver) -> None:
-    """It ends when it would have; one that was over stays so."""
+def test_rotation_does_not_extend_the_old_secret(driver: Driver) -> None:
+    """An old secret keeps its original expiry, and rotation does not revive an expired one."""
     create(driver)
     driver.wall_ms += 10 * DAY_MS - 5
     driver.do("access.rotate", "ci", "id-ci", SECOND, DAY_MS)
@@ -139,8 +139,8 @@ def test_an_old_secret_does_not_live_longer_for_a_rotation(driver: Driver) -> No
     assert lets_in(driver, THIRD)
 
 
-def test_a_role_changes_for_all_who_have_it(driver: Driver) -> None:
-    """At once, and it goes only when nobody has it."""
+def test_role_change_applies_to_all_holders(driver: Driver) -> None:
+    """A role change applies to its holders at once, and a role in use cannot be removed."""
     assert refusal(create(driver, roles=["deploys"])) == "unknown_role"
     assert driver.do("access.role", "deploys", ["keys.write:app/"]) is True
     create(driver, grants=["observe"], roles=["deploys", "reader"])
@@ -157,15 +157,16 @@ def test_a_role_changes_for_all_who_have_it(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("role", access_state.BUILT_IN)
-def test_a_built_in_role_is_what_it_is(driver: Driver, role: str) -> None:
-    """All of its grants are known, and nobody changes it."""
+def test_built_in_role_is_immutable(driver: Driver, role: str) -> None:
+    """A built-in role has only known grants and cannot be changed or removed."""
     assert len(standing(driver).roles[role]) == len(access_state.BUILT_IN[role])
     assert refusal(driver.do("access.role", role, [])) == "built_in_role"
     assert refusal(driver.do("role.remove", role)) == "built_in_role"
 
 
-def test_a_certificate_without_rights_keeps_its_row(driver: Driver) -> None:
-    """Without one it would have all rights: so neither time nor a token takes the row away."""
+def test_revoked_certificate_keeps_its_row(driver: Driver) -> None:
+    """A revoked certificate's row is never purged or replaced by a token, because a certificate
+    without a row has all permissions."""
     certificate = {"id": None, "hash": None, "lifetime_ms": 0}
     create(driver, "web", **certificate)
     assert standing(driver).certificates["web"].is_valid(driver.wall_ms)
@@ -182,8 +183,8 @@ def test_a_certificate_without_rights_keeps_its_row(driver: Driver) -> None:
     assert standing(driver).certificates["web"].is_valid(driver.wall_ms)
 
 
-def test_tokens_that_are_over_go_by_themselves(driver: Driver) -> None:
-    """After a month; sooner where they would keep a new one out."""
+def test_revoked_tokens_are_purged(driver: Driver) -> None:
+    """A revoked token is purged after a month, or earlier if a new token needs its slot."""
     create(driver)
     driver.do("token.revoke", "ci")
     driver.wall_ms += TOKENS_KEPT_MS - 1
@@ -198,8 +199,8 @@ def test_tokens_that_are_over_go_by_themselves(driver: Driver) -> None:
     assert access_state.find(driver.connection, "t7") is None
 
 
-def test_what_is_too_much_is_refused(driver: Driver) -> None:
-    """Each bound by its name."""
+def test_grant_and_role_limits_are_enforced(driver: Driver) -> None:
+    """Too many grants, oversized grants and too many roles are rejected with `limit_exceeded`."""
     assert refusal(create(driver, grants=["observe"] * (GRANTS_MAX + 1))) == "limit_exceeded"
     large = "keys.read:" + "x" * GRANTS_BYTES_MAX
     assert refusal(create(driver, grants=[large])) == "limit_exceeded"
@@ -208,15 +209,15 @@ def test_what_is_too_much_is_refused(driver: Driver) -> None:
     assert refusal(driver.do("access.role", "one-more", [])) == "limit_exceeded"
 
 
-def test_a_grant_of_a_newer_release_grants_nothing(driver: Driver) -> None:
-    """The rest of the token is good."""
+def test_unknown_grant_is_ignored(driver: Driver) -> None:
+    """A grant from a newer release is ignored, and the token's other grants still apply."""
     create(driver, grants=["dreams.read:", "observe"])
     assert [str(grant) for grant in holder(driver).grants] == ["observe"]
 
 
-def test_the_nearest_name_is_named(driver: Driver) -> None:
-    """Where somebody has mistyped one."""
+def test_unknown_token_error_suggests_a_name(driver: Driver) -> None:
+    """The error for a mistyped token name suggests the closest existing name."""
     create(driver, "deploy")
-    refused = driver.do("token.revoke", "deplyo")
-    assert refusal(refused) == "unknown_token"
-    assert 'did you mean "deploy"?' in refused.detail
+    rejection = driver.do("token.revoke", "deplyo")
+    assert refusal(rejection) == "unknown_token"
+    assert 'did you mean "deploy"?' in rejection.detail

@@ -1,4 +1,4 @@
-"""The log tells who changed how the cluster works."""
+"""Tests for the audit events that record who changed the cluster's configuration."""
 
 from __future__ import annotations
 
@@ -26,18 +26,20 @@ TOLD_OTHERWISE = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_every_request_that_administers_is_told(name: str) -> None:
-    """By the operation of its own name, by that which a node proposes for it, or by the node."""
+def test_every_administrative_change_is_audited(name: str) -> None:
+    """Every administrative change is audited by its own operation, by one that a node proposes for
+    it or by a node's report, unless it is a listed exception."""
     row = REQUESTS[name]
     if not row.is_administration or row.kind not in (Kind.MUTATION, Kind.ACTION):
         return
-    told = {each.audited_as for each in REQUESTS.values()}
-    by_nodes = {"member.add", "member.promote", "member.remove", "leader.transfer"}
-    assert name in told | by_nodes | TOLD_OTHERWISE.keys()
+    audited = {each.told_as for each in REQUESTS.values()}
+    reported_by_nodes = {"member.add", "member.promote", "member.remove", "leader.transfer"}
+    assert name in audited | reported_by_nodes | TOLD_OTHERWISE.keys()
 
 
-def test_who_did_what_is_in_the_same_entry() -> None:
-    """With the name of what it was about, and never with what was written."""
+def test_audit_event_is_in_the_same_entry_as_the_change() -> None:
+    """An audit event is written in the same entry as the change, and names the actor, action and
+    target but not the data."""
     driver = Driver()
     driver.do("access.create", "ci", "id", b"h" * 32, ["observe"], [], 0, actor="anna")
     driver.do("retention.set", "logs.>", 1_000, actor="ben")
@@ -58,8 +60,8 @@ def test_who_did_what_is_in_the_same_entry() -> None:
     assert all(b"h" * 32 not in repr(event).encode() for event in driver.log())
 
 
-def test_what_changes_nothing_is_not_told() -> None:
-    """A refusal, a repetition, a read, and what programs do all day."""
+def test_no_ops_and_ordinary_writes_are_not_audited() -> None:
+    """Rejected requests, repeated requests and ordinary writes produce no audit events."""
     driver = Driver()
     driver.do("access.create", "ci", "id", b"h" * 32, ["observe"], [], 0)
     driver.do("token.revoke", "ci")
@@ -72,8 +74,9 @@ def test_what_changes_nothing_is_not_told() -> None:
     assert driver.told() == before
 
 
-def test_entries_of_older_versions_tell_nothing() -> None:
-    """A release that knows nothing of it applies them to the same state."""
+def test_older_entries_are_not_audited() -> None:
+    """Entries from before auditing produce no audit events, so older releases reach the same
+    state."""
     driver = Driver()
     payloads = [
         pack(0, 0, "retention.set", [">", 1_000, None, None], "ben"),
@@ -87,8 +90,8 @@ def test_entries_of_older_versions_tell_nothing() -> None:
     assert operations.VERSION >= AUDITED_SINCE
 
 
-def test_a_node_tells_what_it_did() -> None:
-    """In the name of whoever asked it."""
+def test_node_report_is_attributed_to_the_caller() -> None:
+    """An action that a node reports is attributed to the caller who requested it."""
     driver = Driver()
     arguments = [AUDIT_CHANGED, "a", 1, 1, ["member.remove", "c"]]
     driver.do("system.report", *arguments, actor="anna")

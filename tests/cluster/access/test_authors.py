@@ -1,4 +1,4 @@
-"""Schedules and webhooks act for their author, and for no client that imitates them."""
+"""Tests that schedules and webhooks act for their author, and that clients cannot imitate them."""
 
 from __future__ import annotations
 
@@ -41,8 +41,9 @@ def kill_next_job(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("version", [9, 10])
-def test_the_doctor_lists_what_a_former_author_left(version: int) -> None:
-    """Also for what older entries stored, and after the token's row is gone."""
+def test_doctor_lists_orphaned_schedules_and_webhooks(version: int) -> None:
+    """`doctor` lists the schedules and webhooks of revoked or expired authors, even if older
+    entries stored them or the token has been purged."""
     driver = Driver(version=version)
     create(driver, "ann")
     create(driver, "ben", 1_000)
@@ -65,8 +66,9 @@ def test_the_doctor_lists_what_a_former_author_left(version: int) -> None:
     assert len(found(driver)) == 3
 
 
-def test_only_a_new_author_ends_the_warning() -> None:
-    """A new token of the same name does not, nor does a change that keeps the receiver."""
+def test_only_a_new_author_clears_the_orphan_warning() -> None:
+    """The orphan warning survives a new token of the same name and a change that keeps the
+    receiver, and clears only when the author is replaced."""
     driver = Driver()
     create(driver, "ann")
     define(driver, "token:ann")
@@ -86,7 +88,7 @@ def test_only_a_new_author_ends_the_warning() -> None:
 
 @pytest.mark.parametrize(("version", "is_paused"), [(9, True), (10, False)])
 def test_a_forged_job_does_not_count_for_a_schedule(version: int, is_paused: bool) -> None:
-    """Older entries apply as they did, and the schedule's own job counts in both."""
+    """A forged job can pause a schedule only in older entries, while its own job always can."""
     driver = Driver(version=version)
     define(driver, "token:ann", "job.submit", ["q", "n", b""])
     job = ["q", "n", b"", None, {"schedule": "s", "slot-ms": "1"}]
@@ -99,7 +101,7 @@ def test_a_forged_job_does_not_count_for_a_schedule(version: int, is_paused: boo
 
 
 def test_a_run_fails_if_the_checked_effects_were_replaced() -> None:
-    """The node checks the caller's grants a moment before its operation is applied."""
+    """A run is rejected if the effects changed after the node checked the caller's grants."""
     driver = Driver()
     define(driver, "token:ann", "put", ["shop/a", b""])
     digest = stored(driver).digest
@@ -111,7 +113,8 @@ def test_a_run_fails_if_the_checked_effects_were_replaced() -> None:
 
 @pytest.mark.parametrize("version", [9, 10])
 def test_a_rejected_effect_suggests_no_other_queue(version: int) -> None:
-    """Its error is stored, so older entries keep their wording."""
+    """A rejected effect suggests another queue only in older entries, whose stored error must not
+    change."""
     driver = Driver(version=version)
     driver.do("queue.define", "whop")
     define(driver, "token:ann", "job.cancel", ["shop", [1]])

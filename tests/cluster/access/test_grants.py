@@ -1,4 +1,4 @@
-"""Grants: what lies inside of one, against brute force."""
+"""Tests for what a grant covers, partly checked against brute force."""
 
 from itertools import product
 
@@ -17,35 +17,35 @@ TOPICS = [".".join(text) for length in range(1, 4) for text in product("ab", rep
 
 
 @given(st.sampled_from(KEYS), st.sampled_from(KEYS), st.none() | st.sampled_from(KEYS))
-def test_a_range_is_inside_a_prefix_if_all_its_keys_are(
+def test_prefix_covers_a_range_only_if_it_covers_every_key(
     prefix: str, start: str, end: str | None
 ) -> None:
-    """A range is allowed if the prefix covers all of it, and only then."""
+    """A key range is allowed if and only if the granted prefix covers all of it."""
     allowed = Grant("keys.read", prefix).covers(Need("keys.read", start, end))
     if end is None:
         assert allowed == start.startswith(prefix)
         return
-    meant = [key for key in KEYS if start <= key and (not end or key < end)]
+    matching = [key for key in KEYS if start <= key and (not end or key < end)]
     if allowed:
-        assert all(key.startswith(prefix) for key in meant)
+        assert all(key.startswith(prefix) for key in matching)
     elif start.startswith(prefix) and (not end or end > start):
-        # Some key of any length is outside, though perhaps none of these short ones.
-        beyond = prefix_range(prefix)[1]
-        assert beyond
-        assert not end or end > beyond
+        # Some key in the range is outside the prefix, though it may be longer than those in KEYS.
+        prefix_end = prefix_range(prefix)[1]
+        assert prefix_end
+        assert not end or end > prefix_end
 
 
 @given(st.data())
-def test_a_pattern_is_inside_another_if_all_its_topics_are(data: st.DataObject) -> None:
-    """What a grant covers matches no topic that the grant does not."""
+def test_pattern_covers_another_only_if_it_covers_every_topic(data: st.DataObject) -> None:
+    """A pattern covered by a grant matches only topics that the grant also matches."""
     segment = st.sampled_from(["a", "b", "*", ">"])
     pattern = st.lists(segment, min_size=1, max_size=3).map(".".join)
     wide, narrow = (
         data.draw(pattern.filter(lambda text: not validate_pattern(text))) for _ in "12"
     )
-    meant = [topic for topic in TOPICS if Pattern(narrow).matches(topic)]
+    matching = [topic for topic in TOPICS if Pattern(narrow).matches(topic)]
     if Grant("topics.read", wide).covers(Need("topics.read", narrow)):
-        assert all(map(Pattern(wide).matches, meant))
+        assert all(map(Pattern(wide).matches, matching))
 
 
 @pytest.mark.parametrize(
@@ -55,14 +55,14 @@ def test_a_pattern_is_inside_another_if_all_its_topics_are(data: st.DataObject) 
         ("groups.use:mail", "mails", False),
         ("groups.use:mail*", "mails", True),
         ("groups.use:*", "any", True),
-        ("groups.read:*", "any", False),  # who may look may not touch
-        ("groups.use:mail*", "*", False),  # all of them
-        ("jobs.work:mail", "mail", False),  # another action
+        ("groups.read:*", "any", False),  # reading does not imply using
+        ("groups.use:mail*", "*", False),  # "*" requires all groups
+        ("jobs.work:mail", "mail", False),  # a different action
         ("admin", "mail", True),
     ],
 )
-def test_a_name_is_meant_whole_or_by_its_beginning(grant: str, name: str, allowed: bool) -> None:
-    """A name means itself; with a * at its end, all that begin so."""
+def test_name_matches_exactly_or_by_prefix(grant: str, name: str, allowed: bool) -> None:
+    """A granted name matches exactly, or as a prefix if it ends with `*`."""
     assert parse(grant).covers(Need("groups.use", name)) == allowed
 
 
@@ -78,29 +78,29 @@ def test_a_name_is_meant_whole_or_by_its_beginning(grant: str, name: str, allowe
         (7, "a text"),
     ],
 )
-def test_a_grant_that_is_none_is_refused_with_the_right_one(text: object, reason: str) -> None:
-    """The refusal has the nearest right thing."""
+def test_invalid_grant_is_rejected_with_a_hint(text: object, reason: str) -> None:
+    """An invalid grant is rejected with an error that explains the correct form."""
     with pytest.raises(Malformed, match=reason.replace("*", r"\*")):
         parse(text)
 
 
-def test_every_grant_is_written_as_it_is_read() -> None:
-    """A grant reads back as it was written."""
+def test_every_grant_round_trips() -> None:
+    """Formatting and parsing a grant round-trips for every action."""
     for action in ACTIONS:
-        text = str(Grant(action, "a"))  # without a place, if it is for the whole cluster
+        text = str(Grant(action, "a"))  # cluster-wide actions omit the scope
         assert str(parse(text)) == text
 
 
-def test_the_first_thing_that_is_not_allowed_is_named() -> None:
-    """The refusal names the grant that would do."""
+def test_first_missing_permission_is_reported() -> None:
+    """`missing` returns the first required permission that no grant covers."""
     grants = [parse("keys.read:a/"), parse("keys.write:a/")]
     needs = [Need("keys.read", "a/1"), Need("keys.write", "b/1"), Need("admin")]
     assert str(missing(grants, needs)) == "keys.write:b/1"
     assert missing(grants, needs[:1]) is None
 
 
-def test_who_does_something_there_may_see_it() -> None:
-    """And nothing else."""
+def test_work_grant_implies_read_access() -> None:
+    """A grant to work on a queue implies reading that queue, and nothing else."""
     grant = parse("jobs.work:mail")
     assert grant.covers(Need("jobs.read", "mail"))
     assert not grant.covers(Need("jobs.manage", "mail"))
@@ -108,8 +108,9 @@ def test_who_does_something_there_may_see_it() -> None:
     assert [*map(str, grant.all)] == ["jobs.work:mail", "jobs.read:mail"]
 
 
-def test_the_index_of_grants_agrees_with_trying_each() -> None:
-    """For all pairs of a small set of grants, including scopes with wildcards in them."""
+def test_grant_index_matches_a_linear_scan() -> None:
+    """The grant index agrees with a linear scan for all pairs of sample grants, including
+    wildcards."""
     scopes = ["", "a", "a*", "a.b", "a.*", "a.>", "*.b", "*", ">", "ab"]
     actions = ["keys.read", "topics.read", "groups.use", "groups.read"]
     needs = [Need(*each) for each in product(actions, scopes[1:])]

@@ -1,4 +1,4 @@
-"""JWTs of an identity provider: each thing that can be wrong with one refuses it."""
+"""Tests for validating JWTs from an identity provider."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ CLAIMS = {"iss": "https://idp.example", "aud": "tremula", "sub": "ann", "roles":
 
 
 def provider(tmp_path: Path, roles: dict[str, str] | None = None) -> Provider:
-    """One whose public key is in a file."""
+    """Return a provider whose public key is stored in a file."""
     keys = tmp_path / "idp.pem"
     keys.write_bytes(PUBLIC)
     return Provider("https://idp.example", "tremula", keys, "ES256", "roles", roles or {})
 
 
 def signed(key: Any = KEY, algorithm: str = "ES256", left_s: int = 600, **claims: Any) -> str:
-    """A token that holds, but for what is said."""
+    """Return a signed JWT that is valid unless the arguments override something."""
     all_claims = {**CLAIMS, "exp": int(time.time()) + left_s, **claims}
-    kept = {name: value for name, value in all_claims.items() if value is not None}
-    return jwt.encode(kept, key, algorithm=algorithm)
+    present = {name: value for name, value in all_claims.items() if value is not None}
+    return jwt.encode(present, key, algorithm=algorithm)
 
 
-def test_a_visitor_has_the_roles_that_his_claims_mean(tmp_path: Path) -> None:
-    """Without a table the provider's names are ours; with one, only those in it count."""
+def test_roles_come_from_the_claims(tmp_path: Path) -> None:
+    """Claimed roles are used as they are, or translated and filtered if a mapping is configured."""
     visitor = provider(tmp_path).check(signed())
     assert visitor is not None
     assert visitor[:2] == ("ann", ("ops", "dev"))
@@ -66,13 +66,13 @@ WRONG: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_whatever_does_not_hold_refuses_a_token(tmp_path: Path, name: str) -> None:
-    """Each claim, the key and the algorithm alone."""
+def test_invalid_jwt_is_rejected(tmp_path: Path, name: str) -> None:
+    """A single invalid claim, key or algorithm is enough to reject a JWT."""
     assert provider(tmp_path).check(signed(**WRONG[name])) is None
 
 
-def test_the_public_key_is_no_secret_of_a_signature(tmp_path: Path) -> None:
-    """Who signs with what everybody knows has signed nothing."""
+def test_public_key_is_not_accepted_as_an_hmac_secret(tmp_path: Path) -> None:
+    """A JWT that uses the public key as an HMAC secret is rejected."""
     import base64
     import hmac
 
@@ -85,26 +85,26 @@ def test_the_public_key_is_no_secret_of_a_signature(tmp_path: Path) -> None:
     assert provider(tmp_path).check((text + b"." + signature).decode()) is None
 
 
-def test_keys_may_change_and_may_be_many(tmp_path: Path) -> None:
-    """A JWKS has several keys; the file is read anew."""
-    found = provider(tmp_path)
+def test_jwks_supports_several_keys_and_rotation(tmp_path: Path) -> None:
+    """A JWKS file can hold several keys, and changes to it apply without a restart."""
+    idp = provider(tmp_path)
     other = ec.generate_private_key(ec.SECP256R1())
     keys = [
         {**json.loads(jwt.algorithms.ECAlgorithm.to_jwk(key.public_key())), "kid": name}
         for name, key in (("one", KEY), ("two", other))
     ]
-    found.keys.write_text(json.dumps({"keys": keys}))
+    idp.keys.write_text(json.dumps({"keys": keys}))
     claims = {**CLAIMS, "exp": int(time.time()) + 600}
     token = jwt.encode(claims, other, algorithm="ES256", headers={"kid": "two"})
-    assert isinstance(found.check(token), JwtCaller)
-    found.keys.write_text(json.dumps({"keys": keys[:1]}))
-    assert found.check(token) is None
+    assert isinstance(idp.check(token), Visitor)
+    idp.keys.write_text(json.dumps({"keys": keys[:1]}))
+    assert idp.check(token) is None
 
 
-async def test_a_connection_ends_with_its_token(tmp_path: Path) -> None:
-    """A visitor does what his roles allow, for as long as his token says."""
+async def test_connection_ends_when_the_jwt_expires(tmp_path: Path) -> None:
+    """A JWT client is limited to its roles and loses access when the token expires."""
     async with served(provider=provider(tmp_path, {"ops": "reader"})) as port:
-        token = signed(left_s=-29)  # within what clocks may differ, for a second still
+        token = signed(left_s=-29)  # one second of the allowed clock skew remains
         endpoints = [("127.0.0.1", port.port)]
         async with open_client(endpoints, options=ClientOptions(token=token)) as client:
             assert await client.get("k") is None

@@ -1,4 +1,4 @@
-"""The tables of redaction are complete, and hide errors that the two tenants do not produce."""
+"""Tests that the redaction tables are complete, and for errors that the two-tenant tests miss."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DATA_FIELDS = {"key", "value", "payload", "data", "error", "about", "grant"}
 
 @pytest.mark.parametrize("topic", CATALOGUE)
 def test_an_event_type_with_data_is_protected(topic: str) -> None:
-    """A new type with such a field must need a grant for the data, or be listed in `QUOTES`."""
+    """Every event type with a data field requires an additional grant or is listed in `QUOTES`."""
     is_setting = topic == "hooks.system.settings_changed"
     if DATA_FIELDS.intersection(CATALOGUE[topic].fields) and not is_setting:
         assert len(reading(topic)) > 1
@@ -30,7 +30,7 @@ def test_an_event_type_with_data_is_protected(topic: str) -> None:
 
 @pytest.mark.parametrize(("reason", "is_shown"), [("moving", True), (f"{FAILED_FOR_LONG}x", False)])
 def test_only_an_automatic_reason_for_disabling_is_hidden(reason: str, is_shown: bool) -> None:
-    """It quotes the last error."""
+    """An automatic reason for disabling a hook is redacted because it quotes the last error."""
     rows: list[dict[str, Any]] = [{"disabled_reason": reason}]
     assert (
         redact(REQUESTS["hooks.list"], [], rows, OBSERVE, Driver().connection) == rows
@@ -41,15 +41,16 @@ def test_only_an_automatic_reason_for_disabling_is_hidden(reason: str, is_shown:
     assert (redact_events([event], OBSERVE) == [event]) == is_shown
 
 
-def test_the_doctor_names_a_failing_handler_without_its_error() -> None:
-    """`cluster hook history` has the error, for callers who may read the log."""
+def test_doctor_reports_a_failing_handler_without_its_error() -> None:
+    """`doctor` omits a handler's error, which `cluster hook history` shows to callers who may read
+    the log."""
     finding = {"check": "handlers", "detail": "h: event 7 has failed 6 times: KeyError: 'secret'"}
     (shown,) = redact(REQUESTS["doctor.node"], [], [finding], OBSERVE, Driver().connection)
     assert shown["detail"] == "h: event 7 has failed 6 times"
 
 
 def test_a_redacted_page_of_large_schedules_ends_early() -> None:
-    """It always has its first schedule, so that paging makes progress."""
+    """A redacted page of large schedules ends early but keeps the first, so paging advances."""
     effects = [["put", ["k", bytes(EFFECTS_CHECKED_BYTES_MAX)]]]
     page = [{"definition": {"effects": effects}, "error": None}] * 2
     (shown,) = redact(REQUESTS["schedule.list"], [], page, OBSERVE, Driver().connection)

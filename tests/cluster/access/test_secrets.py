@@ -1,4 +1,4 @@
-"""The text of a token."""
+"""Tests for the string format of tokens."""
 
 from __future__ import annotations
 
@@ -13,45 +13,45 @@ from cluster.access.secrets import ID_BYTES, SECRET_BYTES, make, parse_token
 
 
 def drawn(*parts: bytes) -> str:
-    """The token that comes of these random bytes."""
-    left = list(parts)
+    """Return the token that is generated from the given random bytes."""
+    remaining = list(parts)
 
     def take(size: int) -> bytes:
-        assert len(left[0]) == size
-        return left.pop(0)
+        assert len(remaining[0]) == size
+        return remaining.pop(0)
 
     return make(take)
 
 
 @given(st.binary(min_size=ID_BYTES, max_size=ID_BYTES), st.binary(min_size=32, max_size=32))
-def test_a_token_is_taken_apart_as_it_was_made(identity: bytes, secret: bytes) -> None:
-    """Letters and digits of one length, with the hash of the secret inside."""
+def test_generated_token_parses(identity: bytes, secret: bytes) -> None:
+    """A token has a fixed alphanumeric format and parses into its id and the secret's hash."""
     text = drawn(identity, secret)
     assert re.fullmatch(r"trm_[0-9A-Za-z]{11}_[0-9A-Za-z]{49}", text)
-    found = parse_token(text)
-    assert found is not None
-    assert found == (text[4:15], sha256(text[16:].encode()).digest())
+    parsed = take_apart(text)
+    assert parsed is not None
+    assert parsed == (text[4:15], sha256(text[16:].encode()).digest())
 
 
 def test_a_new_secret_keeps_the_id() -> None:
-    """Rotation makes another secret for the same token."""
+    """Rotation generates a new secret for the same token id."""
     first = drawn(b"\xff" * ID_BYTES, b"\xff" * SECRET_BYTES)
-    identity = first[4:15]
-    second = parse_token(make(lambda size: b"\x01" * size, identity))
+    token_id = first[4:15]
+    second = take_apart(make(lambda size: b"\x01" * size, token_id))
     assert second is not None
-    assert second.id == identity
-    assert second != parse_token(first)
+    assert second.id == token_id
+    assert second != take_apart(first)
 
 
 @given(st.integers(0, 64), st.characters())
-def test_a_typo_is_no_token(position: int, character: str) -> None:
-    """Any other character anywhere is noticed."""
+def test_typo_invalidates_a_token(position: int, character: str) -> None:
+    """Changing any single character makes a token invalid."""
     text = drawn(b"12345678", b"s" * SECRET_BYTES)
     changed = text[:position] + character + text[position + 1 :]
     assert (parse_token(changed) is None) is (changed != text)
 
 
 @pytest.mark.parametrize("text", ["", "trm_", "trm__", "a.b.c", "trm_" + "0" * 61, "\udc80"])
-def test_other_texts_are_no_tokens(text: str) -> None:
-    """Whatever somebody sends in its place."""
-    assert parse_token(text) is None
+def test_other_strings_are_not_tokens(text: str) -> None:
+    """Strings that are not tokens fail to parse."""
+    assert take_apart(text) is None

@@ -1,4 +1,4 @@
-"""The doctor names tokens that are about to end."""
+"""Tests for the `doctor` findings about tokens that expire soon."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ DAY_MS = 86_400_000
 
 
 def found(driver: Driver, *, leads: bool = True) -> list[str]:
-    """What is said now."""
-    look = TokenFindings(lambda: driver.machine, lambda: leads)
-    return [finding.detail for finding in look()]
+    """Return the details of the current findings."""
+    check = TokenFindings(lambda: driver.machine, lambda: leads)
+    return [finding.detail for finding in check()]
 
 
-def test_a_token_is_named_while_there_is_time() -> None:
-    """A week before its end, or in the last tenth of a short life; by one node."""
+def test_token_is_reported_before_it_expires() -> None:
+    """Only the leader reports a token, in its last week or the last tenth of a short lifetime."""
     driver = Driver()
     for name, days in (("ci", 90), ("short", 2), ("lasting", 0)):
         driver.do("access.create", name, name, b"h" * 32, ["observe"], [], days * DAY_MS)
