@@ -1,4 +1,4 @@
-"""The clients by which a node forwards to another cluster."""
+"""Tests for the clients that a node uses to forward to another cluster."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from tests.real.processes import make_authority
 
 
 @pytest.mark.parametrize(("renewed", "more"), [("token", "2"), ("ca.crt", "\n")])
-async def test_renewed_credentials_count_at_once(tmp_path: Path, renewed: str, more: str) -> None:
-    """By a new client. The old one ends, and does not go on knocking with a token that is over."""
+async def test_renewed_credentials_apply_immediately(
+    tmp_path: Path, renewed: str, more: str
+) -> None:
+    """Renewed credentials open a new client and close the old one, so it stops retrying with an
+    expired token."""
     make_authority(tmp_path)
     (tmp_path / "token").write_text("1")
     settings = {
-        "target_cluster": f"{HOST}:{free_ports().client}",  # where nobody listens
+        "target_cluster": f"{HOST}:{free_ports().client}",  # nothing listens on this port
         "target_token_file": str(tmp_path / "token"),
         "target_ca": str(tmp_path / "ca.crt"),
         "target_certificate": None,

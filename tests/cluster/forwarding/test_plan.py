@@ -1,5 +1,7 @@
-"""Keys mirrored between two sites, as `forwarded` decides it: with handlers that die anywhere, and
-with rules taken away, of which each must be missed."""
+"""Tests for the forwarding plan, which mirrors keys and events between two sites.
+
+Handlers crash at random points. Planted bugs show that each rule of the plan is necessary.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ WRITES = 60
 
 
 class Row(NamedTuple):
-    """A key of a site."""
+    """A key stored at a site."""
 
     key: str
     value: bytes
@@ -33,7 +35,7 @@ class Row(NamedTuple):
 
 
 class Site:
-    """A cluster as far as it matters here: keys, a log, and the place of its own handler."""
+    """A minimal model of a cluster: its keys, its log and its forwarding handler's position."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -53,39 +55,39 @@ class Site:
                 continue
             assert isinstance(value, bytes)
             ttl_ms = rest[0] if rest else None
-            end_ms = NOW_MS + ttl_ms if isinstance(ttl_ms, int) else None
-            self.keys[key] = Row(key, value, revision, end_ms)
-            data: tuple[Any, ...] = (value, revision, 1, 0, end_ms)
-            if key.endswith("secret"):  # a rule of capture
-                data = (None, revision, 1, 0, end_ms, "none", len(value), None)
+            expires_ms = NOW_MS + ttl_ms if isinstance(ttl_ms, int) else None
+            self.keys[key] = Row(key, value, revision, expires_ms)
+            data: tuple[Any, ...] = (value, revision, 1, 0, expires_ms)
+            if key.endswith("secret"):  # simulates a capture rule
+                data = (None, revision, 1, 0, expires_ms, "none", len(value), None)
             self.log.append(write_event(revision, key, causation_id=cause, data=data))
 
 
-def forward(here: Site, there: Site, random: Random) -> None:
-    """One attempt, which may die after any of its steps, and then is made again."""
-    name = f"{plan.POSITION_PREFIX}{here.name}/h"
-    events = here.log[here.handled : here.handled + random.randint(1, 8)]
-    place = Place.of(name, there.keys.get(name))
-    new = plan.fresh([Delivery(each, each.topic, False) for each in events], place)
+def forward(source: Site, target: Site, random: Random) -> None:
+    """Run one forwarding attempt, which may crash after any step and is then retried."""
+    name = f"{plan.PLACES}{source.name}/h"
+    events = source.log[source.handled : source.handled + random.randint(1, 8)]
+    position = Place.of(name, target.keys.get(name))
+    new = plan.fresh([Delivery(each, each.topic, False) for each in events], position)
     items = []
     for each in new:
         path = plan.path_of_change(each)
-        if there.name in path or not plan.is_mirrored(each, "shop/"):
+        if target.name in path or not plan.is_mirrored(each, "shop/"):
             continue
-        read = {str(each.event.key): here.keys.get(str(each.event.key))}
+        read = {str(each.event.key): source.keys.get(str(each.event.key))}
         effect = plan.change(each, read, NOW_MS)
-        items.append(Item(each.revision, effect, " ".join([*path, here.name])))
+        items.append(Item(each.revision, effect, " ".join([*path, source.name])))
     for step in plan.steps(items):
         if random.random() < 0.2:
             return
-        placed = Effect("put", (name, Place(step.done).text.encode()))
-        there.do([*step.effects, placed], f"{PATH} {step.path}")
+        save_position = Effect("put", (name, Place(step.done).text.encode()))
+        target.do([*step.effects, save_position], f"{PATH} {step.path}")
     if random.random() < 0.8:
-        here.handled += len(events)
+        source.handled += len(events)
 
 
 def wrong(seed: int) -> str | None:
-    """What two sites that mirror each other have wrong in the end."""
+    """Mirror random writes between two sites, and return the violation found, if any."""
     random = Random(seed)
     east, west = Site("east"), Site("west")
     writes = {"east": 0, "west": 0}
@@ -113,31 +115,31 @@ def wrong(seed: int) -> str | None:
     ]
     if mirrored[0] != mirrored[1]:
         return "the sites differ"
-    for here, there in ((east, west), (west, east)):
-        mine = [each for each in there.log if str(each.key).startswith(f"shop/{here.name}/")]
-        if len(mine) > writes[here.name]:
+    for source, target in ((east, west), (west, east)):
+        copies = [each for each in target.log if str(each.key).startswith(f"shop/{source.name}/")]
+        if len(copies) > writes[source.name]:
             return "something is there twice"
     return None
 
 
-def test_sites_are_alike_and_nothing_is_done_twice() -> None:
-    """Whatever the seed draws."""
+def test_sites_converge_without_duplicates() -> None:
+    """For every seed, both sites converge and no write is applied twice."""
     assert [found for seed in range(SEEDS) if (found := wrong(seed))] == []
 
 
 @pytest.mark.parametrize(
     ("rule", "broken"),
     [
-        ("fresh", lambda deliveries, place: list(deliveries)),  # doubles after a crash
-        ("path_of_change", lambda delivery: []),  # what came from there goes back
-        ("is_told", lambda delivery: True),  # a value that is not in the log
+        ("fresh", lambda deliveries, place: list(deliveries)),  # duplicates after a crash
+        ("path_of_change", lambda delivery: []),  # changes echo back to their origin
+        ("is_told", lambda delivery: True),  # relies on a value that is not in the log
         ("steps", lambda items: []),
     ],
 )
-def test_a_rule_that_is_missing_is_missed(
+def test_planted_bug_is_detected(
     rule: str, broken: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Planted bugs: some seed of a few must find each."""
+    """Disabling any one forwarding rule makes at least one seed fail."""
     monkeypatch.setattr(plan, rule, broken)
 
     def breaks(seed: int) -> bool:
@@ -149,27 +151,28 @@ def test_a_rule_that_is_missing_is_missed(
     assert any(breaks(seed) for seed in range(SEEDS))
 
 
-def test_an_old_change_that_comes_again_brings_what_is_there_now() -> None:
-    """A replay would otherwise write an old value over a newer one."""
-    again = Delivery(write_event(3, "k", b"old"), "hooks.kv.write_committed", False, fact=9)
-    assert not plan.has_new_state(again)
-    now = plan.change(again, {"k": Row("k", b"new", 7)}, NOW_MS)
+def test_replayed_change_forwards_the_current_value() -> None:
+    """A replayed change forwards the key's current state, so it cannot overwrite a newer value."""
+    replayed = Delivery(write_event(3, "k", b"old"), "hooks.kv.write_committed", False, fact=9)
+    assert not plan.is_told(replayed)
+    now = plan.change(replayed, {"k": Row("k", b"new", 7)}, NOW_MS)
     assert now == Effect("put", ("k", b"new", None, None))
-    assert plan.change(again, {"k": None}, NOW_MS) == Effect("delete", ("k", None))
+    assert plan.change(replayed, {"k": None}, NOW_MS) == Effect("delete", ("k", None))
 
 
-def test_a_key_keeps_what_is_left_of_its_time() -> None:
-    """And is deleted when nothing is left; its expiry itself is nothing to tell."""
+def test_key_keeps_its_remaining_ttl() -> None:
+    """A forwarded key keeps its remaining TTL or is deleted if none remains, and expiry events are
+    not forwarded."""
     data = (b"v", 1, 1, 0, NOW_MS + 10_000)
     written = Delivery(write_event(1, "k", data=data), "hooks.kv.write_committed", False)
     assert plan.change(written, {}, NOW_MS + 4_000) == Effect("put", ("k", b"v", 6_000, None))
     assert plan.change(written, {}, NOW_MS + 10_000) == Effect("delete", ("k", None))
-    ended = Delivery(write_event(2, "k", data=(1, 1, 7)), "hooks.kv.ttl_expired", False)
-    assert plan.change(ended, {}, NOW_MS) is None
+    expired = Delivery(write_event(2, "k", data=(1, 1, 7)), "hooks.kv.ttl_expired", False)
+    assert plan.change(expired, {}, NOW_MS) is None
 
 
-def test_a_place_that_was_closed_takes_no_more() -> None:
-    """The site that took over says so in the key where the place was."""
+def test_closed_position_rejects_forwarding() -> None:
+    """A position key that the target closed on takeover raises `Closed`, and others round-trip."""
     with pytest.raises(Closed, match=r"takes no more.*forwarded/east/h"):
         Place.of("tremula/forwarded/east/h", Row("k", b"closed\n", 4))
     copying = Place(7, "shop/a b", 3)
@@ -177,14 +180,14 @@ def test_a_place_that_was_closed_takes_no_more() -> None:
 
 
 def user_event(headers: dict[str, str], cause: str | None = None) -> Delivery:
-    """An event of a user, with a schema version."""
+    """Return the delivery of a user event that has a schema version."""
     data = (b"1", "text/plain", headers, "2")
     event = write_event(5, "k", topic="orders.created", data=data, causation_id=cause)
     return Delivery(event, "orders.created", False)
 
 
 def sent(delivery: Delivery) -> tuple[dict[str, str], dict[str, str | None], Item]:
-    """The headers and options with which it reaches the cluster `west`."""
+    """Return the headers, options and item with which the event is sent to cluster `west`."""
     item = plan.published(delivery, "east", "west", None)
     assert item.effect is not None
     headers, options = item.effect.arguments[4:6]
@@ -194,38 +197,41 @@ def sent(delivery: Delivery) -> tuple[dict[str, str], dict[str, str | None], Ite
 
 
 def test_an_event_keeps_its_first_origin() -> None:
-    """It is the message id, so that what comes by two ways is there once."""
-    came = {ORIGIN: "north-3", PATH: "north"}
-    headers, options, _ = sent(user_event(came, PATH))
+    """An event keeps its origin as message id, so copies from two routes are deduplicated."""
+    forwarded_headers = {ORIGIN: "north-3", PATH: "north"}
+    headers, options, _ = sent(user_event(forwarded_headers, PATH))
     assert headers == {ORIGIN: "north-3", PATH: "north east"}
     assert options == {"message_id": "north-3", "schema_version": "2"}
 
 
-def test_copied_headers_make_no_copy_of_an_event() -> None:
-    """A handler may make several events of one and give each its headers: all arrive."""
+def test_copied_headers_do_not_make_an_event_a_duplicate() -> None:
+    """An event with headers copied from a forwarded event gets its own origin, so it is not dropped
+    as a duplicate."""
     headers, options, _ = sent(user_event({ORIGIN: "north-3", PATH: "north"}))
     assert (headers[ORIGIN], options["message_id"]) == ("east-5", "east-5")
 
 
 def test_an_event_cannot_claim_an_origin_in_this_cluster() -> None:
-    """The target would drop the real event with that id as a duplicate."""
+    """An origin that names this cluster is replaced, or the target would drop the real event with
+    that id as a duplicate."""
     _, options, _ = sent(user_event({ORIGIN: "east-6", PATH: "north"}, PATH))
     assert options["message_id"] == "east-5"
 
 
 def test_a_replayed_event_is_published_again() -> None:
-    """It has no message id, by which it would be one that is there."""
+    """A replayed event has no message id, so the target does not drop it as a duplicate."""
     _, options, _ = sent(user_event({})._replace(fact=9))
     assert "message_id" not in options
 
 
-def test_a_request_is_an_ordinary_event_elsewhere() -> None:
-    """Nobody waits there for a reply."""
+def test_request_is_forwarded_as_an_ordinary_event() -> None:
+    """A forwarded request loses its reply deadline, because no caller waits on the target."""
     assert REPLY_UNTIL not in sent(user_event({REPLY_UNTIL: "1"}))[0]
 
 
-def test_an_event_with_all_headers_goes_on_and_not_in_circles() -> None:
-    """The way that it came by stands elsewhere then, and is found there."""
+def test_event_with_full_headers_is_forwarded_without_looping() -> None:
+    """An event with no space for more headers carries its path in the causation id, which still
+    prevents loops."""
     full = {f"h{number}": "" for number in range(HEADERS_MAX)}
     headers, _, item = sent(user_event(full))
     assert headers == full
@@ -235,8 +241,9 @@ def test_an_event_with_all_headers_goes_on_and_not_in_circles() -> None:
     assert plan.published(again, "west", "south", None).path == "east west"
 
 
-def test_a_value_too_large_for_an_event_is_left_out() -> None:
-    """As JSON it may be larger than any payload, which would hold up all that follows."""
+def test_oversized_value_is_omitted_from_the_event() -> None:
+    """A value whose JSON form exceeds the payload limit is omitted, so it cannot block later
+    events."""
     value = b"\xff" * PAYLOAD_BYTES_MAX
     written = Delivery(
         write_event(1, "k", data=(value, 1, 1, 0, None)), "hooks.kv.write_committed", False
