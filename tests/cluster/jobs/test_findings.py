@@ -1,4 +1,4 @@
-"""The doctor names jobs that wait for somebody who is not there."""
+"""Tests for the `doctor` findings about jobs that no worker can run."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tests.cluster.entries import Driver
 
 
 def found(driver: Driver) -> list[str]:
-    look = JobFindings(lambda: driver.machine, lambda: True)
-    return [finding.detail for finding in look()]
+    check = JobFindings(lambda: driver.machine, lambda: True)
+    return [finding.detail for finding in check()]
 
 
-def test_jobs_without_anybody_are_named() -> None:
-    """Those of a queue without workers, and those with a name that no handler is for."""
+def test_jobs_without_a_worker_or_handler_are_reported() -> None:
+    """`doctor` reports queues without workers and job names without a handler."""
     driver = Driver()
     driver.membership("added_learner", "a", "a:1", [["a", "uid", "a:1", "voter"]])
     driver.do("job.submit", "mail", "send", b"")
