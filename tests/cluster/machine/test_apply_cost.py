@@ -1,4 +1,4 @@
-"""What one request may cost while it is applied: no node does anything else meanwhile."""
+"""Tests for the limits on the cost of applying one request, which blocks every node."""
 
 from __future__ import annotations
 
@@ -14,24 +14,25 @@ KEYS = 500
 
 
 def filled() -> Driver:
-    """A state with short keys."""
+    """Return a driver whose state has `KEYS` short keys."""
     driver = Driver()
     driver.do("batch", [["put", f"{number:x}", b""] for number in range(KEYS)])
     return driver
 
 
-def test_a_transaction_looks_at_a_bounded_number_of_rows() -> None:
-    """However few bytes ask for them, and however short they are."""
+def test_transaction_reads_a_bounded_number_of_rows() -> None:
+    """A transaction that reads too many rows is rejected, however small the request and rows
+    are."""
     driver = filled()
-    fitting = TXN_ROWS_MAX // KEYS
-    assert driver.do("txn", [], [["range", "", "", None, None, True]] * fitting)[0] is True
-    refused = driver.do("txn", [], [["put", "x", b""], *[["range", "", ""]] * (fitting + 1)])
-    assert (refused.code, str(TXN_ROWS_MAX) in refused.detail) == ("limit_exceeded", True)
+    max_count = TXN_ROWS_MAX // KEYS
+    assert driver.do("txn", [], [["range", "", "", None, None, True]] * max_count)[0] is True
+    rejection = driver.do("txn", [], [["put", "x", b""], *[["range", "", ""]] * (max_count + 1)])
+    assert (rejection.code, str(TXN_ROWS_MAX) in rejection.detail) == ("limit_exceeded", True)
     assert driver.machine.get("x") is None
 
 
-def test_an_older_entry_has_no_such_bound() -> None:
-    """Nodes that do not know it apply it, too."""
+def test_older_entry_has_no_row_limit() -> None:
+    """The row limit does not apply to older entries, which nodes without the limit also apply."""
     driver = filled()
     items = [["range", "", "", None, None, True]] * (TXN_ROWS_MAX // KEYS + 1)
     packed = operations.pack(0, 0, "txn", [[], items])
@@ -40,18 +41,18 @@ def test_an_older_entry_has_no_such_bound() -> None:
 
 
 def test_compares_read_a_bounded_number_of_bytes() -> None:
-    """Those of a value; all others read none."""
+    """Value comparisons count toward a byte limit, and other comparisons do not."""
     driver = Driver()
     driver.do("put", "k", bytes(VALUE_BYTES_MAX))
     many = TXN_COMPARED_BYTES_MAX // VALUE_BYTES_MAX + 1
     assert driver.do("txn", [["k", "version", "=", 1]] * many, []) == [True, []]
-    refused = driver.do("txn", [["k", "value", "!=", b""]] * many, [])
-    assert refused.code == "limit_exceeded"
+    rejection = driver.do("txn", [["k", "value", "!=", b""]] * many, [])
+    assert rejection.code == "limit_exceeded"
     assert driver.do("txn", [["k", "value", "!=", b""]] * (many - 1), []) == [True, []]
 
 
-def test_ranges_step_over_a_bounded_number_of_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those that are over and not removed yet are in the way of each of them."""
+def test_ranges_skip_a_bounded_number_of_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Expired keys that are not yet removed count toward a limit for each range that skips them."""
     monkeypatch.setattr(transactions, "TXN_OVER_ROWS_MAX", 3 * KEYS)
     driver = Driver()
     driver.do("batch", [["put", f"{number:x}", b"", 1] for number in range(KEYS)])
@@ -60,34 +61,35 @@ def test_ranges_step_over_a_bounded_number_of_expired_keys(monkeypatch: pytest.M
     assert driver.do("txn", [], [["range", "", ""]] * 4).code == "limit_exceeded"
 
 
-def test_nothing_is_read_for_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The results of a handler's transaction are told to none, so its reads are not made."""
+def test_reads_in_handler_effects_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reads in a handler's transaction are skipped, because no caller receives their results."""
     driver = filled()
     driver.do("group.define", "g", "t", 1, "latest", 1)
     driver.do("group.join", "g", "m", 10_000)
     revision = driver.do("publish", "t", None, b"")
-    read: list[str] = []
-    monkeypatch.setattr(kv, "range_", lambda *args, **more: read.append("range"))
+    reads: list[str] = []
+    monkeypatch.setattr(kv, "range_", lambda *args, **more: reads.append("range"))
     effect = ["txn", [[], [["range", "", ""], ["get", "1"], ["put", "done", b""]]]]
     row = [0, 1, revision, [], False, 1, []]
     assert driver.do("group.checkpoint", "g", "m", [row], [[0, revision, [effect]]]) == []
     assert driver.machine.get("done") is not None
-    assert read == []
+    assert reads == []
 
 
-def test_large_values_expire_in_smaller_slices() -> None:
-    """Each page of a value is freed for itself."""
+def test_large_values_expire_in_smaller_batches() -> None:
+    """An expiry batch is limited in bytes, because each page of a value is freed separately."""
     driver = Driver()
-    fitting = EXPIRED_BYTES_MAX // VALUE_BYTES_MAX
-    for number in range(fitting + 1):
+    max_count = EXPIRED_BYTES_MAX // VALUE_BYTES_MAX
+    for number in range(max_count + 1):
         driver.do("put", str(number), bytes(VALUE_BYTES_MAX), 1)
     driver.wall_ms += 1
-    assert driver.do("kv.expire", driver.wall_ms) == fitting
+    assert driver.do("kv.expire", driver.wall_ms) == max_count
     assert driver.do("kv.expire", driver.wall_ms) == 1
 
 
-def test_a_member_leaves_very_many_groups_in_slices() -> None:
-    """What it had leased goes out again at once, as if it never had; its partitions follow."""
+def test_member_leaves_many_groups_in_batches() -> None:
+    """A member that leaves many groups releases its leases at once, without using up an attempt,
+    and its partitions in batches."""
     driver = Driver()
     names = [f"g{number:03}" for number in range(EXPIRE_MEMBERSHIPS_MAX + 2)]
     for name in names:

@@ -1,4 +1,4 @@
-"""What the log keeps of values: rules per prefix, applied as the put is."""
+"""Tests for capture rules, which control by key prefix how much of a value the log stores."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ DIGEST = sha256(VALUE).hexdigest()
 
 
 def written(driver: Driver, key: str, value: bytes = VALUE) -> tuple[Any, ...]:
-    """The data of the event that a put of the key makes."""
+    """Put the key and return the data of the resulting event."""
     driver.do("put", key, value)
     return driver.events()[-1].data
 
 
-def test_without_rules_the_event_has_the_value_and_nothing_more() -> None:
-    """The stored form is that of every release before."""
+def test_event_has_the_full_value_without_rules() -> None:
+    """Without capture rules, an event has the full value in the format of earlier releases."""
     assert written(Driver(), "k") == (VALUE, 1, 1, 0, None)
 
 
@@ -42,8 +42,10 @@ def test_without_rules_the_event_has_the_value_and_nothing_more() -> None:
         ("truncated", 4, b"0123", ("truncated", 10, DIGEST)),
     ],
 )
-def test_a_rule_keeps_less(mode: str, size: int | None, kept: Any, captured: Any) -> None:
-    """The event has what the rule leaves and says so; the store has the value whole."""
+def test_rule_reduces_the_value_in_the_event(
+    mode: str, size: int | None, kept: Any, captured: Any
+) -> None:
+    """A rule reduces the value in the event and records how, while the store keeps it in full."""
     driver = Driver()
     assert driver.do("capture.set", "secrets/", mode, size) is True
     data = written(driver, "secrets/a")
@@ -54,8 +56,8 @@ def test_a_rule_keeps_less(mode: str, size: int | None, kept: Any, captured: Any
     assert written(driver, "others") == (VALUE, 4, 1, 0, None)
 
 
-def test_what_fits_is_there_whole() -> None:
-    """A rule for truncated values changes nothing of one that is not longer."""
+def test_short_value_is_not_truncated() -> None:
+    """A truncation rule leaves a value unchanged if it is within the limit."""
     driver = Driver()
     driver.do("capture.set", "", "truncated", len(VALUE))
     assert written(driver, "k") == (VALUE, 3, 1, 0, None)
@@ -65,7 +67,7 @@ def test_what_fits_is_there_whole() -> None:
 
 
 def test_the_longest_prefix_wins() -> None:
-    """Also where it says that everything is kept, below one that keeps nothing."""
+    """The rule with the longest prefix applies, even if it is `full` below a `none` rule."""
     driver = Driver()
     for prefix, mode in (("", "hash"), ("a/", "none"), ("a/public/", "full")):
         driver.do("capture.set", prefix, mode)
@@ -76,8 +78,8 @@ def test_the_longest_prefix_wins() -> None:
     assert written(driver, "a/k")[5][0] == "hash"
 
 
-def test_every_way_of_writing_goes_by_the_rules() -> None:
-    """Batches, transactions, and puts of the very entry that sets a rule."""
+def test_rules_apply_to_every_kind_of_write() -> None:
+    """Rules apply to batches, transactions and later puts in the entry that sets the rule."""
     driver = Driver()
     rule = operations.pack(0, 0, "capture.set", ["s/", "none"])
     driver.entry(put("s/0"), rule, put("s/1"))
@@ -87,8 +89,8 @@ def test_every_way_of_writing_goes_by_the_rules() -> None:
     assert [event.data[0] for event in writes] == [b"v", None, None, None]
 
 
-def test_rules_are_still_there_after_a_restart(tmp_path: Path) -> None:
-    """They are part of the state, not of a process."""
+def test_rules_survive_a_restart(tmp_path: Path) -> None:
+    """Capture rules are part of the replicated state and survive a restart."""
     driver = Driver(tmp_path / "state.db")
     driver.do("capture.set", "s/", "none")
     driver.reopen()
@@ -98,8 +100,8 @@ def test_rules_are_still_there_after_a_restart(tmp_path: Path) -> None:
     assert written(driver, "s/k")[0] == VALUE
 
 
-def test_a_change_is_an_event_and_what_was_so_is_none() -> None:
-    """The settings' event names rule and actor; saying it again says nothing."""
+def test_only_a_real_change_emits_an_event() -> None:
+    """A rule change emits a settings event with the rule and actor, and a no-op emits none."""
     driver = Driver()
     assert driver.do("capture.set", "s/", "truncated", 3, actor="ann") is True
     assert driver.do("capture.set", "s/", "truncated", 3) is False
@@ -126,8 +128,8 @@ def test_a_change_is_an_event_and_what_was_so_is_none() -> None:
         (("s/", "truncated", CAPTURE_BYTES_MAX + 1), "a whole number from 1"),
     ],
 )
-def test_a_rule_that_makes_no_sense_is_refused(arguments: tuple[Any, ...], detail: str) -> None:
-    """With what is wrong, and without any effect."""
+def test_invalid_rule_is_rejected(arguments: tuple[Any, ...], detail: str) -> None:
+    """An invalid rule is rejected with the reason and leaves the state unchanged."""
     driver = Driver()
     driver.do("put", "k", VALUE)
     before = driver.rows()
@@ -139,7 +141,7 @@ def test_a_rule_that_makes_no_sense_is_refused(arguments: tuple[Any, ...], detai
 
 
 def test_an_unknown_rule_cannot_be_deleted() -> None:
-    """The nearest prefix is named."""
+    """Deleting an unknown rule fails with an error that suggests the closest prefix."""
     driver = Driver()
     driver.do("capture.set", "secrets/", "none")
     result = driver.do("capture.delete", "secret/")
@@ -148,8 +150,8 @@ def test_an_unknown_rule_cannot_be_deleted() -> None:
     assert driver.do("capture.delete", 3) == Rejection("malformed", "prefix: a text is needed")
 
 
-def test_there_is_a_most_of_rules() -> None:
-    """A cluster has a bounded number; one that is there can still be changed."""
+def test_number_of_rules_is_limited() -> None:
+    """At the rule limit, new rules are rejected but existing ones can still be changed."""
     driver = Driver()
     for number in range(CAPTURE_RULES_MAX):
         assert driver.do("capture.set", f"{number}/", "none") is True
@@ -159,8 +161,9 @@ def test_there_is_a_most_of_rules() -> None:
     assert driver.do("capture.set", "0/", "hash") is True
 
 
-def test_the_first_file_counts_and_no_later_one() -> None:
-    """What a file says holds while nobody has said anything; then its node hears what differs."""
+def test_only_the_first_file_seeds_rules() -> None:
+    """The first configuration file with rules seeds them, and later ones only get the
+    differences."""
     driver = Driver()
     assert driver.do("capture.seed", []) == []
     assert not capture.is_configured(driver.connection)
@@ -177,8 +180,8 @@ def test_the_first_file_counts_and_no_later_one() -> None:
     assert len(capture.listing(driver.connection)) == 2
 
 
-def test_what_an_operator_deleted_does_not_come_back_with_a_file() -> None:
-    """A node that starts again must not undo a decision."""
+def test_seeding_does_not_restore_a_deleted_rule() -> None:
+    """Seeding at a node's restart does not restore a rule that an operator deleted."""
     driver = Driver()
     driver.do("capture.set", "s/", "none")
     driver.do("capture.delete", "s/")
@@ -189,15 +192,15 @@ def test_what_an_operator_deleted_does_not_come_back_with_a_file() -> None:
 @pytest.mark.parametrize(
     "rules", [3, [3], [["s/"]], [["s/", "x", None]], [["a", "none", None]] * 65]
 )
-def test_a_file_that_makes_no_sense_seeds_nothing(rules: Any) -> None:
-    """Neither a part of it, nor the right of a later one to be the first."""
+def test_invalid_seed_has_no_effect(rules: Any) -> None:
+    """An invalid seed stores no rules and does not prevent a later seed."""
     driver = Driver()
     assert isinstance(driver.do("capture.seed", rules), Rejection)
     assert not capture.is_configured(driver.connection)
 
 
-def test_entries_of_an_older_release_know_no_rules() -> None:
-    """An operation that it would not know is refused in its entries."""
+def test_older_entries_cannot_set_rules() -> None:
+    """`capture.set` is an unknown operation in entries from an older release."""
     driver = Driver()
     packed = operations.pack(0, 0, "capture.set", ["s/", "none"])
     (result,) = driver.apply(bytes((REGULAR,)) + operations.seal([packed], 1, 1, 1)).results
@@ -206,8 +209,8 @@ def test_entries_of_an_older_release_know_no_rules() -> None:
 
 
 @given(st.text(max_size=40), st.integers(0, 60))
-def test_text_is_cut_between_characters(text: str, bytes_max: int) -> None:
-    """What is left is text, its beginning, and as long as it can be."""
+def test_text_is_truncated_between_characters(text: str, bytes_max: int) -> None:
+    """Truncating UTF-8 yields a valid prefix that ends on a character boundary near the limit."""
     value = text.encode()
     kept = cut(value, bytes_max)
     assert text.startswith(kept.decode())
@@ -215,8 +218,8 @@ def test_text_is_cut_between_characters(text: str, bytes_max: int) -> None:
 
 
 @given(st.binary(max_size=40), st.integers(0, 60))
-def test_other_bytes_are_cut_where_they_must(value: bytes, bytes_max: int) -> None:
-    """Never longer than allowed, always the beginning, and at most three bytes shorter."""
+def test_binary_value_is_truncated_near_the_limit(value: bytes, bytes_max: int) -> None:
+    """Truncating arbitrary bytes yields a prefix at most three bytes short of the limit."""
     kept = cut(value, bytes_max)
     assert value.startswith(kept)
     assert min(bytes_max, len(value)) - 3 <= len(kept) <= bytes_max
@@ -226,10 +229,8 @@ def test_other_bytes_are_cut_where_they_must(value: bytes, bytes_max: int) -> No
     st.dictionaries(st.text("ab/", max_size=4), st.sampled_from(capture.MODES), max_size=6),
     st.text("ab/", min_size=1, max_size=6),
 )
-def test_the_rule_of_a_key_is_the_one_with_the_longest_prefix(
-    rules: dict[str, str], key: str
-) -> None:
-    """As by trying all of them."""
+def test_rule_lookup_matches_brute_force(rules: dict[str, str], key: str) -> None:
+    """Rule lookup agrees with a brute-force search for the longest matching prefix."""
     matching = [prefix for prefix in rules if key.startswith(prefix)]
     expected = max(matching, key=len) if matching else None
     found = Rules(Rule(*item) for item in rules.items()).of(key)

@@ -1,4 +1,4 @@
-"""Delayed events come out once, in order, never early."""
+"""Tests that delayed events are published once, in order and never early."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from tests.cluster.entries import Driver
 
 
 def later(driver: Driver, payload: bytes, delay_ms: int, **options: Any) -> Any:
-    """Let an event of topic "t" wait; returns its id."""
+    """Schedule a delayed event on topic "t" and return its id."""
     return driver.do("publish_later", "t", "k", payload, None, None, options or None, delay_ms)
 
 
 def totals(driver: Driver) -> tuple[int, int]:
-    """How many events wait, and their bytes."""
+    """Return the number of pending delayed events and their total size in bytes."""
     events, size = driver.connection.execute("SELECT events, bytes FROM delayed_totals").get
     return events, size
 
 
-def test_an_event_comes_out_when_its_time_has_come() -> None:
-    """With the actor and the correlation of the request that left it, at its new place."""
+def test_event_is_published_when_due() -> None:
+    """A delayed event is published when due, with the actor and correlation id of its request."""
     driver = Driver()
     event = ["t", "k", b"p", "text/plain", {"h": "v"}, {"schema_version": "2"}]
-    identity = driver.do("publish_later", *event, 500, actor="ann", meta=["corr", None, 2, None])
+    event_id = driver.do("publish_later", *event, 500, actor="ann", meta=["corr", None, 2, None])
     assert driver.machine.revision == 0
     assert delayed.next_due(driver.connection) == driver.wall_ms + 500
     driver.wall_ms += 499
@@ -41,13 +41,13 @@ def test_an_event_comes_out_when_its_time_has_come() -> None:
     assert (found.topic, found.key, found.wall_ms) == ("t", "k", driver.wall_ms)
     assert found.data == (b"p", "text/plain", {"h": "v"}, "2")
     assert (found.actor, found.correlation_id, found.hops) == ("ann", "corr", 2)
-    assert driver.do("delayed.cancel", identity) is False
+    assert driver.do("delayed.cancel", event_id) is False
     assert totals(driver) == (0, 0)
     assert driver.machine.topics("", 5) == ([("t", 1)], False)
 
 
-def test_an_id_is_never_given_twice(tmp_path: Path) -> None:
-    """Not even when nothing waits any more: a late cancel must hit nobody else."""
+def test_ids_are_never_reused(tmp_path: Path) -> None:
+    """Ids are not reused when no event is pending, so a late cancel cannot hit another event."""
     driver = Driver(tmp_path / "state.db")
     assert later(driver, b"", 5) == 1
     assert driver.do("delayed.cancel", 1) is True
@@ -55,8 +55,9 @@ def test_an_id_is_never_given_twice(tmp_path: Path) -> None:
     assert later(driver, b"", 5) == 2
 
 
-def test_a_repetition_of_a_delay_waits_once() -> None:
-    """The answer is the id of the first; an event that came out at once is another matter."""
+def test_message_id_deduplicates_delayed_events() -> None:
+    """A repeated message id returns the first delayed event's id, and immediate events do not
+    count."""
     driver = Driver()
     assert driver.do("publish", "t", None, b"", None, None, {"message_id": "m"}) == 1
     assert later(driver, b"", 5, message_id="m") == 1
@@ -65,14 +66,14 @@ def test_a_repetition_of_a_delay_waits_once() -> None:
     assert totals(driver)[0] == 2
 
 
-def test_what_waits_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In events and in bytes; what comes out or is cancelled makes room."""
+def test_pending_events_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pending events are limited in number and bytes until they are published or cancelled."""
     driver = Driver()
     monkeypatch.setattr(delayed, "DELAYED_EVENTS_MAX", 2)
     assert [later(driver, b"x", 5), later(driver, b"x", 5)] == [1, 2]
-    full = later(driver, b"x", 5, message_id="m")
-    assert isinstance(full, Rejection)
-    assert full.code == "limit_exceeded"
+    rejection = later(driver, b"x", 5, message_id="m")
+    assert isinstance(rejection, Rejection)
+    assert rejection.code == "limit_exceeded"
     driver.do("delayed.cancel", 1)
     assert later(driver, b"x", 5, message_id="m") == 3, "the refused id was not used up"
     monkeypatch.setattr(delayed, "DELAYED_EVENTS_MAX", 9)
@@ -81,17 +82,17 @@ def test_what_waits_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_one_command_is_bounded_in_bytes() -> None:
-    """Large events come out a few at a time, and the largest alone."""
+    """One `delayed.publish` operation publishes only as many events as fit its byte limit."""
     driver = Driver()
     size = DELAYED_PUBLISHED_BYTES_MAX // 5
     for _ in range(7):
         later(driver, bytes(size), 0)
-    came = [driver.do("delayed.publish", driver.wall_ms, 1_000) for _ in range(3)]
-    assert came == [4, 3, 0]
+    counts = [driver.do("delayed.publish", driver.wall_ms, 1_000) for _ in range(3)]
+    assert counts == [4, 3, 0]
 
 
-def test_a_listing_goes_by_id() -> None:
-    """Page by page, with what a person wants to know."""
+def test_listing_is_paged_by_id() -> None:
+    """Pending events are listed in pages ordered by id, with their due time, topic and key."""
     driver = Driver()
     for number in range(5):
         later(driver, bytes(number), 50 - number)
@@ -104,8 +105,8 @@ def test_a_listing_goes_by_id() -> None:
 
 
 @pytest.mark.parametrize("args", [[-1, 5], ["x", 5], [5, -1], [5, None]])
-def test_a_malformed_slice_is_refused(args: list[Any]) -> None:
-    """As everything of a wrong shape is."""
+def test_malformed_arguments_are_rejected(args: list[Any]) -> None:
+    """`delayed.publish` and `delayed.cancel` reject malformed arguments."""
     assert isinstance(Driver().do("delayed.publish", *args), Rejection)
     assert isinstance(Driver().do("delayed.cancel", "x"), Rejection)
 
@@ -124,13 +125,13 @@ steps = st.lists(
 
 @settings(max_examples=200)
 @given(steps)
-def test_it_does_what_a_dumb_model_does(script: list[tuple[str, int]]) -> None:
-    """Once each, never early, by (due, id), also where several are due at once and the clock jumps
-    or is told to run backwards."""
+def test_delayed_events_match_a_simple_model(script: list[tuple[str, int]]) -> None:
+    """Events are published once, never early and in (due, id) order, even if the clock jumps
+    forward or backward."""
     driver = Driver(commits_each=False)
-    waiting: dict[int, int] = {}
-    out: list[int] = []
-    left = 0
+    pending: dict[int, int] = {}
+    published: list[int] = []
+    last_id = 0
     clock = 0
     for name, number in script:
         if name == "clock":
@@ -138,22 +139,24 @@ def test_it_does_what_a_dumb_model_does(script: list[tuple[str, int]]) -> None:
             continue
         clock = max(clock, driver.wall_ms)
         if name in ("later", "at"):
-            left += 1
+            last_id += 1
             due = clock + number
             times = [number] if name == "later" else [None, due]
-            payload = str(left).encode()
-            assert driver.do("publish_later", "t", None, payload, None, None, None, *times) == left
-            waiting[left] = due
+            payload = str(last_id).encode()
+            assert (
+                driver.do("publish_later", "t", None, payload, None, None, None, *times) == last_id
+            )
+            pending[last_id] = due
         elif name == "cancel":
-            assert driver.do("delayed.cancel", number) is (waiting.pop(number, None) is not None)
+            assert driver.do("delayed.cancel", number) is (pending.pop(number, None) is not None)
         else:
-            due_now = sorted((due, identity) for identity, due in waiting.items() if due <= clock)
-            expected = [identity for _, identity in due_now[:number]]
+            due_now = sorted((due, event_id) for event_id, due in pending.items() if due <= clock)
+            expected = [event_id for _, event_id in due_now[:number]]
             assert driver.do("delayed.publish", clock + 10**9, number) == len(expected)
-            for identity in expected:
-                assert waiting.pop(identity) <= clock
-            out += expected
-        assert totals(driver)[0] == len(waiting)
-        assert delayed.next_due(driver.connection) == min(waiting.values(), default=None)
-    assert [int(event.data[0]) for event in driver.events()] == out
+            for event_id in expected:
+                assert pending.pop(event_id) <= clock
+            published += expected
+        assert totals(driver)[0] == len(pending)
+        assert delayed.next_due(driver.connection) == min(pending.values(), default=None)
+    assert [int(event.data[0]) for event in driver.events()] == published
     driver.connection.close()

@@ -1,4 +1,4 @@
-"""A key whose time is over is found by nobody, from the entry on whose clock says so."""
+"""Tests that a key is invisible from the first entry whose clock reaches its expiry time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.cluster.entries import Driver, put
 
 
 def expired(path: str | Path = ":memory:") -> Driver:
-    """A state with the keys "a", which is over, and "b"; nobody has removed "a" yet."""
+    """Return a driver with a live key "b" and an expired key "a" that is not yet removed."""
     driver = Driver(path)
     driver.do("put", "a", b"1", 1_000)
     driver.do("put", "b", b"2")
@@ -21,8 +21,8 @@ def expired(path: str | Path = ":memory:") -> Driver:
     return driver
 
 
-def test_no_read_shows_it(tmp_path: Path) -> None:
-    """Neither a get, nor a range, nor a count, nor any of them after a restart."""
+def test_reads_omit_an_expired_key(tmp_path: Path) -> None:
+    """Get, range and count all omit an expired key, before and after a restart."""
     driver = expired(tmp_path / "state.db")
     for _ in range(2):
         over_ms = driver.machine.over_ms
@@ -36,8 +36,9 @@ def test_no_read_shows_it(tmp_path: Path) -> None:
         driver.reopen()
 
 
-def test_no_transaction_finds_it() -> None:
-    """Its reads and its compares go by the clock of their own entry."""
+def test_transactions_omit_an_expired_key() -> None:
+    """A transaction's reads and comparisons treat a key as missing once its entry's clock expires
+    it."""
     driver = expired()
     compares: list[Any] = [["a", "exists", "=", False], ["a", "mod_revision", "=", 0]]
     assert driver.do("txn", compares, [["get", "a"], ["range", "", "", 1]]) == [
@@ -47,8 +48,8 @@ def test_no_transaction_finds_it() -> None:
     assert driver.do("txn", [["a", "value", "=", b"1"]], []) == [False, []]
 
 
-def test_a_put_begins_it_anew_behind_the_event_of_its_end() -> None:
-    """Whoever expects that there is no key is right, and watchers hear of both."""
+def test_put_recreates_an_expired_key_after_its_expiry_event() -> None:
+    """A put treats an expired key as missing, and emits the expiry event before the write event."""
     driver = expired()
     assert driver.do("put", "a", b"", None, 1).code == "revision_mismatch"
     assert driver.do("put", "a", b"3", None, 0, actor="ann") == 5
@@ -60,23 +61,23 @@ def test_a_put_begins_it_anew_behind_the_event_of_its_end() -> None:
     assert driver.do("kv.expire", driver.wall_ms) == 0
 
 
-def test_a_batch_has_its_revisions_to_itself() -> None:
-    """Keys that end because of it do so before its first change."""
+def test_batch_revisions_stay_contiguous() -> None:
+    """Expiry events triggered by a batch come first, so the batch's revisions stay contiguous."""
     driver = expired()
     assert driver.do("batch", [["put", "c", b""], ["put", "a", b""]]) == [5, 2]
     assert [event.key for event in driver.events(4)] == ["a", "c", "a"]
 
 
-def test_a_delete_finds_nothing_and_leaves_the_end_to_the_clock() -> None:
-    """One event says that it is gone, and what for."""
+def test_deleting_an_expired_key_does_nothing() -> None:
+    """Deleting an expired key does nothing, so its only removal event is `ttl_expired`."""
     driver = expired()
     assert driver.do("delete", "a") == 0
     assert driver.do("kv.expire", driver.wall_ms) == 1
     assert driver.events()[-1].topic == "hooks.kv.ttl_expired"
 
 
-def test_entries_of_older_releases_go_on_finding_it() -> None:
-    """Nodes of both releases apply them, and come to the same state."""
+def test_older_entries_still_see_an_expired_key() -> None:
+    """Older entries still see an expired key, so old and new releases reach the same state."""
     driver = Driver()
     entries: list[tuple[int, bytes]] = [
         (1_000, put("a", b"1", 10)),

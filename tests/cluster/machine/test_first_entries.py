@@ -1,4 +1,4 @@
-"""Entries of version 1, which the first release has written in its first moments."""
+"""Tests for version 1 entries, which the first release wrote just after it started."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ WRITTEN: Final[list[tuple[str, list[Any], str | None]]] = [
 DIGEST: Final = "ae04d30c08fda423009ba20cd028936c0ccedcb557598814ca0658626dc82694"
 
 
-def test_they_do_what_the_first_release_did() -> None:
-    """Which came to this very digest by them: its members and ours agree."""
+def test_version_1_entries_apply_as_in_the_first_release() -> None:
+    """Version 1 entries produce the same results and state digest as in the first release."""
     driver = Driver()
-    for name, args, refused in WRITTEN:
+    for name, args, expected_code in WRITTEN:
         payload = operations.pack(0, 0, name, args)
         body = operations.seal([payload], driver.wall_ms, driver.elapsed_ms, 1)
         (result,) = driver.apply(bytes((REGULAR,)) + body).results
-        assert (result.code if isinstance(result, Rejection) else None) == refused, name
+        assert (result.code if isinstance(result, Rejection) else None) == expected_code, name
     assert driver.rows()["dead_letter_events"] == []
     assert driver.machine.digest.hex() == DIGEST

@@ -1,4 +1,4 @@
-"""The key-value store: what each operation does, what it refuses, and what readers see."""
+"""Tests for the key-value store's operations, input validation and reads."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.cluster.entries import Driver
 
 
 def code(result: Any) -> str:
-    """The code of a rejection."""
+    """Assert that the result is a rejection, and return its code."""
     assert isinstance(result, Rejection), result
     return result.code
 
 
 def unchanged(driver: Driver, name: str, *args: Any) -> str:
-    """Run an operation that must be refused and leave no trace; returns the code."""
-    driver.entry()  # the first entry of all notes its version
+    """Assert that an operation is rejected without side effects, and return the code."""
+    driver.entry()  # the very first entry records its version
     before, revision = driver.rows(), driver.machine.revision
     result = driver.do(name, *args)
     assert driver.rows() == before
@@ -37,7 +37,7 @@ def unchanged(driver: Driver, name: str, *args: Any) -> str:
 
 
 def test_a_put_creates_and_updates() -> None:
-    """Revisions, version and expiry of a row tell its history."""
+    """A put creates or updates a key and tracks its revisions and version."""
     driver = Driver()
     assert driver.do("put", "a", b"1") == 1
     assert driver.do("put", "b", b"x") == 2
@@ -46,8 +46,8 @@ def test_a_put_creates_and_updates() -> None:
     assert kv.get(driver.connection, "missing") is None
 
 
-def test_the_events_of_changes_are_truthful() -> None:
-    """An event says what was there before, so that nobody has to guess."""
+def test_change_events_record_the_previous_state() -> None:
+    """Write and delete events record the key's previous revision and the actor."""
     driver = Driver()
     driver.do("put", "a", b"1", 500, actor="alice")
     driver.do("put", "a", b"2")
@@ -63,8 +63,8 @@ def test_the_events_of_changes_are_truthful() -> None:
     assert [event.revision for event in (create, update, delete)] == [1, 2, 3]
 
 
-def test_a_deleted_key_starts_anew() -> None:
-    """Version 1 and a new create revision after a delete."""
+def test_recreated_key_starts_at_version_1() -> None:
+    """A key that is put after a delete has version 1 and a new create revision."""
     driver = Driver()
     driver.do("put", "a", b"1")
     assert driver.do("delete", "a") == 2
@@ -73,15 +73,15 @@ def test_a_deleted_key_starts_anew() -> None:
     assert kv.get(driver.connection, "a") == kv.Row("a", b"2", 3, 3, 1, None)
 
 
-def test_deleting_nothing_is_no_change() -> None:
-    """The answer is 0 and there is no event."""
+def test_deleting_a_missing_key_does_nothing() -> None:
+    """Deleting a missing key returns 0 and emits no event."""
     driver = Driver()
     assert driver.do("delete", "a") == 0
     assert driver.events() == []
 
 
 def test_an_expected_revision_guards_a_key() -> None:
-    """0 means that the key must not exist; any other number that it is at that revision."""
+    """A conditional write requires the key to be at the expected revision, or missing for 0."""
     driver = Driver()
     assert unchanged(driver, "put", "a", b"1", None, 1) == "revision_mismatch"
     assert driver.do("put", "a", b"1", None, 0) == 1
@@ -147,15 +147,15 @@ def test_an_expected_revision_guards_a_key() -> None:
         ("put ", ["a", b""], "unknown_operation"),
     ],
 )  # fmt: skip
-def test_a_wrong_operation_is_refused(name: str, args: list[Any], expected: str) -> None:
-    """A bad argument yields a rejection with a code, and changes nothing."""
+def test_invalid_operation_is_rejected(name: str, args: list[Any], expected: str) -> None:
+    """An invalid operation is rejected with an error code and changes nothing."""
     driver = Driver()
     driver.do("put", "a", b"before")
     assert unchanged(driver, name, *args) == expected
 
 
 def test_the_largest_put_is_accepted() -> None:
-    """Limits are the largest value that works."""
+    """A put whose key, value and TTL are exactly at their limits is accepted."""
     driver = Driver()
     key, value = "k" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX)
     assert driver.do("put", key, value, TTL_MS_MAX) == 1
@@ -164,8 +164,8 @@ def test_the_largest_put_is_accepted() -> None:
     assert row.value == value
 
 
-def test_a_key_expires_by_the_clock_of_the_cluster_only() -> None:
-    """It stays until kv.expire is applied, and no proposer can expire it early."""
+def test_key_expires_only_by_the_cluster_clock() -> None:
+    """A key's row stays until `kv.expire` is applied, and no proposer can expire it early."""
     driver = Driver()
     driver.do("put", "a", b"1", 1_000)
     due = driver.wall_ms + 1_000
@@ -182,8 +182,8 @@ def test_a_key_expires_by_the_clock_of_the_cluster_only() -> None:
     assert expired.data == (1, 1, due)
 
 
-def test_a_put_without_ttl_ends_the_expiry() -> None:
-    """The last put alone decides how long a key lives."""
+def test_put_without_ttl_clears_the_expiry() -> None:
+    """Each put replaces the key's TTL, and a put without one clears it."""
     driver = Driver()
     driver.do("put", "a", b"1", 1_000)
     driver.do("put", "a", b"2")
@@ -194,8 +194,8 @@ def test_a_put_without_ttl_ends_the_expiry() -> None:
     assert driver.do("kv.expire", driver.wall_ms) == 1
 
 
-def test_expiry_goes_in_slices_oldest_first() -> None:
-    """A bounded number per command, in the order of their times."""
+def test_keys_expire_in_batches_oldest_first() -> None:
+    """`kv.expire` removes a bounded number of keys, in order of expiry time."""
     driver = Driver()
     for position in range(5):
         driver.do("put", f"k{position}", b"", 500 - position)
@@ -206,7 +206,7 @@ def test_expiry_goes_in_slices_oldest_first() -> None:
 
 
 def test_a_batch_is_one_operation_with_an_event_for_each_change() -> None:
-    """It answers the first revision and how many followed."""
+    """A batch emits one event per change and returns the first revision and the count."""
     driver = Driver()
     driver.do("put", "gone", b"")
     result = driver.do(
@@ -217,8 +217,8 @@ def test_a_batch_is_one_operation_with_an_event_for_each_change() -> None:
     assert [event.revision for event in driver.events()] == [1, 2, 3, 4]
 
 
-def test_a_batch_whose_condition_fails_leaves_nothing() -> None:
-    """Rows, events and revisions are as before, although the first writes were done."""
+def test_failed_condition_rolls_back_the_batch() -> None:
+    """A failed condition rolls back the rows, events and revisions of the whole batch."""
     driver = Driver()
     driver.do("put", "a", b"1")
     batch = [["put", "b", b""], ["put", "a", b"2", None, 1], ["put", "a", b"3", None, 1]]
@@ -247,8 +247,8 @@ def test_a_batch_whose_condition_fails_leaves_nothing() -> None:
         (["missing", "exists", "!=", True], True),
     ],
 )
-def test_a_transaction_takes_the_branch_of_its_compares(compare: list[Any], expected: bool) -> None:
-    """All compares must hold for `then`; a missing key has revision 0 and no value."""
+def test_comparisons_select_the_transaction_branch(compare: list[Any], expected: bool) -> None:
+    """Comparisons select the branch, and a missing key has revision 0 and no value."""
     driver = Driver()
     driver.do("put", "a", b"l")
     driver.do("put", "a", b"m")
@@ -258,7 +258,7 @@ def test_a_transaction_takes_the_branch_of_its_compares(compare: list[Any], expe
 
 
 def test_a_transaction_sees_its_own_writes() -> None:
-    """Items run in order; results stand at the place of their item."""
+    """Transaction items run in order, see earlier writes and return their results in order."""
     driver = Driver()
     driver.do("put", "a/1", b"old")
     driver.do("put", "a/2", b"old")
@@ -279,22 +279,22 @@ def test_a_transaction_sees_its_own_writes() -> None:
     assert result == [True, [3, 4, 5, row, None, [[row], False], 0]]
 
 
-def test_a_transaction_that_is_refused_late_leaves_nothing() -> None:
-    """A failed expectation, or reads that return too much, take the writes back."""
+def test_late_rejection_rolls_back_the_transaction() -> None:
+    """A revision mismatch or an oversized result rolls back a transaction's earlier writes."""
     driver = Driver()
     for number in range(6):
         driver.do("put", f"big/{number}", bytes(VALUE_BYTES_MAX - KEY_BYTES_MAX))
     put = ["put", "a", b""]
-    refused = [put, ["put", "b", b"", None, 9]]
-    assert unchanged(driver, "txn", [], refused) == "revision_mismatch"
+    mismatching = [put, ["put", "b", b"", None, 9]]
+    assert unchanged(driver, "txn", [], mismatching) == "revision_mismatch"
     pages = [put, *(["get", f"big/{number}"] for number in range(6))]
     assert 6 * VALUE_BYTES_MAX > TXN_RESULT_BYTES_MAX
     assert unchanged(driver, "txn", [], pages) == "limit_exceeded"
     assert driver.do("txn", [["a", "exists", "=", True]], [], None) == [False, []]
 
 
-def test_publishing_makes_events_of_users() -> None:
-    """Topic, key, payload, content type, headers and who did it."""
+def test_publish_creates_user_events() -> None:
+    """A published event has the given topic, key, payload, content type, headers and actor."""
     driver = Driver()
     revision = driver.do(
         "publish", "orders.created", "k", b"{}", "application/json", {"h": "v"}, actor="alice"
@@ -307,8 +307,8 @@ def test_publishing_makes_events_of_users() -> None:
     assert [event.topic for event in driver.events(2)] == ["a", "b"]
 
 
-def test_a_range_is_paged_in_the_order_of_keys() -> None:
-    """Pages join without a gap or an overlap, whatever the bound was."""
+def test_range_is_paged_in_key_order() -> None:
+    """Range pages are in key order and have no gaps or overlaps."""
     driver = Driver()
     keys = [f"k/{number:02}" for number in range(10)]
     for key in reversed(keys):
@@ -325,8 +325,8 @@ def test_a_range_is_paged_in_the_order_of_keys() -> None:
     assert (len(rows), more) == (10, False)
 
 
-def test_a_range_ends_as_its_end_says() -> None:
-    """A single key, an open end, an exclusive end; keys only leaves the values out."""
+def test_range_supports_each_kind_of_end() -> None:
+    """Ranges support a single key, an open end, an exclusive end and `keys_only`."""
     driver = Driver()
     for key in ("a", "b", "c"):
         driver.do("put", key, b"v")
@@ -346,7 +346,7 @@ def test_a_range_ends_as_its_end_says() -> None:
 
 
 def test_a_page_is_bounded_in_bytes() -> None:
-    """The row that would exceed the bound starts the next page; a first row is always there."""
+    """A page stops before the row that would exceed its byte limit, but has at least one row."""
     driver = Driver()
     for key in ("a", "b", "c"):
         driver.do("put", key, bytes(100))
@@ -367,13 +367,13 @@ def test_a_page_is_bounded_in_bytes() -> None:
         ("\U0010ffff", ("\U0010ffff", "")),
     ],
 )
-def test_a_prefix_is_a_range(text: str, expected: tuple[str, str]) -> None:
-    """The end is the first text that does not begin with the prefix any more."""
+def test_prefix_converts_to_a_range(text: str, expected: tuple[str, str]) -> None:
+    """A prefix range ends at the first later string that does not start with the prefix."""
     assert prefix_range(text) == expected
 
 
 def test_keys_are_ordered_by_code_point() -> None:
-    """Binary order of UTF-8, which is that of code points: no collation, no locale."""
+    """Keys are sorted by code point (UTF-8 byte order), without collation or locale."""
     driver = Driver()
     keys = ["A", "a", "\xe4", "\ufffd", "\U0001f600", "Z"]
     for key in keys:

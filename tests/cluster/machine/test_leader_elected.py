@@ -1,4 +1,4 @@
-"""`leader_elected` under elections that overtake each other, in production Raft and machine."""
+"""Tests for `leader_elected` during overlapping elections, with the real Raft core and machine."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.cluster.entries import Driver
 from tests.raft.ensemble import Ensemble
 
 TOPIC = "hooks.cluster.leader_elected"
-FIRST_INDEX = 2  # entry 1 of every log does nothing
+FIRST_INDEX = 2  # entry 1 of every log is a no-op
 
 
 def committed(nodes: Ensemble, name: str) -> list[tuple[int, int, bytes]]:
-    """Index, term and command of everything that a node knows to be committed."""
+    """Return the index, term and command of each entry that the node knows to be committed."""
     core = nodes.core(name)
     entries = []
     for index in range(FIRST_INDEX, core.commit_index + 1):
@@ -32,7 +32,7 @@ def committed(nodes: Ensemble, name: str) -> list[tuple[int, int, bytes]]:
 
 
 def elections(entries: list[tuple[int, int, bytes]]) -> list[Event]:
-    """The elections that a machine tells of when it applies them."""
+    """Apply the entries to a new machine and return its `leader_elected` events."""
     machine = Machine(state.open_state(":memory:"))
     for entry in entries:
         machine.apply(*entry)
@@ -42,10 +42,10 @@ def elections(entries: list[tuple[int, int, bytes]]) -> list[Event]:
     return [event for event in found if event.topic == TOPIC]
 
 
-def disturb(nodes: Ensemble, draw: Random) -> None:
-    """One node is cut off or comes back, another is the next to stand, messages get stuck."""
-    name, other = draw.choice(nodes.names), draw.choice(nodes.names)
-    action = draw.randrange(4)
+def disturb(nodes: Ensemble, random: Random) -> None:
+    """Isolate or reconnect a node, make one campaign next or propose a write, then advance time."""
+    name, other = random.choice(nodes.names), random.choice(nodes.names)
+    action = random.randrange(4)
     if action == 0:
         nodes.isolate(name)
     elif action == 1 and name != other:
@@ -54,22 +54,22 @@ def disturb(nodes: Ensemble, draw: Random) -> None:
     elif action == 2:
         nodes._make_eager(name)
     else:
-        nodes.propose(name, "k", str(draw.random()))
-    # so little arrives before the next disturbance that elections begin in the middle of others
-    nodes.now += draw.choice([0.01, 0.1, 0.6])
+        nodes.propose(name, "k", str(random.random()))
+    # Deliver so few messages before the next disturbance that elections overlap.
+    nodes.now += random.choice([0.01, 0.1, 0.6])
     for node in nodes.names:
         nodes.step(node)
-        nodes.deliver(draw.randrange(4))
+        nodes.deliver(random.randrange(4))
 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_each_term_with_a_committed_entry_has_one_election(seed: int) -> None:
-    """At the very first entry of the term, whoever committed it in the end; no other term is
-    told of, and every node tells the same."""
-    draw = Random(seed)
+    """All nodes emit one `leader_elected` at the first committed entry of each term, whichever
+    leader committed it, and none for other terms."""
+    random = Random(seed)
     nodes = Ensemble("abc")
     for _ in range(150):
-        disturb(nodes, draw)
+        disturb(nodes, random)
     for name, other in (("a", "b"), ("a", "c"), ("b", "c")):
         if (name, other) not in nodes._links:
             nodes.join(name, other)
@@ -81,23 +81,25 @@ def test_each_term_with_a_committed_entry_has_one_election(seed: int) -> None:
         if sent.message["type"] == "append_entries":
             assert leaders.setdefault(sent.message["term"], sent.source) == sent.source
     entries = committed(nodes, "a")
-    told = elections(entries)
-    firsts = {term: index for index, term, _ in reversed(entries)}
-    assert len(firsts) > 2, "this seed shows nothing: there were no elections"
-    assert [(event.data[2], event.log_index) for event in told] == list(firsts.items())[::-1]
-    before = None
-    for event in told:
-        facts = payload(event)
-        assert facts["new_leader"] == leaders[facts["term"]]
-        assert facts["previous_leader"] == before
-        before = facts["new_leader"]
+    events = elections(entries)
+    first_indexes = {term: index for index, term, _ in reversed(entries)}
+    assert len(first_indexes) > 2, "this seed shows nothing: there were no elections"
+    assert [(event.data[2], event.log_index) for event in events] == list(first_indexes.items())[
+        ::-1
+    ]
+    previous_leader = None
+    for event in events:
+        fields = payload(event)
+        assert fields["new_leader"] == leaders[fields["term"]]
+        assert fields["previous_leader"] == previous_leader
+        previous_leader = fields["new_leader"]
     for name in "bc":
-        assert elections(committed(nodes, name)) == told
+        assert elections(committed(nodes, name)) == events
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from("abc")), max_size=20))
-def test_a_term_is_told_once_whatever_stands_in_the_log(steps: list[tuple[int, str]]) -> None:
-    """Also when the first entry of a term were there twice, before and after a restart."""
+def test_duplicate_no_op_does_not_repeat_the_election_event(steps: list[tuple[int, str]]) -> None:
+    """A term emits one `leader_elected` even if its first entry appears in the log twice."""
     driver = Driver()
     driver.term = 1
     expected: list[tuple[int, str]] = []
@@ -109,8 +111,8 @@ def test_a_term_is_told_once_whatever_stands_in_the_log(steps: list[tuple[int, s
     assert [(event.data[2], event.data[0]) for event in driver.events()] == expected
 
 
-def test_a_key_expires_once_however_often_it_is_proposed() -> None:
-    """Two leaders may both propose what is due; the second finds nothing left."""
+def test_repeated_expiry_proposals_expire_a_key_once() -> None:
+    """A key expires only once, even if two leaders both propose its expiry."""
     driver = Driver()
     driver.do("put", "k", b"v", 500)
     driver.wall_ms += 500

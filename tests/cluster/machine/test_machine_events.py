@@ -1,4 +1,4 @@
-"""What entries of the cluster and effects of handlers do to the machine, and what they may not."""
+"""Tests for how the state machine applies cluster entries and handler effects."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.cluster.entries import Driver
 MEMBERS = [["a", "uid-a", "a:1", "voter"], ["b", "uid-b", "b:1", "learner"]]
 
 
-def test_a_term_elects_one_leader() -> None:
-    """One event per term, which names who led before."""
+def test_each_term_emits_one_election_event() -> None:
+    """Each term emits one `leader_elected` event, which names the previous leader."""
     driver = Driver()
     driver.no_op("a", ["a", "b"], ["c"])
     driver.no_op("a", ["a", "b"], ["c"])
@@ -28,15 +28,17 @@ def test_a_term_elects_one_leader() -> None:
     assert second.data == ("b", "a", 4, ("a", "b"), ())
 
 
-def test_a_membership_change_is_told_and_kept(tmp_path: Path) -> None:
-    """The configuration, who it concerns, and who came or went."""
+def test_membership_change_is_emitted_and_persisted(tmp_path: Path) -> None:
+    """A membership change is persisted and emits events with the configuration and the node."""
     driver = Driver(tmp_path / "state.db")
     assert driver.membership("added_learner", "b", "b:1", MEMBERS).results == [1]
     promoted = [MEMBERS[0], ["b", "uid-b", "b:1", "voter"]]
     driver.membership("promoted", "b", "b:1", promoted)
     driver.membership("removed", "a", "a:1", promoted[1:])
-    told = [(event.topic.removeprefix("hooks.cluster."), event.data) for event in driver.events()]
-    assert told == [
+    emitted = [
+        (event.topic.removeprefix("hooks.cluster."), event.data) for event in driver.events()
+    ]
+    assert emitted == [
         ("membership_changed", (("a",), ("b",), "b", "added_learner")),
         ("node_added", ("b", "b:1", "learner")),
         ("membership_changed", (("a", "b"), (), "b", "promoted")),
@@ -60,16 +62,16 @@ def test_a_membership_change_is_told_and_kept(tmp_path: Path) -> None:
     ],
 )
 def test_a_malformed_membership_changes_nothing(items: list[Any]) -> None:
-    """It is refused like every other garbage."""
+    """A malformed membership entry is rejected and changes nothing."""
     driver = Driver()
-    (refused,) = driver.membership(*items).results
-    assert refused.code == "malformed"
+    (rejected,) = driver.membership(*items).results
+    assert rejected.code == "malformed"
     assert driver.machine.members == []
     assert driver.machine.revision == 0
 
 
 def owner(driver: Driver, member: str = "m1") -> tuple[int, int]:
-    """A partition of group g that `member` owns, and its token."""
+    """Join `member` to a new group "g", and return its partition and fencing token."""
     driver.do("group.define", "g", "orders.>", 1, "earliest", 1)
     driver.do("group.join", "g", member, 60_000)
     (assignment,) = groups.assignments(driver.connection, member)
@@ -77,7 +79,8 @@ def owner(driver: Driver, member: str = "m1") -> tuple[int, int]:
 
 
 def test_effects_commit_with_their_completion() -> None:
-    """Writes and publishes of a handler are events caused by the event that it handled."""
+    """A handler's effects are applied once with its checkpoint, as events caused by the handled
+    event."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"", actor="alice", meta=["corr"])
     partition, token = owner(driver)
@@ -104,8 +107,8 @@ def test_effects_commit_with_their_completion() -> None:
         ["put", "key"],
     ],
 )
-def test_refused_effects_leave_nothing_behind(bad: list[Any]) -> None:
-    """All effects of an event or none: rows, revisions and events; the next event's are applied."""
+def test_rejected_effect_rolls_back_the_effects_of_its_event(bad: list[Any]) -> None:
+    """A rejected effect rolls back all effects of its event, but not those of the next event."""
     driver = Driver()
     driver.do("publish_batch", [["orders.created", "k", b""], ["orders.created", "k", b""]])
     partition, token = owner(driver)
@@ -115,25 +118,25 @@ def test_refused_effects_leave_nothing_behind(bad: list[Any]) -> None:
         [partition, 2, [["put", ["kept", b""]]]],
     ]
     progress = [[partition, token, 2, [], False, 2, []]]
-    refused = driver.do("group.checkpoint", "g", "m1", progress, effects)
-    assert [item[:2] for item in refused] == [[partition, 1]]
+    rejected = driver.do("group.checkpoint", "g", "m1", progress, effects)
+    assert [item[:2] for item in rejected] == [[partition, 1]]
     rows, _ = kv.range_(driver.connection, "", "")
     assert [(row.key, row.mod_revision) for row in rows] == [("kept", 3)]
     assert [event.key for event in driver.events(3)] == ["kept"]
-    (letter,) = groups.dead_letters(driver.connection, "g")
-    assert letter["revision"] == 1
+    (dead_letter,) = groups.dead_letters(driver.connection, "g")
+    assert dead_letter["revision"] == 1
 
 
 def test_a_fenced_checkpoint_has_no_effect_at_all() -> None:
-    """Neither progress nor effects of a member that lost its partition."""
+    """A checkpoint with a stale fencing token applies neither its progress nor its effects."""
     driver = Driver()
     driver.do("publish", "orders.created", "k", b"")
     partition, token = owner(driver)
     before = driver.rows()
-    refused = driver.do(
+    rejected = driver.do(
         "group.checkpoint", "g", "m1", [[partition, token - 1, 1, [], False, 1, []]],
         [[partition, 1, [["put", ["x", b""]]]]],
     )  # fmt: skip
-    assert isinstance(refused, Rejection)
-    assert refused.code == "fenced"
+    assert isinstance(rejected, Rejection)
+    assert rejected.code == "fenced"
     assert driver.rows() == before

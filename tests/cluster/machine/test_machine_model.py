@@ -1,4 +1,4 @@
-"""The machine against a dumb model of it: a dictionary, a list of events, no SQL, no cleverness."""
+"""Compare the state machine with a simple model made of a dictionary and a list of events."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
 
 
 class Model:
-    """What the documentation says, written down as directly as possible."""
+    """A direct implementation of the documented behaviour."""
 
     def __init__(self) -> None:
         self.keys: dict[str, kv.Row] = {}
@@ -33,7 +33,7 @@ class Model:
         self.wall_ms = 0
 
     def run(self, name: str, args: list[Any]) -> Any:
-        """The result of one operation; "refused" stands for any rejection."""
+        """Run one operation and return its result, or "refused" for any rejection."""
         before = copy.copy(self.keys), len(self.events)
         result = getattr(self, name.replace(".", "_"))(*args)
         if result == "refused":
@@ -84,7 +84,7 @@ class Model:
 
     def txn(self, compares: list[Any], thens: list[Any], elses: list[Any]) -> Any:
         if any(item[0] == "publish" and item[1].startswith("hooks.") for item in thens + elses):
-            return "refused"  # of either branch: what can never be right is refused at once
+            return "refused"  # reserved topics are rejected up front, in either branch
         succeeded = all(self._holds(*compare) for compare in compares)
         results = [getattr(self, name)(*args) for name, *args in (thens if succeeded else elses)]
         return "refused" if "refused" in results else [succeeded, results]
@@ -123,10 +123,12 @@ class Model:
         return min(len(due), limit)
 
     def _found(self, key: str) -> kv.Row | None:
-        """What a key holds, unless its time is over."""
+        """Return the key's row, or None if it is missing or expired."""
         row = self.keys.get(key)
-        is_over = row is not None and row.expires_ms is not None and row.expires_ms <= self.wall_ms
-        return None if is_over else row
+        is_expired = (
+            row is not None and row.expires_ms is not None and row.expires_ms <= self.wall_ms
+        )
+        return None if is_expired else row
 
     def _end_over(self, key: str) -> None:
         if key in self.keys and self._found(key) is None:
@@ -194,19 +196,19 @@ entries = st.lists(st.tuples(st.integers(0, 40), st.lists(commands, max_size=5))
 
 @settings(max_examples=200)
 @given(entries)
-def test_the_machine_does_what_the_model_does(script: list[tuple[int, list[Any]]]) -> None:
-    """The same results, keys, revisions and events, operation by operation."""
+def test_machine_matches_the_model(script: list[tuple[int, list[Any]]]) -> None:
+    """The machine and the model produce the same results, keys, revisions and events."""
     driver, model = Driver(), Model()
     driver.wall_ms = 0
-    for passed_ms, batch in script:
-        driver.wall_ms += passed_ms
+    for elapsed_ms, batch in script:
+        driver.wall_ms += elapsed_ms
         model.wall_ms = driver.wall_ms
         expected = [model.run(name, args) for name, args in batch]
         applied = driver.entry(*[operations.pack(0, 0, name, args) for name, args in batch])
-        answers = [
+        results = [
             "refused" if isinstance(result, Rejection) else result for result in applied.results
         ]
-        assert answers == expected
+        assert results == expected
         rows, more = kv.range_(driver.connection, "", "")
         assert not more
         assert rows == [model.keys[key] for key in sorted(model.keys)]

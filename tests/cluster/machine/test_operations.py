@@ -1,4 +1,4 @@
-"""Packed operations and entries: what goes in comes out, and garbage is told from it."""
+"""Tests for encoding and decoding operations and log entries, including malformed input."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pubsub.rejection import Rejection
 
 
 def test_an_operation_survives_packing() -> None:
-    """What was packed is unpacked, with actor and trace as the meta of its events."""
+    """An operation round-trips, with its actor and trace combined into the event metadata."""
     trace = ["corr", 7, 2, "00-abc-def-01"]
     packed = operations.pack(3, 9, "put", ["key", b"value", None, 5], "alice", trace)
     assert operations.unpack(packed) == (
@@ -39,8 +39,8 @@ def test_an_operation_survives_packing() -> None:
         ("alice", [None, 5], ["alice", None, 5]),
     ],
 )
-def test_meta_is_cut_to_what_is_known(actor: Any, meta: Any, expected: Any) -> None:
-    """Trailing unknowns cost no byte of any event."""
+def test_trailing_empty_metadata_is_dropped(actor: Any, meta: Any, expected: Any) -> None:
+    """Trailing empty metadata fields are dropped, so they take no space in events."""
     unpacked = operations.unpack(operations.pack(0, 0, "put", [], actor, meta))
     assert not isinstance(unpacked, Rejection)
     assert unpacked[4] == expected
@@ -71,49 +71,49 @@ def test_meta_is_cut_to_what_is_known(actor: Any, meta: Any, expected: Any) -> N
     ],
 )
 def test_a_malformed_operation_is_rejected(items: Any) -> None:
-    """Every wrong shape is told, and none is taken for something else."""
+    """An operation with the wrong structure or field types is rejected as malformed."""
     unpacked = operations.unpack(msgpack.packb(items))
     assert isinstance(unpacked, Rejection)
     assert unpacked.code == "malformed"
 
 
 @given(st.binary(max_size=64))
-def test_unpacking_is_total(payload: bytes) -> None:
-    """No bytes make it raise."""
+def test_unpack_never_raises(payload: bytes) -> None:
+    """`unpack` does not raise for any input bytes."""
     operations.unpack(payload)
 
 
 @given(st.binary(max_size=64))
-def test_unsealing_is_total(body: bytes) -> None:
-    """No bytes make it raise, but the announcement of a newer version."""
+def test_unseal_raises_only_for_a_newer_version(body: bytes) -> None:
+    """`unseal` raises nothing but `UnsupportedEntry`, which signals a newer version."""
     with contextlib.suppress(operations.UnsupportedEntry):
         operations.unseal(body)
 
 
 def test_an_entry_survives_sealing() -> None:
-    """Version, clocks and the operations as they were packed."""
+    """An entry's version, clocks and packed operations round-trip."""
     payloads = [operations.pack(0, 0, "put", ["k", b"v"]), b"garbage", b""]
     newest = [operations.VERSION, 12, 34, payloads]
     assert operations.unseal(operations.seal(payloads, 12, 34)) == newest
     assert operations.unseal(operations.seal(payloads, 12, 34, 1)) == [1, 12, 34, payloads]
 
 
-def test_the_bytes_of_an_entry_are_fixed() -> None:
-    """A log written by any release must mean the same for ever."""
+def test_entry_encoding_is_stable() -> None:
+    """The encoding of an entry is fixed, because logs from every release must stay readable."""
     payload = operations.pack(1, 2, "put", ["k", b"v", None, None], "me", None)
     assert payload.hex() == "960102a370757494a16bc40176c0c0a26d65c0"
     assert operations.seal([payload], 1_000, 5, 2).hex() == "9402cd03e80591c413" + payload.hex()
 
 
 def test_an_entry_of_a_newer_release_stops_the_node() -> None:
-    """Guessing would let the states of two nodes drift apart."""
+    """An entry from a newer release raises, because guessing could make replicas diverge."""
     body = msgpack.packb([operations.VERSION + 1, 0, 0, []])
     with pytest.raises(operations.UnsupportedEntry, match="upgrade this node"):
         operations.unseal(body)
 
 
 @pytest.mark.parametrize("clock", [-1, CLOCK_MS_MAX + 1, 1.5, "now", None])
-def test_an_entry_needs_sane_clocks(clock: Any) -> None:
-    """A time from which no deadline can be counted is not taken over."""
+def test_entry_with_an_invalid_clock_is_rejected(clock: Any) -> None:
+    """An entry is invalid if either clock is out of range or not an integer."""
     assert operations.unseal(msgpack.packb([1, clock, 0, []])) is None
     assert operations.unseal(msgpack.packb([1, 0, clock, []])) is None

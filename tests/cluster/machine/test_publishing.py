@@ -1,4 +1,4 @@
-"""Options of a publish: message ids, expected last revisions, schema versions."""
+"""Tests for publish options: message ids, expected last revisions and schema versions."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from tests.cluster.entries import Driver
 
 
 def publish(driver: Driver, topic: str, payload: bytes = b"", **options: Any) -> Any:
-    """Publish with options; returns the result."""
+    """Publish an event with the given options and return the result."""
     return driver.do("publish", topic, None, payload, None, None, options)
 
 
 def code(result: Any) -> str:
-    """The code of a rejection."""
+    """Assert that the result is a rejection, and return its code."""
     assert isinstance(result, Rejection), result
     return result.code
 
 
-def test_a_message_id_is_one_event() -> None:
-    """A repetition is answered with the first one's revision, whatever it carries."""
+def test_message_id_deduplicates_events() -> None:
+    """A repeated message id on a topic returns the first event's revision, whatever the payload."""
     driver = Driver()
     assert publish(driver, "t", b"1", message_id="m") == 1
     assert publish(driver, "t", b"2", message_id="m") == 1
@@ -42,7 +42,7 @@ def test_a_message_id_is_one_event() -> None:
 
 
 def test_a_message_id_is_forgotten_after_its_window() -> None:
-    """For the whole window it is known, and from then on it is a new one."""
+    """A message id deduplicates for its whole window and counts as new afterwards."""
     driver = Driver()
     driver.elapsed_ms = 7 * MESSAGE_ID_WINDOW_MS - 10
     assert publish(driver, "t", message_id="m") == 1
@@ -53,8 +53,8 @@ def test_a_message_id_is_forgotten_after_its_window() -> None:
     assert publish(driver, "t", message_id="m") == 2
 
 
-def test_ids_that_are_over_go_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """None within its window goes, and those that are over go however many they are."""
+def test_expired_message_ids_are_removed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Expired message ids are removed in batches, and ids still in their window are kept."""
     monkeypatch.setattr(message_ids, "MESSAGE_IDS_FORGOTTEN_MAX", 3)
     driver = Driver()
     assert message_ids.next_due(driver.connection) is None
@@ -72,8 +72,8 @@ def test_ids_that_are_over_go_in_slices(monkeypatch: pytest.MonkeyPatch) -> None
     assert code(driver.do("message.forget", -1)) == "malformed"
 
 
-def test_an_expected_last_revision_is_of_the_topic() -> None:
-    """Nothing of this topic after what I read; other topics do not matter."""
+def test_expected_last_revision_is_per_topic() -> None:
+    """`expected_last_revision` fails only if the same topic has a later event."""
     driver = Driver()
     assert publish(driver, "t", expected_last_revision=0) == 1
     assert code(publish(driver, "t", expected_last_revision=0)) == "revision_mismatch"
@@ -83,8 +83,9 @@ def test_an_expected_last_revision_is_of_the_topic() -> None:
     assert driver.machine.revision == 4
 
 
-def test_an_expectation_sees_what_no_transaction_wrote_yet(tmp_path: Path) -> None:
-    """Within an entry, between two transactions, and after a restart."""
+def test_revision_check_sees_uncommitted_events(tmp_path: Path) -> None:
+    """The revision check sees events in the same entry, uncommitted ones and those before a
+    restart."""
     driver = Driver(tmp_path / "state.db", commits_each=False)
     first = operations.pack(0, 0, "publish", ["t", None, b""])
     second = operations.pack(
@@ -98,18 +99,18 @@ def test_an_expectation_sees_what_no_transaction_wrote_yet(tmp_path: Path) -> No
     assert publish(driver, "t", expected_last_revision=1) == 2
 
 
-def test_what_was_taken_back_was_not_published() -> None:
-    """A transaction that is refused late leaves no trace of its events, nor of their ids."""
+def test_rolled_back_publish_leaves_no_trace() -> None:
+    """A rolled-back transaction leaves neither its events nor their message ids behind."""
     driver = Driver()
     driver.do("put", "k", b"")
     publishing = ["publish", "t", None, b"", None, None, {"message_id": "m"}]
-    refused = driver.do("txn", [], [publishing, ["put", "k", b"", None, 99]])
-    assert code(refused) == "revision_mismatch"
+    rejection = driver.do("txn", [], [publishing, ["put", "k", b"", None, 99]])
+    assert code(rejection) == "revision_mismatch"
     assert publish(driver, "t", expected_last_revision=0, message_id="m") == 2
 
 
-def test_events_of_an_operation_see_each_other() -> None:
-    """In a transaction and in a batch, also inside of a handler's effects; all or none."""
+def test_revision_check_sees_events_of_the_same_operation() -> None:
+    """The revision check sees earlier events of the same transaction, batch or handler effects."""
     driver = Driver()
     one = ["t", None, b"1", None, None, {"expected_last_revision": 0}]
     assert driver.do("txn", [], [["publish", *one], ["publish", "t", None, b"2"]]) == [True, [1, 2]]
@@ -124,13 +125,14 @@ def test_events_of_an_operation_see_each_other() -> None:
     (item,) = groups.assignments(driver.connection, "m")
     units = [[item.partition, 1, [["publish", new], ["publish", new]]]]
     progress = [[item.partition, item.token, 1, [], False, 1, []]]
-    ((_, _, refusal, _),) = driver.do("group.checkpoint", "g", "m", progress, units)
-    assert refusal == "revision_mismatch"
+    ((_, _, error_code, _),) = driver.do("group.checkpoint", "g", "m", progress, units)
+    assert error_code == "revision_mismatch"
     assert publish(driver, "v", expected_last_revision=0) == 3
 
 
-def test_a_repetition_is_answered_before_anything_is_expected() -> None:
-    """Whoever lost the answer asks again, and the topic went on because of him."""
+def test_deduplication_precedes_the_revision_check() -> None:
+    """Deduplication precedes the revision check, so a retry does not conflict with its own
+    event."""
     driver = Driver()
     assert publish(driver, "t", message_id="m", expected_last_revision=0) == 1
     assert publish(driver, "t", message_id="m", expected_last_revision=0) == 1
@@ -140,8 +142,8 @@ def test_a_repetition_is_answered_before_anything_is_expected() -> None:
     assert publish(driver, "t", message_id="n", expected_last_revision=1) == 2, "n was not used up"
 
 
-def test_a_batch_says_which_events_are_old() -> None:
-    """First and count are of the new ones; duplicates within the batch count as well."""
+def test_batch_reports_its_duplicates() -> None:
+    """A batch returns the first revision and count of its new events, and lists the duplicates."""
     driver = Driver()
     a, b = ({"message_id": name} for name in "ab")
     items = [
@@ -156,8 +158,8 @@ def test_a_batch_says_which_events_are_old() -> None:
     assert driver.do("publish_batch", [["t", None, b"", None, None, {}]]) == [5, 1]
 
 
-def test_a_schema_version_stands_in_the_event() -> None:
-    """As a fourth item, and only where it was given."""
+def test_schema_version_is_stored_in_the_event() -> None:
+    """A schema version is stored as the fourth data item, and only if one was given."""
     driver = Driver()
     publish(driver, "t", b"p", schema_version="2")
     publish(driver, "t", b"p")
@@ -184,8 +186,8 @@ def test_a_schema_version_stands_in_the_event() -> None:
         {"schema_version": "x" * (SCHEMA_VERSION_BYTES_MAX + 1)},
     ],
 )
-def test_wrong_options_are_refused_everywhere(options: Any) -> None:
-    """By name, and nothing of the operation happens."""
+def test_invalid_options_are_rejected_by_every_operation(options: Any) -> None:
+    """Every publishing operation rejects invalid options and has no effect."""
     driver = Driver()
     event = ["t", None, b"", None, None, options]
     for name, args in (
@@ -200,7 +202,7 @@ def test_wrong_options_are_refused_everywhere(options: Any) -> None:
 
 
 def test_topics_are_listed_by_name() -> None:
-    """Those that rows have and those that none has yet, page by page."""
+    """Topics are listed in pages in name order, including those not yet written to the database."""
     driver = Driver(commits_each=False)
     names = ["ab", "a.b", "z", "a.a", "\u00e9", "a.b.c", "\U0001f600"]
     for name in names[:4]:
@@ -209,22 +211,22 @@ def test_topics_are_listed_by_name() -> None:
     for name in [*names[3:], "z"]:
         publish(driver, name)
     driver.do("put", "k", b"")
-    every, more = driver.machine.topics("", 100)
+    listed, more = driver.machine.topics("", 100)
     assert not more
-    assert [topic for topic, _ in every] == sorted(names, key=str.encode)
-    assert dict(every) == {"ab": 1, "a.b": 2, "a.a": 5, "\u00e9": 6, "a.b.c": 7, "\U0001f600": 8,
-                           "z": 9}  # fmt: skip
+    assert [topic for topic, _ in listed] == sorted(names, key=str.encode)
+    assert dict(listed) == {"ab": 1, "a.b": 2, "a.a": 5, "\u00e9": 6, "a.b.c": 7, "\U0001f600": 8,
+                            "z": 9}  # fmt: skip
     paged: list[tuple[str, int]] = []
     more = True
     while more:
         page, more = driver.machine.topics(paged[-1][0] if paged else "", 2)
         assert len(page) <= 2
         paged += page
-    assert paged == every
+    assert paged == listed
 
 
-def test_a_delay_has_one_time_within_bounds() -> None:
-    """Either after so long or at a time; what nobody would hear of is refused at once."""
+def test_delayed_publish_is_validated_up_front() -> None:
+    """A delayed publish needs either a delay or a time within bounds, and is validated up front."""
     driver = Driver()
     event = ["t", None, b"", None, None]
     for times in ([None], [None, None], [5, driver.wall_ms], [-1], ["5"], [DELAY_MS_MAX + 1],

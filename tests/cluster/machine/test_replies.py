@@ -1,4 +1,4 @@
-"""Request and reply in the state machine: one accepted reply, in time, and nothing left behind."""
+"""Tests for request-reply in the state machine: first reply wins, deadlines and cleanup."""
 
 from __future__ import annotations
 
@@ -16,41 +16,41 @@ from tests.cluster.entries import Driver
 
 
 def ask(driver: Driver, timeout_ms: int = 500, **options: Any) -> Any:
-    """Publish a request of "ann"; returns its id."""
+    """Publish a request as "ann" and return its id."""
     arguments = ["prices.get", "k", b"apples", None, {"h": "v"}, options or None, timeout_ms]
     return driver.do("emit", *arguments, actor="ann")
 
 
 def rows(driver: Driver) -> tuple[int, int, int]:
-    """How many rows there are, and what the totals say of them."""
+    """Return the actual row count, followed by the tracked totals of rows and bytes."""
     execute = driver.connection.execute
     count = execute("SELECT count(*) FROM reply_waits").get
     return count, *replies.totals(driver.connection)
 
 
-def test_a_request_is_an_event_that_says_until_when_it_waits() -> None:
-    """Like any other of its topic, with one header more."""
+def test_request_is_an_event_with_a_deadline_header() -> None:
+    """A request is an ordinary event with an additional `reply-until` header."""
     driver = Driver()
-    identity = ask(driver)
+    request_id = ask(driver)
     (event,) = driver.events()
-    assert (event.revision, event.topic, event.payload) == (identity, "prices.get", b"apples")
+    assert (event.revision, event.topic, event.payload) == (request_id, "prices.get", b"apples")
     assert event.headers == {"h": "v", "reply-until": str(driver.wall_ms + 500)}
     assert rows(driver) == (1, 1, 0)
 
 
 def test_the_first_reply_wins() -> None:
-    """A later one is told so, and changes nothing."""
+    """The first reply is stored, and later ones return False and change nothing."""
     driver = Driver()
-    identity = ask(driver)
-    assert driver.do("respond", identity, b"1.20", "text/plain", {"a": "b"}, actor="bob") is True
-    assert driver.do("respond", identity, b"9.99", actor="eve") is False
-    found = replies.find(driver.connection, identity)
+    request_id = ask(driver)
+    assert driver.do("respond", request_id, b"1.20", "text/plain", {"a": "b"}, actor="bob") is True
+    assert driver.do("respond", request_id, b"9.99", actor="eve") is False
+    found = replies.find(driver.connection, request_id)
     assert found is not None
     assert found.reply == [b"1.20", "text/plain", {"a": "b"}, "bob", driver.wall_ms]
 
 
-def test_a_reply_after_the_due_time_is_refused() -> None:
-    """Up to that millisecond it counts."""
+def test_reply_after_the_deadline_is_refused() -> None:
+    """A reply is accepted up to the exact millisecond of the deadline, and not after it."""
     driver = Driver()
     in_time, late = ask(driver), ask(driver)
     driver.wall_ms += 500
@@ -60,9 +60,9 @@ def test_a_reply_after_the_due_time_is_refused() -> None:
     assert driver.do("respond", 99, b"") is False
 
 
-def test_nothing_is_left_behind(tmp_path: Path) -> None:
-    """A row goes when its reply was fetched, at its due time without one, and a while later with
-    one that nobody fetched."""
+def test_request_rows_are_always_cleaned_up(tmp_path: Path) -> None:
+    """A request's row is removed when its reply is fetched, at the deadline if there is no reply,
+    or `REPLY_KEPT_MS` later if the reply is never fetched."""
     driver = Driver(tmp_path / "state.db")
     fetched, unanswered, unfetched = ask(driver), ask(driver), ask(driver)
     driver.do("respond", fetched, b"1")
@@ -82,12 +82,12 @@ def test_nothing_is_left_behind(tmp_path: Path) -> None:
     assert replies.next_due(driver.connection) is None
 
 
-def test_a_fetched_reply_may_stay_for_a_while() -> None:
-    """For who asks again since the answer got lost; never longer than it would have."""
+def test_fetched_reply_can_be_kept_for_retries() -> None:
+    """A fetched reply can be kept for a client's retry, but never beyond its original expiry."""
     driver = Driver()
     early, late = ask(driver), ask(driver)
-    for identity in (early, late):
-        driver.do("respond", identity, b"1")
+    for request_id in (early, late):
+        driver.do("respond", request_id, b"1")
     driver.wall_ms += 100
     assert driver.do("reply.forget", early, True, actor="ann") is True
     assert replies.next_due(driver.connection) == driver.wall_ms + REPLY_KEPT_MS + 1
@@ -98,15 +98,15 @@ def test_a_fetched_reply_may_stay_for_a_while() -> None:
     assert rows(driver) == (0, 0, 0)
 
 
-def test_a_repetition_is_the_same_request() -> None:
-    """By the number in its session, and by a message id."""
+def test_repeated_request_is_deduplicated() -> None:
+    """A request is deduplicated by its message id or its session sequence number."""
     driver = Driver()
     first = ask(driver, message_id="m")
     assert ask(driver, message_id="m") == first
     client = driver.do("session.open")
     arguments = ["t", None, b"", None, None, None, 500]
-    again = operations.pack(client, 1, "emit", arguments)
-    assert driver.entry(again, again).results == [first + 1, first + 1]
+    repeated = operations.pack(client, 1, "emit", arguments)
+    assert driver.entry(repeated, repeated).results == [first + 1, first + 1]
     assert rows(driver)[0] == 2
 
 
@@ -123,14 +123,14 @@ def test_a_repetition_is_the_same_request() -> None:
     ],
 )
 def test_a_refused_request_does_nothing(arguments: list[Any]) -> None:
-    """No event without its row, and no row without its event."""
+    """A rejected request creates neither an event nor a row."""
     driver = Driver()
     assert isinstance(driver.do("emit", *arguments), Rejection)
     assert (driver.events(), rows(driver)) == ([], (0, 0, 0))
 
 
-def test_what_waits_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The number of requests, and the bytes of replies that nobody fetched."""
+def test_pending_requests_and_replies_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The number of pending requests and the bytes of unfetched replies are limited."""
     monkeypatch.setattr(replies, "REQUESTS_WAITING_MAX", 2)
     monkeypatch.setattr(replies, "REPLIES_BYTES_MAX", 120)
     driver = Driver()
@@ -141,12 +141,12 @@ def test_what_waits_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert driver.do("respond", second, b"x") is True
 
 
-def test_a_handler_replies_with_its_completion() -> None:
-    """An effect is a reply, and no reason to fail when it comes late."""
+def test_handler_can_reply_through_an_effect() -> None:
+    """A handler can reply through an effect, and a late reply returns False instead of failing."""
     driver = Driver()
-    identity = ask(driver)
+    request_id = ask(driver)
     machine = driver.machine
     machine._apply.begin(9, driver.wall_ms, driver.elapsed_ms, machine.revision)
     machine._apply.version = operations.VERSION
-    assert machine._run_nested("respond", [identity, b"yes"]) is True
-    assert machine._run_nested("respond", [identity, b"no"]) is False
+    assert machine._run_nested("respond", [request_id, b"yes"]) is True
+    assert machine._run_nested("respond", [request_id, b"no"]) is False

@@ -1,4 +1,4 @@
-"""`state.db` as a file: what is found out about it, what is durable, how it is copied."""
+"""Tests for the `state.db` file: corruption detection, durability and backups."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OLDER = ("PRAGMA user_version = 1", "UPDATE entry_format SET version = 2")
 
 
 def filled(path: Path, keys: int = 300) -> Driver:
-    """A state with some pages of keys, and one value of many pages."""
+    """Return a driver whose state has several pages of keys and one multi-page value."""
     driver = Driver(path)
     driver.do("put", "large", bytes(range(256)) * 200)
     for number in range(keys):
@@ -30,7 +30,7 @@ def filled(path: Path, keys: int = 300) -> Driver:
 
 
 def closed(path: Path, keys: int = 300) -> bytes:
-    """The bytes of a whole file with nothing beside it."""
+    """Create a checkpointed state file without a WAL, and return its bytes."""
     driver = filled(path, keys)
     assert state.checkpoint(driver.connection).applied_index == driver.machine.applied_index
     driver.connection.close()
@@ -39,7 +39,7 @@ def closed(path: Path, keys: int = 300) -> bytes:
 
 
 def test_a_new_state_is_empty_and_has_page_checksums(tmp_path: Path) -> None:
-    """Entry 1 of every log does nothing and counts as applied."""
+    """A new state has page checksums and is empty, with the no-op entry 1 counted as applied."""
     connection = state.open_state(tmp_path / "state.db")
     meta = state.load(connection)
     assert (meta.applied_index, meta.revision, meta.members) == (1, 0, [])
@@ -50,8 +50,8 @@ def test_a_new_state_is_empty_and_has_page_checksums(tmp_path: Path) -> None:
     connection.close()
 
 
-def test_opening_again_finds_what_was_applied(tmp_path: Path) -> None:
-    """With and without a checkpoint before."""
+def test_applied_state_survives_reopening(tmp_path: Path) -> None:
+    """Reopening the state restores its metadata, rows and digest."""
     driver = filled(tmp_path / "state.db")
     before, rows = state.load(driver.connection), driver.rows()
     driver.reopen()
@@ -61,25 +61,25 @@ def test_opening_again_finds_what_was_applied(tmp_path: Path) -> None:
 
 
 def test_other_databases_of_the_process_keep_their_vfs(tmp_path: Path) -> None:
-    """The checksum VFS is asked for by name: raft.db has checksums of its own."""
+    """The checksum VFS does not become the default, since `raft.db` has its own checksums."""
     state.open_state(tmp_path / "state.db").close()
     other = apsw.Connection(str(tmp_path / "raft.db"))
     assert other.vfsname("main") == apsw.vfs_names()[0] != state.CHECKSUMS
     other.close()
 
 
-def test_a_flipped_byte_anywhere_is_found(tmp_path: Path) -> None:
-    """In every page, and in every byte of the header: opening or verifying says so."""
+def test_flipped_bit_anywhere_is_detected(tmp_path: Path) -> None:
+    """Opening or verifying detects a flipped bit in any page or header byte."""
     good = closed(tmp_path / "good.db")
     path = tmp_path / "state.db"
-    spots = [
+    offsets = [
         *range(100),
         *(start + 7 * (start // PAGE) % PAGE for start in range(0, len(good), PAGE)),
     ]
-    spots += [start + PAGE - 1 for start in range(0, len(good), PAGE)]  # the checksum itself
-    for spot in spots:
+    offsets += [start + PAGE - 1 for start in range(0, len(good), PAGE)]  # the checksum itself
+    for offset in offsets:
         bad = bytearray(good)
-        bad[spot] ^= 1 << spot % 8
+        bad[offset] ^= 1 << offset % 8
         path.write_bytes(bad)
         with pytest.raises(CorruptState, match=r"remove the node from the cluster"):
             verified(path)
@@ -87,7 +87,7 @@ def test_a_flipped_byte_anywhere_is_found(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("bit", range(8))
 def test_checksums_cannot_be_turned_off_by_a_flipped_byte(tmp_path: Path, bit: int) -> None:
-    """The header says whether pages have checksums: opening alone finds that it does not."""
+    """Opening alone detects a flipped bit in the header byte that enables page checksums."""
     path = tmp_path / "state.db"
     bad = bytearray(closed(path, keys=3))
     bad[20] ^= 1 << bit
@@ -106,11 +106,11 @@ def verified(path: Path) -> None:
 
 
 def test_reading_a_corrupt_page_is_an_error(tmp_path: Path) -> None:
-    """Whoever reads the page gets CorruptState: point reads, ranges, and apply."""
+    """Range reads, counts and `apply` all raise `CorruptState` on a corrupt page."""
     path = tmp_path / "state.db"
     good = closed(path)
-    spot = good.index(b"key/0123")
-    path.write_bytes(good[:spot] + b"K" + good[spot + 1 :])
+    offset = good.index(b"key/0123")
+    path.write_bytes(good[:offset] + b"K" + good[offset + 1 :])
     connection = state.open_state(path)
     with pytest.raises(CorruptState, match="checksum"):
         kv.range_(connection, "key/", "key0")
@@ -127,27 +127,29 @@ def test_reading_a_corrupt_page_is_an_error(tmp_path: Path) -> None:
 
 
 def test_the_pages_of_a_large_value_are_checked(tmp_path: Path) -> None:
-    """Also those that hold nothing but the middle of one value."""
+    """Checksums also cover the overflow pages that hold the middle of a large value."""
     path = tmp_path / "state.db"
     good = closed(path)
     content = bytes(range(256)) * 4
-    spots = [at for at in range(0, len(good), PAGE) if content in good[at : at + PAGE]]
-    assert len(spots) >= 40, "the value is there twice: in its row and in its event"
+    offsets = [at for at in range(0, len(good), PAGE) if content in good[at : at + PAGE]]
+    assert len(offsets) >= 40, "the value is there twice: in its row and in its event"
     corrupt = 0
-    for spot in spots[::4]:
-        path.write_bytes(good[: spot + 900] + bytes([good[spot + 900] ^ 1]) + good[spot + 901 :])
+    for offset in offsets[::4]:
+        path.write_bytes(
+            good[: offset + 900] + bytes([good[offset + 900] ^ 1]) + good[offset + 901 :]
+        )
         connection = state.open_state(path)
         try:
             kv.get(connection, "large")
         except CorruptState:
             corrupt += 1
         connection.close()
-    assert 0 < corrupt < len(spots[::4]), "those of the row; those of the event were not read"
+    assert 0 < corrupt < len(offsets[::4]), "those of the row; those of the event were not read"
 
 
 @pytest.mark.parametrize("cut", [1, 50, 100, PAGE - 1, PAGE, 5 * PAGE, -PAGE, -1])
 def test_a_truncated_file_is_corrupt(tmp_path: Path, cut: int) -> None:
-    """Nothing is made up for what is missing."""
+    """A state file that is truncated at any of several offsets is reported as corrupt."""
     path = tmp_path / "state.db"
     path.write_bytes(closed(tmp_path / "good.db")[:cut])
     with pytest.raises(CorruptState):
@@ -155,8 +157,8 @@ def test_a_truncated_file_is_corrupt(tmp_path: Path, cut: int) -> None:
 
 
 @pytest.mark.parametrize("content", [b"hello", b"x" * 5000, bytes(4096)])
-def test_another_file_is_no_state(tmp_path: Path, content: bytes) -> None:
-    """It is not overwritten either."""
+def test_non_database_file_is_rejected(tmp_path: Path, content: bytes) -> None:
+    """A file that is not a database is rejected and left unchanged."""
     path = tmp_path / "state.db"
     path.write_bytes(content)
     with pytest.raises(CorruptState):
@@ -164,8 +166,8 @@ def test_another_file_is_no_state(tmp_path: Path, content: bytes) -> None:
     assert path.read_bytes() == content
 
 
-def test_a_foreign_database_is_no_state(tmp_path: Path) -> None:
-    """Whole, but somebody else's."""
+def test_foreign_database_is_rejected(tmp_path: Path) -> None:
+    """A valid SQLite database of another application is rejected."""
     path = tmp_path / "state.db"
     state.open_state(path).close()
     connection = apsw.Connection(str(path), vfs=state.CHECKSUMS)
@@ -175,8 +177,8 @@ def test_a_foreign_database_is_no_state(tmp_path: Path) -> None:
         state.open_state(path)
 
 
-def test_a_state_of_a_newer_release_is_left_alone(tmp_path: Path) -> None:
-    """The message says to upgrade, not to throw the state away."""
+def test_state_from_a_newer_release_is_unsupported(tmp_path: Path) -> None:
+    """A state from a newer release fails with advice to upgrade, not to discard it."""
     path = tmp_path / "state.db"
     connection = state.open_state(path)
     connection.pragma("user_version", state.FORMAT + 1)
@@ -186,8 +188,8 @@ def test_a_state_of_a_newer_release_is_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("older", OLDER)
-def test_a_state_from_before_the_first_release_is_left_alone(tmp_path: Path, older: str) -> None:
-    """The message says how to keep what is in it."""
+def test_state_from_before_the_first_release_is_unsupported(tmp_path: Path, older: str) -> None:
+    """A state from before the first release is rejected with advice on keeping its data."""
     driver = Driver(tmp_path / "state.db")
     driver.do("session.open")
     driver.connection.execute(older)
@@ -196,8 +198,9 @@ def test_a_state_from_before_the_first_release_is_left_alone(tmp_path: Path, old
         state.open_state(tmp_path / "state.db")
 
 
-def test_a_state_that_had_no_time_to_note_its_version_catches_up(tmp_path: Path) -> None:
-    """A node of the first release was killed before that: it did not count topics."""
+def test_version_1_state_is_upgraded_on_open(tmp_path: Path) -> None:
+    """Opening rebuilds the topic table if the first release was killed before recording its
+    version."""
     driver = Driver(tmp_path / "state.db")
     revisions = [driver.do("publish", topic, None, b"") for topic in ("a", "b", "a")]
     rows = driver.rows()
@@ -209,8 +212,9 @@ def test_a_state_that_had_no_time_to_note_its_version_catches_up(tmp_path: Path)
     assert driver.machine.topics("", 5) == ([("a", revisions[2]), ("b", revisions[1])], False)
 
 
-def test_a_state_of_our_format_may_lack_tables(tmp_path: Path) -> None:
-    """A table that was thought of later is made when the state is opened, once."""
+def test_missing_tables_are_created_on_open(tmp_path: Path) -> None:
+    """Opening creates tables and indexes that were added later, and leaves a complete file
+    unchanged."""
     path = tmp_path / "state.db"
     connection = state.open_state(path)
     names = "SELECT name FROM sqlite_schema WHERE name NOT LIKE 'sqlite_%' ORDER BY name"
@@ -223,13 +227,13 @@ def test_a_state_of_our_format_may_lack_tables(tmp_path: Path) -> None:
     assert connection.execute(names).fetchall() == complete
     assert connection.execute("SELECT changes FROM hook_state").get == 0
     connection.close()
-    whole = path.read_bytes()
+    original = path.read_bytes()
     state.open_state(path).close()
-    assert path.read_bytes() == whole, "a complete one is not written to"
+    assert path.read_bytes() == original, "a complete one is not written to"
 
 
-def test_a_state_that_forgot_is_told_from_one_that_lags(tmp_path: Path) -> None:
-    """What a completed checkpoint made durable must still be there."""
+def test_state_behind_its_last_checkpoint_is_corrupt(tmp_path: Path) -> None:
+    """A state is corrupt if it is behind the index that a completed checkpoint made durable."""
     path = tmp_path / "state.db"
     driver = filled(path)
     index = driver.machine.applied_index
@@ -240,7 +244,7 @@ def test_a_state_that_forgot_is_told_from_one_that_lags(tmp_path: Path) -> None:
 
 
 def test_a_log_that_does_not_end_at_the_revision_is_corrupt(tmp_path: Path) -> None:
-    """A cheap look at open that finds tables of two different times."""
+    """Opening detects an event log that does not end at the state's revision."""
     path = tmp_path / "state.db"
     driver = filled(path)
     driver.connection.execute("DELETE FROM event_batches WHERE first_revision = 301")
@@ -249,8 +253,8 @@ def test_a_log_that_does_not_end_at_the_revision_is_corrupt(tmp_path: Path) -> N
         state.open_state(path)
 
 
-def test_a_completed_checkpoint_is_in_the_file_alone(tmp_path: Path) -> None:
-    """What it says is durable survives the loss of the write-ahead file."""
+def test_checkpointed_data_survives_without_the_wal(tmp_path: Path) -> None:
+    """Everything that a checkpoint reports as durable survives the loss of the WAL file."""
     path = tmp_path / "state.db"
     driver = filled(path)
     index = state.checkpoint(driver.connection).applied_index
@@ -264,8 +268,8 @@ def test_a_completed_checkpoint_is_in_the_file_alone(tmp_path: Path) -> None:
     driver.connection.close()
 
 
-def test_a_checkpoint_says_when_it_could_not_finish(tmp_path: Path) -> None:
-    """A reader that holds an old view keeps what came after it in the write-ahead file."""
+def test_checkpoint_reports_when_it_is_incomplete(tmp_path: Path) -> None:
+    """A checkpoint reports that it is incomplete while a reader holds an older snapshot."""
     path = tmp_path / "state.db"
     driver = filled(path)
     reader = state.connect(path)
@@ -282,8 +286,8 @@ def test_a_checkpoint_says_when_it_could_not_finish(tmp_path: Path) -> None:
     driver.connection.close()
 
 
-def test_a_copy_is_the_state_at_its_end(tmp_path: Path) -> None:
-    """Made in slices on the machine's own connection while entries are applied in between."""
+def test_incremental_backup_includes_concurrent_writes(tmp_path: Path) -> None:
+    """An incremental backup on the machine's connection includes entries applied between steps."""
     driver = filled(tmp_path / "state.db")
     copy = state.Backup(driver.connection, tmp_path / "copy.db")
     steps = 0
@@ -298,18 +302,18 @@ def test_a_copy_is_the_state_at_its_end(tmp_path: Path) -> None:
     driver.connection.close()
 
 
-def test_a_copy_can_be_made_on_a_connection_of_its_own(tmp_path: Path) -> None:
-    """In one step, as a thread does it; also of what is not yet checkpointed."""
+def test_backup_works_on_a_separate_connection(tmp_path: Path) -> None:
+    """A one-step backup on its own connection, as in a thread, includes data still in the WAL."""
     driver = filled(tmp_path / "state.db")
-    own = state.connect(tmp_path / "state.db")
-    state.backup(own, tmp_path / "copy.db")
-    own.close()
+    connection = state.connect(tmp_path / "state.db")
+    state.backup(connection, tmp_path / "copy.db")
+    connection.close()
     check_copy(tmp_path / "copy.db", driver)
     driver.connection.close()
 
 
-def test_a_copy_larger_than_a_cache_is_whole(tmp_path: Path) -> None:
-    """Pages that are written before the first one have their checksums too."""
+def test_backup_larger_than_the_cache_is_valid(tmp_path: Path) -> None:
+    """A backup larger than the cache has checksums even on pages written before the first page."""
     driver = filled(tmp_path / "state.db")
     for number in range(5):
         driver.do("put", f"huge/{number}", bytes(VALUE_BYTES_MAX))
@@ -319,7 +323,7 @@ def test_a_copy_larger_than_a_cache_is_whole(tmp_path: Path) -> None:
 
 
 def check_copy(path: Path, driver: Driver) -> None:
-    """A copy is a whole state, equal to the original, and goes on like it."""
+    """Assert that a backup is valid, equals the original and applies the next entry identically."""
     connection = state.open_state(path)
     assert state.verify(connection) > 0
     assert dump(connection) == driver.rows()
@@ -331,7 +335,7 @@ def check_copy(path: Path, driver: Driver) -> None:
 
 
 def test_a_full_disk_stops_the_machine(tmp_path: Path) -> None:
-    """The error says what the disk refused; what was applied before is still whole."""
+    """A full disk raises `StorageFailed` with the cause and leaves the applied state intact."""
     path = tmp_path / "state.db"
     driver = filled(path)
     pages = int(driver.connection.pragma("page_count"))
@@ -339,7 +343,7 @@ def test_a_full_disk_stops_the_machine(tmp_path: Path) -> None:
     before = driver.rows()
     with pytest.raises(StorageFailed, match="full"):
         driver.do("put", "huge", bytes(VALUE_BYTES_MAX))
-    with pytest.raises(StorageFailed, match="full"):  # whoever asks next hears why
+    with pytest.raises(StorageFailed, match="full"):  # later calls report the same cause
         driver.do("put", "small", b"")
     assert driver.rows() == before
     driver.reopen()
@@ -347,8 +351,8 @@ def test_a_full_disk_stops_the_machine(tmp_path: Path) -> None:
     assert state.verify(driver.connection) > 0
 
 
-def test_a_crash_while_it_is_created_leaves_nothing(tmp_path: Path) -> None:
-    """The half that was written is taken back, and the state is created again."""
+def test_crash_during_creation_is_rolled_back(tmp_path: Path) -> None:
+    """A crash during creation is rolled back, and the state is created again."""
     creating = state.connect(tmp_path / "creating.db")
     creating.execute("BEGIN")
     creating.execute("CREATE TABLE half(made)")
@@ -364,23 +368,24 @@ def test_a_crash_while_it_is_created_leaves_nothing(tmp_path: Path) -> None:
     connection.close()
 
 
-def test_a_state_in_memory_works_the_same() -> None:
-    """For tests and for programs that embed a node."""
+def test_in_memory_state_supports_checkpoint_and_verify() -> None:
+    """An in-memory state, used by tests and embedded nodes, supports checkpoint and verify."""
     driver = Driver()
     driver.do("put", "a", b"1")
     assert state.checkpoint(driver.connection).applied_index == driver.machine.applied_index
     assert state.verify(driver.connection) == 0
 
 
-def test_a_copy_of_a_state_in_memory_is_a_file(tmp_path: Path) -> None:
-    """With page checksums, as every other."""
+def test_in_memory_state_can_be_backed_up_to_a_file(tmp_path: Path) -> None:
+    """A backup of an in-memory state is a regular state file with page checksums."""
     driver = Driver()
     driver.do("put", "a", b"1")
     state.backup(driver.connection, tmp_path / "copy.db")
     check_copy(tmp_path / "copy.db", driver)
 
 
-def test_a_file_that_cannot_be_opened_is_no_corruption(tmp_path: Path) -> None:
-    """A directory in the way is the operator's business, and nothing to recover from peers."""
+def test_unopenable_path_is_not_reported_as_corruption(tmp_path: Path) -> None:
+    """A path that cannot be opened raises `StorageFailed`, since restoring from peers cannot fix
+    it."""
     with pytest.raises(StorageFailed):
         state.open_state(tmp_path)

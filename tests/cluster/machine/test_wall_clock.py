@@ -1,4 +1,4 @@
-"""Keys and delays last as long as was asked for, and people see right times."""
+"""Tests that wall clock corrections keep TTLs and delays intact and displayed times correct."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.cluster.entries import Driver
 HOUR_MS = 3_600_000
 
 
-def test_a_key_lives_as_long_as_was_asked_for(tmp_path: Path) -> None:
-    """A wall clock that jumps ends it neither early nor late; its end is shown where it is now."""
+def test_clock_correction_does_not_change_a_ttl(tmp_path: Path) -> None:
+    """A clock correction shifts a key's displayed expiry time but does not change its lifetime."""
     driver = Driver(tmp_path / "state.db")
     driver.do("put", "k", b"v", 1_000)
     due = driver.wall_ms + 1_000
@@ -35,9 +35,9 @@ def test_a_key_lives_as_long_as_was_asked_for(tmp_path: Path) -> None:
     assert (event.wall_ms, event.data[2]) == (due + HOUR_MS, due + HOUR_MS)
 
 
-def test_a_delay_lasts_and_a_named_time_follows_the_wall_clock() -> None:
-    """When the clock is put right by an hour, what was to come within it comes at once if it had a
-    named time, and is still waited for if it had a delay."""
+def test_clock_correction_affects_absolute_times_but_not_delays() -> None:
+    """When the clock is corrected forward, events with an absolute time in the skipped period are
+    due at once, while relative delays run their full length."""
     driver = Driver()
     now = driver.wall_ms
     driver.do("publish_later", "t", None, b"delay", None, None, None, 1_000)
@@ -58,8 +58,9 @@ def test_a_delay_lasts_and_a_named_time_follows_the_wall_clock() -> None:
     assert delayed.next_due(driver.connection) is None
 
 
-def test_a_clock_that_was_ahead_holds_no_named_time_up() -> None:
-    """Nor lets one come early: what people call noon is noon, though the events' clock stands."""
+def test_absolute_time_is_met_after_the_clock_is_set_back() -> None:
+    """After the clock is set back, an absolute time is met exactly, though event timestamps
+    stall."""
     driver = Driver()
     now = driver.wall_ms
     driver.do("clock.correct", HOUR_MS)
@@ -73,8 +74,7 @@ def test_a_clock_that_was_ahead_holds_no_named_time_up() -> None:
 
 
 def test_an_older_entry_keeps_its_meaning() -> None:
-    """A named time of an entry that older releases apply too is kept as they keep it, and no such
-    entry corrects the clock."""
+    """Older entries store absolute times as older releases do, and cannot correct the clock."""
     driver = Driver()
     due = driver.wall_ms + 9
     later = operations.pack(0, 0, "publish_later", ["t", None, b"", None, None, None, None, due])
