@@ -1,4 +1,4 @@
-"""Where nodes say that they can be found."""
+"""Tests for the address book, which holds the addresses that nodes advertise."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ def book(name: str = "a", *own: str) -> AddressBook:
     return AddressBook(name, f"uid-{name}", [parse_address(text) for text in own])
 
 
-def test_what_one_node_tells_another_knows() -> None:
-    """Of itself, and of those that it has heard of; what is known already is no news."""
+def test_advertised_addresses_spread_to_peers() -> None:
+    """A node advertises its own and learned addresses, and known ones do not count as new."""
     a, b = book("a", "a:1", "10.0.0.1:1"), book("b", "b:1")
     assert a.record("c", "uid-c", "c:1")
     assert b.record_all(a.advertisement()["known"], "10.0.0.1:4000")
@@ -27,17 +27,16 @@ def test_what_one_node_tells_another_knows() -> None:
     ("told", "source", "found"),
     [("0.0.0.0:7471", "10.0.0.7:51000", "10.0.0.7:7471"), ("[::]:7471", "[::1]:5", "[::1]:7471")],
 )
-def test_a_node_that_listens_everywhere_is_where_it_calls_from(
-    told: str, source: str, found: str
-) -> None:
-    """It does not know which of its addresses others see."""
+def test_wildcard_address_uses_the_source_host(told: str, source: str, found: str) -> None:
+    """A wildcard host is replaced with the source host, as a node cannot know which address peers
+    see."""
     addresses = book()
     assert addresses.record("b", "uid-b", told, source)
     assert addresses.find("b", "uid-b") == [found]
 
 
-def test_what_was_heard_outlives_the_process() -> None:
-    """The next one may have to find the others from a new place of its own."""
+def test_addresses_survive_a_restart() -> None:
+    """Learned addresses survive a restart, so a node that has moved can still find its peers."""
     before, after = book(), book()
     before.record("b", "uid-b", "old:1")
     before.record("b", "uid-b", "new:1")
@@ -46,15 +45,16 @@ def test_what_was_heard_outlives_the_process() -> None:
 
 
 @pytest.mark.parametrize("told", ["127.0.0..1:1", "b", "", "0.0.0.0:1"])
-def test_what_cannot_be_dialled_is_not_kept(told: str) -> None:
-    """Peers say what their files say."""
+def test_invalid_address_is_ignored(told: str) -> None:
+    """Addresses that cannot be dialed are ignored, since peers advertise whatever is configured."""
     addresses = book()
     assert not addresses.record("b", "uid-b", told)
     assert addresses.find("b", "uid-b") == []
 
 
 def test_only_the_newest_addresses_are_kept() -> None:
-    """A node that moves every day does not fill the memory."""
+    """The oldest address is evicted at the limit, so a node that moves often uses bounded
+    memory."""
     addresses = book()
     for number in range(ADDRESSES_MAX + 1):
         addresses.record("b", "uid-b", f"b-{number}:1")
@@ -62,17 +62,17 @@ def test_only_the_newest_addresses_are_kept() -> None:
     assert len(addresses.find("b", "uid-b")) == ADDRESSES_MAX
 
 
-def test_nodes_that_forget_different_addresses_fall_silent() -> None:
-    """With more addresses about than are kept, each has what is news to the next."""
+def test_gossip_stops_when_nodes_evict_different_addresses() -> None:
+    """Gossip stops even if more addresses circulate than each node can keep."""
     books = [AddressBook(name, f"uid-{name}", []) for name in "acd"]
     for number in range(3 * ADDRESSES_MAX):
         books[number % 3].record("b", "uid-b", f"b-{number}:1")
-    told = [book for book in books if book.has_news()]
-    for _ in range(100):  # what they say at once crosses on the way
-        said = [(book, book.advertisement()["known"]) for book in told]
-        told = []
+    senders = [book for book in books if book.has_news()]
+    for _ in range(100):  # messages sent in the same round cross in flight
+        messages = [(book, book.advertisement()["known"]) for book in senders]
+        senders = []
         for book in books:
-            heard = [book.record_all(rows, "") for other, rows in said if other is not book]
-            if any(heard) and book.has_news():
-                told.append(book)
-    assert told == []
+            learned = [book.record_all(rows, "") for other, rows in messages if other is not book]
+            if any(learned) and book.has_news():
+                senders.append(book)
+    assert senders == []

@@ -1,4 +1,4 @@
-"""Changes of members and leadership, asked of any node and made by the leader."""
+"""Tests for membership and leadership changes, which any node accepts and the leader makes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.raft.ensemble import Ensemble
 
 
 class Offices:
-    """An administration for each of a few nodes that `a` leads, and the messages between them."""
+    """An `Administration` for each node of a cluster led by `a`, and the messages between them."""
 
     def __init__(self, voters: str = "abc", outsiders: str = "d") -> None:
         self.nodes = Ensemble(voters, "", outsiders)
@@ -46,20 +46,20 @@ class Offices:
         )
 
     def met(self, name: str) -> None:
-        """`name` has contacted the leader."""
+        """Record that the node `name` has contacted the leader."""
         self.known[name] = Hello(name, f"uid-{name}", f"{name}:1", None, [], [], 0)
 
     def ask(self, at: str, request: Any, name: str | None, address: str = "") -> list[object]:
-        """What is answered appears in the list."""
-        answers: list[object] = []
-        self[at].request(request, name, address, answers.append)
-        return answers
+        """Send a request to the node `at`, and return the list that will receive its response."""
+        responses: list[object] = []
+        self[at].request(request, name, address, responses.append)
+        return responses
 
     def deliver(self) -> None:
-        """Let messages arrive and the nodes work until nothing is under way."""
+        """Deliver messages and advance the nodes until nothing is in flight."""
         for _ in range(5):
-            mail, self._mail = self._mail, []
-            for sender, to, data in mail:
+            pending, self._mail = self._mail, []
+            for sender, to, data in pending:
                 message = messages.check(msgpack.unpackb(data))
                 assert message is not None
                 assert self[to].receive(sender, message)
@@ -71,56 +71,57 @@ class Offices:
 
 @pytest.mark.parametrize("at", ["a", "b"])
 def test_a_member_is_added_promoted_and_removed(at: str) -> None:
-    """At the leader or through a follower, with the result of the entry."""
-    offices = Offices()
-    offices.met("d")
-    core = offices.nodes.core("a")
+    """A member can be added, promoted and removed through the leader or a follower."""
+    admins = Offices()
+    admins.met("d")
+    core = admins.nodes.core("a")
     for request, role in (("add", "learner"), ("promote", "voter"), ("remove", None)):
-        answers = offices.ask(at, request, "d")
-        assert answers == []
-        offices.deliver()
-        assert len(answers) == 1
-        assert not isinstance(answers[0], Exception), request
+        responses = admins.ask(at, request, "d")
+        assert responses == []
+        admins.deliver()
+        assert len(responses) == 1
+        assert not isinstance(responses[0], Exception), request
         member = core.members.get("d")
         assert (None if member is None else member.role) == role
-    assert offices.woken[0] == "a"
+    assert admins.woken[0] == "a"
 
 
-def test_a_leader_that_is_cut_off_refuses_nothing_for_certain() -> None:
-    """What it knows of the members may be old: the others may have added the one that it lacks."""
-    offices = Offices()
-    answers = offices.ask("a", "remove", "x")
-    assert answers == []  # not before a majority has confirmed that it leads
-    offices.deliver()
-    assert isinstance(answers[0], Rejected)
-    offices.nodes.isolate("a")
-    answers = offices.ask("a", "remove", "x")
-    offices.nodes.pass_time(3 * Timing().election_max)
-    assert len(answers) == 1
-    assert isinstance(answers[0], NotLeader)
+def test_isolated_leader_does_not_reject_from_stale_membership() -> None:
+    """An isolated leader returns `NotLeader` instead of a rejection, as its member list may be
+    stale."""
+    admins = Offices()
+    responses = admins.ask("a", "remove", "x")
+    assert responses == []  # no response until a quorum confirms its leadership
+    admins.deliver()
+    assert isinstance(responses[0], Rejected)
+    admins.nodes.isolate("a")
+    responses = admins.ask("a", "remove", "x")
+    admins.nodes.pass_time(3 * Timing().election_max)
+    assert len(responses) == 1
+    assert isinstance(responses[0], NotLeader)
 
 
-def test_an_address_that_is_given_wins() -> None:
-    """Else it is what the node said of itself."""
-    offices = Offices(outsiders="de")
+def test_explicit_address_overrides_the_advertised_one() -> None:
+    """A new member gets the address in the request, or else the one it advertised."""
+    admins = Offices(outsiders="de")
     for name, given, expected in (("d", "", "d:1"), ("e", "elsewhere:9", "elsewhere:9")):
-        offices.met(name)
-        offices.ask("a", "add", name, given)
-        offices.deliver()
-        member = offices.nodes.core("a").members.get(name)
+        admins.met(name)
+        admins.ask("a", "add", name, given)
+        admins.deliver()
+        member = admins.nodes.core("a").members.get(name)
         assert member is not None
         assert (member.uid, member.address) == (f"uid-{name}", expected)
 
 
-def test_a_node_that_nobody_has_heard_of_is_not_added() -> None:
-    """Its uid is not known; the message says what to do."""
-    offices = Offices()
-    answers = offices.ask("b", "add", "d")
-    offices.deliver()
-    (answer,) = answers
-    assert isinstance(answer, Rejected)
-    assert answer.reason == "member_unreachable"
-    assert "cluster.join" in answer.detail
+def test_unknown_node_cannot_be_added() -> None:
+    """Adding a node whose uid is unknown fails with an error that says what to do."""
+    admins = Offices()
+    responses = admins.ask("b", "add", "d")
+    admins.deliver()
+    (response,) = responses
+    assert isinstance(response, Rejected)
+    assert response.reason == "member_unreachable"
+    assert "cluster.join" in response.detail
 
 
 @pytest.mark.parametrize(
@@ -133,96 +134,98 @@ def test_a_node_that_nobody_has_heard_of_is_not_added() -> None:
         ("dance", "a", "unknown_operation"),
     ],
 )
-def test_a_refusal_keeps_its_reason_on_the_way(
+def test_forwarded_rejection_keeps_its_reason(
     request_name: str, name: str | None, reason: str
 ) -> None:
-    """The one who asked a follower hears what the leader said."""
-    offices = Offices()
+    """A rejection has the same reason whether the request went to the leader or a follower."""
+    admins = Offices()
     for at in "ab":
-        answers = offices.ask(at, request_name, name)
-        offices.deliver()
-        (answer,) = answers
-        assert isinstance(answer, Rejected)
-        assert answer.reason == reason
+        responses = admins.ask(at, request_name, name)
+        admins.deliver()
+        (response,) = responses
+        assert isinstance(response, Rejected)
+        assert response.reason == reason
 
 
-def test_leadership_moves_when_a_follower_is_asked() -> None:
-    """To the node that is named; the answer comes from the node that led."""
-    offices = Offices()
-    answers = offices.ask("b", "transfer", "c")
-    offices.deliver()
-    offices.nodes.pass_time(0.1)
-    offices.deliver()
-    assert offices.nodes.core("c").is_leader
-    assert answers == [None]
+def test_leadership_transfer_works_through_a_follower() -> None:
+    """A transfer requested through a follower makes the named node leader and gets a response."""
+    admins = Offices()
+    responses = admins.ask("b", "transfer", "c")
+    admins.deliver()
+    admins.nodes.pass_time(0.1)
+    admins.deliver()
+    assert admins.nodes.core("c").is_leader
+    assert responses == [None]
 
 
-def test_without_a_leader_nothing_is_asked() -> None:
-    """A definite error."""
-    offices = Offices()
-    offices.nodes.isolate("b")
-    offices.nodes.pass_time(1.0)
-    assert [type(answer) for answer in offices.ask("b", "remove", "c")] == [NoLeader]
+def test_request_fails_without_a_leader() -> None:
+    """A node without a leader fails the request with the definite error `NoLeader`."""
+    admins = Offices()
+    admins.nodes.isolate("b")
+    admins.nodes.pass_time(1.0)
+    assert [type(response) for response in admins.ask("b", "remove", "c")] == [NoLeader]
 
 
-def test_a_node_that_no_longer_leads_says_so() -> None:
-    """Nothing was changed, for certain."""
-    offices = Offices()
-    answers = offices.ask("b", "remove", "c")
-    offices.nodes.favour("c")
+def test_former_leader_responds_with_not_leader() -> None:
+    """A request that reaches a former leader fails with the definite error `NotLeader`."""
+    admins = Offices()
+    responses = admins.ask("b", "remove", "c")
+    admins.nodes.favour("c")
     transferred: list[object] = []
-    offices.nodes.core("a").transfer_leadership(offices.nodes.now, "c", transferred.append)
-    offices.nodes.pass_time(0.1)
-    offices.deliver()
-    (answer,) = answers
-    assert isinstance(answer, NotLeader)
-    assert isinstance(answer, DefiniteError)
-    assert answer.leader == "c"
+    admins.nodes.core("a").transfer_leadership(admins.nodes.now, "c", transferred.append)
+    admins.nodes.pass_time(0.1)
+    admins.deliver()
+    (response,) = responses
+    assert isinstance(response, NotLeader)
+    assert isinstance(response, DefiniteError)
+    assert response.leader == "c"
 
 
 def test_a_broken_session_leaves_the_outcome_unknown() -> None:
-    """Once; an answer that comes nevertheless is nobody's."""
-    offices = Offices()
-    answers = offices.ask("b", "remove", "c")
-    offices["b"].link_down("c")
-    assert answers == []
-    offices["b"].link_down("a")
-    assert [type(answer) for answer in answers] == [LeaderChanged]
-    offices.deliver()
-    assert len(answers) == 1
-    assert offices.nodes.core("a").members.get("c") is None, "and it did happen"
+    """Losing the link to the leader reports an unknown outcome once, and a late response is
+    ignored."""
+    admins = Offices()
+    responses = admins.ask("b", "remove", "c")
+    admins["b"].link_down("c")
+    assert responses == []
+    admins["b"].link_down("a")
+    assert [type(response) for response in responses] == [LeaderChanged]
+    admins.deliver()
+    assert len(responses) == 1
+    assert admins.nodes.core("a").members.get("c") is None, "and it did happen"
 
 
-def test_an_answer_that_was_not_asked_for_is_ignored() -> None:
-    """So is any message that is not ours: it is for somebody else."""
-    offices = Offices()
-    assert offices["a"].receive("b", {"type": "admin_reply", "id": 99, "error": None, "result": 1})
-    assert not offices["a"].receive("b", {"type": "timeout_now", "term": 1})
+def test_unsolicited_response_is_ignored() -> None:
+    """An unsolicited response is dropped, and other message types are left to other handlers."""
+    admins = Offices()
+    assert admins["a"].receive("b", {"type": "admin_reply", "id": 99, "error": None, "result": 1})
+    assert not admins["a"].receive("b", {"type": "timeout_now", "term": 1})
 
 
-def test_a_member_moves_where_others_find_it() -> None:
-    """Any node may tell the leader; what the leader sees itself counts more."""
-    offices = Offices()
-    answers = offices.ask("b", "move", "c", "elsewhere:1")
-    offices.deliver()
-    assert isinstance(answers[0], int)
-    moved = offices.nodes.core("a").members.get("c")
+def test_member_address_is_updated_unless_the_leader_reaches_it() -> None:
+    """Any node can report a member's new address, unless the leader reaches it at the current
+    one."""
+    admins = Offices()
+    responses = admins.ask("b", "move", "c", "elsewhere:1")
+    admins.deliver()
+    assert isinstance(responses[0], int)
+    moved = admins.nodes.core("a").members.get("c")
     assert moved is not None
     assert (moved.address, moved.role) == ("elsewhere:1", "voter")
-    offices.at_home.add("c")
-    answers = offices.ask("a", "move", "c", "third:1")
-    offices.deliver()
-    (refused,) = answers
-    assert isinstance(refused, Rejected)
+    admins.at_home.add("c")
+    responses = admins.ask("a", "move", "c", "third:1")
+    admins.deliver()
+    (rejection,) = responses
+    assert isinstance(rejection, Rejected)
 
 
-def test_an_address_that_is_none_is_refused_at_the_door() -> None:
-    """It would stand in the log for ever."""
-    offices = Offices()
-    offices.met("d")
-    answers = offices.ask("a", "add", "d", "127.0.0..1:7501")
-    offices.deliver()
-    (refused,) = answers
-    assert isinstance(refused, Rejected)
-    assert refused.code == "malformed"
-    assert offices.nodes.core("a").members.get("d") is None
+def test_invalid_address_is_rejected_before_it_is_proposed() -> None:
+    """An invalid address is rejected before it is proposed, as it would stay in the log forever."""
+    admins = Offices()
+    admins.met("d")
+    responses = admins.ask("a", "add", "d", "127.0.0..1:7501")
+    admins.deliver()
+    (rejection,) = responses
+    assert isinstance(rejection, Rejected)
+    assert rejection.code == "malformed"
+    assert admins.nodes.core("a").members.get("d") is None

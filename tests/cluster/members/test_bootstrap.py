@@ -1,4 +1,4 @@
-"""Forming a cluster or joining one: all founders agree, and nobody founds a second one."""
+"""Tests for bootstrap: all initial members agree on one cluster, and none forms a second one."""
 
 from __future__ import annotations
 
@@ -14,28 +14,29 @@ def hello(name: str, uid: str | None = None, belongs: ClusterIdentity | None = N
 
 
 def gathering(name: str, *met: Hello, peers: dict[str, str] | None = None) -> Bootstrap:
-    gathered = Bootstrap(name, f"uid-{name}", f"{name}:1", PEERS if peers is None else peers)
+    bootstrap = Bootstrap(name, f"uid-{name}", f"{name}:1", PEERS if peers is None else peers)
     for other in met:
-        gathered.meet(other)
-    return gathered
+        bootstrap.meet(other)
+    return bootstrap
 
 
 def formed(peers: dict[str, str] | None = None) -> ClusterIdentity:
-    belonging = gathering("a", hello("b"), hello("c"), peers=peers).decide(joins=False)
-    assert belonging is not None
-    return belonging
+    identity = gathering("a", hello("b"), hello("c"), peers=peers).decide(joins=False)
+    assert identity is not None
+    return identity
 
 
-def test_founders_that_met_all_others_agree() -> None:
-    """In whatever order they met, they compute the same cluster with the same founders."""
-    found = formed()
-    assert gathering("b", hello("c"), hello("a")).decide(joins=False) == found
-    assert gathering("c", hello("b"), hello("a")).decide(joins=False) == found
-    assert found.founders == [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
+def test_initial_members_agree_on_the_cluster_identity() -> None:
+    """Initial members compute the same cluster identity, whatever order they meet in."""
+    identity = formed()
+    assert gathering("b", hello("c"), hello("a")).decide(joins=False) == identity
+    assert gathering("c", hello("b"), hello("a")).decide(joins=False) == identity
+    assert identity.founders == [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
 
 
-def test_a_founder_waits_for_all_others() -> None:
-    """A majority is not enough: the third may know a cluster."""
+def test_bootstrap_waits_for_all_peers() -> None:
+    """Bootstrap waits for all peers, not a majority, as a missing one may already have a
+    cluster."""
     waiting = gathering("a", hello("c"))
     assert waiting.missing == ["b"]
     assert waiting.decide(joins=False) is None
@@ -46,46 +47,46 @@ def test_a_founder_waits_for_all_others() -> None:
     assert waiting.decide(joins=False) is not None
 
 
-def test_a_node_alone_founds_its_own_cluster() -> None:
-    """Its peer list names itself, or nobody."""
+def test_single_node_forms_its_own_cluster() -> None:
+    """A node whose peer list is empty or names only itself forms a single-node cluster."""
     for peers in ({}, {"a": "a:1"}):
-        belonging = gathering("a", peers=peers).decide(joins=False)
-        assert belonging is not None
-        assert belonging.founders == [["a", "uid-a", "a:1", "voter"]]
+        identity = gathering("a", peers=peers).decide(joins=False)
+        assert identity is not None
+        assert identity.founders == [["a", "uid-a", "a:1", "voter"]]
 
 
-def test_another_directory_founds_another_cluster() -> None:
-    """The id is a digest of names and uids: wiping all nodes does not bring the old one back."""
+def test_wiped_directory_changes_the_cluster_id() -> None:
+    """The cluster id depends on names and uids, so wiped nodes never recreate the old cluster."""
     again = gathering("a", hello("b"), hello("c", "wiped")).decide(joins=False)
     assert again is not None
     assert again.cluster_id != formed().cluster_id
 
 
-def test_a_peer_that_has_a_cluster_decides() -> None:
-    """Whoever comes later joins what is there, founder or not; the others need not be met."""
-    found = formed()
-    late = gathering("c", hello("b", belongs=found))
-    assert late.decide(joins=False) == found
+def test_node_adopts_the_existing_cluster_of_a_peer() -> None:
+    """A node adopts a peer's existing cluster without waiting for the others, even after a wipe."""
+    identity = formed()
+    late = gathering("c", hello("b", belongs=identity))
+    assert late.decide(joins=False) == identity
     wiped = Bootstrap("c", "wiped", "c:1", PEERS)
     wiped.meet(hello("a"))
-    wiped.meet(hello("b", belongs=found))
-    assert wiped.decide(joins=False) == found
+    wiped.meet(hello("b", belongs=identity))
+    assert wiped.decide(joins=False) == identity
 
 
-def test_who_joins_never_forms() -> None:
-    """Not even when everybody was met; a wiped cluster stays without one until a person looks."""
+def test_joining_node_never_forms_a_cluster() -> None:
+    """A joining node never forms a cluster, so a fully wiped cluster waits for an operator."""
     joining = gathering("a", hello("b"), hello("c"))
     assert joining.decide(joins=True) is None
     joining.meet(hello("b", belongs=formed()))
     assert joining.decide(joins=True) == formed()
 
 
-def test_with_a_peer_list_only_its_nodes_are_believed() -> None:
-    """Another cluster's node that happens to call does not take this one over."""
+def test_nodes_outside_the_peer_list_are_ignored() -> None:
+    """A node with a peer list ignores the cluster identity of nodes that are not on it."""
     other = ClusterIdentity("other", [["z", "uid-z", "z:1", "voter"]])
-    called = gathering("a", hello("z", belongs=other))
-    assert called.decide(joins=False) is None
-    called.meet(hello("b"))
-    called.meet(hello("c"))
-    assert called.decide(joins=False) == formed()
+    bootstrap = gathering("a", hello("z", belongs=other))
+    assert bootstrap.decide(joins=False) is None
+    bootstrap.meet(hello("b"))
+    bootstrap.meet(hello("c"))
+    assert bootstrap.decide(joins=False) == formed()
     assert gathering("d", hello("z", belongs=other), peers={}).decide(joins=True) == other

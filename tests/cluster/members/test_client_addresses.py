@@ -1,4 +1,4 @@
-"""What a node knows of where clients reach the others."""
+"""Tests for how a node tracks the client addresses of the other members."""
 
 from cluster.config import parse_address
 from cluster.members.client_addresses import NODES_MAX, ClientAddresses
@@ -13,8 +13,8 @@ def book() -> ClientAddresses:
     return ClientAddresses("a", "uid-a", parse_address("10.0.0.1:7470"))
 
 
-def test_each_says_it_of_itself() -> None:
-    """The newest counts, and of a name only the directory that is the member."""
+def test_latest_client_address_of_each_member_is_used() -> None:
+    """Each member's latest valid client address is used, and only if the uid matches."""
     known = book()
     known.record("b", "uid-b", "10.0.0.2:7470")
     known.record("b", "uid-b", "10.0.0.22:7470")
@@ -25,15 +25,15 @@ def test_each_says_it_of_itself() -> None:
     assert known.advertisement() == ["a", "uid-a", "10.0.0.1:7470"]
 
 
-def test_who_listens_everywhere_is_where_its_peers_reach_it() -> None:
-    """Nobody can dial 0.0.0.0."""
+def test_wildcard_host_is_replaced_with_the_peer_host() -> None:
+    """A wildcard host, which cannot be dialed, is replaced with the host of the peer address."""
     known = ClientAddresses("a", "uid-a", parse_address("0.0.0.0:7470"))
     known.record("b", "uid-b", "[::]:7480")
     assert known.find(MEMBERS) == {"a": "a.example:7470", "b": "b.example:7480"}
 
 
-def test_nodes_that_come_and_go_fill_no_memory() -> None:
-    """The oldest are forgotten, this node never."""
+def test_number_of_tracked_nodes_is_bounded() -> None:
+    """The oldest entries are evicted at the limit, but never the node's own."""
     known = book()
     for number in range(NODES_MAX + 5):
         known.record("b", f"uid-{number}", "10.0.0.2:7470")
@@ -44,11 +44,11 @@ def test_nodes_that_come_and_go_fill_no_memory() -> None:
 
 @hook("never")
 def idle(context: HookContext) -> None:
-    """The fixture runs handlers, also where nobody needs one."""
+    """Do nothing; the fixture requires a handler even if the test does not."""
 
 
-def test_every_node_knows_where_clients_reach_the_others() -> None:
-    """Also one that came back at another time than the rest."""
+def test_status_lists_all_client_addresses() -> None:
+    """Status lists the client address of every member, including one that restarted."""
 
     async def scenario(cluster: Cluster) -> None:
         cluster.crash("b")

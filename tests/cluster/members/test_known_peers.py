@@ -1,4 +1,4 @@
-"""Who is meant when a name is to be added as a member."""
+"""Tests for choosing which node a name refers to when it is added as a member."""
 
 from cluster.members.known_peers import NAMES_MAX, REFUSED_TTL_S, KnownPeers
 from cluster.raft.peers import Hello
@@ -8,8 +8,8 @@ def hello(name: str, uid: str) -> Hello:
     return Hello(name, uid, "127.0.0.1:1", None, [], [], 0)
 
 
-def test_whoever_has_a_session_is_meant() -> None:
-    """A node in touch can be added; once it is gone, what it said is no reason to add its uid."""
+def test_connected_peer_is_the_candidate() -> None:
+    """A known peer is a candidate only while it has a session."""
     known = KnownPeers()
     known.met(hello("d", "1"))
     assert known.candidate("d", "1", 0.0) == hello("d", "1")
@@ -18,7 +18,7 @@ def test_whoever_has_a_session_is_meant() -> None:
 
 
 def test_a_wiped_directory_is_not_added_under_its_old_uid() -> None:
-    """The new directory that was turned away a moment ago is meant, not the one that was met."""
+    """After a wipe, the recently refused new uid is the candidate instead of the old one."""
     known = KnownPeers()
     known.met(hello("c", "old"))
     known.refused(hello("c", "new"), 10.0)
@@ -26,9 +26,9 @@ def test_a_wiped_directory_is_not_added_under_its_old_uid() -> None:
     assert known.candidate("c", None, 10.0 + REFUSED_TTL_S + 1) is None
 
 
-def test_of_two_directories_nobody_is_meant() -> None:
-    """After a power cut the old one's session still stands while the new one is turned away: the
-    old one would never come back. Once the new one has a session it is meant."""
+def test_no_candidate_while_two_uids_conflict() -> None:
+    """If a power failure leaves a dead session of the old uid open while a new uid is refused,
+    neither is the candidate until the new one has a session."""
     known = KnownPeers()
     known.met(hello("c", "old"))
     known.refused(hello("c", "new"), 10.0)
@@ -40,7 +40,7 @@ def test_of_two_directories_nobody_is_meant() -> None:
 
 
 def test_names_are_bounded() -> None:
-    """Strangers with ever new names push the oldest out and nothing more."""
+    """Peers with ever new names only evict the oldest entries."""
     known = KnownPeers()
     for number in range(NAMES_MAX + 1):
         known.met(hello(f"n{number}", "u"))
