@@ -1,4 +1,4 @@
-"""The certificate authority and the TLS contexts, through real handshakes in memory."""
+"""Tests for the certificate authority and the TLS contexts, using real in-memory handshakes."""
 
 import datetime
 import ssl
@@ -40,7 +40,7 @@ def _client(directory: Path, name: str | None) -> ssl.SSLContext:
 def _handshake(
     server: ssl.SSLContext, client: ssl.SSLContext, host: str
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Both ends after a handshake over memory; the first side to refuse raises."""
+    """Run an in-memory handshake and return both ends; the first side to reject it raises."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server_end = server.wrap_bio(to_server, to_client, server_side=True)
     client_end = client.wrap_bio(to_client, to_server, server_hostname=host)
@@ -57,52 +57,52 @@ def _handshake(
     raise AssertionError("the handshake did not end")
 
 
-def test_node_and_client_see_who_the_other_is(tmp_path: Path) -> None:
+def test_handshake_identifies_both_sides(tmp_path: Path) -> None:
     """After a handshake each side knows the name and the kind of the other."""
     _authority(tmp_path, "a", clients=("alice",))
     server, client = _handshake(_server(tmp_path, "a"), _client(tmp_path, "alice"), "127.0.0.1")
     assert tls.subject_of(server.getpeercert()) == tls.Subject(name="alice", kind="client")
-    seen = tls.subject_of(client.getpeercert())
-    assert seen is not None
-    assert (seen.name, seen.is_node, client.version()) == ("a", True, "TLSv1.3")
+    subject = tls.subject_of(client.getpeercert())
+    assert subject is not None
+    assert (subject.name, subject.is_node, client.version()) == ("a", True, "TLSv1.3")
 
 
-def test_node_is_found_under_its_own_name(tmp_path: Path) -> None:
-    """A peer can be checked by node name whatever address was dialled."""
+def test_node_certificate_is_valid_for_the_node_name(tmp_path: Path) -> None:
+    """A peer's certificate can be verified by node name, whichever address was dialed."""
     _authority(tmp_path, "a", "b")
     _handshake(_server(tmp_path, "a"), _client(tmp_path, "b"), "a")
 
 
 def test_wrong_host_is_refused(tmp_path: Path) -> None:
-    """A server whose certificate does not name the host dialled is refused by the client."""
+    """A client rejects a server whose certificate does not list the dialed host."""
     _authority(tmp_path, "a", "b")
     with pytest.raises(ssl.SSLCertVerificationError, match="not valid for 'elsewhere'"):
         _handshake(_server(tmp_path, "a"), _client(tmp_path, "b"), "elsewhere")
 
 
 def test_caller_without_certificate_is_refused(tmp_path: Path) -> None:
-    """A server turns away a caller that presents nothing."""
+    """A server rejects a client that presents no certificate."""
     _authority(tmp_path, "a")
     with pytest.raises(ssl.SSLError, match=r"(?i)peer did not return a certificate"):
         _handshake(_server(tmp_path, "a"), _client(tmp_path, None), "a")
 
 
-def test_other_authority_is_refused(tmp_path: Path) -> None:
-    """A certificate of another authority with the same names opens nothing."""
+def test_certificate_from_another_ca_is_refused(tmp_path: Path) -> None:
+    """A certificate from another CA is rejected even if the names are the same."""
     ours, theirs = _authority(tmp_path / "1", "a"), _authority(tmp_path / "2", "a")
     with pytest.raises(ssl.SSLCertVerificationError):
         _handshake(_server(ours, "a"), _client(theirs, "a"), "a")
 
 
 def test_client_certificate_cannot_serve(tmp_path: Path) -> None:
-    """A client's certificate is not accepted as that of a server, even under a node's name."""
+    """A client certificate is not accepted as a server certificate, even with a node's name."""
     _authority(tmp_path, "b", clients=("a",))
     with pytest.raises(ssl.SSLCertVerificationError):
         _handshake(_server(tmp_path, "a"), _client(tmp_path, "b"), "a")
 
 
 def test_expired_certificate_is_refused(tmp_path: Path) -> None:
-    """A certificate counts until its last day and not longer."""
+    """A server rejects a client certificate that has expired."""
     _authority(tmp_path, "a")
     past = NOW - datetime.timedelta(days=3)
     certs.issue(tmp_path, "old", kind=Kind.CLIENT, hosts=(), days=1, now=past)
@@ -111,7 +111,7 @@ def test_expired_certificate_is_refused(tmp_path: Path) -> None:
 
 
 def test_keys_are_private_and_nothing_is_overwritten(tmp_path: Path) -> None:
-    """Key files have mode 0600, and a second run refuses instead of replacing an authority."""
+    """Key files have mode 0600, and creating a CA again fails instead of replacing it."""
     _authority(tmp_path, "a")
     assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.key")} == {0o600}
     before = (tmp_path / "ca.key").read_bytes()
@@ -120,16 +120,16 @@ def test_keys_are_private_and_nothing_is_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "ca.key").read_bytes() == before
 
 
-def test_facts_name_holder_hosts_and_last_day(tmp_path: Path) -> None:
-    """What `doctor` shows of a certificate is what was issued."""
+def test_info_has_name_kind_hosts_and_expiry(tmp_path: Path) -> None:
+    """`read_info` returns the name, kind, hosts and expiry that were issued, for `doctor`."""
     _authority(tmp_path, "a")
-    seen = certs.read_info(tmp_path / "a.crt")
-    assert (seen.name, seen.kind, seen.hosts) == ("a", "node", ("a", "127.0.0.1"))
-    assert seen.not_after == (NOW + datetime.timedelta(days=1)).replace(microsecond=0)
+    info = certs.read_info(tmp_path / "a.crt")
+    assert (info.name, info.kind, info.hosts) == ("a", "node", ("a", "127.0.0.1"))
+    assert info.not_after == (NOW + datetime.timedelta(days=1)).replace(microsecond=0)
 
 
-def test_unusable_files_are_named(tmp_path: Path) -> None:
-    """A missing, foreign, mismatched or encrypted file is an error that names it."""
+def test_errors_name_the_unusable_file(tmp_path: Path) -> None:
+    """The error for a missing, wrong, mismatched or encrypted file names that file."""
     _authority(tmp_path, "a", "b")
     ca, crt, key = tmp_path / "ca.crt", tmp_path / "a.crt", tmp_path / "a.key"
     with pytest.raises(CertificateError, match=r"none\.crt: cannot be read: No such file"):
@@ -150,8 +150,8 @@ def test_unusable_files_are_named(tmp_path: Path) -> None:
         tls.server_context(ca, crt, tmp_path / "locked.key")
 
 
-def test_bad_host_and_missing_authority_are_explained(tmp_path: Path) -> None:
-    """`certs issue` says what is wrong with a host and where an authority comes from."""
+def test_invalid_host_and_missing_ca_are_explained(tmp_path: Path) -> None:
+    """`certs issue` explains why a host is invalid and how to create a missing CA."""
     with pytest.raises(CertificateError, match="cluster certs init"):
         certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=(), days=1, now=NOW)
     _authority(tmp_path)
@@ -160,19 +160,20 @@ def test_bad_host_and_missing_authority_are_explained(tmp_path: Path) -> None:
             certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=(host,), days=1, now=NOW)
 
 
-def test_hosts_are_written_as_tls_looks_for_them(tmp_path: Path) -> None:
-    """A last dot, a zone and letters beyond ASCII do not keep a host from being found."""
+def test_hosts_are_normalized_for_tls(tmp_path: Path) -> None:
+    """Hosts with a trailing dot, an IPv6 zone or non-ASCII letters are normalized so TLS matches
+    them."""
     _authority(tmp_path)
-    given = ("a.example.", "fe80::1%eth0", "bücher.example", "*.b.example")
-    certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=given, days=1, now=NOW)
+    requested = ("a.example.", "fe80::1%eth0", "bücher.example", "*.b.example")
+    certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=requested, days=1, now=NOW)
     hosts = certs.read_info(tmp_path / "a.crt").hosts
     assert hosts == ("a", "a.example", "fe80::1", "xn--bcher-kva.example", "*.b.example")
     for host in ("a.example", "fe80::1", "bücher.example", "c.b.example"):
         _handshake(_server(tmp_path, "a"), _client(tmp_path, "a"), host)
 
 
-def test_an_authority_counts_as_it_stands(tmp_path: Path) -> None:
-    """A company's authority may say nothing of key usage, and have signed under another."""
+def test_external_and_intermediate_cas_are_trusted(tmp_path: Path) -> None:
+    """A company CA is trusted even if it has no key usage extension or is an intermediate."""
     company = Authority(tmp_path, "company")
     for authority in (company, Authority(tmp_path, "issuing", root=company)):
         pem = authority.issue("a")
@@ -185,8 +186,8 @@ def _problems(ca: Path, certificate: Path, key: Path, has_peers: bool = True) ->
     return [problem.partition(": ")[2] for problem in found]
 
 
-def test_a_certificate_is_tried_before_others_do(tmp_path: Path) -> None:
-    """What others would have against a node's certificate is said without them."""
+def test_certificate_problems_are_detected_locally(tmp_path: Path) -> None:
+    """A node detects locally why peers or clients would reject its certificate."""
     _authority(tmp_path, "a", "b", clients=("alice",))
     ca, key = tmp_path / "ca.crt", tmp_path / "a.key"
     assert _problems(ca, tmp_path / "a.crt", key) == []

@@ -1,4 +1,4 @@
-"""What a node notices about its own certificate."""
+"""Tests for a node's findings about its own certificate."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -28,7 +28,7 @@ def _issue(folder: Path, days: int) -> None:
 
 
 class Node:
-    """As much of a node as has a certificate, good for a hundred days; `day` is on its clock."""
+    """A minimal node with a certificate that is valid for 100 days; `day` sets its clock."""
 
     def __init__(self, folder: Path) -> None:
         self.day = 0
@@ -41,42 +41,42 @@ class Node:
         return int((NOW + timedelta(days=self.day)).timestamp() * 1000)
 
     def found(self, day: int) -> list[Finding]:
-        """What it finds on that day."""
+        """Set the clock to `day` and return the findings."""
         self.day = day
         return list(self.credentials.findings())
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> Node:
-    """A node whose files lie in `tmp_path`."""
+    """Return a node whose files are in `tmp_path`."""
     return Node(tmp_path)
 
 
-def test_a_node_says_in_time_when_its_certificate_ends(node: Node) -> None:
-    """A month before it warns, and afterwards it is a problem."""
+def test_node_warns_before_its_certificate_expires(node: Node) -> None:
+    """A certificate causes a warning in its last month and a problem once it has expired."""
     found = [node.found(day)[0] for day in (1, 80, 101)]
     assert [finding.level for finding in found] == ["ok", "warning", "problem"]
     assert "a.crt expires in 19 days" in found[1].detail
     assert "certs issue" in found[1].remedy
 
 
-def test_a_renewed_file_waits_for_a_restart(node: Node, tmp_path: Path) -> None:
-    """Who has replaced the files hears that the node still uses the old ones."""
+def test_renewed_certificate_requires_a_restart(node: Node, tmp_path: Path) -> None:
+    """After the certificate files are replaced, the finding says to restart the node."""
     for name in ("a.crt", "a.key"):
         (tmp_path / name).unlink()
     _issue(tmp_path, 800)
     assert node.found(80)[0].remedy.startswith("Restart the node")
 
 
-def test_files_that_are_gone_are_a_problem_before_the_restart(node: Node, tmp_path: Path) -> None:
-    """A node that would not start again says so while it runs."""
+def test_missing_key_file_is_reported_before_a_restart(node: Node, tmp_path: Path) -> None:
+    """A running node reports a missing key file, which would prevent its next start."""
     (tmp_path / "a.key").unlink()
     levels = [(finding.level, "a.key" in finding.detail) for finding in node.found(1)]
     assert levels == [("ok", False), ("problem", True)]
 
 
-def test_a_node_without_tls_has_nothing_to_say(tmp_path: Path) -> None:
-    """No certificate, no finding, no context."""
+def test_node_without_tls_has_no_findings(tmp_path: Path) -> None:
+    """A node without TLS has no certificate findings and no server context."""
     (tmp_path / "node.toml").write_text(FILE.partition("[tls]")[0])
     credentials = Credentials(load(tmp_path / "node.toml", {}), lambda: 0)
     assert (list(credentials.findings()), credentials.server) == ([], None)
