@@ -1,4 +1,4 @@
-"""The data directory: whose it is, and when it is not believed any more."""
+"""Tests for the data directory: its identity, and detection of data loss and corruption."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ENTRIES = 9
 
 
 class Directories:
-    """Opens one directory again and again, as successive processes do."""
+    """Opens the same directory repeatedly, as successive processes would."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -51,7 +51,7 @@ def open_again(tmp_path: Path) -> Iterator[Directories]:
 
 @pytest.fixture
 def member(open_again: Directories) -> Directories:
-    """The directory of a member that has been running: a log, a mark as far, and a state."""
+    """Return the directory of a member that has run, with a log, a matching marker and a state."""
     directory = open_again()
     directory.join("cluster", FOUNDERS)
     log = SqliteLog.open(directory.log_path)
@@ -79,7 +79,7 @@ def change_log(path: Path, change: Callable[[SqliteLog], None]) -> None:
 
 
 def test_a_new_directory_gets_a_uid_once(open_again: Directories) -> None:
-    """It is kept over restarts, and belongs to nobody yet."""
+    """A new directory gets a uid that survives restarts, and belongs to no cluster yet."""
     first = open_again()
     assert first.identity.uid == "uid-1"
     assert first.identity.cluster_id is None
@@ -87,8 +87,8 @@ def test_a_new_directory_gets_a_uid_once(open_again: Directories) -> None:
     assert open_again().identity == first.identity
 
 
-def test_a_wiped_directory_is_somebody_else(open_again: Directories) -> None:
-    """The same name, another uid."""
+def test_wiped_directory_gets_a_new_uid(open_again: Directories) -> None:
+    """A wiped directory gets a new uid, although the node name is the same."""
     open_again()
     open_again.close()
     shutil.rmtree(open_again.path)
@@ -96,7 +96,7 @@ def test_a_wiped_directory_is_somebody_else(open_again: Directories) -> None:
 
 
 def test_a_directory_is_used_by_one_process(open_again: Directories) -> None:
-    """The second is told so, and the first is not disturbed."""
+    """Opening a directory that is in use fails and does not disturb its current user."""
     first = open_again()
     with pytest.raises(DataDirError, match="in use by another process"):
         DataDir.open(first.path, "a", lambda: "uid")
@@ -104,22 +104,22 @@ def test_a_directory_is_used_by_one_process(open_again: Directories) -> None:
 
 
 def test_a_directory_belongs_to_one_node(open_again: Directories) -> None:
-    """A swapped configuration file does not make one node speak as another."""
+    """A directory rejects another node's name, so swapped configurations cannot swap identities."""
     open_again()
     with pytest.raises(DataDirError, match="belongs to node 'a', this node is 'b'"):
         open_again("b")
     assert open_again().identity.uid == "uid-1"
 
 
-def test_a_path_that_cannot_be_used_says_why(tmp_path: Path) -> None:
-    """A file stands in the way."""
+def test_unusable_path_is_reported(tmp_path: Path) -> None:
+    """Opening fails with a clear error if the path is a regular file."""
     (tmp_path / "data").write_text("")
     with pytest.raises(DataDirError, match="cannot use the data directory"):
         DataDir.open(tmp_path / "data", "a", lambda: "uid")
 
 
-def test_a_member_finds_everything_again(member: Directories) -> None:
-    """Its cluster, its founders, its log."""
+def test_member_data_survives_a_restart(member: Directories) -> None:
+    """A member's cluster id, initial members and log survive a restart."""
     directory = member()
     assert directory.forgot is None
     assert directory.identity == ("a", "uid-1", "cluster", FOUNDERS, False)
@@ -128,15 +128,15 @@ def test_a_member_finds_everything_again(member: Directories) -> None:
     log.close()
 
 
-def test_what_was_interrupted_before_it_belonged_begins_anew(open_again: Directories) -> None:
-    """Without a cluster nothing was promised: files of the attempt go, the uid stays."""
+def test_interrupted_join_starts_over(open_again: Directories) -> None:
+    """If the node never joined a cluster, leftover files are deleted and the uid is kept."""
     directory = open_again()
     SqliteLog.create(directory.log_path)
     assert open_again().identity.uid == "uid-1"
     assert not (open_again.path / "raft.db").exists()
 
 
-# --- what was forgotten ---
+# --- data loss ---
 
 
 def forget_log(path: Path) -> None:
@@ -186,10 +186,11 @@ def forget_entries_and_mark(path: Path) -> None:
         (forget_entries_and_mark, "raft.db ends at index 6, and state.db had applied 9"),
     ],
 )
-def test_a_directory_that_forgot_is_an_applicant(
+def test_data_loss_makes_the_node_an_applicant(
     member: Directories, forget: Callable[[Path], None], reason: str
 ) -> None:
-    """What is left is kept aside, and the node is another one, which never founds a cluster."""
+    """After data loss, the remaining files are set aside and the node gets a new uid as an
+    applicant, which never forms a cluster."""
     before = {path.name for path in member.path.iterdir()} - {"lock"}
     forget(member.path)
     directory = member()
@@ -205,8 +206,8 @@ def test_a_directory_that_forgot_is_an_applicant(
     assert again.identity == directory.identity, "an applicant stays one until it is added"
 
 
-def test_what_was_forgotten_twice_is_kept_twice(member: Directories) -> None:
-    """Nothing that may be needed to rescue data is ever removed."""
+def test_each_data_loss_gets_its_own_backup(member: Directories) -> None:
+    """Each data loss gets its own backup folder, so nothing needed for rescue is deleted."""
     forget_log(member.path)
     member().join("cluster", FOUNDERS)
     forget_log(member.path)
@@ -215,8 +216,8 @@ def test_what_was_forgotten_twice_is_kept_twice(member: Directories) -> None:
     assert (member.path / "forgotten-2" / IDENTITY).exists()
 
 
-def test_an_applicant_that_is_added_is_a_member_that_applied(member: Directories) -> None:
-    """It belongs from now on, and remembers where it comes from."""
+def test_applicant_becomes_a_member_when_added(member: Directories) -> None:
+    """An applicant that joins becomes a member and keeps its `applicant` flag."""
     forget_log(member.path)
     member().join("cluster", FOUNDERS)
     directory = member()
@@ -224,14 +225,14 @@ def test_an_applicant_that_is_added_is_a_member_that_applied(member: Directories
     assert directory.identity == ("a", "uid-2", "cluster", FOUNDERS, True)
 
 
-def test_a_state_that_was_never_made_is_not_missing(open_again: Directories) -> None:
-    """A crash right after joining: the log begins at the beginning."""
+def test_state_that_was_never_created_is_not_data_loss(open_again: Directories) -> None:
+    """A crash right after joining, before the state exists, does not count as data loss."""
     open_again().join("cluster", FOUNDERS)
     assert open_again().forgot is None
 
 
-def test_a_log_that_is_rightly_shorter_forgot_nothing(member: Directories) -> None:
-    """The mark is lowered before the truncation reaches the disk."""
+def test_log_truncation_is_not_data_loss(member: Directories) -> None:
+    """Log truncation does not count as data loss, because the marker is lowered first."""
     directory = member()
     log = SqliteLog.open(directory.log_path)
     marker = directory.marker()
@@ -248,15 +249,15 @@ def test_a_log_that_is_rightly_shorter_forgot_nothing(member: Directories) -> No
     assert member().forgot is None
 
 
-# --- what is corrupt ---
+# --- corruption ---
 
 
 @pytest.mark.parametrize(
     "text",
     ["", "{", "[]", "{}", '{"format": 1}', json.dumps({"format": 9}), json.dumps({"format": None})],
 )
-def test_an_identity_that_makes_no_sense_stops_the_node(member: Directories, text: str) -> None:
-    """Corrupt is not forgotten: nothing is moved, and a person decides."""
+def test_corrupt_identity_stops_the_node(member: Directories, text: str) -> None:
+    """A corrupt identity file stops the node and moves nothing, so that an operator can decide."""
     (member.path / IDENTITY).write_text(text)
     with pytest.raises(DataDirError, match=r"is corrupt|has format"):
         member()
@@ -264,28 +265,28 @@ def test_an_identity_that_makes_no_sense_stops_the_node(member: Directories, tex
 
 
 def test_a_corrupt_log_stops_the_node(member: Directories) -> None:
-    """With a sentence that says how to go on."""
+    """A corrupt log stops the node with an error that says how to recover."""
     (member.path / "raft.db").write_bytes(b"nothing of ours " * 1000)
     with pytest.raises(DataDirError, match="move its data directory away"):
         member()
 
 
-def test_a_flipped_byte_in_the_mark_stops_the_node(member: Directories) -> None:
-    """Every byte of the record counts."""
-    mark = member.path / MARK
-    whole = mark.read_bytes()
-    for position in range(len(whole)):
-        flipped = bytearray(whole)
+def test_corrupt_marker_stops_the_node(member: Directories) -> None:
+    """A flipped bit in any byte of the marker file is detected as corruption."""
+    marker_path = member.path / MARK
+    original = marker_path.read_bytes()
+    for position in range(len(original)):
+        flipped = bytearray(original)
         flipped[position] ^= 1
-        mark.write_bytes(flipped)
+        marker_path.write_bytes(flipped)
         with pytest.raises(DataDirError, match="is corrupt"):
             member()
-    mark.write_bytes(whole)
+    marker_path.write_bytes(original)
     assert member().forgot is None
 
 
-def test_a_mark_that_never_reached_the_disk_says_nothing(tmp_path: Path) -> None:
-    """A missing, an empty or a zeroed file: the power went before its first write did."""
+def test_unwritten_marker_reads_as_zero(tmp_path: Path) -> None:
+    """A marker that a power failure left missing, empty or zeroed reads as (0, 0)."""
     marker = Marker(tmp_path / MARK)
     assert marker.read() == (0, 0)
     for data in (b"", bytes(60)):
@@ -293,8 +294,8 @@ def test_a_mark_that_never_reached_the_disk_says_nothing(tmp_path: Path) -> None
         assert marker.read() == (0, 0)
 
 
-def test_a_mark_is_overwritten_in_place(tmp_path: Path) -> None:
-    """The newest record counts, however much shorter its numbers are."""
+def test_marker_is_overwritten_in_place(tmp_path: Path) -> None:
+    """The marker returns the latest record, even if it is shorter than the previous one."""
     marker = Marker(tmp_path / MARK)
     for position in ((1, 5), (7, 10**18), (8, 3)):
         marker.write(*position)
@@ -308,18 +309,19 @@ def test_a_mark_is_overwritten_in_place(tmp_path: Path) -> None:
     reopened.close()
 
 
-# --- an interrupted installation ---
+# --- interrupted snapshot installation ---
 
 
 @pytest.mark.parametrize("complete", [True, False])
 def test_an_interrupted_installation_is_completed(member: Directories, complete: bool) -> None:
-    """With the note in the log, the complete copy becomes the state; without it, it goes."""
+    """An incoming snapshot is installed if the log has the `installing` note, and otherwise
+    deleted."""
     member.close()
-    copy = Machine(state.open_state(member.path / "state.db.incoming"))
+    snapshot = Machine(state.open_state(member.path / "state.db.incoming"))
     for index in range(2, 31):
-        copy.apply(index, 2, b"\x01")
-    copy.commit()
-    copy.connection.close()
+        snapshot.apply(index, 2, b"\x01")
+    snapshot.commit()
+    snapshot.connection.close()
 
     def install(log: SqliteLog) -> None:
         if complete:
@@ -339,8 +341,8 @@ def test_an_interrupted_installation_is_completed(member: Directories, complete:
     connection.close()
 
 
-def test_an_installation_whose_copy_was_swapped_in_already_is_complete(member: Directories) -> None:
-    """The crash came between the swap and the end of the note."""
+def test_installation_interrupted_after_the_swap_is_completed(member: Directories) -> None:
+    """After a crash between the swap and clearing the `installing` note, the state is kept."""
     change_log(member.path, lambda log: log.note("installing", ENTRIES))
     directory = member()
     log = SqliteLog.open(directory.log_path)

@@ -1,4 +1,4 @@
-"""A node whose state differs from the majority's stops; one that agrees goes on."""
+"""Tests for divergence detection, which stops a node whose state differs from the majority's."""
 
 import pytest
 
@@ -8,7 +8,7 @@ VOTERS = ("a", "b", "c")
 
 
 def test_a_node_that_differs_from_a_quorum_stops() -> None:
-    """Two of three voters with another digest than ours make us stop, whoever reports first."""
+    """A node stops once two of three voters report a digest that differs from its own."""
     divergence = Divergence()
     divergence.report("b", 64, b"other")
     divergence.check({64: b"mine"}, VOTERS, 2)
@@ -18,7 +18,7 @@ def test_a_node_that_differs_from_a_quorum_stops() -> None:
 
 
 def test_a_minority_that_differs_is_only_counted() -> None:
-    """One voter that differs has to stop by itself; we count it and go on."""
+    """A mismatch with a single voter is only counted, since that voter must stop itself."""
     divergence = Divergence()
     divergence.report("b", 64, b"mine")
     divergence.report("c", 64, b"other")
@@ -26,8 +26,8 @@ def test_a_minority_that_differs_is_only_counted() -> None:
     assert (divergence.mismatches, divergence.mismatches_with) == (1, {"c": 1})
 
 
-def test_reports_wait_until_this_node_has_applied_as_far() -> None:
-    """A report for an index that is not applied here yet is compared later."""
+def test_report_is_compared_once_its_index_is_applied() -> None:
+    """A report for an index that this node has not applied yet is compared later."""
     divergence = Divergence()
     divergence.report("b", 128, b"other")
     divergence.report("c", 128, b"other")
@@ -36,8 +36,8 @@ def test_reports_wait_until_this_node_has_applied_as_far() -> None:
         divergence.check({128: b"mine"}, VOTERS, 2)
 
 
-def test_digests_are_told_once_per_round_index() -> None:
-    """Every 64 entries there is something to tell, and never twice."""
+def test_digest_is_reported_once_per_interval() -> None:
+    """A digest is due every 64 entries and is reported only once."""
     divergence = Divergence()
     assert divergence.due(70, {64: b"d"}) == (64, b"d")
     assert divergence.due(71, {64: b"d"}) is None

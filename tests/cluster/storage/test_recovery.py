@@ -1,4 +1,4 @@
-"""A new cluster from one copy: what is in it, who belongs to it, and when it is refused."""
+"""Tests for recovering a new cluster from a copy of one node's data directory."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def entry(index: int) -> Entry:
 
 @pytest.fixture
 def copy(tmp_path: Path) -> Path:
-    """Of a node of three that had not applied all of its log."""
+    """Return the data directory of one of three members, with part of its log not yet applied."""
     directory = DataDir.open(tmp_path / "data", "a", lambda: "uid-a")
     directory.join("old", FOUNDERS)
     storage = Storage(directory, lambda applied: None, 0)
@@ -57,19 +57,19 @@ def uids() -> Callable[[], str]:
     return lambda: f"new-{next(numbers)}"
 
 
-def test_all_that_the_log_holds_is_in_the_new_cluster(copy: Path) -> None:
-    """What was not applied yet may have been acknowledged; the others are members no more, which
-    are events as ever."""
+def test_recovery_applies_the_whole_log(copy: Path) -> None:
+    """Recovery applies the whole log, which may hold acknowledged writes, and removes the other
+    members with the usual events."""
     directory = DataDir.open_copy(copy, "a")
     assert look(directory).others == ["b", "c"]
     recover(directory, "10.0.0.9:7471", uids())
     directory.close()
 
-    again = DataDir.open(copy, "a", lambda: "uid")
-    assert again.forgot is None
-    assert again.identity.cluster_id not in (None, "old")
-    log = SqliteLog.open(again.log_path)
-    storage = Storage(again, lambda applied: None, log.first.index)
+    reopened = DataDir.open(copy, "a", lambda: "uid")
+    assert reopened.forgot is None
+    assert reopened.identity.cluster_id not in (None, "old")
+    log = SqliteLog.open(reopened.log_path)
+    storage = Storage(reopened, lambda applied: None, log.first.index)
     machine = storage.machine
     assert all(machine.get(f"k{index}") is not None for index in range(2, 2 + KEYS))
     assert machine.members == [["a", "new-0", "10.0.0.9:7471", "voter"]]
@@ -78,11 +78,11 @@ def test_all_that_the_log_holds_is_in_the_new_cluster(copy: Path) -> None:
     assert topics.count("hooks.cluster.node_removed") == 2
     storage.close()
     log.close()
-    again.close()
+    reopened.close()
 
 
-def test_the_clocks_go_on_where_they_were(copy: Path) -> None:
-    """Also where the wall clock had been put right: no duration ends early for it."""
+def test_recovery_preserves_the_clocks(copy: Path) -> None:
+    """Recovery keeps both clocks and any wall clock correction, so no duration ends early."""
     corrected = operations.pack(0, 0, "clock.correct", [7_200_000], "system", None)
     body = operations.seal([corrected], 1_000_000, 1_000)
     directory = DataDir.open_copy(copy, "a")
@@ -98,20 +98,20 @@ def test_the_clocks_go_on_where_they_were(copy: Path) -> None:
     directory.close()
 
 
-def test_two_clusters_of_one_copy_have_two_ids(copy: Path, tmp_path: Path) -> None:
-    """Whoever recovers the same copy twice has two clusters that know nothing of each other."""
+def test_each_recovery_gets_a_new_cluster_id(copy: Path, tmp_path: Path) -> None:
+    """Recovering the same copy twice creates two clusters with different ids."""
     shutil.copytree(copy, tmp_path / "other")
-    mint, found = uids(), []
+    new_uid, cluster_ids = uids(), []
     for path in (copy, tmp_path / "other"):
         directory = DataDir.open_copy(path, "a")
-        recover(directory, "a:1", mint)
-        found.append(directory.identity.cluster_id)
+        recover(directory, "a:1", new_uid)
+        cluster_ids.append(directory.identity.cluster_id)
         directory.close()
-    assert len({*found, "old"}) == 3
+    assert len({*cluster_ids, "old"}) == 3
 
 
-def test_an_interrupted_recovery_is_run_again(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until it is complete the node does not start as a member of either cluster."""
+def test_interrupted_recovery_can_be_repeated(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An interrupted recovery keeps the node from starting until it is run again."""
     directory = DataDir.open_copy(copy, "a")
     with monkeypatch.context() as patch:
         patch.setattr(DataDir, "found", interrupt)
@@ -130,8 +130,9 @@ def interrupt(*arguments: object) -> None:
     raise KeyboardInterrupt
 
 
-def test_what_is_no_copy_is_refused(copy: Path, tmp_path: Path) -> None:
-    """Another folder, another node's, one in use, an incomplete one: nothing is changed."""
+def test_unusable_directory_is_refused(copy: Path, tmp_path: Path) -> None:
+    """Recovery refuses an unrelated folder, another node's directory, one in use and an incomplete
+    one."""
     with pytest.raises(DataDirError, match="is not the data directory of a node"):
         DataDir.open_copy(tmp_path, "a")
     with pytest.raises(DataDirError, match="belongs to node 'a'"):
