@@ -1,4 +1,4 @@
-"""What people bring to an import: the files of editors, spreadsheets, databases and `jq`."""
+"""Tests for parsing import files as editors, spreadsheets, databases and `jq` write them."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ def _json(data: bytes, encoding: str | None = None) -> list[Record]:
 
 
 def _table(data: bytes | str, *options: Any, encoding: str | None = None) -> list[Record]:
-    given = data.encode() if isinstance(data, str) else data
-    return list(read_table(texts(io.BytesIO(given), encoding), *options))
+    encoded = data.encode() if isinstance(data, str) else data
+    return list(read_table(texts(io.BytesIO(encoded), encoding), *options))
 
 
 def _pairs(records: list[Record]) -> list[tuple[str, bytes]]:
     return [(record.key, record.value) for record in records]
 
 
-def test_values_are_text_json_or_bytes() -> None:
-    """A text is kept as it is, other JSON compactly, base64 as bytes; an empty line is none."""
+def test_values_can_be_strings_json_or_base64() -> None:
+    """Strings are kept, other JSON is compacted, base64 is decoded and empty lines are skipped."""
     lines = [
         {"key": "a", "value": "é"},
         {"key": "b", "value": {"x": [1, None]}},
@@ -58,8 +58,8 @@ def test_values_are_text_json_or_bytes() -> None:
         '{"text":"1.10 é","more":{"a":[],"b":2.50}}',
     ],
 )
-def test_numbers_stay_as_they_were_written(value: str) -> None:
-    """Whatever a computer would make of them."""
+def test_numbers_keep_their_spelling(value: str) -> None:
+    """JSON numbers keep their exact spelling, without rounding or normalization."""
     (record,) = _json(f'{{"key": "a", "value": {value}}}'.encode())
     assert record.value.decode() == value
 
@@ -87,11 +87,11 @@ def test_numbers_stay_as_they_were_written(value: str) -> None:
         (b'{"entries": [], "more": true}', "kv list --all"),
     ],
 )
-def test_bad_json_is_named_with_reason(line: bytes, reason: str) -> None:
-    """What is no record stops the import with its line and what is wrong."""
-    with pytest.raises(BadRecord) as bad:
+def test_invalid_json_is_reported_with_a_reason(line: bytes, reason: str) -> None:
+    """An invalid JSON record stops the import with its line number and the reason."""
+    with pytest.raises(BadRecord) as raised:
         _json(line)
-    assert reason in str(bad.value)
+    assert reason in str(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -108,20 +108,20 @@ def test_bad_json_is_named_with_reason(line: bytes, reason: str) -> None:
 @pytest.mark.parametrize(
     "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
 )
-def test_json_in_every_shape(text: str, encoding: str) -> None:
-    """Lines, arrays, what `jq` prints, and the answer of `kv list --json`, as editors save them."""
+def test_json_layouts_and_encodings_are_accepted(text: str, encoding: str) -> None:
+    """JSON lines, arrays and the output of `jq` and `kv list --json` parse in common encodings."""
     assert _pairs(_json(text.encode(encoding))) == BLUE
 
 
 class _Pieces(io.BytesIO):
-    """A pipe that hands over few bytes at a time."""
+    """A stream that returns only a few bytes per read, like a pipe."""
 
     def read1(self, size: int | None = -1, /) -> bytes:
         return super().read1(7)
 
 
-def test_an_array_is_read_in_pieces() -> None:
-    """Wherever they end; and each value says where it begins."""
+def test_array_is_parsed_incrementally() -> None:
+    """An array parses from small chunks, and each value reports the line on which it starts."""
     data = json.dumps([{"n": n, "text": "é" * n} for n in range(50)], indent=1, ensure_ascii=False)
     found = list(documents(texts(_Pieces(data.encode()))))
     assert [each.value for each in found] == json.loads(data)
@@ -138,8 +138,8 @@ def test_an_array_is_read_in_pieces() -> None:
         ('[{"key": "a", "value": 1}]\n{"key": "b"}', "line 2: stands behind the end"),
     ],
 )
-def test_what_stands_before_a_broken_place_comes_first(text: str, reason: str) -> None:
-    """As in a file with a value on each line."""
+def test_records_before_a_syntax_error_are_yielded(text: str, reason: str) -> None:
+    """Array items before a syntax error are yielded before the error, as with JSON lines."""
     records = read_json(texts(io.BytesIO(text.encode())))
     assert next(records).key == "a"
     with pytest.raises(BadRecord, match=reason):
@@ -163,7 +163,7 @@ def _written(rows: list[list[str]], separator: str = ",", end: str = "\n") -> st
         _written(TABLE, end="\r"),
         _written(TABLE, ", "),
         _written(TABLE, " ; "),
-        _written(TABLE, end=",\n"),  # an empty column at the end
+        _written(TABLE, end=",\n"),  # a trailing empty column
         _written(TABLE, ";", end=";;\n") + ";;;\n;;;\n",
         "sep=;\n" + _written(TABLE, ";"),
         "Colours of 2026,\n,\n" + _written(TABLE),
@@ -173,13 +173,13 @@ def _written(rows: list[list[str]], separator: str = ",", end: str = "\n") -> st
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_table_in_every_shape(text: str, encoding: str) -> None:
-    """What spreadsheets and people make of the same table means the same."""
+def test_csv_dialects_and_encodings_are_accepted(text: str, encoding: str) -> None:
+    """Common CSV dialects and encodings of the same table give the same records."""
     assert _pairs(_table(text.encode(encoding))) == BLUE
 
 
 def test_quotes_keep_spaces_separators_and_line_ends() -> None:
-    """What stands between quotes is the cell, to the letter."""
+    """The content of a quoted cell is preserved exactly."""
     text = 'key,value\na," x, ""y"" "\nb, z \nc,"1\r\n2"\n'
     assert _table(text) == [
         Record(2, "a", b' x, "y" '),
@@ -190,8 +190,8 @@ def test_quotes_keep_spaces_separators_and_line_ends() -> None:
     assert _table(f'key,value\na,"{large}"\n')[0].value == large.encode()
 
 
-def test_a_table_takes_a_value_column_or_all_others() -> None:
-    """The column `value` is the value; without one the other columns are, as a JSON object."""
+def test_csv_value_is_one_column_or_all_others() -> None:
+    """The value is the value column, or else a JSON object of all the other columns."""
     people = "ID,name,age\n7,Eve,030.0\n"
     assert _pairs(_table(people, "id")) == [("7", b'{"name": "Eve", "age": "030.0"}')]
     assert _pairs(_table(people, "id", "Age")) == [("7", b"030.0")]
@@ -201,8 +201,8 @@ def test_a_table_takes_a_value_column_or_all_others() -> None:
     assert _pairs(_table(both, "key", "*")) == [("height", b'{"value": "5", "unit": "m"}')]
 
 
-def test_a_table_says_how_long_keys_live() -> None:
-    """In columns of the names that JSON has for it; an empty cell is no end."""
+def test_csv_columns_set_the_expiry() -> None:
+    """The columns `ttl_ms` and `expires_ms` set a key's expiry, and an empty cell means none."""
     assert _table("key,value,TTL_MS,expires_ms\na,1,5000,\nb,2,,1800000000000\nc,3,,\n") == [
         Record(2, "a", b"1", 5000),
         Record(3, "b", b"2", None, 1_800_000_000_000),
@@ -231,15 +231,15 @@ def test_a_table_says_how_long_keys_live() -> None:
         ("key,value\n,b\n", "line 2: the key must be a text that is not empty"),
     ],
 )
-def test_bad_tables_are_named_with_reason(data: str, reason: str) -> None:
-    """What could mean two things, or nothing, says where and why."""
-    with pytest.raises(BadRecord) as bad:
+def test_invalid_csv_is_reported_with_a_reason(data: str, reason: str) -> None:
+    """An ambiguous or invalid table is rejected with the location and the reason."""
+    with pytest.raises(BadRecord) as raised:
         _table(data)
-    assert reason in str(bad.value)
+    assert reason in str(raised.value)
 
 
-def test_an_encoding_can_be_named() -> None:
-    """Bytes that are no UTF-8 are refused with their place, and read by whoever knows them."""
+def test_encoding_can_be_specified() -> None:
+    """Input that is not UTF-8 is rejected with its line number unless an encoding is given."""
     data = _written(TABLE).encode("latin-1")
     with pytest.raises(BadRecord, match=r'line 3: is not UTF-8 text .*"name,Zoë"'):
         _table(data)
@@ -250,8 +250,8 @@ def test_an_encoding_can_be_named() -> None:
             _table(data)
 
 
-def test_what_has_no_name_tells_by_its_beginning() -> None:
-    """Of a file on standard input nobody knows the ending."""
+def test_format_is_detected_from_the_content() -> None:
+    """Input without a file extension, such as stdin, is detected as JSON or CSV by its start."""
 
     def read(text: str) -> Iterator[Record]:
         return read_json_or_table(texts(io.BytesIO(text.encode())), read_table)
@@ -260,8 +260,9 @@ def test_what_has_no_name_tells_by_its_beginning() -> None:
     assert [record.key for record in read("\nkey;value\na;1\n")] == ["a"]
 
 
-def test_a_lifetime_stands_in_a_table_as_people_write_it() -> None:
-    """Beside a column `value`; elsewhere `ttl` is a part of the value, as of a list of names."""
+def test_csv_ttl_column_accepts_durations() -> None:
+    """A `ttl` column is a duration next to an implicit `value` column, and otherwise ordinary
+    data."""
     assert _table("Key;Value;TTL\na;1;1h\nb;2;\n") == [
         Record(2, "a", b"1", 3_600_000),
         Record(3, "b", b"2"),

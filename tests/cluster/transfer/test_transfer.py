@@ -1,4 +1,4 @@
-"""Import: batching, order of keys, ends of keys, and resuming without writing anything twice."""
+"""Tests for imports: batching, key order, expiry, and resuming without duplicate writes."""
 
 import os
 from collections import Counter
@@ -24,7 +24,7 @@ NOW_MS = 1_700_000_000_000
 
 
 class Store:
-    """A cluster of one dictionary that remembers every write, and dies on demand."""
+    """An in-memory store that records every write and can fail after a given number of them."""
 
     def __init__(self, dies_after: int | None = None) -> None:
         self.values: dict[str, bytes] = {}
@@ -37,7 +37,7 @@ class Store:
     async def write(self, records: Sequence[Record]) -> None:
         self.in_flight += 1
         self.in_flight_max = max(self.in_flight, self.in_flight_max)
-        await trio.sleep(len(records[0].key) % 3)  # batches overtake each other
+        await trio.sleep(len(records[0].key) % 3)  # batches complete out of order
         for record in records:
             self.values[record.key] = record.value
             self.ends[record.key] = None if record.ttl_ms is None else NOW_MS + record.ttl_ms
@@ -59,10 +59,15 @@ def _records(count: int) -> list[Record]:
 
 
 def test_batches_are_bounded_in_records_and_bytes() -> None:
-    """A batch ends at whichever bound comes first; one large record is a batch of its own."""
+    """A batch ends at the first limit it reaches, and an oversized record gets its own batch."""
     large = Record(9, "large", b"x" * (BATCH_BYTES_MAX + 1))
-    cut = list(batches([*_records(5), large, *_records(2)], FRESH, 3))
-    assert [(batch.first, len(batch.records)) for batch in cut] == [(0, 3), (3, 2), (5, 1), (6, 2)]
+    result = list(batches([*_records(5), large, *_records(2)], FRESH, 3))
+    assert [(batch.first, len(batch.records)) for batch in result] == [
+        (0, 3),
+        (3, 2),
+        (5, 1),
+        (6, 2),
+    ]
 
 
 def _bad_after(count: int) -> Iterator[Record]:
@@ -70,8 +75,8 @@ def _bad_after(count: int) -> Iterator[Record]:
     raise BadRecord(count + 1, "broken")
 
 
-async def test_what_stands_before_a_bad_line_is_written(autojump_clock: object) -> None:
-    """A bad line stops the import after everything before it is in; mended, it goes on there."""
+async def test_records_before_an_invalid_line_are_written(autojump_clock: object) -> None:
+    """An import writes everything before an invalid line and resumes there once it is fixed."""
     store, saved = Store(), list[state.Progress]()
     with pytest.raises(BadRecord, match="line 11"):
         await _importer(store, FRESH, saved).run(_bad_after(10))
@@ -81,13 +86,13 @@ async def test_what_stands_before_a_bad_line_is_written(autojump_clock: object) 
 
 
 async def test_file_whose_beginning_changed_is_refused(autojump_clock: object) -> None:
-    """What was written must still stand in the file, in the same order."""
+    """Resuming fails if the records already written are no longer at the start of the file."""
     saved = list[state.Progress]()
     await _importer(Store(), FRESH, saved).run(_records(10))
-    kept = replace(saved[-1], complete=False)
+    progress = replace(saved[-1], complete=False)
     for changed in ([*_records(9), Record(10, "other", b"")], _records(9), _records(12)[1:]):
         with pytest.raises(state.ProgressMismatch, match="the first 10 records"):
-            await _importer(Store(), kept, []).run(changed)
+            await _importer(Store(), progress, []).run(changed)
 
 
 def _importer(
@@ -107,8 +112,8 @@ def _importer(
 FRESH = state.Progress(cluster_id="c", size_bytes=1, modified_ns=1)
 
 
-async def test_everything_is_written_once_several_in_flight(autojump_clock: object) -> None:
-    """All records arrive, several batches at a time, and the last saved state is complete."""
+async def test_concurrent_batches_write_each_record_once(autojump_clock: object) -> None:
+    """Each record is written once, batches run concurrently, and the final progress is complete."""
     store, saved = Store(), list[state.Progress]()
     result = await _importer(store, FRESH, saved).run(_records(50))
     assert (result.records, result.written, result.unchanged) == (50, 50, 0)
@@ -118,7 +123,7 @@ async def test_everything_is_written_once_several_in_flight(autojump_clock: obje
 
 
 async def test_last_record_of_a_key_wins(autojump_clock: object) -> None:
-    """Batches with a key in common are never in flight together."""
+    """The last record for a key wins, as batches that share a key never run concurrently."""
     records = [Record(n, "same" if n % 4 == 0 else f"o{n}", b"%d" % n) for n in range(40)]
     store = Store()
     await _importer(store, FRESH, []).run(records)
@@ -127,7 +132,7 @@ async def test_last_record_of_a_key_wins(autojump_clock: object) -> None:
 
 @given(dies_after=st.integers(1, 60))
 def test_resuming_writes_nothing_twice(dies_after: int) -> None:
-    """Wherever a run is killed, the next one writes exactly what is missing."""
+    """Wherever an import is killed, the next run writes exactly the missing records."""
     store, saved = Store(dies_after), [FRESH]
 
     async def run(progress: state.Progress) -> None:
@@ -137,7 +142,7 @@ def test_resuming_writes_nothing_twice(dies_after: int) -> None:
         try:
             await run(FRESH)
         except* ConnectionError:
-            saved.pop()  # a kill leaves no time for the last save
+            saved.pop()  # a killed process cannot do its final save
 
     trio.run(killed, clock=trio.testing.MockClock(autojump_threshold=0))
     store.dies_after = None
@@ -145,8 +150,8 @@ def test_resuming_writes_nothing_twice(dies_after: int) -> None:
     assert Counter(store.writes) == Counter(record.key for record in _records(60))
 
 
-async def test_a_key_lives_as_long_as_the_file_says(autojump_clock: object) -> None:
-    """An end in the file stays that end, and what is over by now is not written."""
+async def test_imported_key_keeps_its_expiry(autojump_clock: object) -> None:
+    """Imported keys keep the expiry given in the file, and expired records are skipped."""
     day_ms = 86_400_000
     records = [
         Record(1, "service", b"up", expires_ms=NOW_MS + day_ms),
@@ -164,9 +169,11 @@ async def test_a_key_lives_as_long_as_the_file_says(autojump_clock: object) -> N
     assert (result.records, result.written, result.expired) == (4, 3, 1)
 
 
-async def test_changed_only_compares_the_end_of_a_key_too(autojump_clock: object) -> None:
-    """A value that is the same and ends at another time has changed."""
-    records = [Record(n, f"k{n}", b"same", ends) for n, ends in enumerate((None, 90_000, 90_000))]
+async def test_changed_only_also_compares_the_expiry(autojump_clock: object) -> None:
+    """With `changed_only`, a key with the same value but a different expiry counts as changed."""
+    records = [
+        Record(n, f"k{n}", b"same", ttl_ms) for n, ttl_ms in enumerate((None, 90_000, 90_000))
+    ]
     store = Store()
     await _importer(store, FRESH, []).run(records)
     store.ends |= {"k0": NOW_MS + 90_000, "k1": NOW_MS + 89_000, "k2": None}
@@ -175,8 +182,9 @@ async def test_changed_only_compares_the_end_of_a_key_too(autojump_clock: object
     assert (store.writes, result.unchanged) == (["k0", "k2"], 1)
 
 
-def test_an_import_that_an_older_release_began_goes_on() -> None:
-    """What a state file has a digest of stays what it was."""
+def test_record_identity_is_stable_across_releases() -> None:
+    """The bytes hashed for the progress file are stable, so an older release's import can
+    resume."""
     assert Record(7, "é", b"xy", 5).identity == b"2 2 5 " + "éxy".encode()
     assert Record(7, "a", b"").identity == b"1 0 -1 a"
     (event,) = read_events(
@@ -186,28 +194,28 @@ def test_an_import_that_an_older_release_began_goes_on() -> None:
 
 
 def test_state_file_round_trip(tmp_path: Path) -> None:
-    """What was saved is resumed from, and says whether the file is still the same."""
+    """Saved progress can be loaded again and detects whether the input file has changed."""
     file = tmp_path / "in.ndjson"
     file.write_text("{}")
     fresh = state.resume(file, "c1")
     assert (fresh.written, fresh.complete) == (0, False)
-    kept = replace(fresh, written=5, sent=9)
-    state.save(file, kept)
-    assert state.resume(file, "c1") == kept
-    assert kept.is_of(state.start(file, "c1"))
+    progress = replace(fresh, written=5, sent=9)
+    state.save(file, progress)
+    assert state.resume(file, "c1") == progress
+    assert progress.is_of(state.start(file, "c1"))
     os.utime(file, ns=(1, 1))
-    assert not kept.is_of(state.start(file, "c1"))
+    assert not progress.is_of(state.start(file, "c1"))
 
 
 def test_state_of_another_import_is_refused(tmp_path: Path) -> None:
-    """A state file of another cluster, another file or another program is not resumed from."""
+    """A progress file for another cluster, or one in an unknown format, is rejected."""
     file = tmp_path / "in.ndjson"
     file.write_text("{}")
     state.save(file, state.start(file, "c1"))
     with pytest.raises(state.ProgressMismatch, match="into cluster c1"):
         state.resume(file, "c2")
     state.save(file, replace(state.start(file, "c1"), complete=True))
-    assert state.resume(file, "c2") == state.start(file, "c2")  # finished, so nothing to resume
+    assert state.resume(file, "c2") == state.start(file, "c2")  # a finished import is not resumed
     state.progress_path(file).write_text("[]")
     with pytest.raises(state.ProgressMismatch, match="is not the state of an import"):
         state.resume(file, "c1")
