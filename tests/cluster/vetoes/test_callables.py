@@ -1,4 +1,4 @@
-"""A veto function that did not run allows no write, even with `on_failure = "allow"`."""
+"""Tests that a veto function that did not run rejects writes, even with `on_failure = "allow"`."""
 
 from pathlib import Path
 
@@ -32,8 +32,8 @@ on_failure = "{1}"
 """
 
 
-def test_a_rule_that_did_not_run_refuses(tmp_path: Path) -> None:
-    """A returned coroutine decides, and a returned generator refuses."""
+def test_rule_that_did_not_run_rejects_the_write(tmp_path: Path) -> None:
+    """A coroutine returned by a rule is awaited, and a returned generator rejects the write."""
     (tmp_path / "veto_kinds.py").write_text(RULES)
     rules = RULE.format("wrapped", "refuse") + RULE.format("lazy", "allow")
     with (
