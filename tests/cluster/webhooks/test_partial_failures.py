@@ -1,4 +1,4 @@
-"""A webhook request that fails after its first commit does not report that nothing happened."""
+"""Tests that a webhook request that fails after its first commit reports a partial result."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.hooks.webhooks.test_state import add
 
 
 async def pass_challenge(*_: object) -> None:
-    """Stand in for a receiver that proves that it knows the secret."""
+    """Simulate a receiver that passes the verification challenge."""
     await checkpoint()
 
 
 def node_that_loses_its_leader(driver: Driver, commits: int) -> Any:
-    """Return a node that commits this many operations, and refuses the rest."""
+    """Return a fake node that commits `commits` operations and then raises `NoLeader`."""
     allowed = iter(range(commits))
 
     async def submit_as(principal: str, name: str, arguments: list[Any]) -> Any:
@@ -35,10 +35,11 @@ def node_that_loses_its_leader(driver: Driver, commits: int) -> Any:
 @pytest.mark.parametrize(
     ("commits", "error"), [*enumerate([NoLeader, PartlyApplied, PartlyApplied])]
 )
-async def test_enable(
+async def test_interrupted_enable_reports_partial_progress(
     commits: int, error: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its steps are the seek, the verification and the switch."""
+    """`enable` raises `PartlyApplied` if it fails after the seek or the verification has
+    committed."""
     monkeypatch.setattr(admin, "_challenge", pass_challenge)
     add(driver := Driver(), is_verified=False)
     with pytest.raises(error):
@@ -46,10 +47,10 @@ async def test_enable(
 
 
 @pytest.mark.parametrize(("commits", "error"), [*enumerate([NoLeader, PartlyApplied])])
-async def test_recover(
+async def test_interrupted_recover_reports_partial_progress(
     commits: int, error: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each page of dead letters is one step."""
+    """`recover` raises `PartlyApplied` if it fails after a page of dead letters has committed."""
     monkeypatch.setattr(admin, "READ_ROWS_MAX", 1)
     add(driver := Driver(), partitions=1)
     driver.do("group.join", "hook.ep_shop", "a/1", 10_000)
