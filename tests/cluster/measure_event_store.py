@@ -34,19 +34,19 @@ REPEATS = 20
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--events", type=int, default=1_000_000)
     parser.add_argument("--batch", type=int, default=10, help="events of one log entry")
     parser.add_argument("--shape", choices=("few", "unique", "both"), default="both")
-    given = parser.parse_args()
-    for shape in ("few", "unique") if given.shape == "both" else (given.shape,):
+    args = parser.parse_args()
+    for shape in ("few", "unique") if args.shape == "both" else (args.shape,):
         with tempfile.TemporaryDirectory() as folder:
-            measure(Path(folder), shape, given.events, given.batch)
+            measure(Path(folder), shape, args.events, args.batch)
 
 
 def measure(folder: Path, shape: str, events: int, batch: int) -> None:
-    """One log of `events` events."""
+    """Write, index and query one log of `events` events."""
     connection = state.open_state(folder / "state.db")
     fill(connection, shape, events, batch)
     size = (folder / "state.db").stat().st_size
@@ -58,9 +58,10 @@ def measure(folder: Path, shape: str, events: int, batch: int) -> None:
 
 
 def fill(connection: Any, shape: str, events: int, batch: int) -> None:
-    """User events of 200 topics, one of them rare, by 5 actors.
+    """Append user events from 5 actors on 200 common topics and a rare one.
 
-    Few keys: a thousand. Else each event has a key of its own, and chains of ten a correlation.
+    The shape "few" uses 1,000 keys. With "unique", each event has its own key, and each chain of
+    ten events shares a correlation id.
     """
     random = Random(1)
     payload = b"x" * 100
@@ -83,7 +84,7 @@ def fill(connection: Any, shape: str, events: int, batch: int) -> None:
 
 
 def build(folder: Path, connection: Any, events: int) -> Recent:
-    """The work of the task, slice by slice, and how long the longest slice took."""
+    """Build the index in slices, as the indexing task does, and print the timings."""
     index = indexing._connect(folder / "index.db")
     index.reserve_bytes(reserve=8)
     index.pragma("page_size", indexing.PAGE_BYTES)
@@ -95,20 +96,20 @@ def build(folder: Path, connection: Any, events: int) -> Recent:
     written = 0
 
     def timed(name: str, work: Callable[[], Any]) -> Any:
-        began = time.process_time()
+        started = time.process_time()
         result = work()
-        spent[name].append(time.process_time() - began)
+        spent[name].append(time.process_time() - started)
         return result
 
     while recent.last_revision < events or merger.has_work:
         if recent.last_revision < events:
-            following, most = recent.last_revision + 1, indexing.STEP_EVENTS
-            if not recent.takes(following):
+            next_revision, limit = recent.last_revision + 1, indexing.STEP_EVENTS
+            if not recent.takes(next_revision):
                 written += timed("flush", lambda: event_index.flush(index, recent))  # noqa: B023
                 merger.flushed()
-                recent = Recent(following)
+                recent = Recent(next_revision)
                 continue
-            found = timed("read", lambda: log.columns(connection, following, most, 1 << 20))  # noqa: B023
+            found = timed("read", lambda: log.columns(connection, next_revision, limit, 1 << 20))  # noqa: B023
             timed("add", lambda: recent.add(found))  # noqa: B023
         if merger.has_work:
             written += timed("merge", lambda: merger.step(1))
@@ -119,8 +120,8 @@ def build(folder: Path, connection: Any, events: int) -> Recent:
     parts = ", ".join(f"{name} {sum(times) / events * 1e6:.2f}" for name, times in spent.items())
     print(f"  indexing {total / events * 1e6:.2f} us of CPU per event ({parts}); {total:.1f} s")
     slices = sorted(each for times in spent.values() for each in times)
-    middle = {name: median(times) * 1000 for name, times in spent.items()}
-    print("  a slice:", ", ".join(f"{name} {ms:.2f} ms" for name, ms in middle.items()), end="; ")
+    medians = {name: median(times) * 1000 for name, times in spent.items()}
+    print("  a slice:", ", ".join(f"{name} {ms:.2f} ms" for name, ms in medians.items()), end="; ")
     print(f"99.9 % below {slices[len(slices) * 999 // 1000] * 1000:.2f}", end=" ms, ")
     print(f"longest {slices[-1] * 1000:.2f} ms; memory grew by {memory() - before:.1f} MB")
     indexing._checkpoint(folder / "index.db")
@@ -133,10 +134,10 @@ def build(folder: Path, connection: Any, events: int) -> Recent:
 
 
 def ask(folder: Path, reader: Any, recent: Recent, events: int) -> None:
-    """Pages of fifty events, the newest first, each with connections and sources of its own."""
+    """Time queries for the newest 50 matching events, each with a new index connection."""
     middle = events // 2
     chain = middle // 10 * 10
-    questions = {
+    queries = {
         "key": Filter(key=f"key-{middle if events > 1000 else 1}"),
         "key of few": Filter(key="key-7"),
         "nobody's key": Filter(key="nobody"),
@@ -158,10 +159,10 @@ def ask(folder: Path, reader: Any, recent: Recent, events: int) -> None:
         index.close()
         return len(found.events)
 
-    for name, wanted in questions.items():
+    for name, wanted in queries.items():
         show(name, lambda: page(wanted))  # noqa: B023
 
-    def in_time() -> int:
+    def time_range() -> int:
         low = log.revision_at_or_after(reader, middle * 10)
         return page(Filter(), low, log.revision_at_or_after(reader, middle * 10 + 400) - 1)
 
@@ -175,30 +176,30 @@ def ask(folder: Path, reader: Any, recent: Recent, events: int) -> None:
         index.close()
         return len(found)
 
-    show("time range", in_time)
+    show("time range", time_range)
     show("trace", traced)
     show("get", lambda: int(event_query.get(reader, middle) is not None))
 
 
 def show(name: str, work: Callable[[], int]) -> None:
-    """The median of some calls, after a first one."""
-    began = time.perf_counter()
+    """Print the duration of the first call and the median of the following calls."""
+    started = time.perf_counter()
     found = work()
-    first = time.perf_counter() - began
+    first = time.perf_counter() - started
     times = []
     for _ in range(REPEATS):
-        began = time.perf_counter()
+        started = time.perf_counter()
         work()
-        times.append(time.perf_counter() - began)
+        times.append(time.perf_counter() - started)
     print(
         f"  {name:<24} {found:>4} events  {median(times) * 1e3:>8.2f} ms (first {first * 1e3:.2f})"
     )
 
 
 def memory() -> float:
-    """The most that this process ever had, in MB."""
-    most = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return most / (1 << 20 if sys.platform == "darwin" else 1 << 10)
+    """Return the peak memory usage of this process in MB."""
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak / (1 << 20 if sys.platform == "darwin" else 1 << 10)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Work in threads."""
+"""Tests for running blocking work in threads."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import trio.testing
 from cluster.blocking import in_thread
 
 
-async def test_look_ups_that_hang_hold_up_nothing_else() -> None:
-    """A name server that is away keeps every thread busy that trio gives to look-ups."""
-    back = threading.Event()
+async def test_hung_dns_lookups_do_not_block_other_threads() -> None:
+    """`in_thread` still runs while hung DNS lookups occupy all of trio's default threads."""
+    released = threading.Event()
 
     def look_up() -> None:
-        back.wait()
+        released.wait()
 
     limiter = trio.to_thread.current_default_thread_limiter()
     async with trio.open_nursery() as nursery:
@@ -27,4 +27,4 @@ async def test_look_ups_that_hang_hold_up_nothing_else() -> None:
             with trio.fail_after(10):
                 assert await in_thread(pow, 2, 3) == 8
         finally:
-            back.set()
+            released.set()

@@ -1,4 +1,4 @@
-"""The structured log of a node."""
+"""Tests for a node's structured log."""
 
 import io
 import json
@@ -13,7 +13,7 @@ def _log(stream: io.StringIO, level: str = "info", format: str = "text") -> Node
 
 
 def test_text_line_has_time_level_node_term_and_fields() -> None:
-    """A text line can be read by a person and split by grep."""
+    """A text line has the time, level, node, term and fields in a readable, greppable form."""
     stream = io.StringIO()
     _log(stream).info("leader elected", leader="b", votes=2, reason="two words")
     expected = (
@@ -23,7 +23,7 @@ def test_text_line_has_time_level_node_term_and_fields() -> None:
 
 
 def test_json_line_keeps_numbers() -> None:
-    """A JSON line is one object whose numbers stay numbers."""
+    """A JSON line is a single object in which numbers keep their type."""
     stream = io.StringIO()
     _log(stream, format="json").warning("slow", ms=3, peer=None)
     assert json.loads(stream.getvalue()) == {
@@ -38,7 +38,7 @@ def test_json_line_keeps_numbers() -> None:
 
 
 def test_levels_below_the_threshold_write_nothing() -> None:
-    """Only what is at or above the configured level is written."""
+    """Only messages at or above the configured level are written."""
     stream = io.StringIO()
     log = _log(stream, level="warning")
     log.debug("no")
@@ -49,7 +49,7 @@ def test_levels_below_the_threshold_write_nothing() -> None:
 
 
 def test_hostile_and_long_fields_stay_on_one_bounded_line() -> None:
-    """A field with line ends cannot forge a second line, and a huge one is cut and says so."""
+    """A newline in a field cannot forge a second line, and a long field is visibly truncated."""
     stream = io.StringIO()
     _log(stream).info("stranger", greeting="x\n2023 info a fake", huge="y" * 5_000)
     assert stream.getvalue().count("\n") == 1
@@ -58,7 +58,7 @@ def test_hostile_and_long_fields_stay_on_one_bounded_line() -> None:
 
 
 def test_error_carries_its_traceback() -> None:
-    """An error names where it came from."""
+    """A logged exception includes its traceback."""
     stream = io.StringIO()
     try:
         raise ValueError("broken")

@@ -1,4 +1,4 @@
-"""What a fresh machine needs: the distribution, its commands, and the scripts of the checkout."""
+"""Tests for the distribution, its commands and the repository's scripts."""
 
 import importlib
 import os
@@ -15,7 +15,7 @@ PROJECT = tomli.loads((ROOT / "pyproject.toml").read_text())
 
 
 def test_distribution_has_its_name_packages_and_two_commands() -> None:
-    """`tremula` brings our packages, and both commands start the same function."""
+    """The distribution includes all packages, and both commands have the same entry point."""
     assert PROJECT["project"]["name"] == DISTRIBUTION
     wheel = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert tuple(wheel["packages"]) == PACKAGES
@@ -27,22 +27,22 @@ def test_distribution_has_its_name_packages_and_two_commands() -> None:
 
 
 def test_every_dependency_is_bounded() -> None:
-    """An upgrade of a dependency is a decision: each has an upper bound, or is pinned."""
+    """Every dependency is pinned or has an upper bound, so that upgrades are deliberate."""
     extras = PROJECT["project"]["optional-dependencies"]["dev"]
     for requirement in [*PROJECT["project"]["dependencies"], *extras]:
         assert "==" in requirement or ",<" in requirement, requirement
 
 
 @pytest.mark.parametrize("name", ["dev", ".ci/run"])
-def test_scripts_can_be_run(name: str) -> None:
-    """The scripts are executable and the shell can read them."""
+def test_scripts_are_executable_and_parse(name: str) -> None:
+    """The scripts are executable and are valid bash."""
     assert os.access(ROOT / name, os.X_OK)
     subprocess.run(["bash", "-n", ROOT / name], check=True)
 
 
-def test_dev_explains_itself() -> None:
-    """`./dev` without a command lists its verbs and is a usage error, without an environment."""
-    shown = subprocess.run([ROOT / "dev"], capture_output=True, text=True, check=False)
-    assert shown.returncode == 2
-    for verb in ("up", "test", "lint", "sim", "bench", "proof"):
-        assert f"\n  {verb} " in shown.stderr
+def test_dev_without_a_command_prints_usage() -> None:
+    """`./dev` without a command lists its commands and exits with a usage error."""
+    result = subprocess.run([ROOT / "dev"], capture_output=True, text=True, check=False)
+    assert result.returncode == 2
+    for command in ("up", "test", "lint", "sim", "bench", "proof"):
+        assert f"\n  {command} " in result.stderr

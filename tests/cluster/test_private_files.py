@@ -1,4 +1,4 @@
-"""Data, keys and exports are created for their owner only, whatever the umask."""
+"""Tests that data, keys and exports are accessible only to their owner, whatever the umask."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ token_file = "my token"
 
 @pytest.fixture(autouse=True)
 def open_umask() -> Iterator[None]:
-    """Let the umask hide nothing."""
+    """Set the umask to 0, so that it cannot mask a permissive mode."""
     previous = os.umask(0)
     yield
     assert os.umask(previous) == 0, "handlers inherit the umask"
@@ -44,14 +44,14 @@ def exposed(directory: Path) -> list[str]:
 
 
 def warnings(*arguments: str) -> list[dict[str, Any]]:
-    """Return what `cluster doctor` finds about permissions, which never makes it fail."""
-    ran = run("doctor", "--json", *arguments)
-    assert ran.code == 0, ran.out
-    return [each for each in ran.json["findings"] if each["check"] == "permissions"]
+    """Return the permission findings of `cluster doctor`, which never make it fail."""
+    result = run("doctor", "--json", *arguments)
+    assert result.code == 0, result.out
+    return [each for each in result.json["findings"] if each["check"] == "permissions"]
 
 
-def test_a_node_creates_nothing_for_other_users(tmp_path: Path) -> None:
-    """That includes SQLite's own files, exports, and what `verify` and `recover` create."""
+def test_node_creates_only_private_files(tmp_path: Path) -> None:
+    """Node files are private, including SQLite's, exports and those of `verify` and `recover`."""
     data = tmp_path / "data"
     with running_node(tmp_path) as endpoint:
         run("kv", "put", "k", "v", "-e", endpoint)
@@ -72,7 +72,7 @@ def test_a_node_creates_nothing_for_other_users(tmp_path: Path) -> None:
 
 
 def test_snapshots_are_private_while_they_are_written(tmp_path: Path) -> None:
-    """The temporary file of a compacted copy is private too."""
+    """Snapshots and the temporary file used for compaction are private while being written."""
     home = Home(tmp_path / "missing" / "a")
     loosen(home)
     connection = home.storage.machine.connection
@@ -93,14 +93,14 @@ def test_snapshots_are_private_while_they_are_written(tmp_path: Path) -> None:
 
 
 def test_the_files_of_cluster_dev_are_private_except_for_certificates(tmp_path: Path) -> None:
-    """Certificates are public, and lie in a private directory."""
+    """`cluster dev` creates only private files, except for certificates in a private directory."""
     prepare(tmp_path / ".tremula" / "dev", tls=True, hooks=None)
     write_dev_file(tmp_path / "state" / "dev.json", DevCluster(1, "", [], []))
     assert exposed(tmp_path) == ["a.crt", "b.crt", "c.crt", "ca.crt", "dev.crt"]
 
 
-def test_doctor_reports_open_files_and_its_commands_fix_them(tmp_path: Path) -> None:
-    """The node changes no existing mode."""
+def test_doctor_reports_exposed_files_with_working_fixes(tmp_path: Path) -> None:
+    """The node leaves existing modes unchanged, and `doctor` prints commands that fix them."""
     (tmp_path / "data").mkdir(0o755)
     (tmp_path / "my token").write_text("secret")
     with running_node(tmp_path, WEBHOOK) as endpoint:
@@ -117,7 +117,7 @@ def test_doctor_reports_open_files_and_its_commands_fix_them(tmp_path: Path) -> 
 
 
 def test_no_code_creates_files_with_the_default_mode() -> None:
-    """New code uses cluster/private_files.py."""
+    """Code in `cluster/` creates files only through `cluster/private_files.py`."""
     creates = re.compile(
         r"""\.(mkdir|touch|write_text|write_bytes)\(|makedirs\(|umask\("""
         r"""|\bopen\((?![^\n]*opener=)([^\n]*, )?"[wxa]b?\""""

@@ -1,4 +1,4 @@
-"""Encoding and decoding of the native protocol, and what it refuses from strangers."""
+"""Tests for encoding and decoding the native protocol, including invalid input."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VALUES = st.recursive(
 
 @given(st.lists(VALUES, max_size=8), st.integers(1, 40))
 def test_values_survive_any_chunking(values: list[Any], size: int) -> None:
-    """However the bytes arrive, the same values come out in the same order."""
+    """Values decode unchanged and in order, however the bytes are split into chunks."""
     data = b"".join(protocol.encode(value) for value in values)
     reader = Reader(1_000_000)
     decoded = []
@@ -36,7 +36,7 @@ def test_values_survive_any_chunking(values: list[Any], size: int) -> None:
 
 
 def test_take_leaves_the_rest() -> None:
-    """A reader gives no more values than there is room for, and keeps the others."""
+    """`take` returns at most the requested number of values and keeps the rest."""
     reader = Reader(1_000)
     reader.feed(bytes([1, 2, 3]))
     assert reader.take(2) == [1, 2]
@@ -53,8 +53,8 @@ def test_take_leaves_the_rest() -> None:
     ],
     ids=["one string", "many strings", "many arrays"],
 )
-def test_a_value_over_the_bound_is_refused_while_it_arrives(value: object, limit: str) -> None:
-    """The bytes of an endless value are not collected: the limit is named."""
+def test_oversized_value_is_rejected_while_it_arrives(value: object, limit: str) -> None:
+    """An oversized value fails before it is fully buffered, with an error that names the limit."""
     reader, packed = Reader(100_000, 1_000, 20_000), msgpack.packb(value)
 
     def receive() -> None:
@@ -72,8 +72,8 @@ def test_a_value_over_the_bound_is_refused_while_it_arrives(value: object, limit
         b"\xc1",  # never used in msgpack
         b"\xdd\xff\xff\xff\xff",  # an array that claims four billion items
         b"\xdf\xff\xff\xff\xff",  # a map of that size
-        b"\xa2\xff\xfe",  # text that is no UTF-8
-        b"\xd6\xff\x00\x00\x00\x00",  # a timestamp: extension types have no meaning here
+        b"\xa2\xff\xfe",  # a string that is not UTF-8
+        b"\xd6\xff\x00\x00\x00\x00",  # a timestamp; extension types are not supported
         b"\xc7\x01\x05\x00",  # another extension
         b"\x91" * 5_000,  # nested deeper than any request
         b"\x81\x90\x01",  # a map whose key is an array
@@ -81,7 +81,7 @@ def test_a_value_over_the_bound_is_refused_while_it_arrives(value: object, limit
     ids=["unused", "array", "map", "text", "timestamp", "extension", "nesting", "key"],
 )
 def test_hostile_bytes_are_a_violation(data: bytes) -> None:
-    """What no client of ours sends ends the connection, without memory for what it claims."""
+    """Invalid msgpack is a protocol violation, and no memory is allocated for its claimed size."""
     reader = Reader(100_000, protocol.REQUEST_ITEMS_MAX)
     reader.feed(data)
     with pytest.raises(ProtocolViolation):
@@ -89,7 +89,7 @@ def test_hostile_bytes_are_a_violation(data: bytes) -> None:
 
 
 def test_the_newest_common_version_is_chosen() -> None:
-    """A client may list versions that this node does not know."""
+    """The node picks the newest common version and ignores versions that it does not know."""
     assert protocol.choose_version([protocol.MAGIC, [9, 1], {}]) == 1
 
 
@@ -98,15 +98,15 @@ def test_the_newest_common_version_is_chosen() -> None:
     [None, 5, "GET / HTTP/1.1", [], ["tremula"], ["tremulo", [1], {}], ["tremula", ["1"], {}]],
     ids=str,
 )
-def test_what_is_no_greeting_is_malformed(greeting: Any) -> None:
-    """Somebody else's first words are recognised as such."""
+def test_invalid_greeting_is_malformed(greeting: Any) -> None:
+    """A first message that is not a valid greeting is rejected as malformed."""
     with pytest.raises(ProtocolViolation) as raised:
         protocol.choose_version(greeting)
     assert isinstance(raised.value.error, Malformed)
 
 
-def test_no_common_version_says_which_there_are() -> None:
-    """Both sides' versions are in the error."""
+def test_version_mismatch_lists_both_sides() -> None:
+    """A version mismatch error lists the versions of both sides."""
     with pytest.raises(ProtocolViolation) as raised:
         protocol.choose_version([protocol.MAGIC, [7, 8], {}])
     error = raised.value.error
@@ -115,21 +115,21 @@ def test_no_common_version_says_which_there_are() -> None:
 
 
 def test_a_node_can_refuse_in_its_greeting() -> None:
-    """The client raises the node's own reason."""
+    """If a node refuses the connection in its greeting, the client raises that error."""
     greeting = msgpack.unpackb(protocol.server_refusal(Stopping()))
     with pytest.raises(Stopping):
         protocol.accepted_greeting(greeting)
 
 
-def test_a_node_with_tls_is_known_by_its_alert() -> None:
-    """A client without TLS hears what it lacks, not that this is no node."""
+def test_plaintext_client_recognizes_a_tls_alert() -> None:
+    """A plaintext client that receives a TLS alert reports that the node requires TLS."""
     alert = plaintext_response(protocol.client_greeting({}))
     with pytest.raises(Unauthorized, match="speaks TLS"):
         protocol.accepted_greeting(msgpack.Unpacker(BytesIO(alert)).unpack())
 
 
-def test_a_greeting_carries_facts() -> None:
-    """What the node says about itself arrives as it was."""
+def test_greeting_carries_node_details() -> None:
+    """The details in a node's greeting reach the client unchanged."""
     greeting = msgpack.unpackb(protocol.server_greeting(1, {"node": "a"}))
     assert protocol.accepted_greeting(greeting) == {"node": "a"}
 
@@ -149,7 +149,7 @@ def test_a_greeting_carries_facts() -> None:
     ids=str,
 )
 def test_meta_has_defaults(meta: Any, decoded: Any) -> None:
-    """Trailing defaults may be left out, and nil is the default everywhere."""
+    """Trailing metadata fields can be omitted, and nil selects the default for any field."""
     assert protocol.decode_meta(meta) == decoded
 
 
@@ -162,7 +162,8 @@ def test_meta_has_defaults(meta: Any, decoded: Any) -> None:
     ],
     ids=repr,
 )  # fmt: skip
-def test_a_wrong_meta_is_malformed(meta: Any) -> None:
-    """Nothing is accepted and then ignored, the reserved namespace included."""
+def test_invalid_meta_is_malformed(meta: Any) -> None:
+    """Invalid metadata, including a use of the reserved namespace, is rejected rather than
+    ignored."""
     with pytest.raises(Malformed):
         protocol.decode_meta(meta)
