@@ -47,7 +47,7 @@ def test_a_batch_is_parsed_once(monkeypatch: pytest.MonkeyPatch) -> None:
         opened.append(len(blob))
         return places(blob)
 
-    monkeypatch.setattr(lookup, "_places", counted)
+    monkeypatch.setattr(lookup, "_offsets", counted)
     cache = Lookup()
 
     keys = [cache.event_at(machine.connection, 1 + n) for n in range(500)]

@@ -19,7 +19,7 @@ def test_each_reader_is_found_once(
     readers: list[tuple[tuple[str, str], bool]], events: list[tuple[str, str | None]]
 ) -> None:
     """The index finds the same readers as a check of each one, also after some are removed."""
-    interests: Interests[int] = Interests()
+    interests: ReaderIndex[int] = ReaderIndex()
     for number, ((pattern, prefix), _) in enumerate(readers):
         interests.add(number, Pattern(pattern), prefix)
 

@@ -129,7 +129,7 @@ async def test_dead_lettered_events_can_be_recovered(tmp_path: Path) -> None:
 
             for _ in range(3):
                 await client.webhooks.rotate("ep_shop")
-            with pytest.raises(Rejected, match="at most 4 secrets sign at a time"):
+            with pytest.raises(Rejected, match="at most 4 secrets can be active"):
                 await client.webhooks.rotate("ep_shop")
             await client.webhooks.rotate("ep_shop", overlap="0s")  # as after a leaked secret
             assert (await client.webhooks.info("ep_shop"))["secrets"] == {"secret_file": [None]}

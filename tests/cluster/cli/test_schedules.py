@@ -101,7 +101,7 @@ def test_the_life_of_a_schedule(endpoint: str) -> None:
         (["@daily", "--publish", "a", "--zone", "Nowhere"], "unknown time zone"),
         (["@daily", "--publish", "a", "--zone", "Berlin"], 'did you mean "Europe/Berlin"'),
         (["@dialy", "--publish", "a"], 'did you mean "@daily"'),
-        (["2001-01-01T00:00", "--publish", "a"], "nothing would ever happen"),
+        (["2001-01-01T00:00", "--publish", "a"], "would never fire"),
     ],
 )
 def test_a_schedule_that_never_fires_is_rejected(

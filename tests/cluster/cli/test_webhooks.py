@@ -74,7 +74,7 @@ def test_the_life_of_a_webhook(endpoint: str, receiver: Receiver, tmp_path: Path
         ("token_file=/etc/hostname", 'did you mean "token"'),
         ("secret=password", "a secret has from 16 to 64 bytes"),
         ('body={"key": "{evnt.key}"}', "there is no {evnt.key}"),
-        ("name=other", "the cluster says this by itself"),
+        ("name=other", "the cluster sets this key itself"),
         ("timeout=soon", "timeout"),
         ("queue=mail", "only a handler in a file has to do with jobs"),
     ],

@@ -19,7 +19,7 @@ def test_jobs_without_a_worker_or_handler_are_reported() -> None:
     driver = Driver()
     driver.membership("added_learner", "a", "a:1", [["a", "uid", "a:1", "voter"]])
     driver.do("job.submit", "mail", "send", b"")
-    assert found(driver) == ["queue mail: jobs wait (1), and nobody works on them"]
+    assert found(driver) == ["queue mail: jobs wait (1), and it has no worker"]
     table: dict[str, Any] = {"name": "send", "type": "shell", "command": "x", "queue": "mail"}
     handler, _ = parse_handler(table)
     assert handler is not None

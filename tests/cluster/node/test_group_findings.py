@@ -69,7 +69,7 @@ def test_a_forgotten_group_that_holds_back_retention_is_named(pattern: str) -> N
     seen.driver.do("retention.set", pattern, 1_000)
     ((text, remedy),) = seen.findings()
     assert text.startswith("group forgotten: 3 events wait")
-    assert text.endswith(f"nobody reads them; retention of {pattern} waits for it")
+    assert text.endswith(f"it has no consumer; retention of {pattern} waits for it")
     assert remedy.endswith("cluster group delete forgotten")
 
 

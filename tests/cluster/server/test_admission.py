@@ -78,7 +78,7 @@ async def test_the_first_token_closes_the_door_for_everybody_else() -> None:
         said = {"principal": "anonymous", "grants": ["admin"]}
         assert await nobody.request("whoami") == said
         token = await token_with(cluster, "keys.read:")
-        with pytest.raises(Unauthorized, match="a token is needed"):
+        with pytest.raises(Unauthorized, match="a token is required"):
             await nobody.get("k")
         async with client_with(cluster, token) as client:
             assert (await client.get("k")).value == b"v"

@@ -222,7 +222,7 @@ async def test_administration_goes_to_the_node() -> None:
         assert (await client.ask(6, "status"))[1]["leader"] == "a"
         assert (await client.ask(7, "members"))[1] == port.node.machine.members
         refused = await client.ask(8, "member.add", "d", "127.0.0.1:9", "")
-        assert "a reason of 1 to 256 bytes is needed" in str(refused)
+        assert "a reason of 1 to 256 bytes" in str(refused)
         await client.ask(9, "member.add", "d", "127.0.0.1:9", "the third died")
         assert port.node.told[-1][1:] == ("member.add", "d: the third died")
 

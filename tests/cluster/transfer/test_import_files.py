@@ -77,7 +77,7 @@ def test_numbers_keep_their_spelling(value: str) -> None:
         (b'{"key": "a", "value_base64": "?"}', "is not base64"),
         (b'{"key": "a", "value": 1, "ttl_ms": 0}', "ttl_ms must be a number"),
         (b'{"key": "a", "value": 1, "ttl": 60}', "ttl: a duration like 90s"),
-        (b'{"key": "a", "value": 1, "ttl": "1h", "ttl_ms": 1}', "ttl says the same as ttl_ms"),
+        (b'{"key": "a", "value": 1, "ttl": "1h", "ttl_ms": 1}', "either ttl or ttl_ms"),
         (b'{"key": "a", "value": 1, "expires_ms": "soon"}', "expires_ms must be a number"),
         (b'{"key": "a", "value": NaN}', "NaN is no JSON"),
         (b'{"key": "a", "value": {"b": 1, "b": 2}}', 'the name "b" stands twice'),
@@ -135,7 +135,7 @@ def test_array_is_parsed_incrementally() -> None:
         ('[{"key": "a", "value": 1}\n{"key": "b", "value": 1}]', "line 2: is not JSON: a comma"),
         ('[{"key": "a", "value": 1},\n', "line 2: is the end, and the array has none"),
         ('[{"key": "a", "value": 1},\n{"key": "b", ', "line 2: is not JSON"),
-        ('[{"key": "a", "value": 1}]\n{"key": "b"}', "line 2: stands behind the end"),
+        ('[{"key": "a", "value": 1}]\n{"key": "b"}', "line 2: follows the end"),
     ],
 )
 def test_records_before_a_syntax_error_are_yielded(text: str, reason: str) -> None:
@@ -226,9 +226,9 @@ def test_csv_columns_set_the_expiry() -> None:
         ("key,name,size,name\n", 'columns 2 and 4 are both named "name"'),
         ("key,value,unit\n", 'line 1: is "unit" a part of the value?'),
         (",key,value\n0,a,b\n", "line 2: column 1 has a value and no name"),
-        ("color,blue\nkey,value\n", "line 1: stands above the header (line 2)"),
+        ("color,blue\nkey,value\n", "line 1: is above the header (line 2)"),
         ("key,value,ttl_ms\na,b,5000.0\n", "line 2: ttl_ms must be a whole number: '5000.0'"),
-        ("key,value\n,b\n", "line 2: the key must be a text that is not empty"),
+        ("key,value\n,b\n", "line 2: the key must be a non-empty string"),
     ],
 )
 def test_invalid_csv_is_reported_with_a_reason(data: str, reason: str) -> None:

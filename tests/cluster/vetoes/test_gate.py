@@ -182,7 +182,7 @@ async def test_breaking_the_glass() -> None:
         assert await stored(client, "orders/1") == BAD
         last = (await client.read_events(1)).events[-1]
         assert (last.topic, last.data) == ("hooks.veto.overridden", ("put", "orders/1", "repair"))
-        with pytest.raises(Rejected, match="a reason of 1 to 256 bytes is needed"):
+        with pytest.raises(Rejected, match="a reason of 1 to 256 bytes"):
             await client.breaking_glass("r" * 257).put("orders/1", BAD)
         with pytest.raises(Rejected, match="that rules may refuse"):
             await client.request("veto.override", ["why", "session.open", []])

@@ -57,7 +57,7 @@ def test_documented_variables_and_functions_work(text: str) -> None:
     [
         ("data.nothing == 1", 'there is no "nothing"'),
         ("json.items[2].n > 1", "index out of bounds: 2"),
-        ("data.key > 1", "an operator or a function is not defined for what it is given"),
+        ("data.key > 1", "an operator or a function got the wrong types"),
         ("json.total.startsWith('1')", '"startsWith" is not defined for what it is given'),
         ("1 / (json.total - 120) == 1", "division by zero"),
         ("json.total + 9223372036854775807 > 0", "overflow"),
@@ -65,7 +65,7 @@ def test_documented_variables_and_functions_work(text: str) -> None:
         ("event.actor", "is null, neither true nor false"),
         ("json.items", "is a list, neither true nor false"),
         ("json.total && true", "is a number, neither true nor false (in: json.total)"),
-        ("json.items[0].all(name, true)", "is asked of a list that has a name"),
+        ("json.items[0].all(name, true)", "needs a named list"),
         ("json.exists(name, name == 'a')", "json is a map; all, exists and exists_one go over"),
     ],
 )
@@ -92,20 +92,20 @@ def test_json_is_parsed_only_when_a_clause_needs_it() -> None:
     other = written(b"\xff not JSON", key="images/1")
     assert asked('data.key.startsWith("orders/") && json.total > 1', other) is False
     assert asked('data.key.startsWith("images/") || json.total > 1', other) is True
-    assert "the value is no text" in str(asked('has(json.total) || data.key == "x"', other))
+    assert "the value is not text" in str(asked('has(json.total) || data.key == "x"', other))
 
 
 @pytest.mark.parametrize(
     ("value", "error"),
     [
-        (b"\xff", "the value is no text"),
+        (b"\xff", "the value is not text"),
         (b"", "there is no json"),
         (b"{", "there is no json"),
         (b'{"total": NaN}', "NaN is no JSON"),
         (b'{"total": -Infinity}', "-Infinity is no JSON"),
         (b'{"total": 1' + b"0" * 400 + b"}", "a number that is too large"),
         (b'{"total": 1' + b"0" * 5_000 + b"}", "there is no json"),
-        (b'{"total": "\\ud800"}', "a text that is no Unicode"),
+        (b'{"total": "\\ud800"}', "a string that is not valid Unicode"),
         (b"[" * 60_000, "too deep"),
         (b'{"total": ' + b"[" * 70 + b"]" * 70 + b"}", "more than 64 deep"),
         (b'"' + b"x" * 65_536 + b'"', "more than 65536 bytes"),
@@ -142,7 +142,7 @@ def test_published_events_have_json_and_deletions_do_not() -> None:
     data = (b'{"total": 5}', "application/json", {"shop": "north"})
     event = Event(7, "orders.created", None, data, None, None, None, 0, None, 0, 5, 0, 30)
     assert asked('json.total == 5 && data.headers.shop == "north"', deliver(event)) is True
-    assert "not defined" in str(asked('event.key.startsWith("a")', deliver(event)))
+    assert "wrong types" in str(asked('event.key.startsWith("a")', deliver(event)))
     deleted = deliver(write_event(7, topic="hooks.kv.delete_committed", data=(6, 1)))
     assert asked("data.existed", deleted) is True
     assert "neither a value nor a payload" in str(asked("json.total == 5", deleted))
@@ -188,18 +188,18 @@ def test_triggered_user_event_has_json_like_a_published_one() -> None:
         ("data.is_create and true", '"and" is written &&'),
         ("data.is_create == True", '"True" is written true'),
         ("data.is_create & true", '"and" is written "&&"'),
-        ("data.key == 'a", "a text that does not end"),
+        ("data.key == 'a", "an unterminated"),
         ("(data.is_create", 'a "(" is not closed'),
         ("data.is_create)", 'a ")" closes nothing'),
         ("[data.is_create)", 'a ")" closes nothing'),
-        ("data.is_create &&", 'nothing stands beside a "&&"'),
+        ("data.is_create &&", "lacks an operand"),
         ("data.is_create ||", "mismatched input '<EOF>'"),
         ("data.is_create true", "extraneous input 'true'"),
         ("data.key == #", "the sign '#' is unknown"),
         ('data.key == """a"""', "three quotes"),
         ('data.key == b"a"', "bytes are not taken"),
         ("data.is_create // why", "comments are not taken"),
-        (".data.is_create", 'nothing stands before a "."'),
+        (".data.is_create", 'expected a value before "."'),
         ("data.`is_create`", "the sign '`' is unknown"),
         ("data{a: 1}.a == 1", "objects of a type are not taken"),
         ("json.items.filter(i, i.n > 1).size() > 1", '"filter" is not taken; ask the elements'),
@@ -208,10 +208,10 @@ def test_triggered_user_event_has_json_like_a_published_one() -> None:
         ("json.items.all(data, data.n > 1)", '"data" has a meaning'),
         ("json.items.all(n, i, i.n > 1)", "unknown"),
         ("json.items.all(i.n > 1)", "is written list.all(x, condition on x)"),
-        ("json.items[0].tags.exists(t, t == 'a')", "a list that has a name"),
-        ("data.key.matches(event.topic)", "takes a text that is written out"),
+        ("json.items[0].tags.exists(t, t == 'a')", "a named list"),
+        ("data.key.matches(event.topic)", "takes a string literal"),
         ('json.items.exists(i, i.sku.matches("a"))', "is not supported inside"),
-        ('data.key.matches("(")', "is no regular expression: '(' not a valid regex"),
+        ('data.key.matches("(")', "is not a regular expression: '(' not a valid regex"),
         ("1 + 1", "is a number, neither true nor false"),
         ("1 / 0 == 1", "division by zero"),
         ("9223372036854775808 > 1", "invalid int literal"),

@@ -38,8 +38,8 @@ def asked(schema: dict[str, Any], payload: bytes) -> bool | str | ConditionFaile
         ('{"price": 1, "day": "tomorrow"}', '/day: "tomorrow" is not a "date"'),
         ('{"price": 1, "a/b": "long"}', '/a~1b: "long" is longer than 2 characters'),
         ("apples", "there is no json: Expecting value: line 1 column 1 (char 0)"),
-        ("[" * 5_000, "there is no json: lists and maps stand too deep in each other"),
-        ("\xff", "there is no json: the payload is no text"),
+        ("[" * 5_000, "there is no json: lists and maps are nested too deeply"),
+        ("\xff", "there is no json: the payload is not text"),
     ],
 )
 def test_what_does_not_fit_is_named_with_its_place(payload: str, told: str) -> None:

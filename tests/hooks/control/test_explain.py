@@ -379,7 +379,7 @@ async def test_an_event_that_was_passed_over_once_is_not_said_to_have_been_run(
         await fleet.until_done("h")
         row = (await explained(fleet, a, revision=kept_back))["h"]
         assert (row["stage"], row["attempts"]) == ("done", [])
-        assert f"in force until revision {ran - 1} passed it over" in row["because"]
+        assert f"active until revision {ran - 1} skipped it" in row["because"]
         assert (await explained(fleet, a, revision=ran))["h"]["because"] is None
         fleet.handlers.clear()
         fleet.handle("h", at_once, filter='event.key != "c"')
@@ -403,7 +403,7 @@ async def test_an_event_that_a_newer_one_stands_for_says_so(
         await trio.sleep(0.05)
         rows = [(await explained(fleet, a, revision=revision))["h"] for revision in over]
         assert [row["stage"] for row in rows] == ["ended", "ended"]
-        assert f"event {over[1]} of its key stands for it" in rows[0]["because"]
+        assert f"event {over[1]} of its key supersedes it" in rows[0]["because"]
         await fleet.until_done("h")
         assert newest in fleet.revisions("h")
         ran = fleet.revisions("h")
@@ -413,7 +413,7 @@ async def test_an_event_that_a_newer_one_stands_for_says_so(
                 assert (row["stage"], row["because"]) == ("done", None)
             else:
                 assert (row["stage"], row["stood_for_by"]) == ("coalesced", newest)
-                assert f"event {newest} of its key stands for it" in row["because"]
+                assert f"event {newest} of its key supersedes it" in row["because"]
         await a.stop()
         await a.start()
         await settle(fleet)
@@ -435,7 +435,7 @@ async def test_of_two_answers_the_one_that_remembers_is_taken(clock: MockClock) 
             (best,) = merge(answers)
             assert merge(reversed(answers)) == [best]
             assert (best["stage"], best["because"] or "") == (
-                stage, f"it was not run: event {newer} of its key stands for it"
+                stage, f"it was not run: event {newer} of its key supersedes it"
                 if stage == "coalesced" else "",
             )  # fmt: skip
 

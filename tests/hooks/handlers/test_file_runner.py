@@ -177,7 +177,7 @@ async def test_a_link_or_a_folder_is_refused(tmp_path: Path) -> None:
     assert bench.path.is_symlink()
     bench.path.unlink()
     bench.path.mkdir()
-    assert "no plain file" in error_of(await bench.run())
+    assert "not a regular file" in error_of(await bench.run())
     assert sorted(os.listdir(tmp_path)) == ["made", "target"]
 
 

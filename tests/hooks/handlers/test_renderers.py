@@ -76,19 +76,19 @@ def test_keys_become_targets_grouped_by_their_labels() -> None:
 @pytest.mark.parametrize(
     ("name", "value", "reason"),
     [
-        ("a", b"no address", "no IP address"),
+        ("a", b"no address", "not an IP address"),
         ("a", b"\xff\xfe", "not text"),
-        ("a", b"10.0.0.1\n10.0.0.2 evil", "no IP address"),
-        ("a", b"fe80::1%x\n6.6.6.6 bank.test", "no IP address"),  # a zone may be anything
-        ("a", b'{"address": "fe80::1%\\ud800"}', "no IP address"),
-        ("a b", b"10.0.0.1", "no host name"),
-        ("a\n6.6.6.6 bank.test", b"10.0.0.1", "no host name"),
-        ("a" * 64, b"10.0.0.1", "no host name"),
-        ("", b"10.0.0.1", "no host name"),
-        ("#", b"10.0.0.1", "no host name"),
-        ("a", b'{"address": 7}', "no IP address"),
+        ("a", b"10.0.0.1\n10.0.0.2 evil", "not an IP address"),
+        ("a", b"fe80::1%x\n6.6.6.6 bank.test", "not an IP address"),  # a zone may be anything
+        ("a", b'{"address": "fe80::1%\\ud800"}', "not an IP address"),
+        ("a b", b"10.0.0.1", "not a host name"),
+        ("a\n6.6.6.6 bank.test", b"10.0.0.1", "not a host name"),
+        ("a" * 64, b"10.0.0.1", "not a host name"),
+        ("", b"10.0.0.1", "not a host name"),
+        ("#", b"10.0.0.1", "not a host name"),
+        ("a", b'{"address": 7}', "not an IP address"),
         ("a", b'{"address": "10.0.0.1", "names": []}', "names"),
-        ("a", b'{"address": "10.0.0.1", "names": ["x y"]}', "no host name"),
+        ("a", b'{"address": "10.0.0.1", "names": ["x y"]}', "not a host name"),
         ("a", b'{"address": "10.0.0.1", "alias": "x"}', "only address and names"),
         ("a", b'{"address": "10.0.0.1"', "begins as a JSON object"),
         ("a", b"{" * 100_000, "begins as a JSON object"),
@@ -106,21 +106,21 @@ def test_a_host_that_does_not_fit_is_left_out(name: str, value: bytes, reason: s
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        (b"host:99999", "no HOST:PORT"),
-        (b"host:", "no HOST:PORT"),
-        (b"host:" + b"1" * 5_000, "no HOST:PORT"),  # more digits than int takes
-        (b'{"targets": ["[fe80::1%a b]:80"]}', "no host name"),
-        (b'{"targets": ["[fe80::1%\\ud800]:80"]}', "no host name"),
-        (b"a host:80", "no host name"),
+        (b"host:99999", "not HOST:PORT"),
+        (b"host:", "not HOST:PORT"),
+        (b"host:" + b"1" * 5_000, "not HOST:PORT"),  # more digits than int takes
+        (b'{"targets": ["[fe80::1%a b]:80"]}', "not a host name"),
+        (b'{"targets": ["[fe80::1%\\ud800]:80"]}', "not a host name"),
+        (b"a host:80", "not a host name"),
         (b"host", "names no port"),
         (b"\xff", "not text"),
         (b'{"targets": "host:80"}', "targets"),
         (b'{"targets": []}', "targets"),
-        (b'{"targets": [1]}', "no HOST:PORT"),
+        (b'{"targets": [1]}', "not HOST:PORT"),
         (b'{"targets": ["host:80"], "labels": []}', "labels"),
-        (b'{"targets": ["host:80"], "labels": {"a-b": "x"}}', "no name of a label"),
+        (b'{"targets": ["host:80"], "labels": {"a-b": "x"}}', "not a valid label name"),
         (b'{"targets": ["host:80"], "labels": {"a": 1}}', "label a"),
-        (b'{"targets": ["host:80"], "labels": {"a": "\\ud800"}}', "not Unicode"),
+        (b'{"targets": ["host:80"], "labels": {"a": "\\ud800"}}', "not valid Unicode"),
     ],
 )
 def test_a_target_that_does_not_fit_is_left_out(value: bytes, reason: str) -> None:

@@ -99,7 +99,7 @@ MADE_UP = {
 @pytest.mark.parametrize("payload", MADE_UP.values(), ids=MADE_UP)
 def test_malformed_event_payload_is_rejected(payload: bytes) -> None:
     """A job's payload is external input, so a malformed event in it raises `ValueError`."""
-    with pytest.raises(ValueError, match="no event of the cluster"):
+    with pytest.raises(ValueError, match="not a cluster event"):
         delivery_of(job(["hooks", "notify", payload, EVENT_TYPE]))
 
 
