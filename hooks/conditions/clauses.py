@@ -301,6 +301,6 @@ class _Reader:
                 break
             index -= 2
         raise ExpressionError(
-            f'"{macro}" needs a named list, like json.items.{macro}(...), or that'
-            f' is written out, like ["a", "b"].{macro}(...)'
+            f'"{macro}" needs a list with a name, like json.items.{macro}(...), or one that'
+            f' is a literal, like ["a", "b"].{macro}(...)'
         )

@@ -295,7 +295,7 @@ def _reason(error: BaseException) -> str:
     if text.startswith(_UNDEFINED):
         name = text.removeprefix(_UNDEFINED).partition("'")[0]
         if name in FUNCTIONS or name in METHODS:
-            return f'"{name}" is not defined for what it is given'
+            return f'"{name}" got the wrong types'
     if not isinstance(error, Exception):
         return f"the library that evaluates conditions failed: {text}"
     return text

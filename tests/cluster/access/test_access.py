@@ -34,7 +34,7 @@ def create(driver: Driver, name: str = "ci", **overrides: Any) -> Any:
     return driver.do("access.create", name, *fields.values(), actor="anna")
 
 
-def standing(driver: Driver) -> Standing:
+def standing(driver: Driver) -> AccessSnapshot:
     """Read the current access state, as a node does."""
     return access_state.standing(driver.connection)
 

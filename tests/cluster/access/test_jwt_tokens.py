@@ -96,7 +96,7 @@ def test_jwks_supports_several_keys_and_rotation(tmp_path: Path) -> None:
     idp.keys.write_text(json.dumps({"keys": keys}))
     claims = {**CLAIMS, "exp": int(time.time()) + 600}
     token = jwt.encode(claims, other, algorithm="ES256", headers={"kid": "two"})
-    assert isinstance(idp.check(token), Visitor)
+    assert isinstance(idp.check(token), JwtCaller)
     idp.keys.write_text(json.dumps({"keys": keys[:1]}))
     assert idp.check(token) is None
 

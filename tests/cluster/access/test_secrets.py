@@ -28,7 +28,7 @@ def test_generated_token_parses(identity: bytes, secret: bytes) -> None:
     """A token has a fixed alphanumeric format and parses into its id and the secret's hash."""
     text = drawn(identity, secret)
     assert re.fullmatch(r"trm_[0-9A-Za-z]{11}_[0-9A-Za-z]{49}", text)
-    parsed = take_apart(text)
+    parsed = parse_token(text)
     assert parsed is not None
     assert parsed == (text[4:15], sha256(text[16:].encode()).digest())
 
@@ -37,10 +37,10 @@ def test_a_new_secret_keeps_the_id() -> None:
     """Rotation generates a new secret for the same token id."""
     first = drawn(b"\xff" * ID_BYTES, b"\xff" * SECRET_BYTES)
     token_id = first[4:15]
-    second = take_apart(make(lambda size: b"\x01" * size, token_id))
+    second = parse_token(make(lambda size: b"\x01" * size, token_id))
     assert second is not None
     assert second.id == token_id
-    assert second != take_apart(first)
+    assert second != parse_token(first)
 
 
 @given(st.integers(0, 64), st.characters())
@@ -54,4 +54,4 @@ def test_typo_invalidates_a_token(position: int, character: str) -> None:
 @pytest.mark.parametrize("text", ["", "trm_", "trm__", "a.b.c", "trm_" + "0" * 61, "\udc80"])
 def test_other_strings_are_not_tokens(text: str) -> None:
     """Strings that are not tokens fail to parse."""
-    assert take_apart(text) is None
+    assert parse_token(text) is None
