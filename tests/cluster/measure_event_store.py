@@ -53,7 +53,7 @@ def measure(folder: Path, shape: str, events: int, batch: int) -> None:
     print(f"{shape} keys: {events:,} events in entries of {batch}, state.db {size / 1e6:.0f} MB")
     recent = build(folder, connection, events)
     reader = state.connect(folder / "state.db")
-    ask(folder, reader, recent, events)
+    run_queries(folder, reader, recent, events)
     print(f"  highest memory of the process {memory():.0f} MB")
 
 
@@ -133,7 +133,7 @@ def build(folder: Path, connection: Any, events: int) -> Recent:
     return recent
 
 
-def ask(folder: Path, reader: Any, recent: Recent, events: int) -> None:
+def run_queries(folder: Path, reader: Any, recent: Recent, events: int) -> None:
     """Time queries for the newest 50 matching events, each with a new index connection."""
     middle = events // 2
     chain = middle // 10 * 10

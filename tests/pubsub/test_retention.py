@@ -143,7 +143,7 @@ def test_retention_matches_a_naive_model(
     _check_counts(machine, model)
     for pattern in (*PATTERNS, *TOPICS):
         for start in range(1, model.last + 2):
-            _check_told(machine, model, pattern, start)
+            _check_compaction_notice(machine, model, pattern, start)
 
 
 def _do(machine: SmallMachine, model: Model, step: Any, capped: bool) -> None:
@@ -204,7 +204,7 @@ def _check_counts(machine: SmallMachine, model: Model) -> None:
             assert rule["bytes"] == sum(event.size_bytes for event in matching)
 
 
-def _check_told(machine: SmallMachine, model: Model, pattern: str, start: int) -> None:
+def _check_compaction_notice(machine: SmallMachine, model: Model, pattern: str, start: int) -> None:
     missed = [
         event.revision
         for event in model.gone

@@ -28,7 +28,7 @@ from simulation.core.toy import ToyState
 EPOCH_MS = 1_700_000_000_000
 STEP_S = 0.01
 TIMING = Timing()
-PATIENCE_S = 5.0
+UNTIL_TIMEOUT_S = 5.0
 """The timeout of `until`, which is far longer than an election."""
 
 
@@ -193,7 +193,7 @@ class Ensemble:
 
     def until(self, condition: Callable[[], bool]) -> None:
         """Advance time until `condition()` is true."""
-        end = self.now + PATIENCE_S
+        end = self.now + UNTIL_TIMEOUT_S
         while not condition():
             assert self.now < end, "it does not come true"
             self.advance(STEP_S)

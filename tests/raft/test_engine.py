@@ -44,7 +44,7 @@ class _Core:
         return self.due
 
 
-class Steps:
+class FakeDriver:
     """A fake driver that records each step and takes a configurable time for it."""
 
     def __init__(self, clock: MockClock) -> None:
@@ -66,7 +66,9 @@ class Steps:
 
 
 @asynccontextmanager
-async def running(steps: Steps, mark: Callable[[int, int], None] = lambda term, index: None) -> Any:
+async def running(
+    steps: FakeDriver, mark: Callable[[int, int], None] = lambda term, index: None
+) -> Any:
     driver: Any = steps
     engine = Engine(driver, after_step=lambda applied: None, mark=mark)
     async with trio.open_nursery() as nursery:
@@ -78,7 +80,7 @@ async def running(steps: Steps, mark: Callable[[int, int], None] = lambda term, 
 
 async def test_messages_are_processed_immediately(mock_clock: MockClock) -> None:
     """Messages are processed synchronously, and those that arrive together share one step."""
-    steps = Steps(mock_clock)
+    steps = FakeDriver(mock_clock)
     async with running(steps) as engine:
         assert steps.noted == []
         engine.received("b", [{"type": "one"}, {"type": "two"}])
@@ -94,7 +96,7 @@ async def test_hasten_steps_immediately_if_no_more_is_expected(
     is_alone: bool, everybody: bool, mock_clock: MockClock
 ) -> None:
     """`hasten` steps immediately only if no other proposal is expected to share the step."""
-    steps = Steps(mock_clock)
+    steps = FakeDriver(mock_clock)
     async with running(steps) as engine:
         steps.core.everybody = everybody
         engine.hasten(is_alone)
@@ -109,7 +111,7 @@ async def test_hasten_steps_immediately_if_no_more_is_expected(
 async def test_an_echo_needs_a_step_only_after_a_stall(mock_clock: MockClock) -> None:
     """A message that needs no tick causes a step only after a stall, which the step must
     discount."""
-    steps = Steps(mock_clock)
+    steps = FakeDriver(mock_clock)
     async with running(steps) as engine:
         engine.received("b", [{"type": "one"}])
         engine.received("c", [{"type": "echo"}])
@@ -122,7 +124,7 @@ async def test_an_echo_needs_a_step_only_after_a_stall(mock_clock: MockClock) ->
 
 async def test_an_idle_follower_updates_its_log_mark(mock_clock: MockClock) -> None:
     """Heartbeats need no tick, but the mark must still reach the last entry."""
-    steps, marks = Steps(mock_clock), []
+    steps, marks = FakeDriver(mock_clock), []
     async with running(steps, lambda *mark: marks.append(mark)) as engine:
         mock_clock.jump(MARK_EVERY_S)
         engine.received("b", [{"type": "echo"}])
@@ -131,7 +133,7 @@ async def test_an_idle_follower_updates_its_log_mark(mock_clock: MockClock) -> N
 
 async def test_an_earlier_deadline_after_a_message_is_kept(autojump_clock: MockClock) -> None:
     """A deadline set while processing a message wakes the loop from a longer sleep."""
-    steps = Steps(autojump_clock)
+    steps = FakeDriver(autojump_clock)
     async with running(steps) as engine:
         engine.received("b", [{"type": "one"}])
         await trio.sleep(HEARTBEAT_S * 1.5)
@@ -143,7 +145,7 @@ async def test_a_postponed_step_runs_at_its_new_deadline(
     put_off_at: float, autojump_clock: MockClock
 ) -> None:
     """A postponed step runs at its new deadline, whether or not the timer was moved."""
-    steps = Steps(autojump_clock)
+    steps = FakeDriver(autojump_clock)
     async with running(steps) as engine:
         engine.received("b", [{"type": "one"}])
         await trio.sleep(HEARTBEAT_S * put_off_at)
@@ -157,7 +159,7 @@ async def test_a_postponed_step_runs_at_its_new_deadline(
 async def test_a_step_that_fails_for_a_message_stops_the_engine(mock_clock: MockClock) -> None:
     """An error in a step is raised in the engine's task, not in the task that received the
     message."""
-    steps = Steps(mock_clock)
+    steps = FakeDriver(mock_clock)
 
     def fail(now: float, arrived: object, stalled: float) -> bool:
         raise StorageFailed("raft.db", "the disk is full")
@@ -172,7 +174,7 @@ async def test_a_step_that_fails_for_a_message_stops_the_engine(mock_clock: Mock
 
 async def test_messages_are_queued_until_the_engine_runs(mock_clock: MockClock) -> None:
     """Messages received before the engine runs are queued, because peers do not resend them."""
-    steps: Any = Steps(mock_clock)
+    steps: Any = FakeDriver(mock_clock)
     engine = Engine(steps, after_step=lambda applied: None, mark=lambda term, index: None)
     engine.received("b", [{"type": "one"}])
     async with trio.open_nursery() as nursery:
@@ -184,7 +186,7 @@ async def test_messages_are_queued_until_the_engine_runs(mock_clock: MockClock) 
 
 async def test_messages_are_ignored_after_the_engine_stops(mock_clock: MockClock) -> None:
     """Messages received after the engine stops are ignored, because its files may be closed."""
-    steps = Steps(mock_clock)
+    steps = FakeDriver(mock_clock)
     async with running(steps) as engine:
         pass
     engine.received("b", [{"type": "one"}])
@@ -193,7 +195,7 @@ async def test_messages_are_ignored_after_the_engine_stops(mock_clock: MockClock
 
 async def test_the_engine_steps_while_there_is_work(mock_clock: MockClock) -> None:
     """The engine keeps stepping without a delay while the driver has more work."""
-    steps = Steps(mock_clock)
+    steps = FakeDriver(mock_clock)
     steps.more = 5
     async with running(steps) as engine:
         engine.wake()
@@ -203,7 +205,7 @@ async def test_the_engine_steps_while_there_is_work(mock_clock: MockClock) -> No
 
 async def test_a_deadline_wakes_the_engine(autojump_clock: MockClock) -> None:
     """The engine steps at each of the core's deadlines and reports no stall."""
-    steps = Steps(autojump_clock)
+    steps = FakeDriver(autojump_clock)
     steps.core.due = trio.current_time() + HEARTBEAT_S
     async with running(steps):
         await trio.sleep(HEARTBEAT_S * 10.5)
@@ -213,7 +215,7 @@ async def test_a_deadline_wakes_the_engine(autojump_clock: MockClock) -> None:
 
 async def test_a_slow_step_counts_once_as_a_stall(autojump_clock: MockClock) -> None:
     """A slow step is not counted again for the late heartbeat, or dead peers would go unnoticed."""
-    steps = Steps(autojump_clock)
+    steps = FakeDriver(autojump_clock)
     steps.takes_s = 0.3
     async with running(steps) as engine:
         engine.wake()
@@ -223,7 +225,7 @@ async def test_a_slow_step_counts_once_as_a_stall(autojump_clock: MockClock) -> 
 
 async def test_oversleeping_is_a_stall(mock_clock: MockClock) -> None:
     """A process that was stopped reports the time past its deadline as a stall."""
-    steps = Steps(mock_clock)
+    steps = FakeDriver(mock_clock)
     async with running(steps) as engine:
         engine.wake()
         await trio.testing.wait_all_tasks_blocked()
@@ -236,7 +238,7 @@ async def test_oversleeping_is_a_stall(mock_clock: MockClock) -> None:
 async def test_the_log_mark_is_updated_periodically(autojump_clock: MockClock) -> None:
     """The log mark is updated periodically, not at every step."""
     marks: list[tuple[int, int]] = []
-    steps = Steps(autojump_clock)
+    steps = FakeDriver(autojump_clock)
     async with running(steps, lambda term, index: marks.append((term, index))) as engine:
         engine.wake()
         await trio.sleep(1.01)

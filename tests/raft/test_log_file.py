@@ -19,7 +19,7 @@ from cluster.storage.datadir import DataDir, DataDirError
 from tests.raft.log_disks import Content, SqliteDisk, content, fill
 
 ENTRIES = 120
-PLACES = 150
+FLIP_POSITIONS = 150
 """The number of positions to flip, since all would take minutes.
 
 An odd step varies page offsets.
@@ -125,7 +125,7 @@ def member_directory(folder: Path) -> tuple[Path, Content]:
     return folder, expected
 
 
-def judged(folder: Path) -> Content | None:
+def recovered_log(folder: Path) -> Content | None:
     """Return the log that a node starting on `folder` would use, or None if it distrusts it."""
     try:
         directory = DataDir.open(folder, "a", lambda: "another")
@@ -148,9 +148,9 @@ def test_a_flipped_byte_is_noticed_or_harmless(tmp_path: Path, name: str) -> Non
     """After a byte flip in either file, a node reads its whole log or detects the damage."""
     folder, expected = member_directory(tmp_path / "data")
     source = folder if name == "raft.db" else folder.with_name("crashed")
-    assert judged_copy(source, tmp_path / "whole") == expected
+    assert recovered_copy(source, tmp_path / "whole") == expected
     data = (source / name).read_bytes()
-    positions = {*range(0, 100, 9), *range(0, len(data), len(data) // PLACES | 1)}
+    positions = {*range(0, 100, 9), *range(0, len(data), len(data) // FLIP_POSITIONS | 1)}
     noticed = 0
     for position in positions:
         copy = tmp_path / "flipped"
@@ -158,16 +158,16 @@ def test_a_flipped_byte_is_noticed_or_harmless(tmp_path: Path, name: str) -> Non
         with (copy / name).open("r+b") as file:
             file.seek(position)
             file.write(bytes([data[position] ^ 0xFF]))
-        found = judged(copy)
+        found = recovered_log(copy)
         assert found in (None, expected), f"byte {position} of {name}"
         noticed += found is None
         shutil.rmtree(copy)
     assert noticed > len(positions) / 3
 
 
-def judged_copy(source: Path, copy: Path) -> Content | None:
+def recovered_copy(source: Path, copy: Path) -> Content | None:
     shutil.copytree(source, copy)
-    return judged(copy)
+    return recovered_log(copy)
 
 
 @pytest.mark.parametrize("kept", [0, 1, 3, 7])
@@ -181,7 +181,7 @@ def test_a_truncated_file_is_detected(tmp_path: Path, kept: int) -> None:
             shutil.copytree(source, copy, dirs_exist_ok=True)
             with (copy / name).open("r+b") as file:
                 file.truncate(cut)
-            assert judged(copy) is None
+            assert recovered_log(copy) is None
 
 
 # --- sweeping ---

@@ -16,7 +16,7 @@ KEYS = 12
 BOUNDS = Bounds(snapshot_chunk_bytes=40)
 
 
-def behind(name: str = "c") -> Ensemble:
+def with_lagging_peer(name: str = "c") -> Ensemble:
     """Return a cluster whose leader `a` has compacted entries that the reconnected `name` needs."""
     nodes = Ensemble(bounds=BOUNDS)
     nodes.elect("a")
@@ -43,7 +43,7 @@ def caught_up(nodes: Ensemble, name: str) -> bool:
 
 def test_a_peer_gets_the_state_in_chunks() -> None:
     """A lagging peer installs a snapshot chunk by chunk and then follows the log again."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     nodes.until(lambda: caught_up(nodes, "c"))
     assert len(nodes.values("c")) == KEYS
     assert nodes.values("c") == nodes.values("a")
@@ -63,7 +63,7 @@ def test_a_peer_gets_the_state_in_chunks() -> None:
 @pytest.mark.parametrize("kind", ["snapshot_chunk", "snapshot_reply"])
 def test_a_lost_chunk_or_reply_causes_a_resend(kind: str) -> None:
     """After a lost chunk or reply, the chunk is resent and the snapshot is installed once."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     lost: list[int] = []
 
     def lose_some(sent: Sent) -> Message | None:
@@ -84,7 +84,7 @@ def test_a_lost_chunk_or_reply_causes_a_resend(kind: str) -> None:
 
 def test_a_repeated_chunk_is_written_once() -> None:
     """A duplicate chunk, such as a resend that crossed its reply, is written only once."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     nodes.until(lambda: len(nodes.sent("a", "snapshot_chunk")) > 0)
     again = [("a", sent.message) for sent in nodes.sent("a", "snapshot_chunk")]
     nodes.step("c", *again, *again)
@@ -94,7 +94,7 @@ def test_a_repeated_chunk_is_written_once() -> None:
 
 def test_a_corrupted_snapshot_is_discarded() -> None:
     """A snapshot with the wrong digest is discarded and sent again from the start."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     garbled: list[int] = []
 
     def garble(sent: Sent) -> Message:
@@ -114,7 +114,7 @@ def test_a_corrupted_snapshot_is_discarded() -> None:
 
 def test_a_restarted_receiver_gets_the_snapshot_again() -> None:
     """A receiver that restarts mid-transfer keeps its log and gets the snapshot from the start."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     log = nodes.core("c").log
     nodes.alter = lambda sent: (
         None
@@ -171,7 +171,7 @@ def test_a_snapshot_that_the_log_covers_discards_nothing() -> None:
 
 def test_only_the_current_leader_can_send_a_snapshot() -> None:
     """A snapshot chunk from an earlier term or from a follower is ignored without a reply."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     nodes.until(lambda: len(nodes.sent("a", "snapshot_chunk")) > 0)
     (first, *_) = nodes.sent("a", "snapshot_chunk")
     nodes.drivers["c"].snapshots.close()
@@ -185,7 +185,7 @@ def test_only_the_current_leader_can_send_a_snapshot() -> None:
 
 def test_a_new_leaders_snapshot_replaces_a_partial_one() -> None:
     """A new leader's snapshot replaces one that was partly received from the previous leader."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     nodes.alter = lambda sent: (
         None
         if sent.source == "a"
@@ -220,7 +220,7 @@ class Source:
         self.closed = True
 
 
-class Copies:
+class FakeSnapshotStore:
     """A fake store whose snapshots become ready when the test says so."""
 
     def __init__(self) -> None:
@@ -233,11 +233,11 @@ class Copies:
         raise AssertionError("a leader receives no copy")
 
 
-def sending(nodes: Ensemble) -> tuple[Snapshots, Copies]:
+def sending(nodes: Ensemble) -> tuple[Snapshots, FakeSnapshotStore]:
     """Return a standalone sender and its store, once a peer needs a snapshot."""
     nodes.alter = lambda sent: None if sent.message["type"] == "snapshot_chunk" else sent.message
     nodes.until(lambda: bool(nodes.core("a").snapshots_due()))
-    copies = Copies()
+    copies = FakeSnapshotStore()
     snapshots = Snapshots(nodes.core("a"), copies, lambda peer, message: None)
     snapshots.drive(nodes.now)
     assert len(copies.asked) == 1
@@ -247,7 +247,7 @@ def sending(nodes: Ensemble) -> tuple[Snapshots, Copies]:
 @pytest.mark.parametrize("moment", ["before", "after"])
 def test_an_unneeded_snapshot_is_closed(moment: str) -> None:
     """A snapshot is closed if its peer disconnects, whether before or after it is ready."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     snapshots, copies = sending(nodes)
     source = Source(nodes.founders)
     if moment == "after":
@@ -261,7 +261,7 @@ def test_an_unneeded_snapshot_is_closed(moment: str) -> None:
 
 def test_one_snapshot_is_built_at_a_time() -> None:
     """The leader does not request another snapshot while one is being built."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     snapshots, copies = sending(nodes)
     for _ in range(3):
         snapshots.drive(nodes.now)
@@ -274,7 +274,7 @@ def test_one_snapshot_is_built_at_a_time() -> None:
 
 def test_a_failed_snapshot_is_retried() -> None:
     """If a snapshot cannot be built, the leader probes the peer again and retries later."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     snapshots, copies = sending(nodes)
     copies.asked[0](None)
     assert nodes.core("a").snapshots_due() == []
@@ -285,7 +285,7 @@ def test_a_failed_snapshot_is_retried() -> None:
 
 def test_the_log_is_retained_during_a_snapshot_transfer() -> None:
     """The leader keeps the entries after a snapshot in transit, or the peer would need another."""
-    nodes = behind()
+    nodes = with_lagging_peer()
     began = nodes.core("a").applied_index
     nodes.until(lambda: len(nodes.sent("a", "snapshot_chunk")) > 0)
     nodes.held.add(("a", "c"))

@@ -34,17 +34,17 @@ def create(driver: Driver, name: str = "ci", **overrides: Any) -> Any:
     return driver.do("access.create", name, *fields.values(), actor="anna")
 
 
-def standing(driver: Driver) -> AccessSnapshot:
+def read_access_state(driver: Driver) -> AccessSnapshot:
     """Read the current access state, as a node does."""
     return access_state.standing(driver.connection)
 
 
 def holder(driver: Driver, name: str = "ci") -> Holder:
     """Return the holder of the named token."""
-    return standing(driver).tokens[f"id-{name}"]
+    return read_access_state(driver).tokens[f"id-{name}"]
 
 
-def lets_in(driver: Driver, secret_hash: bytes, name: str = "ci") -> bool:
+def accepts(driver: Driver, secret_hash: bytes, name: str = "ci") -> bool:
     """Return whether the token accepts this secret at the current time."""
     return holder(driver, name).accepts(secret_hash, driver.machine.steady_ms)
 
@@ -57,7 +57,7 @@ def expire(driver: Driver) -> int:
     return expired
 
 
-def refusal(result: Any) -> str:
+def rejection_code(result: Any) -> str:
     """Assert that the result is a rejection, and return its code."""
     assert isinstance(result, Rejection), result
     return result.code
@@ -66,28 +66,28 @@ def refusal(result: Any) -> str:
 def test_first_token_enables_access_control(driver: Driver) -> None:
     """The first token enables access control, which stays on after all tokens are revoked."""
     driver.do("access.role", "deploys", ["observe"])
-    assert not standing(driver).is_on
+    assert not read_access_state(driver).is_on
     assert create(driver) is True
-    assert standing(driver).is_on
+    assert read_access_state(driver).is_on
     assert create(driver, "other") is False
     driver.do("token.revoke", "ci")
     driver.do("token.revoke", "other")
-    assert standing(driver).is_on
+    assert read_access_state(driver).is_on
 
 
 def test_token_is_valid_until_it_expires(driver: Driver) -> None:
     """A token accepts only its own secret and carries its grants until it expires."""
     create(driver)
-    assert lets_in(driver, FIRST)
-    assert not lets_in(driver, SECOND)
+    assert accepts(driver, FIRST)
+    assert not accepts(driver, SECOND)
     assert [str(grant) for grant in holder(driver).grants] == ["keys.read:app/"]
     driver.wall_ms += 10 * DAY_MS - 1
     driver.do("put", "k", b"")
-    assert lets_in(driver, FIRST)
+    assert accepts(driver, FIRST)
     assert expire(driver) == 0
     driver.wall_ms += 1
     driver.do("put", "k", b"")
-    assert not lets_in(driver, FIRST), "before anybody says so"
+    assert not accepts(driver, FIRST), "before anybody says so"
     before = access_state.changes(driver.connection)
     assert expire(driver) == 1
     assert access_state.changes(driver.connection) > before, "who keeps the standing hears of it"
@@ -99,11 +99,11 @@ def test_revoked_token_cannot_be_restored(driver: Driver) -> None:
     create(driver)
     assert driver.do("token.revoke", "ci") is True
     assert driver.do("token.revoke", "ci") is False
-    assert not lets_in(driver, FIRST)
-    assert refusal(driver.do("access.rotate", "ci", "id-ci", SECOND, 0)) == "token_revoked"
-    assert refusal(driver.do("access.change", "ci", [], [], DAY_MS)) == "token_revoked"
+    assert not accepts(driver, FIRST)
+    assert rejection_code(driver.do("access.rotate", "ci", "id-ci", SECOND, 0)) == "token_revoked"
+    assert rejection_code(driver.do("access.change", "ci", [], [], DAY_MS)) == "token_revoked"
     assert create(driver, id="another", hash=SECOND) is False
-    tokens = standing(driver).tokens
+    tokens = read_access_state(driver).tokens
     assert list(tokens) == ["another"]
     assert not tokens["another"].accepts(FIRST, driver.wall_ms)
 
@@ -113,16 +113,16 @@ def test_both_secrets_are_valid_during_the_grace_period(driver: Driver) -> None:
     create(driver)
     driver.wall_ms += 5 * DAY_MS
     assert driver.do("access.rotate", "ci", "id-ci", SECOND, DAY_MS) is True
-    assert lets_in(driver, FIRST)
-    assert lets_in(driver, SECOND)
+    assert accepts(driver, FIRST)
+    assert accepts(driver, SECOND)
     driver.wall_ms += DAY_MS
     driver.do("put", "k", b"")
-    assert not lets_in(driver, FIRST)
+    assert not accepts(driver, FIRST)
     assert expire(driver) == 1
     assert holder(driver).row.old_hash is None
     driver.wall_ms += 8 * DAY_MS
     driver.do("put", "k", b"")
-    assert lets_in(driver, SECOND)
+    assert accepts(driver, SECOND)
 
 
 def test_rotation_does_not_extend_the_old_secret(driver: Driver) -> None:
@@ -132,16 +132,16 @@ def test_rotation_does_not_extend_the_old_secret(driver: Driver) -> None:
     driver.do("access.rotate", "ci", "id-ci", SECOND, DAY_MS)
     driver.wall_ms += 5
     driver.do("put", "k", b"")
-    assert not lets_in(driver, FIRST)
+    assert not accepts(driver, FIRST)
     driver.wall_ms += 20 * DAY_MS
     assert driver.do("access.rotate", "ci", "id-ci", THIRD, DAY_MS) is True
-    assert not lets_in(driver, SECOND)
-    assert lets_in(driver, THIRD)
+    assert not accepts(driver, SECOND)
+    assert accepts(driver, THIRD)
 
 
 def test_role_change_applies_to_all_holders(driver: Driver) -> None:
     """A role change applies to its holders at once, and a role in use cannot be removed."""
-    assert refusal(create(driver, roles=["deploys"])) == "unknown_role"
+    assert rejection_code(create(driver, roles=["deploys"])) == "unknown_role"
     assert driver.do("access.role", "deploys", ["keys.write:app/"]) is True
     create(driver, grants=["observe"], roles=["deploys", "reader"])
     assert "keys.write:app/" in map(str, holder(driver).grants)
@@ -150,18 +150,18 @@ def test_role_change_applies_to_all_holders(driver: Driver) -> None:
     assert "keys.write:web/" in grants
     assert "keys.write:app/" not in grants
     assert grants.count("observe") == 1
-    assert refusal(driver.do("role.remove", "deploys")) == "role_in_use"
+    assert rejection_code(driver.do("role.remove", "deploys")) == "role_in_use"
     driver.do("access.change", "ci", ["observe"], [])
     assert driver.do("role.remove", "deploys") is True
-    assert refusal(driver.do("role.remove", "deploys")) == "unknown_role"
+    assert rejection_code(driver.do("role.remove", "deploys")) == "unknown_role"
 
 
 @pytest.mark.parametrize("role", access_state.BUILT_IN)
 def test_built_in_role_is_immutable(driver: Driver, role: str) -> None:
     """A built-in role has only known grants and cannot be changed or removed."""
-    assert len(standing(driver).roles[role]) == len(access_state.BUILT_IN[role])
-    assert refusal(driver.do("access.role", role, [])) == "built_in_role"
-    assert refusal(driver.do("role.remove", role)) == "built_in_role"
+    assert len(read_access_state(driver).roles[role]) == len(access_state.BUILT_IN[role])
+    assert rejection_code(driver.do("access.role", role, [])) == "built_in_role"
+    assert rejection_code(driver.do("role.remove", role)) == "built_in_role"
 
 
 def test_revoked_certificate_keeps_its_row(driver: Driver) -> None:
@@ -169,18 +169,18 @@ def test_revoked_certificate_keeps_its_row(driver: Driver) -> None:
     without a row has all permissions."""
     certificate = {"id": None, "hash": None, "lifetime_ms": 0}
     create(driver, "web", **certificate)
-    assert standing(driver).certificates["web"].is_valid(driver.wall_ms)
-    assert refusal(driver.do("access.rotate", "web", "id-web", FIRST, 0)) == "no_secret"
+    assert read_access_state(driver).certificates["web"].is_valid(driver.wall_ms)
+    assert rejection_code(driver.do("access.rotate", "web", "id-web", FIRST, 0)) == "no_secret"
     driver.do("token.revoke", "web")
     driver.wall_ms += 2 * TOKENS_KEPT_MS
     assert expire(driver) == 0
-    assert refusal(create(driver, "web")) == "token_exists"
+    assert rejection_code(create(driver, "web")) == "token_exists"
     for number in range(TOKENS_MAX - 1):
         create(driver, f"t{number}")
-    assert refusal(create(driver, "one-more")) == "limit_exceeded"
-    assert not standing(driver).certificates["web"].is_valid(driver.wall_ms)
+    assert rejection_code(create(driver, "one-more")) == "limit_exceeded"
+    assert not read_access_state(driver).certificates["web"].is_valid(driver.wall_ms)
     assert create(driver, "web", **certificate) is False
-    assert standing(driver).certificates["web"].is_valid(driver.wall_ms)
+    assert read_access_state(driver).certificates["web"].is_valid(driver.wall_ms)
 
 
 def test_revoked_tokens_are_purged(driver: Driver) -> None:
@@ -201,12 +201,12 @@ def test_revoked_tokens_are_purged(driver: Driver) -> None:
 
 def test_grant_and_role_limits_are_enforced(driver: Driver) -> None:
     """Too many grants, oversized grants and too many roles are rejected with `limit_exceeded`."""
-    assert refusal(create(driver, grants=["observe"] * (GRANTS_MAX + 1))) == "limit_exceeded"
+    assert rejection_code(create(driver, grants=["observe"] * (GRANTS_MAX + 1))) == "limit_exceeded"
     large = "keys.read:" + "x" * GRANTS_BYTES_MAX
-    assert refusal(create(driver, grants=[large])) == "limit_exceeded"
+    assert rejection_code(create(driver, grants=[large])) == "limit_exceeded"
     for number in range(ROLES_MAX):
         driver.do("access.role", f"r{number}", [])
-    assert refusal(driver.do("access.role", "one-more", [])) == "limit_exceeded"
+    assert rejection_code(driver.do("access.role", "one-more", [])) == "limit_exceeded"
 
 
 def test_unknown_grant_is_ignored(driver: Driver) -> None:
@@ -219,5 +219,5 @@ def test_unknown_token_error_suggests_a_name(driver: Driver) -> None:
     """The error for a mistyped token name suggests the closest existing name."""
     create(driver, "deploy")
     rejection = driver.do("token.revoke", "deplyo")
-    assert refusal(rejection) == "unknown_token"
+    assert rejection_code(rejection) == "unknown_token"
     assert 'did you mean "deploy"?' in rejection.detail

@@ -12,7 +12,7 @@ from pubsub.events import AUDIT_CHANGED, AUDIT_REFUSED, VETO_OVERRIDDEN
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 
-TOLD_OTHERWISE = {
+AUDIT_EXCEPTIONS = {
     "hook.settings": "by the machine, which knows a node's file from an operator",
     "hooks.trigger": "by the event that it makes",
     "dlq.redrive": "by the events that it makes",
@@ -32,9 +32,9 @@ def test_every_administrative_change_is_audited(name: str) -> None:
     row = REQUESTS[name]
     if not row.is_administration or row.kind not in (Kind.MUTATION, Kind.ACTION):
         return
-    audited = {each.told_as for each in REQUESTS.values()}
+    audited = {each.audited_as for each in REQUESTS.values()}
     reported_by_nodes = {"member.add", "member.promote", "member.remove", "leader.transfer"}
-    assert name in audited | reported_by_nodes | TOLD_OTHERWISE.keys()
+    assert name in audited | reported_by_nodes | AUDIT_EXCEPTIONS.keys()
 
 
 def test_audit_event_is_in_the_same_entry_as_the_change() -> None:

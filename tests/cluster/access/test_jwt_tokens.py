@@ -48,7 +48,7 @@ def test_roles_come_from_the_claims(tmp_path: Path) -> None:
     assert mapped.roles == ("admin",)
 
 
-WRONG: dict[str, dict[str, Any]] = {
+INVALID_TOKENS: dict[str, dict[str, Any]] = {
     "expired": {"left_s": -60},
     "endless": {"exp": None},
     "of another": {"iss": "https://other.example"},
@@ -65,10 +65,10 @@ WRONG: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("name", WRONG)
+@pytest.mark.parametrize("name", INVALID_TOKENS)
 def test_invalid_jwt_is_rejected(tmp_path: Path, name: str) -> None:
     """A single invalid claim, key or algorithm is enough to reject a JWT."""
-    assert provider(tmp_path).check(signed(**WRONG[name])) is None
+    assert provider(tmp_path).check(signed(**INVALID_TOKENS[name])) is None
 
 
 def test_public_key_is_not_accepted_as_an_hmac_secret(tmp_path: Path) -> None:

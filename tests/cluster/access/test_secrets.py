@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cluster.access.secrets import ID_BYTES, SECRET_BYTES, make, parse_token
 
 
-def drawn(*parts: bytes) -> str:
+def token_from(*parts: bytes) -> str:
     """Return the token that is generated from the given random bytes."""
     remaining = list(parts)
 
@@ -26,7 +26,7 @@ def drawn(*parts: bytes) -> str:
 @given(st.binary(min_size=ID_BYTES, max_size=ID_BYTES), st.binary(min_size=32, max_size=32))
 def test_generated_token_parses(identity: bytes, secret: bytes) -> None:
     """A token has a fixed alphanumeric format and parses into its id and the secret's hash."""
-    text = drawn(identity, secret)
+    text = token_from(identity, secret)
     assert re.fullmatch(r"trm_[0-9A-Za-z]{11}_[0-9A-Za-z]{49}", text)
     parsed = parse_token(text)
     assert parsed is not None
@@ -35,7 +35,7 @@ def test_generated_token_parses(identity: bytes, secret: bytes) -> None:
 
 def test_a_new_secret_keeps_the_id() -> None:
     """Rotation generates a new secret for the same token id."""
-    first = drawn(b"\xff" * ID_BYTES, b"\xff" * SECRET_BYTES)
+    first = token_from(b"\xff" * ID_BYTES, b"\xff" * SECRET_BYTES)
     token_id = first[4:15]
     second = parse_token(make(lambda size: b"\x01" * size, token_id))
     assert second is not None
@@ -46,7 +46,7 @@ def test_a_new_secret_keeps_the_id() -> None:
 @given(st.integers(0, 64), st.characters())
 def test_typo_invalidates_a_token(position: int, character: str) -> None:
     """Changing any single character makes a token invalid."""
-    text = drawn(b"12345678", b"s" * SECRET_BYTES)
+    text = token_from(b"12345678", b"s" * SECRET_BYTES)
     changed = text[:position] + character + text[position + 1 :]
     assert (parse_token(changed) is None) is (changed != text)
 

@@ -8,7 +8,7 @@ from tests.cluster.entries import Driver
 DAY_MS = 86_400_000
 
 
-def found(driver: Driver, *, leads: bool = True) -> list[str]:
+def finding_details(driver: Driver, *, leads: bool = True) -> list[str]:
     """Return the details of the current findings."""
     check = TokenFindings(lambda: driver.machine, lambda: leads)
     return [finding.detail for finding in check()]
@@ -19,13 +19,13 @@ def test_token_is_reported_before_it_expires() -> None:
     driver = Driver()
     for name, days in (("ci", 90), ("short", 2), ("lasting", 0)):
         driver.do("access.create", name, name, b"h" * 32, ["observe"], [], days * DAY_MS)
-    assert found(driver) == []
+    assert finding_details(driver) == []
     driver.wall_ms += int(1.9 * DAY_MS)
     driver.do("put", "k", b"")
-    assert found(driver) == ["short expires in 2 h"]
+    assert finding_details(driver) == ["short expires in 2 h"]
     driver.wall_ms += 83 * DAY_MS
     driver.do("access.expire", driver.wall_ms)
-    assert found(driver) == ["ci expires in 5 days"]
-    assert found(driver, leads=False) == []
+    assert finding_details(driver) == ["ci expires in 5 days"]
+    assert finding_details(driver, leads=False) == []
     driver.do("access.change", "ci", None, None, 90 * DAY_MS)
-    assert found(driver) == []
+    assert finding_details(driver) == []

@@ -65,7 +65,7 @@ class Site:
 
 def forward(source: Site, target: Site, random: Random) -> None:
     """Run one forwarding attempt, which may crash after any step and is then retried."""
-    name = f"{plan.PLACES}{source.name}/h"
+    name = f"{plan.POSITION_PREFIX}{source.name}/h"
     events = source.log[source.handled : source.handled + random.randint(1, 8)]
     position = Place.of(name, target.keys.get(name))
     new = plan.fresh([Delivery(each, each.topic, False) for each in events], position)
@@ -86,7 +86,7 @@ def forward(source: Site, target: Site, random: Random) -> None:
         source.handled += len(events)
 
 
-def wrong(seed: int) -> str | None:
+def find_violation(seed: int) -> str | None:
     """Mirror random writes between two sites, and return the violation found, if any."""
     random = Random(seed)
     east, west = Site("east"), Site("west")
@@ -124,7 +124,7 @@ def wrong(seed: int) -> str | None:
 
 def test_sites_converge_without_duplicates() -> None:
     """For every seed, both sites converge and no write is applied twice."""
-    assert [found for seed in range(SEEDS) if (found := wrong(seed))] == []
+    assert [found for seed in range(SEEDS) if (found := find_violation(seed))] == []
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_sites_converge_without_duplicates() -> None:
     [
         ("fresh", lambda deliveries, place: list(deliveries)),  # duplicates after a crash
         ("path_of_change", lambda delivery: []),  # changes echo back to their origin
-        ("is_told", lambda delivery: True),  # relies on a value that is not in the log
+        ("has_new_state", lambda delivery: True),  # relies on a value that is not in the log
         ("steps", lambda items: []),
     ],
 )
@@ -144,7 +144,7 @@ def test_planted_bug_is_detected(
 
     def breaks(seed: int) -> bool:
         try:
-            return wrong(seed) is not None
+            return find_violation(seed) is not None
         except AssertionError:
             return True
 
@@ -154,7 +154,7 @@ def test_planted_bug_is_detected(
 def test_replayed_change_forwards_the_current_value() -> None:
     """A replayed change forwards the key's current state, so it cannot overwrite a newer value."""
     replayed = Delivery(write_event(3, "k", b"old"), "hooks.kv.write_committed", False, fact=9)
-    assert not plan.is_told(replayed)
+    assert not plan.has_new_state(replayed)
     now = plan.change(replayed, {"k": Row("k", b"new", 7)}, NOW_MS)
     assert now == Effect("put", ("k", b"new", None, None))
     assert plan.change(replayed, {"k": None}, NOW_MS) == Effect("delete", ("k", None))

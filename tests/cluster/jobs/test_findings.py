@@ -9,7 +9,7 @@ from hooks.configuration.config import parse_handler
 from tests.cluster.entries import Driver
 
 
-def found(driver: Driver) -> list[str]:
+def finding_details(driver: Driver) -> list[str]:
     check = JobFindings(lambda: driver.machine, lambda: True)
     return [finding.detail for finding in check()]
 
@@ -19,14 +19,14 @@ def test_jobs_without_a_worker_or_handler_are_reported() -> None:
     driver = Driver()
     driver.membership("added_learner", "a", "a:1", [["a", "uid", "a:1", "voter"]])
     driver.do("job.submit", "mail", "send", b"")
-    assert found(driver) == ["queue mail: jobs wait (1), and it has no worker"]
+    assert finding_details(driver) == ["queue mail: jobs wait (1), and it has no worker"]
     table: dict[str, Any] = {"name": "send", "type": "shell", "command": "x", "queue": "mail"}
     handler, _ = parse_handler(table)
     assert handler is not None
     driver.do("hook.register", "a", [[handler.policy(), True, None]])
     driver.do("group.join", "job.mail", "a/1", 10_000)
-    assert found(driver) == []
+    assert finding_details(driver) == []
     driver.do("job.submit", "mail", "sned", b"")
-    assert found(driver) == ["queue mail: no node has a handler for jobs called sned"]
+    assert finding_details(driver) == ["queue mail: no node has a handler for jobs called sned"]
     driver.do("group.join", "job.mail", "a-program", 10_000)
-    assert found(driver) == []
+    assert finding_details(driver) == []

@@ -26,7 +26,7 @@ def code(result: Any) -> str:
     return result.code
 
 
-def unchanged(driver: Driver, name: str, *args: Any) -> str:
+def assert_rejected(driver: Driver, name: str, *args: Any) -> str:
     """Assert that an operation is rejected without side effects, and return the code."""
     driver.entry()  # the very first entry records its version
     before, revision = driver.rows(), driver.machine.revision
@@ -83,12 +83,12 @@ def test_deleting_a_missing_key_does_nothing() -> None:
 def test_an_expected_revision_guards_a_key() -> None:
     """A conditional write requires the key to be at the expected revision, or missing for 0."""
     driver = Driver()
-    assert unchanged(driver, "put", "a", b"1", None, 1) == "revision_mismatch"
+    assert assert_rejected(driver, "put", "a", b"1", None, 1) == "revision_mismatch"
     assert driver.do("put", "a", b"1", None, 0) == 1
-    assert unchanged(driver, "put", "a", b"2", None, 0) == "revision_mismatch"
+    assert assert_rejected(driver, "put", "a", b"2", None, 0) == "revision_mismatch"
     assert driver.do("put", "a", b"2", None, 1) == 2
-    assert unchanged(driver, "delete", "a", 1) == "revision_mismatch"
-    assert unchanged(driver, "delete", "b", 7) == "revision_mismatch"
+    assert assert_rejected(driver, "delete", "a", 1) == "revision_mismatch"
+    assert assert_rejected(driver, "delete", "b", 7) == "revision_mismatch"
     assert driver.do("delete", "b", 0) == 0
     assert driver.do("delete", "a", 2) == 3
 
@@ -151,7 +151,7 @@ def test_invalid_operation_is_rejected(name: str, args: list[Any], expected: str
     """An invalid operation is rejected with an error code and changes nothing."""
     driver = Driver()
     driver.do("put", "a", b"before")
-    assert unchanged(driver, name, *args) == expected
+    assert assert_rejected(driver, name, *args) == expected
 
 
 def test_the_largest_put_is_accepted() -> None:
@@ -222,7 +222,7 @@ def test_failed_condition_rolls_back_the_batch() -> None:
     driver = Driver()
     driver.do("put", "a", b"1")
     batch = [["put", "b", b""], ["put", "a", b"2", None, 1], ["put", "a", b"3", None, 1]]
-    assert unchanged(driver, "batch", batch) == "revision_mismatch"
+    assert assert_rejected(driver, "batch", batch) == "revision_mismatch"
     assert driver.do("put", "c", b"") == 2, "no revision was lost"
     assert driver.do("batch", batch[:2]) == [3, 2]
 
@@ -286,10 +286,10 @@ def test_late_rejection_rolls_back_the_transaction() -> None:
         driver.do("put", f"big/{number}", bytes(VALUE_BYTES_MAX - KEY_BYTES_MAX))
     put = ["put", "a", b""]
     mismatching = [put, ["put", "b", b"", None, 9]]
-    assert unchanged(driver, "txn", [], mismatching) == "revision_mismatch"
+    assert assert_rejected(driver, "txn", [], mismatching) == "revision_mismatch"
     pages = [put, *(["get", f"big/{number}"] for number in range(6))]
     assert 6 * VALUE_BYTES_MAX > TXN_RESULT_BYTES_MAX
-    assert unchanged(driver, "txn", [], pages) == "limit_exceeded"
+    assert assert_rejected(driver, "txn", [], pages) == "limit_exceeded"
     assert driver.do("txn", [["a", "exists", "=", True]], [], None) == [False, []]
 
 

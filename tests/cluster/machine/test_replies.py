@@ -15,7 +15,7 @@ from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 
 
-def ask(driver: Driver, timeout_ms: int = 500, **options: Any) -> Any:
+def send_request(driver: Driver, timeout_ms: int = 500, **options: Any) -> Any:
     """Publish a request as "ann" and return its id."""
     arguments = ["prices.get", "k", b"apples", None, {"h": "v"}, options or None, timeout_ms]
     return driver.do("emit", *arguments, actor="ann")
@@ -31,7 +31,7 @@ def rows(driver: Driver) -> tuple[int, int, int]:
 def test_request_is_an_event_with_a_deadline_header() -> None:
     """A request is an ordinary event with an additional `reply-until` header."""
     driver = Driver()
-    request_id = ask(driver)
+    request_id = send_request(driver)
     (event,) = driver.events()
     assert (event.revision, event.topic, event.payload) == (request_id, "prices.get", b"apples")
     assert event.headers == {"h": "v", "reply-until": str(driver.wall_ms + 500)}
@@ -41,7 +41,7 @@ def test_request_is_an_event_with_a_deadline_header() -> None:
 def test_the_first_reply_wins() -> None:
     """The first reply is stored, and later ones return False and change nothing."""
     driver = Driver()
-    request_id = ask(driver)
+    request_id = send_request(driver)
     assert driver.do("respond", request_id, b"1.20", "text/plain", {"a": "b"}, actor="bob") is True
     assert driver.do("respond", request_id, b"9.99", actor="eve") is False
     found = replies.find(driver.connection, request_id)
@@ -52,7 +52,7 @@ def test_the_first_reply_wins() -> None:
 def test_reply_after_the_deadline_is_refused() -> None:
     """A reply is accepted up to the exact millisecond of the deadline, and not after it."""
     driver = Driver()
-    in_time, late = ask(driver), ask(driver)
+    in_time, late = send_request(driver), send_request(driver)
     driver.wall_ms += 500
     assert driver.do("respond", in_time, b"") is True
     driver.wall_ms += 1
@@ -64,7 +64,11 @@ def test_request_rows_are_always_cleaned_up(tmp_path: Path) -> None:
     """A request's row is removed when its reply is fetched, at the deadline if there is no reply,
     or `REPLY_KEPT_MS` later if the reply is never fetched."""
     driver = Driver(tmp_path / "state.db")
-    fetched, unanswered, unfetched = ask(driver), ask(driver), ask(driver)
+    fetched, unanswered, unfetched = (
+        send_request(driver),
+        send_request(driver),
+        send_request(driver),
+    )
     driver.do("respond", fetched, b"1")
     driver.do("respond", unfetched, b"2")
     assert driver.do("reply.forget", fetched, actor="eve") is False
@@ -85,7 +89,7 @@ def test_request_rows_are_always_cleaned_up(tmp_path: Path) -> None:
 def test_fetched_reply_can_be_kept_for_retries() -> None:
     """A fetched reply can be kept for a client's retry, but never beyond its original expiry."""
     driver = Driver()
-    early, late = ask(driver), ask(driver)
+    early, late = send_request(driver), send_request(driver)
     for request_id in (early, late):
         driver.do("respond", request_id, b"1")
     driver.wall_ms += 100
@@ -101,8 +105,8 @@ def test_fetched_reply_can_be_kept_for_retries() -> None:
 def test_repeated_request_is_deduplicated() -> None:
     """A request is deduplicated by its message id or its session sequence number."""
     driver = Driver()
-    first = ask(driver, message_id="m")
-    assert ask(driver, message_id="m") == first
+    first = send_request(driver, message_id="m")
+    assert send_request(driver, message_id="m") == first
     client = driver.do("session.open")
     arguments = ["t", None, b"", None, None, None, 500]
     repeated = operations.pack(client, 1, "emit", arguments)
@@ -134,8 +138,8 @@ def test_pending_requests_and_replies_are_bounded(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(replies, "REQUESTS_WAITING_MAX", 2)
     monkeypatch.setattr(replies, "REPLIES_BYTES_MAX", 120)
     driver = Driver()
-    first, second = ask(driver), ask(driver)
-    assert ask(driver).code == "limit_exceeded"
+    first, second = send_request(driver), send_request(driver)
+    assert send_request(driver).code == "limit_exceeded"
     assert driver.do("respond", first, b"x" * 80) is True
     assert driver.do("respond", second, b"x" * 80).code == "limit_exceeded"
     assert driver.do("respond", second, b"x") is True
@@ -144,7 +148,7 @@ def test_pending_requests_and_replies_are_bounded(monkeypatch: pytest.MonkeyPatc
 def test_handler_can_reply_through_an_effect() -> None:
     """A handler can reply through an effect, and a late reply returns False instead of failing."""
     driver = Driver()
-    request_id = ask(driver)
+    request_id = send_request(driver)
     machine = driver.machine
     machine._apply.begin(9, driver.wall_ms, driver.elapsed_ms, machine.revision)
     machine._apply.version = operations.VERSION

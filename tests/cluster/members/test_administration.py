@@ -16,7 +16,7 @@ from cluster.raft.stock import Message
 from tests.raft.ensemble import Ensemble
 
 
-class Offices:
+class AdminCluster:
     """An `Administration` for each node of a cluster led by `a`, and the messages between them."""
 
     def __init__(self, voters: str = "abc", outsiders: str = "d") -> None:
@@ -72,7 +72,7 @@ class Offices:
 @pytest.mark.parametrize("at", ["a", "b"])
 def test_a_member_is_added_promoted_and_removed(at: str) -> None:
     """A member can be added, promoted and removed through the leader or a follower."""
-    admins = Offices()
+    admins = AdminCluster()
     admins.met("d")
     core = admins.nodes.core("a")
     for request, role in (("add", "learner"), ("promote", "voter"), ("remove", None)):
@@ -89,7 +89,7 @@ def test_a_member_is_added_promoted_and_removed(at: str) -> None:
 def test_isolated_leader_does_not_reject_from_stale_membership() -> None:
     """An isolated leader returns `NotLeader` instead of a rejection, as its member list may be
     stale."""
-    admins = Offices()
+    admins = AdminCluster()
     responses = admins.ask("a", "remove", "x")
     assert responses == []  # no response until a quorum confirms its leadership
     admins.deliver()
@@ -103,7 +103,7 @@ def test_isolated_leader_does_not_reject_from_stale_membership() -> None:
 
 def test_explicit_address_overrides_the_advertised_one() -> None:
     """A new member gets the address in the request, or else the one it advertised."""
-    admins = Offices(outsiders="de")
+    admins = AdminCluster(outsiders="de")
     for name, given, expected in (("d", "", "d:1"), ("e", "elsewhere:9", "elsewhere:9")):
         admins.met(name)
         admins.ask("a", "add", name, given)
@@ -115,7 +115,7 @@ def test_explicit_address_overrides_the_advertised_one() -> None:
 
 def test_unknown_node_cannot_be_added() -> None:
     """Adding a node whose uid is unknown fails with an error that says what to do."""
-    admins = Offices()
+    admins = AdminCluster()
     responses = admins.ask("b", "add", "d")
     admins.deliver()
     (response,) = responses
@@ -138,7 +138,7 @@ def test_forwarded_rejection_keeps_its_reason(
     request_name: str, name: str | None, reason: str
 ) -> None:
     """A rejection has the same reason whether the request went to the leader or a follower."""
-    admins = Offices()
+    admins = AdminCluster()
     for at in "ab":
         responses = admins.ask(at, request_name, name)
         admins.deliver()
@@ -149,7 +149,7 @@ def test_forwarded_rejection_keeps_its_reason(
 
 def test_leadership_transfer_works_through_a_follower() -> None:
     """A transfer requested through a follower makes the named node leader and gets a response."""
-    admins = Offices()
+    admins = AdminCluster()
     responses = admins.ask("b", "transfer", "c")
     admins.deliver()
     admins.nodes.pass_time(0.1)
@@ -160,7 +160,7 @@ def test_leadership_transfer_works_through_a_follower() -> None:
 
 def test_request_fails_without_a_leader() -> None:
     """A node without a leader fails the request with the definite error `NoLeader`."""
-    admins = Offices()
+    admins = AdminCluster()
     admins.nodes.isolate("b")
     admins.nodes.pass_time(1.0)
     assert [type(response) for response in admins.ask("b", "remove", "c")] == [NoLeader]
@@ -168,7 +168,7 @@ def test_request_fails_without_a_leader() -> None:
 
 def test_former_leader_responds_with_not_leader() -> None:
     """A request that reaches a former leader fails with the definite error `NotLeader`."""
-    admins = Offices()
+    admins = AdminCluster()
     responses = admins.ask("b", "remove", "c")
     admins.nodes.favour("c")
     transferred: list[object] = []
@@ -184,7 +184,7 @@ def test_former_leader_responds_with_not_leader() -> None:
 def test_a_broken_session_leaves_the_outcome_unknown() -> None:
     """Losing the link to the leader reports an unknown outcome once, and a late response is
     ignored."""
-    admins = Offices()
+    admins = AdminCluster()
     responses = admins.ask("b", "remove", "c")
     admins["b"].link_down("c")
     assert responses == []
@@ -197,7 +197,7 @@ def test_a_broken_session_leaves_the_outcome_unknown() -> None:
 
 def test_unsolicited_response_is_ignored() -> None:
     """An unsolicited response is dropped, and other message types are left to other handlers."""
-    admins = Offices()
+    admins = AdminCluster()
     assert admins["a"].receive("b", {"type": "admin_reply", "id": 99, "error": None, "result": 1})
     assert not admins["a"].receive("b", {"type": "timeout_now", "term": 1})
 
@@ -205,7 +205,7 @@ def test_unsolicited_response_is_ignored() -> None:
 def test_member_address_is_updated_unless_the_leader_reaches_it() -> None:
     """Any node can report a member's new address, unless the leader reaches it at the current
     one."""
-    admins = Offices()
+    admins = AdminCluster()
     responses = admins.ask("b", "move", "c", "elsewhere:1")
     admins.deliver()
     assert isinstance(responses[0], int)
@@ -221,7 +221,7 @@ def test_member_address_is_updated_unless_the_leader_reaches_it() -> None:
 
 def test_invalid_address_is_rejected_before_it_is_proposed() -> None:
     """An invalid address is rejected before it is proposed, as it would stay in the log forever."""
-    admins = Offices()
+    admins = AdminCluster()
     admins.met("d")
     responses = admins.ask("a", "add", "d", "127.0.0..1:7501")
     admins.deliver()

@@ -13,7 +13,9 @@ def hello(name: str, uid: str | None = None, belongs: ClusterIdentity | None = N
     return Hello(name, uid or f"uid-{name}", f"{name}:1", cluster_id, founders, [], 0)
 
 
-def gathering(name: str, *met: Hello, peers: dict[str, str] | None = None) -> Bootstrap:
+def bootstrap_after_meeting(
+    name: str, *met: Hello, peers: dict[str, str] | None = None
+) -> Bootstrap:
     bootstrap = Bootstrap(name, f"uid-{name}", f"{name}:1", PEERS if peers is None else peers)
     for other in met:
         bootstrap.meet(other)
@@ -21,7 +23,7 @@ def gathering(name: str, *met: Hello, peers: dict[str, str] | None = None) -> Bo
 
 
 def formed(peers: dict[str, str] | None = None) -> ClusterIdentity:
-    identity = gathering("a", hello("b"), hello("c"), peers=peers).decide(joins=False)
+    identity = bootstrap_after_meeting("a", hello("b"), hello("c"), peers=peers).decide(joins=False)
     assert identity is not None
     return identity
 
@@ -29,15 +31,15 @@ def formed(peers: dict[str, str] | None = None) -> ClusterIdentity:
 def test_initial_members_agree_on_the_cluster_identity() -> None:
     """Initial members compute the same cluster identity, whatever order they meet in."""
     identity = formed()
-    assert gathering("b", hello("c"), hello("a")).decide(joins=False) == identity
-    assert gathering("c", hello("b"), hello("a")).decide(joins=False) == identity
+    assert bootstrap_after_meeting("b", hello("c"), hello("a")).decide(joins=False) == identity
+    assert bootstrap_after_meeting("c", hello("b"), hello("a")).decide(joins=False) == identity
     assert identity.founders == [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
 
 
 def test_bootstrap_waits_for_all_peers() -> None:
     """Bootstrap waits for all peers, not a majority, as a missing one may already have a
     cluster."""
-    waiting = gathering("a", hello("c"))
+    waiting = bootstrap_after_meeting("a", hello("c"))
     assert waiting.missing == ["b"]
     assert waiting.decide(joins=False) is None
     waiting.meet(hello("z"))
@@ -50,14 +52,14 @@ def test_bootstrap_waits_for_all_peers() -> None:
 def test_single_node_forms_its_own_cluster() -> None:
     """A node whose peer list is empty or names only itself forms a single-node cluster."""
     for peers in ({}, {"a": "a:1"}):
-        identity = gathering("a", peers=peers).decide(joins=False)
+        identity = bootstrap_after_meeting("a", peers=peers).decide(joins=False)
         assert identity is not None
         assert identity.founders == [["a", "uid-a", "a:1", "voter"]]
 
 
 def test_wiped_directory_changes_the_cluster_id() -> None:
     """The cluster id depends on names and uids, so wiped nodes never recreate the old cluster."""
-    again = gathering("a", hello("b"), hello("c", "wiped")).decide(joins=False)
+    again = bootstrap_after_meeting("a", hello("b"), hello("c", "wiped")).decide(joins=False)
     assert again is not None
     assert again.cluster_id != formed().cluster_id
 
@@ -65,7 +67,7 @@ def test_wiped_directory_changes_the_cluster_id() -> None:
 def test_node_adopts_the_existing_cluster_of_a_peer() -> None:
     """A node adopts a peer's existing cluster without waiting for the others, even after a wipe."""
     identity = formed()
-    late = gathering("c", hello("b", belongs=identity))
+    late = bootstrap_after_meeting("c", hello("b", belongs=identity))
     assert late.decide(joins=False) == identity
     wiped = Bootstrap("c", "wiped", "c:1", PEERS)
     wiped.meet(hello("a"))
@@ -75,7 +77,7 @@ def test_node_adopts_the_existing_cluster_of_a_peer() -> None:
 
 def test_joining_node_never_forms_a_cluster() -> None:
     """A joining node never forms a cluster, so a fully wiped cluster waits for an operator."""
-    joining = gathering("a", hello("b"), hello("c"))
+    joining = bootstrap_after_meeting("a", hello("b"), hello("c"))
     assert joining.decide(joins=True) is None
     joining.meet(hello("b", belongs=formed()))
     assert joining.decide(joins=True) == formed()
@@ -84,9 +86,12 @@ def test_joining_node_never_forms_a_cluster() -> None:
 def test_nodes_outside_the_peer_list_are_ignored() -> None:
     """A node with a peer list ignores the cluster identity of nodes that are not on it."""
     other = ClusterIdentity("other", [["z", "uid-z", "z:1", "voter"]])
-    bootstrap = gathering("a", hello("z", belongs=other))
+    bootstrap = bootstrap_after_meeting("a", hello("z", belongs=other))
     assert bootstrap.decide(joins=False) is None
     bootstrap.meet(hello("b"))
     bootstrap.meet(hello("c"))
     assert bootstrap.decide(joins=False) == formed()
-    assert gathering("d", hello("z", belongs=other), peers={}).decide(joins=True) == other
+    assert (
+        bootstrap_after_meeting("d", hello("z", belongs=other), peers={}).decide(joins=True)
+        == other
+    )

@@ -113,7 +113,7 @@ def test_json_layouts_and_encodings_are_accepted(text: str, encoding: str) -> No
     assert _pairs(_json(text.encode(encoding))) == BLUE
 
 
-class _Pieces(io.BytesIO):
+class _ChunkedStream(io.BytesIO):
     """A stream that returns only a few bytes per read, like a pipe."""
 
     def read1(self, size: int | None = -1, /) -> bytes:
@@ -123,7 +123,7 @@ class _Pieces(io.BytesIO):
 def test_array_is_parsed_incrementally() -> None:
     """An array parses from small chunks, and each value reports the line on which it starts."""
     data = json.dumps([{"n": n, "text": "é" * n} for n in range(50)], indent=1, ensure_ascii=False)
-    found = list(documents(texts(_Pieces(data.encode()))))
+    found = list(documents(texts(_ChunkedStream(data.encode()))))
     assert [each.value for each in found] == json.loads(data)
     assert [each.line for each in found] == [2 + 4 * n for n in range(50)]
     assert json.loads(found[3].text) == found[3].value

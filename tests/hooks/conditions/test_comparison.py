@@ -14,9 +14,9 @@ VALUES = [
     *(0, 1, 7, 2**53, 2**63 - 1, 2**63, 2**64, -1, -(2**63)), *(None, True, False, 7.0, 0.5),
     *("", "a", "ab", "b", "7", "é", "\ud800", '"', "a" * 5_000), *([], [7], {}, {"a": 1}),
 ]  # fmt: skip
-WRITTEN = ["0", "7", "007", "7u", "7.0", "0x7", "true", "null", '""', '"a"', "r'b'", '"7"', '"é"']
-SIGNS = ["==", "!=", "<", "<=", ">", ">="]
-COMPARISONS = [f"json.there {sign} {other}" for sign in SIGNS for other in WRITTEN]
+LITERALS = ["0", "7", "007", "7u", "7.0", "0x7", "true", "null", '""', '"a"', "r'b'", '"7"', '"é"']
+OPERATORS = ["==", "!=", "<", "<=", ">", ">="]
+COMPARISONS = [f"json.there {sign} {other}" for sign in OPERATORS for other in LITERALS]
 METHODS = [
     f'json.there.{method}("{other}")'
     for method in ("startsWith", "endsWith", "contains")
@@ -25,14 +25,14 @@ METHODS = [
 PLAIN = ["json.there", "json.absent", *METHODS]
 
 
-def said(text: str) -> list[bool | str]:
+def results_for(text: str) -> list[bool | str]:
     """Return the condition's result for each of `VALUES`."""
     condition = Condition(text)
     results = [condition.decide(written({"there": value})) for value in VALUES]
     return ["failed" if isinstance(each, ConditionFailed) else each for each in results]
 
 
-def is_taken(text: str) -> bool:
+def uses_fast_path(text: str) -> bool:
     (clause,) = clauses_of(text, str)
     return comparison(clause, str) is not None
 
@@ -41,9 +41,9 @@ def is_taken(text: str) -> bool:
     "texts",
     [
         COMPARISONS,
-        [f"size(json.there) {sign} {other}" for sign in SIGNS for other in WRITTEN],
+        [f"size(json.there) {sign} {other}" for sign in OPERATORS for other in LITERALS],
         [*PLAIN, *(f"!{text}" for text in PLAIN)],
-        [f"json.there == {one} || json.there > {other}" for one in WRITTEN for other in WRITTEN],
+        [f"json.there == {one} || json.there > {other}" for one in LITERALS for other in LITERALS],
         [f"{one} || {other}" for one in PLAIN for other in METHODS],
     ],
     ids=["comparisons", "sizes", "methods", "either", "either_method"],
@@ -52,7 +52,7 @@ def test_fast_path_agrees_with_the_library(texts: list[str]) -> None:
     """The fast path returns the library's result for every combination of literal and value."""
     for text in texts:
         if problem(text) is None:
-            assert said(text) == said(f"({text})"), text
+            assert results_for(text) == results_for(f"({text})"), text
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_fast_path_agrees_with_the_library(texts: list[str]) -> None:
 )
 def test_common_clauses_use_the_fast_path(text: str) -> None:
     """Boolean fields and comparisons of one field with a literal are evaluated in Python."""
-    assert is_taken(text)
+    assert uses_fast_path(text)
 
 
 @pytest.mark.parametrize(
@@ -99,4 +99,4 @@ def test_common_clauses_use_the_fast_path(text: str) -> None:
 )
 def test_other_clauses_use_the_library(text: str) -> None:
     """A clause that only resembles a simple comparison is left to the library."""
-    assert not is_taken(text)
+    assert not uses_fast_path(text)

@@ -11,18 +11,18 @@ from tests.hooks.conditions.test_conditions import written
 
 ERROR = "error"
 Value = bool | int | str | list[int] | None
-Facts = dict[str, Value]
+Variables = dict[str, Value]
 
 
 class Expression(NamedTuple):
     """The source text of an expression, and a function that computes its expected value."""
 
     text: str
-    meaning: Callable[[Facts], object]  # a value, or ERROR
+    meaning: Callable[[Variables], object]  # a value, or ERROR
 
 
 NAMES = ("n", "m", "s", "flag", "nothing", "empty", "list")
-FACTS = st.fixed_dictionaries(
+VARIABLES = st.fixed_dictionaries(
     {
         "n": st.integers(-(2**63), 2**64 - 1) | st.integers(-3, 3),
         "m": st.integers(-3, 3),
@@ -49,12 +49,12 @@ def compared(operator: str, left: object, right: object) -> object:
     return {"<": below, "<=": below or equal, ">": not (below or equal), ">=": not below}[operator]
 
 
-def fact(name: str) -> Expression:
+def json_field(name: str) -> Expression:
     return Expression(f"json.{name}", lambda facts: facts.get(name, ERROR))
 
 
 def comparison(operator: str, left: Expression, right: Expression) -> Expression:
-    def meaning(facts: Facts) -> object:
+    def meaning(facts: Variables) -> object:
         one, other = left.meaning(facts), right.meaning(facts)
         return ERROR if ERROR in (one, other) else compared(operator, one, other)
 
@@ -64,7 +64,7 @@ def comparison(operator: str, left: Expression, right: Expression) -> Expression
 def joined(operator: str, left: Expression, right: Expression) -> Expression:
     decides = operator == "||"
 
-    def meaning(facts: Facts) -> object:
+    def meaning(facts: Variables) -> object:
         both = [left.meaning(facts), right.meaning(facts)]
         if any(value is decides for value in both):
             return decides
@@ -74,7 +74,7 @@ def joined(operator: str, left: Expression, right: Expression) -> Expression:
 
 
 def negated(inner: Expression) -> Expression:
-    def meaning(facts: Facts) -> object:
+    def meaning(facts: Variables) -> object:
         value = inner.meaning(facts)
         return not value if isinstance(value, bool) else ERROR
 
@@ -82,7 +82,7 @@ def negated(inner: Expression) -> Expression:
 
 
 def chosen(condition: Expression, left: Expression, right: Expression) -> Expression:
-    def meaning(facts: Facts) -> object:
+    def meaning(facts: Variables) -> object:
         value = condition.meaning(facts)
         if not isinstance(value, bool):
             return ERROR
@@ -91,8 +91,8 @@ def chosen(condition: Expression, left: Expression, right: Expression) -> Expres
     return Expression(f"({condition.text}) ? ({left.text}) : ({right.text})", meaning)
 
 
-def asked_of_each(macro: str, bound: int) -> Expression:
-    def meaning(facts: Facts) -> object:
+def list_macro(macro: str, bound: int) -> Expression:
+    def meaning(facts: Variables) -> object:
         items = facts["list"]
         assert isinstance(items, list)
         count = sum(item > bound for item in items)
@@ -110,12 +110,12 @@ def constant(value: int | str | bool) -> Expression:
     return Expression(str(value) if kind(value) == "number" else text, lambda facts: value)
 
 
-OPERANDS = st.sampled_from(NAMES).map(fact) | (
+OPERANDS = st.sampled_from(NAMES).map(json_field) | (
     st.integers(-3, 3) | st.sampled_from(("a", "b")) | st.booleans()
 ).map(constant)
 SIMPLE = (
     st.builds(comparison, st.sampled_from(("==", "!=", "<", "<=", ">", ">=")), OPERANDS, OPERANDS)
-    | st.builds(asked_of_each, st.sampled_from(("all", "exists", "exists_one")), st.integers(-3, 3))
+    | st.builds(list_macro, st.sampled_from(("all", "exists", "exists_one")), st.integers(-3, 3))
     | st.sampled_from(NAMES).map(has)
     | OPERANDS
 )
@@ -131,8 +131,8 @@ EXPRESSIONS = st.recursive(
 
 
 @settings(max_examples=400)
-@given(EXPRESSIONS, FACTS)
-def test_conditions_agree_with_the_model(expression: Expression, facts: Facts) -> None:
+@given(EXPRESSIONS, VARIABLES)
+def test_conditions_agree_with_the_model(expression: Expression, facts: Variables) -> None:
     """Nested expressions are true, false or an error exactly when they are in the model."""
     # A non-boolean result is an error, which is found at parse time if no variable is used.
     expected = expression.meaning(facts)
@@ -148,8 +148,10 @@ def test_conditions_agree_with_the_model(expression: Expression, facts: Facts) -
 
 
 @settings(max_examples=200)
-@given(st.lists(EXPRESSIONS, min_size=1, max_size=4), FACTS)
-def test_splitting_into_clauses_preserves_the_result(parts: list[Expression], facts: Facts) -> None:
+@given(st.lists(EXPRESSIONS, min_size=1, max_size=4), VARIABLES)
+def test_splitting_into_clauses_preserves_the_result(
+    parts: list[Expression], facts: Variables
+) -> None:
     """Evaluating a condition clause by clause gives the same result as evaluating it as a whole."""
     text = " && ".join(f"({part.text})" for part in parts)
     if problem(text) is not None:

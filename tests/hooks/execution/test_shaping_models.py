@@ -52,7 +52,9 @@ def simulate(events: list[tuple[int, str]], takes_ms: int, **keys: object) -> li
     return started
 
 
-def of_keys(events: list[tuple[int, str]], takes_ms: int, keys: str, wait: "Wait") -> list[Started]:
+def model_per_key(
+    events: list[tuple[int, str]], takes_ms: int, keys: str, wait: "Wait"
+) -> list[Started]:
     """Model debounce or throttle: start only the newest waiting event of each key."""
     started: list[Started] = []
     pending: dict[str, list[tuple[int, int]]] = {key: [] for key in keys}  # (arrival, revision)
@@ -92,7 +94,7 @@ def test_debounce_matches_the_model(
     longest_ms = calm_ms + more_ms
     seen = simulate(events, takes_ms, debounce_ms=calm_ms, debounce_ms_max=longest_ms)
     wait = Wait(calm_ms=calm_ms, longest_ms=longest_ms)
-    assert sorted(seen) == sorted(of_keys(events, takes_ms, "abc", wait))
+    assert sorted(seen) == sorted(model_per_key(events, takes_ms, "abc", wait))
 
 
 @given(arrivals, st.integers(1, 20), st.integers(1, 30))
@@ -102,10 +104,10 @@ def test_throttle_matches_the_model(
 ) -> None:
     """As in the model, a key's first event starts at once and its newest after the interval."""
     seen = simulate(events, takes_ms, throttle_ms=apart_ms)
-    assert sorted(seen) == sorted(of_keys(events, takes_ms, "abc", Wait(apart_ms=apart_ms)))
+    assert sorted(seen) == sorted(model_per_key(events, takes_ms, "abc", Wait(apart_ms=apart_ms)))
 
 
-def in_batches(
+def model_batches(
     events: list[tuple[int, str]], takes_ms: int, batch_max: int, wait_ms: int
 ) -> list[Started]:
     """Model batching: a batch takes the waiting events of keys that are not busy."""
@@ -136,7 +138,7 @@ def test_batching_matches_the_model(
 ) -> None:
     """Batching starts the same batches at the same times as the model."""
     seen = simulate(events, takes_ms, batch_max=batch_max, batch_wait_ms=wait_ms)
-    assert seen == in_batches(events, takes_ms, batch_max, wait_ms)
+    assert seen == model_batches(events, takes_ms, batch_max, wait_ms)
 
 
 @given(
@@ -221,7 +223,7 @@ def test_recent_keys_evicts_only_the_oldest(puts: list[tuple[int, int]]) -> None
             assert recent.get(each) == order[each] or order[each] <= now - 1
 
 
-class DumbBreaker:
+class ModelBreaker:
     """A model breaker that records every attempt since its last state change, and the outcomes."""
 
     def __init__(self, failures_max: int, open_ms: int) -> None:
@@ -268,7 +270,7 @@ def test_breaker_matches_the_model(
     failures_max: int, open_ms: int, steps: list[tuple[int, int, bool | None]]
 ) -> None:
     """The breaker admits the same attempts as the model, however they overlap and end."""
-    breaker, model = Breaker(), DumbBreaker(failures_max, open_ms)
+    breaker, model = Breaker(), ModelBreaker(failures_max, open_ms)
     running: list[tuple[int, int]] = []  # number, epoch
     now_ms = number = 0
     for pause_ms, which, failed in steps:

@@ -87,7 +87,7 @@ def test_ordinary_job_payload_has_the_usual_limit() -> None:
     assert refused.code == "limit_exceeded"
 
 
-MADE_UP = {
+MALFORMED = {
     "nothing": b"",
     "no msgpack": b"\xc1",
     "text": b"text",
@@ -96,7 +96,7 @@ MADE_UP = {
 }
 
 
-@pytest.mark.parametrize("payload", MADE_UP.values(), ids=MADE_UP)
+@pytest.mark.parametrize("payload", MALFORMED.values(), ids=MALFORMED)
 def test_malformed_event_payload_is_rejected(payload: bytes) -> None:
     """A job's payload is external input, so a malformed event in it raises `ValueError`."""
     with pytest.raises(ValueError, match="not a cluster event"):

@@ -33,12 +33,12 @@ def register(driver: Driver, node: str, *policies: dict[str, Any]) -> Any:
     return driver.do("hook.register", node, [[item, True, None] for item in policies])
 
 
-def known(driver: Driver, name: str = "audit") -> Registration:
+def registration_of(driver: Driver, name: str = "audit") -> Registration:
     """Return a handler's registration."""
     return registrations.load(driver.connection)[name]
 
 
-def told(driver: Driver) -> list[tuple[Any, ...]]:
+def hook_events(driver: Driver) -> list[tuple[Any, ...]]:
     """Return each `hooks.hook.*` event as the last segment of its topic followed by its data."""
     return [
         (event.topic.removeprefix("hooks.hook."), *event.data)
@@ -71,11 +71,11 @@ def test_a_handler_is_registered_once() -> None:
     assert register(driver, "a", policy()) == [["audit", 1, "registered", None]]
     assert register(driver, "b", policy()) == [["audit", 1, "same", None]]
     assert register(driver, "b", policy()) == [["audit", 1, "same", None]]
-    found = known(driver)
+    found = registration_of(driver)
     assert found.policy == policy()
     assert (found.version, found.enabled, found.removed, found.revision) == (1, True, False, 1)
     assert found.nodes == {"a": (True, None), "b": (True, None)}
-    assert told(driver) == [("registered", "audit", 1, "a", "registered")]
+    assert hook_events(driver) == [("registered", "audit", 1, "a", "registered")]
 
 
 def test_definition_can_be_rebuilt_from_the_registered_policy() -> None:
@@ -87,8 +87,8 @@ def test_definition_can_be_rebuilt_from_the_registered_policy() -> None:
     )  # fmt: skip
     register(driver, "a", mine.policy())
     other = HandlerDefinition(name="audit", pattern=Pattern("x"), type=HandlerType.SHELL)
-    assert other.with_policy(known(driver).policy).policy() == mine.policy()
-    assert HandlerDefinition.of_policy(known(driver).policy).policy() == mine.policy()
+    assert other.with_policy(registration_of(driver).policy).policy() == mine.policy()
+    assert HandlerDefinition.of_policy(registration_of(driver).policy).policy() == mine.policy()
 
 
 def test_change_counter_rises_only_on_a_change() -> None:
@@ -122,19 +122,19 @@ def test_the_last_policy_of_a_version_wins_and_an_older_version_does_not() -> No
     register(driver, "a", policy(version=2))
     changed = register(driver, "b", policy(version=2, timeout_ms=900))
     assert changed == [["audit", 2, "registered", None]]
-    assert known(driver).policy["timeout_ms"] == 900
-    assert known(driver).nodes == {"a": (False, None), "b": (True, None)}
+    assert registration_of(driver).policy["timeout_ms"] == 900
+    assert registration_of(driver).nodes == {"a": (False, None), "b": (True, None)}
     ((name, version, status, reason),) = register(driver, "c", policy(version=1, retry_count=0))
     assert (name, version, status) == ("audit", 2, "kept")
     assert reason == "version 2 is in force; this node has version 1"
-    assert known(driver).policy["retry_count"] == 3
-    assert not known(driver).nodes["c"].same
+    assert registration_of(driver).policy["retry_count"] == 3
+    assert not registration_of(driver).nodes["c"].same
     register(driver, "a", policy(version=3))
-    assert told(driver)[1:] == [
+    assert hook_events(driver)[1:] == [
         ("registered", "audit", 2, "b", "changed"),
         ("registered", "audit", 3, "a", "changed"),
     ]
-    assert known(driver).revision == 3
+    assert registration_of(driver).revision == 3
 
 
 def test_older_node_does_not_remove_unknown_policy_keys() -> None:
@@ -144,8 +144,8 @@ def test_older_node_does_not_remove_unknown_policy_keys() -> None:
     register(driver, "a", policy())
     assert register(driver, "b", newer) == [["audit", 1, "registered", None]]
     assert register(driver, "a", policy()) == [["audit", 1, "same", None]]
-    assert known(driver).policy == newer
-    assert known(driver).nodes == {"a": (True, None), "b": (True, None)}
+    assert registration_of(driver).policy == newer
+    assert registration_of(driver).nodes == {"a": (True, None), "b": (True, None)}
 
 
 def test_true_and_one_are_different_policy_values() -> None:
@@ -170,7 +170,7 @@ def test_partition_count_cannot_change_while_the_group_exists() -> None:
     define(driver, "hook.audit")
     ((_, _, status, reason),) = register(driver, "b", policy(partitions=8, timeout_ms=7))
     assert (status, reason) == ("kept", 'partitions: group "hook.audit" has 16 for ever')
-    assert known(driver).policy == policy()
+    assert registration_of(driver).policy == policy()
     driver.do("group.remove", "hook.audit")
     assert register(driver, "b", policy(partitions=8))[0][2] == "registered"
 
@@ -183,17 +183,17 @@ def test_removed_handler_does_not_block_retention() -> None:
     register(driver, "b", policy())
     define(driver, "hook.audit")
     register(driver, "a")
-    assert not known(driver).removed
+    assert not registration_of(driver).removed
     register(driver, "b", policy("other"))
-    assert known(driver).removed
-    assert known(driver).nodes == {}
+    assert registration_of(driver).removed
+    assert registration_of(driver).nodes == {}
     assert not is_protected(driver, "hook.audit")
     define(driver, "hook.audit")
     assert not is_protected(driver, "hook.audit")
     assert register(driver, "a", policy()) == [["audit", 1, "registered", None]]
-    assert not known(driver).removed
+    assert not registration_of(driver).removed
     assert is_protected(driver, "hook.audit")
-    assert [item for item in told(driver) if item[1] == "audit"] == [
+    assert [item for item in hook_events(driver) if item[1] == "audit"] == [
         ("registered", "audit", 1, "a", "registered"),
         ("removed", "audit", "b"),
         ("registered", "audit", 1, "a", "back"),
@@ -209,7 +209,7 @@ def test_older_version_restores_a_removed_handler_with_its_newer_policy() -> Non
     ((_, version, status, _),) = register(driver, "a", policy(version=1))
     assert (version, status) == (2, "kept")
     assert is_protected(driver, "hook.audit")
-    assert told(driver)[-1] == ("registered", "audit", 2, "a", "back")
+    assert hook_events(driver)[-1] == ("registered", "audit", 2, "a", "back")
 
 
 def test_policy_change_keeps_the_operators_retention_setting() -> None:
@@ -247,7 +247,7 @@ def test_retention_does_not_wait_for_a_node_without_the_handler() -> None:
     register(driver, "b", each)
     assert is_protected(driver, "hook.audit@c")
     register(driver, "b")
-    assert not known(driver).removed
+    assert not registration_of(driver).removed
     assert is_protected(driver, "hook.audit@a")
     assert not is_protected(driver, "hook.audit@b")
     register(driver, "c")
@@ -266,7 +266,10 @@ def test_disabled_handler_keeps_its_position() -> None:
     define(driver, "hook.audit@b")
     assert is_held(driver, "hook.audit@a")
     assert is_held(driver, "hook.audit@b")
-    assert (known(driver).enabled, known(driver).disabled_reason) == (False, "too loud")
+    assert (registration_of(driver).enabled, registration_of(driver).disabled_reason) == (
+        False,
+        "too loud",
+    )
     refused = driver.do("group.resume", "hook.audit@a")
     assert refused.code == "handler_disabled"
     driver.do("publish", "orders.created", "k", b"")
@@ -279,8 +282,11 @@ def test_disabled_handler_keeps_its_position() -> None:
     assert before["partitions"] == after["partitions"]
     assert (after["paused"], after["held"]) == (False, False)
     assert not is_held(driver, "hook.audit@b")
-    assert (known(driver).enabled, known(driver).disabled_reason) == (True, None)
-    assert told(driver)[1:] == [("disabled", "audit", "too loud"), ("enabled", "audit")]
+    assert (registration_of(driver).enabled, registration_of(driver).disabled_reason) == (
+        True,
+        None,
+    )
+    assert hook_events(driver)[1:] == [("disabled", "audit", "too loud"), ("enabled", "audit")]
     assert driver.events()[1].actor == "alice"
 
 
@@ -288,13 +294,13 @@ def test_disabled_handler_stays_disabled_when_changed_or_restored() -> None:
     """The `enabled` setting in a file applies only when a handler is first registered."""
     driver = Driver()
     driver.do("hook.register", "a", [[policy(), False, None]])
-    assert not known(driver).enabled
+    assert not registration_of(driver).enabled
     define(driver, "hook.audit")
     assert is_held(driver, "hook.audit")
     register(driver, "a", policy(version=2))
     register(driver, "a")
     register(driver, "a", policy(version=2))
-    assert not known(driver).enabled
+    assert not registration_of(driver).enabled
     assert is_held(driver, "hook.audit")
 
 
@@ -362,16 +368,16 @@ def test_removing_a_member_removes_its_registrations() -> None:
         define(driver, group)
     driver.membership("removed", "c", "c:1", MEMBERS[:2])
     assert groups.names(driver.connection) == ["hook.own", "hook.shared@b", "readers@c"]
-    assert known(driver, "own").removed
-    assert known(driver, "shared").nodes == {"b": (True, None)}
-    assert told(driver)[-1] == ("removed", "own", "c")
+    assert registration_of(driver, "own").removed
+    assert registration_of(driver, "shared").nodes == {"b": (True, None)}
+    assert hook_events(driver)[-1] == ("removed", "own", "c")
     late = register(driver, "c", own)
     assert late.code == "unknown_member"
     assert driver.do("hook.settings", {}, "c").code == "unknown_member"
     assert driver.do("hook.settings", {"publish_topics": ["x"]}) == [
         ["publish_topics", ["x"], "same"]
     ]
-    assert known(driver, "own").removed
+    assert registration_of(driver, "own").removed
 
 
 def test_load_problem_is_reported_once_and_stored() -> None:
@@ -379,11 +385,11 @@ def test_load_problem_is_reported_once_and_stored() -> None:
     driver = Driver()
     for _ in range(2):
         driver.do("hook.register", "a", [[policy(), True, "no module named audit"]])
-    assert known(driver).nodes == {"a": (True, "no module named audit")}
+    assert registration_of(driver).nodes == {"a": (True, "no module named audit")}
     driver.do("hook.register", "a", [[policy(), True, None]])
     driver.do("hook.register", "a", [[policy(), True, "é" * PROBLEM_BYTES_MAX]])
-    assert known(driver).nodes["a"].problem == "é" * (PROBLEM_BYTES_MAX // 2)
-    problems = [item[1:] for item in told(driver) if item[0] == "load_failed"]
+    assert registration_of(driver).nodes["a"].problem == "é" * (PROBLEM_BYTES_MAX // 2)
+    problems = [item[1:] for item in hook_events(driver) if item[0] == "load_failed"]
     assert problems == [
         ("audit", "a", "no module named audit"),
         ("audit", "a", "é" * (PROBLEM_BYTES_MAX // 2)),
@@ -399,15 +405,15 @@ def test_unreadable_handlers_and_modules_are_reported_by_name() -> None:
         ["audit", 1, "kept", "line 3: no value"],
         ["my hooks/broken.py", 0, "kept", "SyntaxError"],
     ]
-    assert not known(driver).removed
-    assert known(driver).nodes == {"a": (False, "line 3: no value")}
+    assert not registration_of(driver).removed
+    assert registration_of(driver).nodes == {"a": (False, "line 3: no value")}
     found = registrations.load_problems(driver.connection)
     assert found == [LoadProblem("a", "my hooks/broken.py", "SyntaxError")]
-    assert [item[0] for item in told(driver)] == ["registered", "load_failed", "load_failed"]
+    assert [item[0] for item in hook_events(driver)] == ["registered", "load_failed", "load_failed"]
     register(driver, "a")
     assert registrations.load_problems(driver.connection) == []
     driver.do("hook.register", "a", [["audit", True, "line 3: no value"]])
-    assert not known(driver).removed
+    assert not registration_of(driver).removed
 
 
 def nested(depth: int) -> Any:
@@ -501,7 +507,7 @@ def test_disable_reason_must_be_a_short_string(reason: Any) -> None:
     driver = Driver()
     register(driver, "a", policy())
     assert driver.do("hook.disable", "audit", reason).code == "malformed"
-    assert known(driver).enabled
+    assert registration_of(driver).enabled
 
 
 def test_trigger_matches_registered_handlers() -> None:

@@ -31,7 +31,9 @@ def with_handler() -> Driver:
     return driver
 
 
-def both(key: str | None, payload: bytes, content_type: str | None) -> tuple[Delivery, Delivery]:
+def published_and_triggered(
+    key: str | None, payload: bytes, content_type: str | None
+) -> tuple[Delivery, Delivery]:
     """Return the deliveries of the same event, once published and once triggered by one actor."""
     driver = with_handler()
     event = ("orders.created", key, payload, content_type)
@@ -46,8 +48,8 @@ def test_triggered_event_has_the_shape_of_a_published_one(
     payload: bytes, content_type: str | None
 ) -> None:
     """A triggered event differs from a published one only in its position and `triggered` flag."""
-    real, triggered = both("k", payload, content_type)
-    assert placeless(triggered.event) == placeless(real.event)
+    real, triggered = published_and_triggered("k", payload, content_type)
+    assert without_position(triggered.event) == without_position(real.event)
     assert (triggered.topic, triggered.triggered) == (real.topic, True)
     assert triggered.payload() == real.payload()
     document = triggered.cloud_event(CLUSTER_ID)
@@ -59,7 +61,7 @@ def test_triggered_event_has_the_shape_of_a_published_one(
     assert again.payload() == real.payload()
 
 
-def placeless(event: Event) -> Event:
+def without_position(event: Event) -> Event:
     """Return the event with its log position and stored size set to zero."""
     return event._replace(revision=0, log_index=0, ordinal=0, size_bytes=0)
 
@@ -83,16 +85,16 @@ def test_conditions_treat_triggered_and_published_events_alike(text: str) -> Non
     """Conditions on `data`, `json` and `event` hold for triggered and published events alike."""
     parsed = condition(text)
     assert not isinstance(parsed, tuple), parsed
-    real, triggered = both(None, b'{"total": 5}', "application/json")
+    real, triggered = published_and_triggered(None, b'{"total": 5}', "application/json")
     assert parsed.decide(real) is True
     assert parsed.decide(triggered) is True
 
 
 def test_keyless_trigger_is_partitioned_by_the_trigger_topic() -> None:
     """A trigger without a key is ordered by the topic it is logged under, as on older nodes."""
-    _, triggered = both(None, b"", None)
+    _, triggered = published_and_triggered(None, b"", None)
     assert triggered.order_key == TRIGGER_TOPIC
-    assert both("k", b"", None)[1].order_key == "k"
+    assert published_and_triggered("k", b"", None)[1].order_key == "k"
 
 
 def test_trigger_logged_by_an_older_release_is_readable() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from hooks.webhooks.address_guard import is_opened, networks, refusal
 
-INSIDE = (
+INTERNAL = (
     "127.0.0.1", "127.9.9.9", "10.1.2.3", "172.16.0.1", "172.31.255.255", "192.168.1.1",
     "169.254.169.254", "100.64.0.1", "0.0.0.0", "198.18.0.1", "224.0.0.1", "255.255.255.255",
     "192.0.0.170", "::", "::1", "fe80::1", "fe80::1%eth0", "fd00::1", "fc00::1", "ff02::1",
@@ -15,19 +15,19 @@ INSIDE = (
     "::ffff:127.0.0.1", "::127.0.0.1", "64:ff9b::7f00:1", "64:ff9b:1::7f00:1", "2002:7f00:1::",
     "2001:0:7f00:1::",
 )  # fmt: skip
-OUTSIDE = (
+PUBLIC = (
     "1.1.1.1", "172.15.255.255", "172.32.0.1", "100.63.255.255", "100.128.0.1", "192.0.1.1",
     "2606:4700::1111", "::ffff:1.1.1.1", "64:ff9b::101:101",
 )  # fmt: skip
 
 
-@pytest.mark.parametrize("address", INSIDE)
+@pytest.mark.parametrize("address", INTERNAL)
 def test_internal_addresses_are_blocked(address: str) -> None:
     """Private, local, shared and reserved addresses are blocked, also when embedded in IPv6."""
     assert refusal(address) is not None
 
 
-@pytest.mark.parametrize("address", OUTSIDE)
+@pytest.mark.parametrize("address", PUBLIC)
 def test_public_addresses_are_allowed(address: str) -> None:
     """Public addresses are allowed, including translated ones and those next to blocked ranges."""
     assert refusal(address) is None

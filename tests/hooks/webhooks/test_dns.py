@@ -17,11 +17,11 @@ from hooks.webhooks.address_guard import networks
 from hooks.webhooks.http_client import Forbidden, NotSent, Sender
 from tests.hooks.receiver import receiving
 
-OPENED = networks(["127.0.0.1/32"])
+ALLOWED = networks(["127.0.0.1/32"])
 NAME = "receiver.test"
 
 
-class Names(trio.abc.HostnameResolver):
+class FakeResolver(trio.abc.HostnameResolver):
     """A resolver that returns the next list of addresses for each query and repeats the last."""
 
     def __init__(self, *answers: Sequence[str]) -> None:
@@ -42,9 +42,9 @@ class Names(trio.abc.HostnameResolver):
 
 
 @contextmanager
-def answered(*answers: Sequence[str]) -> Iterator[Names]:
-    """Resolve every name with a `Names` resolver for the duration of the block."""
-    names = Names(*answers)
+def resolving_to(*answers: Sequence[str]) -> Iterator[FakeResolver]:
+    """Resolve every name with a `FakeResolver` resolver for the duration of the block."""
+    names = FakeResolver(*answers)
     previous = trio.socket.set_custom_hostname_resolver(names)
     try:
         yield names
@@ -58,10 +58,10 @@ def _at_name(url: str) -> str:
 
 async def test_name_is_resolved_once_per_connection() -> None:
     """A changed DNS record affects neither a request nor the next one on the same connection."""
-    with receiving() as receiver, answered(["127.0.0.1"], ["127.0.0.2"]) as names:
-        sender = Sender(OPENED)
+    with receiving() as receiver, resolving_to(["127.0.0.1"], ["127.0.0.2"]) as names:
+        sender = Sender(ALLOWED)
         for _ in range(2):
-            assert (await sender.post(_at_name(receiver.url), {}, b"{}")).is_taken
+            assert (await sender.post(_at_name(receiver.url), {}, b"{}")).is_success
         await sender.aclose()
     assert names.asked == [NAME.encode()]
     assert [each.headers["host"].partition(":")[0] for each in receiver.received] == [NAME] * 2
@@ -72,8 +72,8 @@ async def test_name_is_resolved_once_per_connection() -> None:
 )
 async def test_one_blocked_address_blocks_the_name(addresses: list[str]) -> None:
     """If any address of a name is blocked, nothing is sent to any of them."""
-    with receiving() as receiver, answered(addresses):
-        sender = Sender(OPENED)
+    with receiving() as receiver, resolving_to(addresses):
+        sender = Sender(ALLOWED)
         with pytest.raises(Forbidden, match=f"{NAME}: 127.0.0.2 is not on the internet"):
             await sender.post(_at_name(receiver.url), {}, b"{}")
         await sender.aclose()
@@ -83,8 +83,8 @@ async def test_one_blocked_address_blocks_the_name(addresses: list[str]) -> None
 @pytest.mark.parametrize("name", [NAME, "a" * 70 + ".test", "a..test"])
 async def test_unresolvable_name_raises_not_sent(name: str) -> None:
     """A name that does not exist or is not a valid DNS name raises `NotSent`."""
-    with answered([]):
-        sender = Sender(OPENED)
+    with resolving_to([]):
+        sender = Sender(ALLOWED)
         with pytest.raises(NotSent, match=name[:8]):
             await sender.post(f"http://{name}/", {}, b"{}")
         await sender.aclose()
@@ -92,10 +92,10 @@ async def test_unresolvable_name_raises_not_sent(name: str) -> None:
 
 async def test_proxy_environment_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     """Proxy variables are ignored, since the guard would check the proxy, not the receiver."""
-    with receiving() as proxy, receiving() as receiver, answered(["127.0.0.1"]):
+    with receiving() as proxy, receiving() as receiver, resolving_to(["127.0.0.1"]):
         for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
             monkeypatch.setenv(name, proxy.url)
-        sender = Sender(OPENED)
-        assert (await sender.post(_at_name(receiver.url), {}, b"{}")).is_taken
+        sender = Sender(ALLOWED)
+        assert (await sender.post(_at_name(receiver.url), {}, b"{}")).is_success
         await sender.aclose()
     assert (len(proxy.received), len(receiver.received)) == (0, 1)

@@ -109,7 +109,7 @@ def test_thin_payload_links_to_the_event() -> None:
     assert b"secret" not in request.body
 
 
-def filled(template: object, event: Event, **keys: Any) -> Any:
+def rendered(template: object, event: Event, **keys: Any) -> Any:
     """Render a template for an event, and return the parsed body."""
     read = templating.read(json.dumps(template))
     return json.loads(
@@ -131,7 +131,7 @@ def test_template_placeholders_are_replaced() -> None:
         "text": "{text:5}",
         "literal": "{{DATE(2026-01-01T00:00:00Z, SHORT)}} { }",
     }
-    assert filled(template, event, gateway_url="https://c.example") == {
+    assert rendered(template, event, gateway_url="https://c.example") == {
         "total": 12,
         "line": ["orders.paid/7: Zo for 12", 7, None],
         "all": {"total": 12, "of": {"name": "Zo\u00eb"}},

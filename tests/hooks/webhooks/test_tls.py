@@ -43,7 +43,7 @@ async def test_receiver_needs_a_trusted_certificate_for_its_name(
         sender = Sender(networks([*LOOPBACK, "::1/128"]), trusted)
         try:
             if problem is None:
-                assert (await sender.post(receiver.url, {}, b"{}")).is_taken
+                assert (await sender.post(receiver.url, {}, b"{}")).is_success
             else:
                 with pytest.raises(NotSent, match=problem):
                     await sender.post(receiver.url, {}, b"{}")

@@ -29,7 +29,7 @@ def test_challenge_responses_match_the_public_vectors() -> None:
     )
 
 
-def holding(sign: Callable[[str], str], status: int = 204) -> Answers:
+def responding_with(sign: Callable[[str], str], status: int = 204) -> Answers:
     """Return a receiver callback that responds to each challenge with `sign(challenge)`."""
 
     def respond(handler: BaseHTTPRequestHandler) -> None:
@@ -42,7 +42,9 @@ def holding(sign: Callable[[str], str], status: int = 204) -> Answers:
 @pytest.mark.parametrize("key", [SHARED, PRIVATE])
 async def test_receiver_with_an_active_key_passes(key: str) -> None:
     """A receiver with an active key passes, and each request is signed and has a new challenge."""
-    with receiving(holding(lambda challenge: response(key, challenge, ENDPOINT))) as receiver:
+    with receiving(
+        responding_with(lambda challenge: response(key, challenge, ENDPOINT))
+    ) as receiver:
         sender = Sender(networks(LOOPBACK))
         for _ in range(2):
             assert await verification_problem(sender, receiver.url, [OTHER, key], ENDPOINT) is None
@@ -56,11 +58,14 @@ async def test_receiver_with_an_active_key_passes(key: str) -> None:
     ("answer", "reason"),
     [
         (answering(204), "answered without webhook-challenge-response"),
-        (holding(lambda challenge: challenge), "with another key"),
-        (holding(lambda challenge: response(OTHER, challenge)), "with another key"),
-        (holding(lambda challenge: f"{response(SHARED, challenge)} v1,AAAA"), "with another key"),
-        (holding(lambda challenge: "v1,\xe9"), "with another key"),
-        (holding(lambda challenge: response(SHARED, challenge), 302), "answered 302"),
+        (responding_with(lambda challenge: challenge), "with another key"),
+        (responding_with(lambda challenge: response(OTHER, challenge)), "with another key"),
+        (
+            responding_with(lambda challenge: f"{response(SHARED, challenge)} v1,AAAA"),
+            "with another key",
+        ),
+        (responding_with(lambda challenge: "v1,\xe9"), "with another key"),
+        (responding_with(lambda challenge: response(SHARED, challenge), 302), "answered 302"),
     ],
     ids=["no answer", "an echo", "another key", "a list", "no text", "a redirect"],
 )

@@ -23,7 +23,7 @@ from tests.pubsub.small_machine import SmallMachine
 TTL = 3_000
 LEASE = 600
 IN_FLIGHT, DELIVERIES, BACKOFF = 4, 3, (100, 300)
-LOOK, WAITING, HELD, LETTERS = 5, 4, 3, 2  # small enough for the tests to reach these limits
+SCAN_MAX, WAITING, HELD, LETTERS = 5, 4, 3, 2  # small enough for the tests to reach these limits
 members = st.sampled_from(["a", "a", "b"])
 keys = st.sampled_from(["k", "l", None])
 verdicts = st.sampled_from(
@@ -161,7 +161,7 @@ class Model:
         capacity -= len(due)
         if capacity <= 0 or self.count("waiting") + self.count("dying") >= WAITING:
             return
-        for revision in range(self.cursor + 1, min(self.cursor + LOOK, len(self.log)) + 1):
+        for revision in range(self.cursor + 1, min(self.cursor + SCAN_MAX, len(self.log)) + 1):
             if self.count("held") >= HELD:
                 return
             self.reached = revision
@@ -249,7 +249,7 @@ class CompetingAgainstAModel(RuleBasedStateMachine):
         super().__init__()
         self.patch = pytest.MonkeyPatch()
         for name, value in (
-            ("FETCH_LOOK_EVENTS_MAX", LOOK),
+            ("FETCH_LOOK_EVENTS_MAX", SCAN_MAX),
             ("WAITING_MAX", WAITING),
             ("HELD_MAX", HELD),
         ):

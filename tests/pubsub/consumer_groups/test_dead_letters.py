@@ -30,7 +30,7 @@ def machine() -> SmallMachine:
     return machine
 
 
-def die(machine: SmallMachine, *revisions: int, error: str = "no") -> None:
+def dead_letter(machine: SmallMachine, *revisions: int, error: str = "no") -> None:
     """Dead-letter the given events."""
     (assignment,) = groups.assignments(machine.connection, "m")
     letters = [[revision, 3, error] for revision in revisions]
@@ -70,7 +70,7 @@ def trim_everything(machine: SmallMachine) -> None:
 def test_a_dead_letter_outlives_its_event(machine: SmallMachine) -> None:
     """A dead letter keeps an exact copy of its event after retention deletes the original."""
     before = event(machine, 2)
-    die(machine, 2, 3)
+    dead_letter(machine, 2, 3)
     trim_everything(machine)
     assert log.event_at(machine.connection, 2) is None
 
@@ -89,7 +89,7 @@ def test_a_dead_letter_outlives_its_event(machine: SmallMachine) -> None:
 def test_a_redrive_sends_the_original_only_to_its_group(machine: SmallMachine) -> None:
     """A redrive removes the dead letter and sends the unchanged event to its group only."""
     original = event(machine, 2)
-    die(machine, 2)
+    dead_letter(machine, 2)
 
     assert machine.do(dead_letters.redrive, "g", [2, 9], meta=["bob"]) == [[2, 5]]
 
@@ -116,9 +116,9 @@ def test_a_redrive_sends_the_original_only_to_its_group(machine: SmallMachine) -
 
 def test_a_second_dead_letter_refers_to_the_original(machine: SmallMachine) -> None:
     """A redriven event that fails again still refers to the original and counts its redrives."""
-    die(machine, 2)
+    dead_letter(machine, 2)
     machine.do(dead_letters.redrive, "g", [2])
-    die(machine, 5, error="again")
+    dead_letter(machine, 5, error="again")
     columns = ("revision", "original_revision", "topic", "key", "redrives", "error")
     assert listed(machine, *columns) == [(5, 2, "orders.created", "k2", 1, "again")]
 
@@ -132,7 +132,7 @@ def test_another_group_dead_letters_the_redrive_event_itself(machine: SmallMachi
     """A group that the redrive was not for dead-letters the redrive event, not the original."""
     machine.do(groups.define, "other", ">", 1, "earliest", 1)
     machine.do(membership.join, "other", "n", 5_000)
-    die(machine, 2)
+    dead_letter(machine, 2)
     machine.do(dead_letters.redrive, "g", [2])
     (assignment,) = groups.assignments(machine.connection, "n")
     item = [0, assignment.token, 5, [], False, 0, [[5, 1, "no"]]]
@@ -145,7 +145,7 @@ def test_another_group_dead_letters_the_redrive_event_itself(machine: SmallMachi
 
 def test_a_redrive_sends_the_edited_event(machine: SmallMachine) -> None:
     """An edit changes the payload, content type and headers, but not the topic, key or actor."""
-    die(machine, 3)
+    dead_letter(machine, 3)
 
     assert machine.do(dead_letters.edit, "g", 3, b"mended", "text/plain", {"a": "b"}) is True
 
@@ -167,14 +167,14 @@ def test_a_system_event_cannot_be_edited(machine: SmallMachine) -> None:
         return apply.emit(2, "k", [1, 1], None)
 
     revision = machine.do(emit)
-    die(machine, revision)
+    dead_letter(machine, revision)
 
     assert code(machine.do(dead_letters.edit, "g", revision, b"", None, None)) == "not_editable"
 
 
 def test_discarding_deletes_the_copy(machine: SmallMachine) -> None:
     """Discarding a dead letter, or removing its group, also deletes the copy of the event."""
-    die(machine, 1, 2, 3)
+    dead_letter(machine, 1, 2, 3)
     assert machine.do(groups.discard, "g", [1, 2, 9]) == 2
     held = machine.connection.execute("SELECT bytes FROM dead_letter_bytes").get
     copy = dead_letter_copies.find(machine.connection, 1, 3)
@@ -191,7 +191,7 @@ def test_copies_are_bounded(machine: SmallMachine, monkeypatch: pytest.MonkeyPat
     """Beyond the limit on copies, a dead letter is still stored and reads its event from the
     log."""
     monkeypatch.setattr(dead_letter_copies, "LETTER_COPIES_BYTES_MAX", 50)
-    die(machine, 1, 2)
+    dead_letter(machine, 1, 2)
 
     assert machine.connection.execute("SELECT count(*) FROM dead_letter_events").get == 1
     assert listed(machine, "revision", "key") == [(1, "k1"), (2, "k2")]
@@ -207,7 +207,7 @@ def test_copies_are_bounded(machine: SmallMachine, monkeypatch: pytest.MonkeyPat
 def test_one_redrive_is_bounded(machine: SmallMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     """A redrive stops at its byte limit, but always includes the first dead letter."""
     monkeypatch.setattr(dead_letters, "REDRIVE_BYTES_MAX", 60)
-    die(machine, 1, 2, 3)
+    dead_letter(machine, 1, 2, 3)
 
     assert machine.do(dead_letters.redrive, "g", [1, 2, 3]) == [[1, 5]]
     assert machine.do(dead_letters.redrive, "g", [1, 2, 3]) == [[2, 6]]
@@ -215,7 +215,7 @@ def test_one_redrive_is_bounded(machine: SmallMachine, monkeypatch: pytest.Monke
 
 def test_show_includes_the_event(machine: SmallMachine) -> None:
     """`show` returns a dead letter with its event, and rejects an unknown revision or group."""
-    die(machine, 2)
+    dead_letter(machine, 2)
 
     shown = dead_letters.show(machine.connection, "g", 2)
 
@@ -230,7 +230,7 @@ def test_show_includes_the_event(machine: SmallMachine) -> None:
 @pytest.mark.parametrize("revisions", [None, 5, ["1"], [-1], [1] * (limits.READ_ROWS_MAX + 1)])
 def test_bad_arguments_change_nothing(machine: SmallMachine, revisions: Any) -> None:
     """Invalid arguments are rejected and leave the state unchanged."""
-    die(machine, 1)
+    dead_letter(machine, 1)
     before = machine.dump()
 
     assert code(machine.do(dead_letters.redrive, "g", revisions)) == "malformed"

@@ -18,7 +18,7 @@ from pubsub.consumer_groups.lease import (
 ACK = "ack"
 
 
-def said(revision: int, token: int = 7, waiter: str | None = None) -> Said[str]:
+def make_ack(revision: int, token: int = 7, waiter: str | None = None) -> Said[str]:
     """Build an ack."""
     return [revision, token, ACK, None], None, waiter
 
@@ -41,16 +41,16 @@ def test_an_event_is_settled_once_and_under_its_own_lease() -> None:
     assert (events.in_hand, events.has_room) == (4, False)
     assert events.holds(7, first, 29.9)
     assert not events.holds(7, first, 30.0)
-    events.settle(first, said(1), 0.0)
-    for lease, wrong in ((first, said(1)), (other, said(2)), (first, said(4, 8))):
+    events.settle(first, make_ack(1), 0.0)
+    for lease, wrong in ((first, make_ack(1)), (other, make_ack(2)), (first, make_ack(4, 8))):
         with pytest.raises(KeyError):
             events.settle(lease, wrong, 0.0)
-    events.settle(first, said(2), 0.0)
+    events.settle(first, make_ack(2), 0.0)
     assert (events.in_hand, events.has_room) == (2, True)
     events.void()
     assert events.in_hand == 0
     with pytest.raises(KeyError):
-        events.settle(first, said(3), 0.0)
+        events.settle(first, make_ack(3), 0.0)
     assert [item[0] for item, _, _ in events.gather(0.0)] == [1, 2]
 
 
@@ -59,14 +59,14 @@ def test_settles_linger_unless_awaited() -> None:
     stops."""
     events: LeasedEvents[str] = LeasedEvents(1_000, 30.0)
     assert events.due_at(is_ending=True) == inf
-    assert events.say(said(1), 5.0)
-    assert not events.say(said(2), 5.01)
+    assert events.say(make_ack(1), 5.0)
+    assert not events.say(make_ack(2), 5.01)
     assert (events.due_at(), events.due_at(is_ending=True)) == (5.0 + LINGER_S, 0.0)
-    assert events.say(said(3, waiter="somebody"), 5.01)
+    assert events.say(make_ack(3, waiter="somebody"), 5.01)
     assert events.due_at() == 0.0
     assert len(events.gather(5.01)) == 3
     assert events.due_at() == inf
-    news = [events.say(said(revision), 6.0) for revision in range(SETTLE_EVENTS)]
+    news = [events.say(make_ack(revision), 6.0) for revision in range(SETTLE_EVENTS)]
     assert (sum(news), news[0], news[-1], events.due_at()) == (2, True, True, 0.0)
 
 
@@ -89,7 +89,7 @@ def test_a_fast_member_gets_more_events_in_flight() -> None:
 def test_pending_settles_are_sent_with_the_next_fetch() -> None:
     """Pending settles stop lingering when a fetch is about to be sent."""
     events: LeasedEvents[str] = LeasedEvents(4, 30.0)
-    events.say(said(1), 5.0)
+    events.say(make_ack(1), 5.0)
     assert events.due_at() > 5.0
     events.room(5.0)
     assert events.due_at() < 5.0
@@ -116,7 +116,13 @@ def test_a_settle_batch_is_bounded_and_has_no_duplicates() -> None:
     """A duplicate or overflowing item goes in the next batch, and an oversized item goes alone."""
     events: LeasedEvents[str] = LeasedEvents(10, 30.0)
     large = Verdict([["kv.put", ["k", b"v"]]], SETTLE_BYTES_MAX + 1)
-    for outcome in (said(1), said(2), said(1), ([3, 7, ACK, None], large, None), said(4)):
+    for outcome in (
+        make_ack(1),
+        make_ack(2),
+        make_ack(1),
+        ([3, 7, ACK, None], large, None),
+        make_ack(4),
+    ):
         events.say(outcome, 0.0)
     batches = [[item[0] for item, _, _ in events.gather(0.0)] for _ in range(4)]
     assert batches == [[1, 2], [1], [3], [4]]

@@ -45,7 +45,7 @@ def shrink(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_query, "_CHUNK_MAX", 8)
 
 
-class Home:
+class IndexedLog:
     """An event log with an index that is built step by step."""
 
     def __init__(self, first_revision: int = 1) -> None:
@@ -180,17 +180,17 @@ steps = st.one_of(
         st.tuples(filters, st.integers(0, 60), st.integers(0, 90), st.booleans()),
     ),
 )
-BEGINNINGS = (1, (1 << 32) - 20)  # a run never crosses a multiple of 2**32
+FIRST_REVISIONS = (1, (1 << 32) - 20)  # a run never crosses a multiple of 2**32
 
 
 @settings(max_examples=300)
-@given(st.lists(steps, max_size=40), st.sampled_from(BEGINNINGS))
+@given(st.lists(steps, max_size=40), st.sampled_from(FIRST_REVISIONS))
 def test_a_query_finds_what_a_scan_finds(actions: list[Any], beginning: int) -> None:
     """Queries in both directions match a scan after any mix of appends, merges, trims and
     restarts."""
     with pytest.MonkeyPatch.context() as monkeypatch:
         shrink(monkeypatch)
-        home = Home(beginning)
+        home = IndexedLog(beginning)
         for name, argument in actions:
             if name == "append":
                 home.append(argument)
@@ -210,9 +210,9 @@ def test_a_query_finds_what_a_scan_finds(actions: list[Any], beginning: int) -> 
                 assert found == (expected[::-1] if descending else expected)
 
 
-def filled(events_count: int = 300, **fields: Any) -> Home:
+def filled(events_count: int = 300, **fields: Any) -> IndexedLog:
     """Return a fully indexed log in which event n has the key `key-n`."""
-    home = Home()
+    home = IndexedLog()
     for number in range(1, events_count + 1):
         topic = "rare.topic" if number % 100 == 0 else f"orders.{number % 3}"
         home.append([[topic, f"key-{number}", "ann", number // 10 or None, None]])
@@ -258,7 +258,7 @@ def test_a_query_by_a_rare_term_reads_few_events(monkeypatch: pytest.MonkeyPatch
 
 def test_a_term_shared_by_a_whole_run_needs_no_postings() -> None:
     """A term shared by all events of a run needs no postings, even after a merge."""
-    home = Home()
+    home = IndexedLog()
     home.append([["a", None, "ann", None, None]] * 16)
     home.index(20)
     assert [run.blocks for run in event_index.runs(home.disk)] == [0]
@@ -278,7 +278,7 @@ def test_a_term_shared_by_a_whole_run_needs_no_postings() -> None:
 
 def test_terms_of_different_kinds_do_not_collide() -> None:
     """A key does not match an equal actor, and an integer id does not match its string form."""
-    home = Home()
+    home = IndexedLog()
     home.append([["a", "ann", "bob", 5, "5"], ["a", "bob", "ann", "5", 5]])
     home.index(20)
     assert home.query(Filter(key="ann")) == [1]
@@ -325,7 +325,7 @@ def test_a_page_is_bounded_in_bytes() -> None:
 def test_a_run_with_too_many_topics_is_scanned(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run with too many topics to list is scanned when the pattern has wildcards."""
     monkeypatch.setattr(event_index, "INDEX_RUN_TOPICS_MAX", 20)
-    home = Home()
+    home = IndexedLog()
     home.append([[f"many.{number}", None, None, None, None] for number in range(100)])
     home.index(300)
     known = [event_index.topics(home.disk, run) for run in event_index.runs(home.disk)]
@@ -365,7 +365,7 @@ def test_a_foreign_file_has_no_position() -> None:
 
 def test_a_trace_begins_with_its_cause() -> None:
     """The trace of a correlation id that is a revision starts with the event at that revision."""
-    home = Home()
+    home = IndexedLog()
     home.append([["a", "k", None, None, None]])
     home.append([["b", None, None, 1, 1], ["c", None, None, "x", 1], ["d", None, None, 1, 2]])
     found, more = trace(home, 1)
@@ -376,7 +376,7 @@ def test_a_trace_begins_with_its_cause() -> None:
     assert trace(home, 77) == ([], False)
 
 
-def trace(home: Home, correlation_id: int | str, limit: int = 10) -> tuple[list[Event], bool]:
+def trace(home: IndexedLog, correlation_id: int | str, limit: int = 10) -> tuple[list[Event], bool]:
     """Return the events of a correlation, and whether there are more."""
     return event_query.trace(
         home.state, home.sources(), correlation_id,
@@ -400,7 +400,7 @@ def test_deleted_events_are_not_looked_up_one_by_one(
     wanted: Filter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A query needs few reads to skip deleted events that are still in the index."""
-    home = Home()
+    home = IndexedLog()
     home.append([["audit", "a", "ann", None, None]])
     for number in range(500):
         home.append([[f"logs.{number % 3}", "k", "ann", None, None]])

@@ -12,7 +12,7 @@ def event(revision: int, causation_id: int | str | None = None) -> Event:
     return Event(revision, "t", None, (), None, 1, causation_id, 0, None, 0, revision, 0, 10)
 
 
-def drawn(*events: Event) -> list[str]:
+def rendered(*events: Event) -> list[str]:
     """Return the rendered lines of the tree."""
     return [f"{line.prefix}{line.event.revision}" for line in lines(tree(events))]
 
@@ -20,7 +20,7 @@ def drawn(*events: Event) -> list[str]:
 def test_a_tree_shows_what_caused_what() -> None:
     """Each event appears below its cause, with siblings in log order."""
     events = [event(1), event(2, 1), event(3, 1), event(4, 2), event(5, 3), event(6, 4)]
-    assert drawn(*reversed(events)) == [
+    assert rendered(*reversed(events)) == [
         "1",
         "├─ 2",
         "│  └─ 4",
@@ -33,17 +33,17 @@ def test_a_tree_shows_what_caused_what() -> None:
 def test_an_event_without_a_known_cause_is_a_root() -> None:
     """An event whose cause is deleted, in another cluster or invalid becomes a root."""
     events = [event(5, 2), event(6, "elsewhere-5"), event(7, 7), event(8, 9), event(9)]
-    assert drawn(*events) == ["5", "6", "7", "8", "9"]
+    assert rendered(*events) == ["5", "6", "7", "8", "9"]
 
 
 def test_a_duplicate_event_appears_once() -> None:
     """A duplicate event appears once, because a query's pages may repeat the root."""
-    assert drawn(event(1), event(1), event(2, 1)) == ["1", "└─ 2"]
+    assert rendered(event(1), event(1), event(2, 1)) == ["1", "└─ 2"]
 
 
 def test_a_long_chain_is_drawn() -> None:
     """A chain of thousands of events renders without reaching the recursion limit."""
-    assert len(drawn(*(event(n, n - 1) for n in range(1, 3_000)))) == 2_999
+    assert len(rendered(*(event(n, n - 1) for n in range(1, 3_000)))) == 2_999
 
 
 @given(st.dictionaries(st.integers(1, 30), st.none() | st.integers(0, 40) | st.text(max_size=2)))
