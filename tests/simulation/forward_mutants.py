@@ -68,7 +68,7 @@ FORWARD_MUTANTS = [
         edit(
             "the_copy_skips_new_keys",
             plan.missing,
-            "other is None or other.value != each.value or not _end_alike(other, each)",
+            "other is None or other.value != each.value or not _has_same_expiry(other, each)",
             "other is not None and other.value != each.value",
         ),
         "left out",
