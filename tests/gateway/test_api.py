@@ -286,7 +286,7 @@ def test_mistakes_are_told_with_the_nearest_right_thing(api: Api) -> None:
         ("GET", "/events?aftr=1", None, 400, "after"),
         ("GET", "/events?after=x", None, 400, "integer"),
         ("POST", "/status", None, 405, "POST"),
-        ("POST", "/queues/web/jobs", b"{", 400, "no JSON"),
+        ("POST", "/queues/web/jobs", b"{", 400, "not valid JSON"),
         ("POST", "/queues/web/jobs", {"name": "x", "payload": "", "prio": 1}, 400, "priority"),
         ("POST", "/topics/hooks.kv.x", b"", 403, "cluster itself"),
         ("GET", "/groups/nosuch", None, 404, "nosuch"),

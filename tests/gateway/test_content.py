@@ -115,7 +115,7 @@ def test_no_route_ignores_a_safeguard_or_a_body(live: Live) -> None:
                 if header.partition(":")[0] not in route.headers:
                     response = live.exchange(request(method, target, body, header))
                     assert (response.status, b"remove it" in response.body) == (400, True), target
-            if route.body != "bytes":
+            if route.body is not bytes:
                 for ignored in (b'{"unexpected": 1}', b"a=1"):
                     assert live.api(method, target, ignored).status == 400, target
 

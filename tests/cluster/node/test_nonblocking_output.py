@@ -19,8 +19,8 @@ LINE = b"x" * 99 + b"\n"
 MANY = 3 * WAITING_BYTES_MAX // len(LINE)
 PRINTING = """
 import sys
-from cluster.node.nonblocking_output import Outlets
-outlets = Outlets()
+from cluster.node.nonblocking_output import NonBlockingStreams
+outlets = NonBlockingStreams()
 for number in range(100):
     print("to nobody")
     print("to nobody", file=sys.stderr)

@@ -50,8 +50,8 @@ print(faults() - before)
 """
 FIRST = """
 import os, signal
-from cluster.cli import heed_termination
-heed_termination()
+from cluster.cli import handle_sigterm_as_init
+handle_sigterm_as_init()
 os.kill(os.getpid(), signal.SIGTERM)
 print("not heard", os.getpid())
 """

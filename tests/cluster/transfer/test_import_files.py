@@ -71,7 +71,7 @@ def test_numbers_keep_their_spelling(value: str) -> None:
         (b"5", "is not an object like"),
         (b'{"key": "a"}', 'either "value" or "value_base64"'),
         (b'{"key": "a", "valeu": 1}', 'no field "valeu" in a record; did you mean "value"'),
-        (b'{"key": 5, "value": 1}', "the key must be a text"),
+        (b'{"key": 5, "value": 1}', "the key must be a non-empty string"),
         (b'{"key": "\\ud800", "value": 1}', "half a character"),
         (b'{"key": "a", "value": ["\\ud800"]}', "half a character"),
         (b'{"key": "a", "value_base64": "?"}', "is not base64"),

@@ -387,7 +387,7 @@ async def test_an_event_that_was_passed_over_once_is_not_said_to_have_been_run(
         await settle(fleet)
         row = (await explained(fleet, a, revision=passed_over))["h"]
         assert row["stage"] == "done"
-        assert "passed it over, is not remembered" in row["because"]
+        assert "skipped it, is not remembered" in row["because"]
 
 
 @pytest.mark.parametrize("shaped", [{"debounce_ms": 1_000}, {"throttle_ms": 1_000}])
@@ -506,15 +506,15 @@ async def test_what_was_not_said_of_a_made_up_event_is_not_guessed(
     ("what", "code", "words"),
     [
         ({"revision": 99}, "unknown_event", "not there yet"),
-        ({"revision": 0}, "malformed", "from 1"),
+        ({"revision": 0}, "malformed", "positive integer"),
         ({}, "malformed", "a revision or else a topic"),
         ({"topic": "hooks.kv.write_commited"}, "unknown_topic", 'mean "hooks.kv.write_committed"'),
         ({"topic": "a..b"}, "malformed", ""),
         ({"revision": 1, "handler": "adit"}, "unknown_handler", 'did you mean "audit"'),
         ({"revison": 1}, "malformed", "revison"),
         ({"revision": 1, "handler": [1]}, "unknown_handler", ""),
-        ({"revision": 2**80}, "malformed", "from 1"),
-        ({"revision": "1"}, "malformed", "from 1"),
+        ({"revision": 2**80}, "malformed", "positive integer"),
+        ({"revision": "1"}, "malformed", "positive integer"),
         ({"topic": 7}, "malformed", ""),
         ({"topic": "a.b", "key": 7}, "malformed", "key"),
         ({"topic": "a.b", "payload": [b"x"]}, "malformed", "not JSON"),

@@ -395,7 +395,7 @@ def test_networks_are_opened_by_name() -> None:
     assert config is not None, problems
     assert config.webhooks.open_networks == ("10.0.0.0/8",)
     _, problems = parse_hooks({"webhooks": {"open_networks": ["inside"]}})
-    assert "a network is written like 10.0.0.0/8" in str(problems[0])
+    assert "expected a network such as 10.0.0.0/8" in str(problems[0])
 
 
 def test_older_nodes_know_a_webhook_as_a_function_that_they_lack() -> None:
