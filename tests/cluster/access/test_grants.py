@@ -75,7 +75,7 @@ def test_name_matches_exactly_or_by_prefix(grant: str, name: str, allowed: bool)
         ("topics.read:a..b", "segment 2 is empty"),
         ("groups.use:", "a name"),
         ("groups.use:a*b", "a name"),
-        (7, "a text"),
+        (7, "expected a grant"),
     ],
 )
 def test_invalid_grant_is_rejected_with_a_hint(text: object, reason: str) -> None:
