@@ -305,7 +305,7 @@ async def test_a_module_that_exits_the_process_prevents_startup(tmp_path: Path) 
     host = Host([], ListLog(), files=[str(file)], environment=os.environ, limits=LIMITS)
     with (
         trio.fail_after(TIMEOUT_S),
-        pytest.raises(HostNotStarted, match=r"a word: it was at .*leaves"),
+        pytest.raises(HostNotStarted, match=r"a message: it was at .*leaves"),
     ):
         await host.run()
 
