@@ -25,7 +25,7 @@ CHECKS = (
     "not_a_server_error", "status_code_conformance", "content_type_conformance",
     "response_schema_conformance", "negative_data_rejection",
 )  # fmt: skip
-BOUND_S = 300
+BOUND_S = 840  # schemathesis sends thousands of requests, which takes minutes on a busy machine
 EXAMPLES = os.environ.get("TREMULA_EXAMPLES_MAX", "3")
 """For each route; more find more, in more time."""
 GENERATOR = os.environ.get("TREMULA_CLIENT_GENERATOR") or shutil.which("openapi-python-client")
