@@ -1,13 +1,14 @@
-"""Whether a history of registers is linearizable: the search of Wing and Gong (1993) with the
-memory of Lowe (2017), as in Knossos and Porcupine.
+"""Check whether a history of register operations is linearizable.
 
-Each operation is to get one place between its invocation and its answer, so that the register,
-asked in that order, gives the same answers. Keys are independent: a history is linearizable if it
-is for each key (Herlihy and Wing 1990, §3.2). What ended `fail` is left out. What ended `info`, or
-never, gets a place anywhere behind its invocation, or none.
+This is the search of Wing and Gong (1993) with the memoization of Lowe (2017), as in Knossos and
+Porcupine. Each operation needs a linearization point between its invocation and its response, such
+that running the operations in that order gives the same results. Keys are independent: a history is
+linearizable if the history of each key is (Herlihy and Wing 1990, §3.2). Operations that ended with
+`fail` are ignored. An operation that ended with `info`, or never ended, may take effect at any time
+after its invocation, or not at all.
 
-May not: recurse, nor say Linearizable when it gave up. The worst case is exponential; a search
-beyond its bound is Undecided.
+The search must not recurse, and must not return Linearizable after giving up. The worst case is
+exponential, so a search that exceeds its limit returns Undecided.
 """
 
 from __future__ import annotations
@@ -20,23 +21,27 @@ from typing import NamedTuple
 from simulation.history import History, Kind, Operation, Outcome, quoted
 
 LOOKS_MAX = 2_000_000
-"""Looks at a call or an answer, per key: some seconds, and at most some hundred megabytes. A sound
-history needs a few for each operation, times those that run at once."""
+"""Maximum visits to a call or a response, per key.
+
+This takes a few seconds and at most a few hundred megabytes. A valid history needs a few visits per
+operation, times the number of concurrent operations.
+"""
 
 EXPLANATION_LINES_MAX = 20
-_LISTED_MAX = (EXPLANATION_LINES_MAX - 5) // 2  # of each of its two lists, between up to five lines
+# per list; an explanation has two, plus up to 5 lines
+_LISTED_MAX = (EXPLANATION_LINES_MAX - 5) // 2
 
 
 @dataclass(frozen=True, slots=True)
 class Linearizable:
-    """It is, and this is why: for each key, its operations in an order that explains them."""
+    """The history is linearizable. `orders` holds a valid order of operations for each key."""
 
     orders: Mapping[str, tuple[Operation, ...]]
 
 
 @dataclass(frozen=True, slots=True)
 class NotLinearizable:
-    """No order explains this key. The explanation is for people, of a bounded number of lines."""
+    """This key has no valid order. The explanation is human-readable and of bounded length."""
 
     key: str
     explanation: str
@@ -44,7 +49,7 @@ class NotLinearizable:
 
 @dataclass(frozen=True, slots=True)
 class Undecided:
-    """The search of this key was given up after so many looks: not an answer, least of all yes."""
+    """The search for this key gave up after `looks` visits. This must not count as a pass."""
 
     key: str
     looks: int
@@ -54,7 +59,7 @@ Verdict = Linearizable | NotLinearizable | Undecided
 
 
 def check(history: History, *, looks_max: int = LOOKS_MAX) -> Verdict:
-    """Judges a history, at its end. A key that is wrong outweighs one that is undecided."""
+    """Check a finished history. A non-linearizable key takes precedence over an undecided one."""
     operations: dict[str, list[Operation]] = {}
     for operation in history.operations:
         operations.setdefault(operation.key, []).append(operation)
@@ -71,44 +76,46 @@ def check(history: History, *, looks_max: int = LOOKS_MAX) -> Verdict:
     return undecided or Linearizable(orders)
 
 
-# -- What the operations of one key ask of the register -------------------------------------------
+# -- Register constraints for the operations of one key -------------------------------------------
 
-_NOTHING = 0  # the register as number: it holds nothing
-_UNSEEN = 1  # it holds one of those values that no operation can tell from each other
-_ANY = -1  # needs: no matter what it holds
-_NONE = -2  # avoids: no value
-_SAME = -3  # leaves: what was there
+_NOTHING = 0  # register states are numbers; this one means empty
+_UNSEEN = 1  # any of the values that no operation can tell apart
+_ANY = -1  # for `needs`: any state is accepted
+_NONE = -2  # for `avoids`: no state is excluded
+_SAME = -3  # for `leaves`: the state is unchanged
 
 
 class _Step(NamedTuple):
-    """An operation as the search sees it: it may be placed when the register holds `needs` and not
-    `avoids`, then it holds `leaves`. Positions are twice an event's number."""
+    """An operation as the search sees it.
+
+    It can be placed when the register holds `needs` and not `avoids`. Afterwards the register holds
+    `leaves`. Positions are twice the event's number.
+    """
 
     operation: Operation
     called: int
     returned: int | None
-    """It has its place by then. None: it need not have one."""
+    """The position by which the step must take effect, or None if the step is optional."""
     needs: int
     avoids: int
     leaves: int
 
 
 def _steps(operations: list[Operation]) -> list[_Step]:
-    """The operations of one key, without those that prove nothing.
+    """Convert one key's operations to steps, dropping those that prove nothing.
 
-    Two things make unknown outcomes cheap, each of which would double the orders to be tried.
-    - Who saw a value proves that it was written by then, if only one operation writes it. So its
-      writer was in fact done before the first who saw it had their answer. Values that are written
-      twice get no such bound.
-    - An unknown write of a value that nobody saw and nobody expects needs no place: in any order,
-      what follows it is another write or the end, so that the order is right without it as well.
-      This holds for any value, unique or not, but not where a compare and set did not match: then
-      the unknown write may be the reason.
+    Each unknown outcome would double the number of orders to try. Two rules reduce that cost:
+    - If only one operation writes a value, it must have taken effect before the first response that
+      observed the value. Values that are written more than once get no such bound.
+    - A write with an unknown outcome can be dropped if no operation reads or expects its value. In
+      any order, only another write or the end of the history can follow it, so the order is also
+      valid without it. This holds whether or not the value is unique. It does not hold if a
+      compare-and-set did not match, because that write may be the cause.
     """
     kept = [operation for operation in operations if _matters(operation)]
     writers = Counter(operation.value for operation in kept if operation.value is not None)
     numbers: dict[str | None, int] = {None: _NOTHING}
-    seen: dict[str, int] = {}  # value -> position of the first answer that proves it
+    seen: dict[str, int] = {}  # value -> position of the first response that observed it
     mismatch = False
     for operation in kept:
         if operation.kind is Kind.CAS:
@@ -124,7 +131,7 @@ def _steps(operations: list[Operation]) -> list[_Step]:
         called, returned = 2 * operation.invoked, _returned(operation)
         if operation.value in seen and writers[operation.value] == 1:
             known = seen[operation.value] - 1
-            # A value that was seen before its write began is left to the search, which finds it.
+            # If the value was observed before its write began, the search finds the violation.
             if known > called:
                 returned = known if returned is None else min(known, returned)
         needs, avoids, leaves = _ask(operation, numbers)
@@ -151,7 +158,7 @@ def _read(operation: Operation) -> str | None:
 
 
 def _proves(operation: Operation) -> str | None:
-    """The value that stood in the register for sure, since this operation saw it there."""
+    """Return the value that this operation observed in the register, if any."""
     if operation.outcome is Outcome.OK and operation.kind is Kind.READ:
         return _read(operation)
     if operation.kind is Kind.CAS and operation.result is True:
@@ -160,7 +167,7 @@ def _proves(operation: Operation) -> str | None:
 
 
 def _ask(operation: Operation, numbers: Mapping[str | None, int]) -> tuple[int, int, int]:
-    """What it needs, avoids and leaves."""
+    """Return the operation's `needs`, `avoids` and `leaves`."""
     written = numbers.get(operation.value, _UNSEEN)  # a delete writes None
     if operation.kind is Kind.READ:
         return numbers[_read(operation)], _NONE, _SAME
@@ -169,7 +176,7 @@ def _ask(operation: Operation, numbers: Mapping[str | None, int]) -> tuple[int, 
     expected = numbers[operation.expected]
     if operation.result is False:
         return _ANY, expected, _SAME
-    # One of unknown outcome that does not match does nothing, and then it needs no place.
+    # With an unknown outcome, a mismatch has no effect and need not be placed.
     return expected, _NONE, written
 
 
@@ -179,14 +186,15 @@ _HEAD = 0
 
 
 class _Search:
-    """Depth first over the orders of one key's steps.
+    """Depth-first search over the orders of one key's steps.
 
-    Calls and answers stand in a linked list in the order of their events. Whoever is called before
-    the first answer may be next: it is lifted out of the list with its answer. An answer that is
-    reached says that its operation had to be placed before: the last one placed is put back.
+    Calls and responses form a linked list in event order. Any step that is called before the first
+    response may be placed next; its call and response are then unlinked. Reaching a response means
+    that its operation should already have been placed, so the search backtracks.
 
-    Steps that need no place are not in the list. They are tried at a dead end, to help the step
-    that comes right behind them: one that does not is not needed there, or does as well later.
+    Optional steps are not in the list. They are tried at a dead end, and only to enable the step
+    that directly follows. An optional step that does not enable it is either unnecessary or can
+    equally well be placed later.
     """
 
     def __init__(self, steps: list[_Step]) -> None:
@@ -195,39 +203,39 @@ class _Search:
         required.sort(key=lambda n: steps[n].returned or 0)
         optional = [n for n, step in enumerate(steps) if step.returned is None]
         self._required = len(required)
-        self._rank = [0] * len(steps)  # of those with an answer in its order; of the others by call
+        self._rank = [0] * len(steps)  # required steps in response order, optional in call order
         for ranked in (required, optional):
             for rank, n in enumerate(ranked):
                 self._rank[n] = rank
         self._link(required)
-        # Steps that need no place, by what they need; in each list those that do the same, which
-        # can change places: only orders that take them as they began are tried.
+        # Optional steps, indexed by `needs` and then grouped by effect. Steps in a group are
+        # interchangeable, so they are only tried in call order.
         self._optional_by_needs: dict[int, dict[tuple[int, int, int], list[int]]] = {}
         for n in optional:
             alike = self._optional_by_needs.setdefault(steps[n].needs, {})
             alike.setdefault(steps[n][3:], []).append(n)
-        # How many that have an answer still need a value that is written only once.
+        # For each value that is written only once, how many required steps still need it.
         writers = Counter(step.leaves for step in steps)
         self._wanted = Counter(
             step.needs
             for step in steps
             if step.returned is not None and step.needs > _UNSEEN and writers[step.needs] == 1
         )
-        # What is placed: all `_done` first in the order of answers, those that are bits of
-        # `_window` behind them, and, bits again, those that need no place. So a configuration is
-        # small however long the history is.
+        # The placed steps are the first `_done` required steps in response order, the later ones in
+        # the bitmask `_window`, and the optional ones in the bitmask `_optional`. This keeps a
+        # search state small however long the history is.
         self._done = 0
         self._window = 0
         self._optional = 0
         self._state = _NOTHING
-        self._helped = _NONE  # what the register held before a step that is to help the next one
+        self._helped = _NONE  # the state before the last step, if that step was optional
         self._tried: dict[tuple[int, int, int, int], list[int]] = {}
         self._stack: list[tuple[int, int, int, int, int, int]] = []
         self._longest: list[int] = []
         self._longest_required = -1
 
     def _link(self, required: list[int]) -> None:
-        """The list: its head, then a place for each call and each answer."""
+        """Build the linked list: a head, then one entry for each call and each response."""
         events = [(self._steps[n].called, n) for n in required]
         events += [(self._steps[n].returned or 0, n) for n in required]
         self._step_of = [-1]
@@ -242,7 +250,7 @@ class _Search:
         self._before: list[int] = [*range(-1, places - 1)]
 
     def run(self, looks_max: int) -> bool | None:
-        """Whether there is an order; None if that took more looks than allowed."""
+        """Return whether a valid order exists, or None if `looks_max` visits were not enough."""
         place = self._after[_HEAD]
         for _ in range(looks_max):
             if self._done == self._required:
@@ -261,12 +269,14 @@ class _Search:
         return True if self._done == self._required else None
 
     def order(self) -> list[Operation]:
-        """The operations that are placed, in that order."""
+        """Return the operations placed so far, in order."""
         return [self._steps[saved[0]].operation for saved in self._stack]
 
     def longest(self) -> tuple[list[Operation], list[Operation], list[Operation]]:
-        """The longest order that was found, who could be next by the clock and is not possible,
-        and who comes after those."""
+        """Return the longest order found, the blocked operations and the later operations.
+
+        A blocked operation could come next in real time, but cannot be placed.
+        """
         placed = set(self._longest)
         left = [
             step
@@ -281,13 +291,13 @@ class _Search:
         )
 
     def _try(self, n: int) -> bool:
-        """Places this step next, if the register allows it and that is worth trying."""
+        """Place step `n` next if the register allows it and the branch is not pruned."""
         step, state = self._steps[n], self._state
         if not _fits(step, state) or (self._helped != _NONE and _fits(step, self._helped)):
             return False
         leaves = state if step.leaves == _SAME else step.leaves
         if leaves != state and self._wanted[state] > (step.needs == state):
-            return False  # somebody still has to see what stands there, and it never comes back
+            return False  # another step still needs the current value, which is never rewritten
         done, window, optional, helped = self._done, self._window, self._optional, _NONE
         if step.returned is None:
             if leaves == state:
@@ -299,7 +309,8 @@ class _Search:
             while window & 1:
                 window >>= 1
                 done += 1
-        # Who got here with fewer of those that need no place had all choices that are left now.
+        # Prune if this state was reached before with a subset of these optional steps: that visit
+        # had every choice that remains now.
         tried = self._tried.setdefault((leaves, done, window, helped), [])
         if any(fewer & ~optional == 0 for fewer in tried):
             return False
@@ -314,8 +325,10 @@ class _Search:
         return True
 
     def _try_optional(self, first: int) -> bool:
-        """Places a step that needs no place and is called before the first answer, that of `first`.
-        Those that were tried here before are refused, as they have been tried."""
+        """Place an optional step that is called before the earliest response, that of `first`.
+
+        Steps that were already tried from this state are rejected.
+        """
         limit = self._steps[first].returned or 0
         for needs in (_ANY, self._state):
             for alike in self._optional_by_needs.get(needs, {}).values():
@@ -327,16 +340,16 @@ class _Search:
         return False
 
     def _take_back(self) -> int | None:
-        """Undoes what was placed last; returns where to look on, or None if all has been tried.
+        """Undo the last placement and return where to resume, or None if the search is exhausted.
 
-        What fits and changes nothing is right where it is, since there it is in nobody's way: if
-        that leads nowhere, no other choice in its stead does, so the one before is undone too.
+        A step that fits and leaves the register unchanged blocks no other step. If placing it leads
+        to a dead end, so does every alternative, and the previous step is undone too.
         """
         while self._stack:
             saved = self._stack.pop()
             n, self._state, self._done, self._window, self._optional, self._helped = saved
             if self._steps[n].returned is None:
-                return self._after[_HEAD]  # whatever was tried from here will be refused
+                return self._after[_HEAD]  # `_try` rejects the steps already tried from here
             self._unlift(n)
             if self._steps[n].needs in self._wanted:
                 self._wanted[self._steps[n].needs] += 1
@@ -376,7 +389,7 @@ def _explanation(key: str, operations: list[Operation], search: _Search) -> str:
     order, stuck, later = search.longest()
     held: str | None = None
     for operation in order:
-        # A compare and set of unknown outcome has a place only where it matched.
+        # A compare-and-set with an unknown outcome is placed only where it matched.
         if operation.kind is not Kind.READ and operation.result is not False:
             held = operation.value
     lines = [f"key {key}: the longest order that fits has {len(order)} operations, at its end:"]
@@ -394,7 +407,7 @@ def _explanation(key: str, operations: list[Operation], search: _Search) -> str:
 
 
 def _flaw(stuck: Operation, operations: list[Operation]) -> str:
-    """Why it would never fit, if that is plain to see."""
+    """Return the reason why `stuck` can never be placed, if there is an obvious one."""
     value = _proves(stuck)
     if value is None:
         return ""
