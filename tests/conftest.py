@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import gc
 import os
@@ -14,7 +13,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["tests.clocks", "tests.quick", "tests.timeouts"]
-_LIBC = ctypes.CDLL(None)
 
 # The duration of an example depends on the machine's load, so it must not fail a test.
 settings.register_profile("tremula", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -28,12 +26,6 @@ def pytest_collection_finish() -> None:
     otherwise scan them, and pause the running test."""
     gc.collect()
     gc.freeze()
-
-
-def pytest_runtest_teardown() -> None:
-    """Undo PR_SET_CHILD_SUBREAPER, which a node that a test ran in this process has set. The
-    orphans of later tests would otherwise stay zombies, and look alive."""
-    _LIBC.prctl(36, 0, 0, 0, 0)
 
 
 @pytest.fixture

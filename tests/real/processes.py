@@ -363,3 +363,17 @@ def make_certificate(directory: Path, name: str) -> None:
     hosts = (HOST, "localhost")
     now = datetime.now(UTC)
     issue(directory, name, kind=Kind.NODE, hosts=hosts, days=CERTIFICATE_DAYS, now=now)
+
+
+def live_processes() -> dict[int, int]:
+    """Return the process group of each running process, by id. An orphan that has exited stays a
+    zombie until its new parent reaps it, so signal 0 cannot show that it is gone."""
+    found = {}
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            state, _, group, *_ = file.read_text().rpartition(")")[2].split()
+        except (FileNotFoundError, ProcessLookupError):
+            continue
+        if state != "Z":
+            found[int(file.parent.name)] = int(group)
+    return found

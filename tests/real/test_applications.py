@@ -22,7 +22,7 @@ import pytest
 import trio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tests.real.processes import ROOT
+from tests.real.processes import ROOT, live_processes
 from tests.real.telegram import CHAT, LONGEST_TEXT, TOKEN, telegram
 from tests.waiting import until
 
@@ -92,14 +92,7 @@ class Application:
             print(self.output.read_text())
         assert not deadline.cancelled_caught, "it did not stop"
 
-        async def gone() -> bool:
-            try:
-                os.killpg(process.pid, 0)
-            except ProcessLookupError:
-                return True
-            return False
-
-        await until(gone, "nothing of it is left")
+        await until(lambda: process.pid not in live_processes().values(), "nothing of it is left")
 
     async def run_documented(self, line: str) -> str:
         """Run a command that must be in the README, and return its output."""

@@ -17,6 +17,7 @@ import trio
 
 from cluster.cli.dev_file import DevCluster, dev_file_path, read_dev_file
 from cluster.cli.dev_nodes import prepare
+from tests.real.processes import live_processes
 from tests.waiting import until
 
 CLUSTER = (sys.executable, "-P", "-m", "cluster.cli")
@@ -50,12 +51,8 @@ async def _shows(output: Path, text: str) -> bool:
     return text in _read(output)
 
 
-async def _is_gone(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return True
-    return False
+def _is_gone(pid: int) -> bool:
+    return pid not in live_processes()
 
 
 async def _page(url: str) -> str | None:
