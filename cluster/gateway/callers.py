@@ -117,6 +117,7 @@ class Callers:
         self._verifications: dict[bytes, asyncio.Task[None]] = {}
         self._refusals: dict[bytes, Unauthorized] = {}  # recent ones
         self._closing: set[asyncio.Task[None]] = set()
+        self._renewals = 0
 
     def knows(self, token: str) -> bool:
         """Return whether the nodes have accepted this token before."""
@@ -167,6 +168,7 @@ class Callers:
 
     def renew(self) -> None:
         """Use new clients for future requests. Running requests keep their current client."""
+        self._renewals += 1
         for key, caller in list(self._callers.items()):
             self._evict(key, caller)
 
@@ -194,6 +196,7 @@ class Callers:
             trial.exception()  # mark it as retrieved: the waiting requests may be gone
 
     async def _verify(self, key: bytes, token: str) -> None:
+        renewals = self._renewals
         client = await asyncio.to_thread(self._open, token)
         try:
             await client.request("ping", timeout_ms=VERIFY_TIMEOUT_MS)
@@ -207,7 +210,10 @@ class Callers:
         except BaseException:
             self._close(client)
             raise
-        self._callers[key] = Caller(token, client)
+        if renewals == self._renewals:
+            self._callers[key] = Caller(token, client)
+        else:  # it may have the old list of nodes, so `admit` opens another
+            self._close(client)
 
     def _make_room(self) -> None:
         if len(self._callers) < self._callers_max:

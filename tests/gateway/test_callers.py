@@ -72,6 +72,27 @@ def test_a_wrong_token_takes_nobodys_place() -> None:
     run(main())
 
 
+def test_a_client_that_was_opened_before_a_renewal_is_not_cached() -> None:
+    """It has the old list of nodes, and could not fail over to the new ones."""
+
+    async def main() -> None:
+        nodes = Nodes()
+
+        def open_client(token: str) -> AsyncioClient:
+            if not nodes.opened:
+                callers.renew()
+            return nodes.client(token)
+
+        callers = Callers(open_client, 2)
+        async with callers.caller("good"):
+            pass
+        assert nodes.opened["good"] == 2
+        await callers.aclose()
+        assert not nodes.open
+
+    run(main())
+
+
 def test_streams_keep_their_client_and_the_idle_one_gives_way() -> None:
     """Where all are in use the next one is told to come again."""
 
