@@ -1,6 +1,6 @@
-"""What the hook service needs from the node above it; the node implements this.
+"""The interfaces that the hook service needs from its node, which implements them.
 
-One port per node, no module state: many nodes live in one process.
+Each node has its own port. There is no module state, because one process may run many nodes.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -19,121 +19,126 @@ if TYPE_CHECKING:
 
 
 class OnCommand(Protocol):
-    """Hears of each command that ended, as `ClusterPort.command_ended`."""
+    """Called when a command exits; see `ClusterPort.command_ended`."""
 
     def __call__(self, handler: str, topic: str, hops: int, /, *, failed: bool) -> None: ...
 
 
 class Unavailable(Exception):
-    """No definite answer from the cluster: the operation may have been applied, or may be later."""
+    """The outcome is unknown: the operation may have been applied, or may still be."""
 
 
 class Origin(NamedTuple):
-    """Why a handler requests something: what the events that it causes say about it."""
+    """The cause of a handler's request, which is recorded in the resulting events."""
 
     handler: str
     correlation_id: int | str
-    causation_id: int  # revision of the event that is handled
-    hops: int  # effects and requests in a row that led here
+    causation_id: int  # the revision of the event being handled
+    hops: int  # the length of the chain of effects and requests that led here
     traceparent: str | None
 
 
 class Clients(Protocol):
-    """Clients of the own node for handlers. What they are is a matter of the package above."""
+    """Provides handlers with clients for their own node.
+
+    The `cluster` package defines the types.
+    """
 
     def of_async(self, origin: Origin) -> Any:
-        """One whose methods are awaited in the loop that this is called in."""
+        """Return an async client for the calling event loop."""
 
     def of_sync(self, origin: Origin) -> Any:
-        """One whose methods wait, for a thread."""
+        """Return a blocking client for a thread."""
 
 
 class ClientFactory(NamedTuple):
-    """How a handler host, another process, comes to its clients: what to import and what to call.
+    """Tells the handler host process which function to import and call to get its clients.
 
-    The function is `open_clients(nursery, arguments) -> Clients`; its tasks run in the nursery.
+    The function is `open_clients(nursery, arguments) -> Clients`, and its tasks run in the nursery.
     """
 
     name: str  # like "cluster.node.hooks.client:open_clients"
-    arguments: dict[str, object]  # plain values, as msgpack carries them
+    arguments: dict[str, object]  # plain values that msgpack can encode
 
 
 class JobLost(Exception):
-    """A job is not this node's any more: what was said of it does not count."""
+    """This node no longer holds the job's lease, so its report was ignored."""
 
 
 class JobRefused(Exception):
-    """The cluster refused the effects of a job, which is dead for that."""
+    """The cluster rejected the job's effects, and the job is dead."""
 
 
 class ClaimedJob(Protocol):
-    """A job that this node has taken. It gets one last word, which raises JobLost."""
+    """A job that this node has leased. Settle it once; that may raise JobLost."""
 
     cancelling: trio.Event
-    """Somebody wants it to end."""
+    """Set when the job is cancelled."""
 
     @property
     def event(self) -> Event:
-        """The job in the form of an event: its name is the topic."""
+        """The job as an event, with its name as the topic."""
 
     @property
     def id(self) -> int: ...
 
     @property
     def attempt(self) -> int:
-        """1 for the first one."""
+        """The attempt number, from 1."""
 
     @property
     def token(self) -> int:
-        """Higher than that of every earlier attempt."""
+        """The fencing token, higher than that of every earlier attempt."""
 
     @property
     def timeout_ms(self) -> int | None:
-        """What the job says of that."""
+        """The job's own timeout, if it has one."""
 
     @property
     def until(self) -> float:
-        """So long is it this node's at least, on trio's clock."""
+        """The earliest time at which the lease can expire, on trio's clock."""
 
     async def note(self, text: str, percent: int | None) -> None:
-        """Add lines to its log, and say how far it is."""
+        """Append to the job's log and report its progress."""
 
     async def complete(self, result: object, effects: Sequence[Effect]) -> None:
-        """It is done. Raises JobRefused."""
+        """Complete the job. Raises JobRefused."""
 
     async def fail(self, error: str, *, final: bool) -> None:
-        """This attempt failed, and with `final` each further one would."""
+        """Fail this attempt. With `final`, the job is not retried."""
 
     async def put_off(self, delay_ms: int) -> None:
-        """Not now, or not here: the attempt does not count."""
+        """Return the job to its queue with a delay, without counting the attempt."""
 
 
 class JobStream(Protocol):
-    """The jobs that this node gets of a queue. Leaving the block gives back what was not begun."""
+    """The jobs that this node leases from a queue. Exiting releases those that were not started."""
 
     async def __aenter__(self) -> "JobStream": ...
 
     async def __aexit__(self, *exception: object) -> None: ...
 
     async def __anext__(self) -> ClaimedJob:
-        """The next job, as soon as there is one. Raises JobLost when there will be none: the queue
-        was removed, or the cluster does not know jobs yet."""
+        """Wait for the next job.
+
+        Raises JobLost if the queue was removed, or the cluster does not support jobs yet.
+        """
 
 
 class ClusterPort(Protocol):
-    """The cluster as its node sees it."""
+    """A node's view of its cluster."""
 
     is_upgraded: bool
-    """Whether this node started on the state of a release that left no notes beside the files that
-    its handlers made."""
+    """Whether the node started on data from a release that wrote no marker files for file
+    handlers."""
 
     @property
     def has_jobs(self) -> bool:
-        """Whether every node knows what a job is, so that some can be submitted."""
+        """Whether every node supports jobs."""
 
     @property
     def has_deliveries(self) -> bool:
-        """Whether every node takes what became of webhooks with the checkpoints."""
+        """Whether every node accepts webhook attempts in checkpoints."""
 
     @property
     def node(self) -> str:
@@ -156,21 +161,21 @@ class ClusterPort(Protocol):
 
     @property
     def evaluator(self) -> "Evaluator":
-        """Runs the conditions that are too costly for the event loop."""
+        """The evaluator for conditions that are too costly for the event loop."""
 
     async def submit(
         self, name: str, arguments: Sequence[object], *, actor: str | None = None
     ) -> Any:
-        """Apply a replicated operation once; returns its result or a Rejection, after this node
-        has applied it. `actor` is whoever wants it; None: the hooks of this node themselves.
+        """Apply a replicated operation once, and return its result or a Rejection.
 
-        It repeats the request under one (client_id, request_seq) until the answer is definite, and
-        raises Unavailable when it gives up. Whoever repeats it after that may apply it twice.
+        Returns after this node has applied it. `actor` is the requester, or None for the hook
+        service itself. The request is retried under one (client_id, request_seq) until the outcome
+        is known. If that times out it raises Unavailable, and submitting it again may apply it
+        twice.
         """
 
     def read_events(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event]:
-        """Committed events from the node's own log, in order; empty at its end. Never waits. What
-        retention took is passed over."""
+        """Read committed events from the local log without waiting, skipping deleted ones."""
 
     @property
     def leads(self) -> bool:
@@ -178,36 +183,42 @@ class ClusterPort(Protocol):
 
     @property
     def labels(self) -> Mapping[str, str]:
-        """What the node's file says of it, for handlers that choose their nodes."""
+        """The node's configured labels, for handlers with a selector."""
 
     def members(self) -> list[tuple[str, str]]:
-        """The members of the cluster as applied: name and peer address, HOST:PORT, by name."""
+        """Return each applied member's name and peer address (HOST:PORT), ordered by name."""
 
     async def read_prefix(
         self, prefix: str, keys_max: int, bytes_max: int
     ) -> list[tuple[str, bytes]] | None:
-        """The keys that begin with `prefix` and their values, from the applied state as it is now,
-        by key; None when they are more. It lets others run in between."""
+        """Return the applied keys under `prefix` with their values, or None if over the limits.
+
+        The keys are sorted, and other tasks may run during the read.
+        """
 
     def jobs(self, queue: str, places: int) -> JobStream:
-        """Work on a queue, at so many jobs at a time."""
+        """Lease jobs from a queue, up to `places` at a time."""
 
     def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after each tick that applied something, and when the leader changed;
-        returns what ends that."""
+        """Call `callback` after each tick that applied entries, and when the leader changes.
+
+        Return a function that unregisters it.
+        """
 
     def lag(self, described: dict[str, Any]) -> int:
-        """How many events wait for a group, which `pubsub.groups.describe` described."""
+        """Return the backlog of a group, given its `pubsub.groups.describe` result."""
 
     def command_ended(self, handler: str, topic: str, hops: int, *, failed: bool) -> None:
-        """A command of a handler ended, which was run for an event of this topic, so many steps
-        from the first one: whoever looks after the cluster is told what runs in it."""
+        """Record for the audit log that a handler's command exited.
+
+        `topic` and `hops` are those of the event that it ran for.
+        """
 
     def monotonic_ms(self) -> int:
-        """A clock that never runs backwards, and that runs on while the process is stopped."""
+        """Return a monotonic time that keeps advancing while the process is stopped."""
 
     def wall_ms(self) -> int:
-        """The time of day, for people who read it."""
+        """Return the wall clock time, for display."""
 
     def random(self) -> float:
-        """A number in [0, 1)."""
+        """Return a random number in [0, 1)."""

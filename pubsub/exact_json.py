@@ -1,8 +1,8 @@
-"""JSON that is read and written again without a change of meaning.
+"""Parse and write JSON without changing its meaning.
 
-Python's own reader makes a binary fraction of `10.00`, infinity of `1e400`, takes `NaN`, and of two
-equal names it forgets the first. Here a number that Python would write in another way stays a
-`Number`, and the rest is a ValueError.
+Python's parser turns `10.00` into a float and `1e400` into infinity, accepts `NaN`, and drops the
+first of two equal names. Here a number that Python would write differently stays a `Number`, and
+the other cases raise ValueError.
 """
 
 import json
@@ -15,7 +15,7 @@ _DIGITS_MAX: Final = 500  # converting an integer takes quadratic time
 
 
 class Number:
-    """A number as it was written."""
+    """A number in its original notation."""
 
     __slots__ = ("text",)
 
@@ -27,12 +27,11 @@ class Number:
 
 
 class _HasNumber(Exception):
-    """Python's own writer met one."""
+    """The standard encoder reached a `Number`."""
 
 
 def dumps(value: object, *, default: Callable[[Any], object] | None = None, **options: Any) -> str:
-    """`json.dumps`, which also writes the numbers of `loads`; what else it does not know goes
-    through `default`."""
+    """Like `json.dumps`, but also writes `Number`. Other unknown types go to `default`."""
     encoder = _encoder(default, **options)
     try:
         return encoder.encode(value)
@@ -46,7 +45,7 @@ def count_values(text: str) -> int:
     return sum(map("".join(parts[::2]).count, ",[{"))
 
 
-@lru_cache  # making one takes as long as writing a small value
+@lru_cache  # creating an encoder costs as much as writing a small value
 def _encoder(default: Callable[[Any], object] | None, **options: Any) -> json.JSONEncoder:
     def foreign(item: object) -> object:
         if isinstance(item, Number):
@@ -100,5 +99,5 @@ DECODER: Final = json.JSONDecoder(
     parse_float=_fraction,
     parse_int=_integer,
 )
-"""Its errors are ValueErrors; a JSONDecodeError has the place."""
+"""Raises ValueError; a JSONDecodeError has the position."""
 loads: Final = DECODER.decode

@@ -1,10 +1,10 @@
-"""Consumer groups: who reads which part of the log, and how far everybody is.
+"""Consumer groups: their definitions, their members' assignments, and their progress.
 
-The operations (first argument `apply`) change the replicated state and belong to the state machine;
-they return a plain value or a Rejection. The reads (first argument `connection`) are for anybody.
-Joining and leaving (`membership`), moving forward (`checkpoint`; `competing` for groups whose
-members compete for each event) and an operator's hand (`group_control`) have their own files; this
-one is where the state machine and the readers find all of them.
+Operations (first argument `apply`) change the replicated state and return a value or a Rejection.
+Only the state machine calls them. Reads (first argument `connection`) may be called anywhere.
+
+This module also re-exports the operations of `membership` (joining and leaving), `checkpoint`
+(progress) and `group_control` (operator commands). Competing groups are in `competing`.
 """
 
 from typing import Any, Final, NamedTuple
@@ -116,7 +116,7 @@ class Assignment(NamedTuple):
     token: int
     floor: int
     releasing: bool  # drain, then checkpoint with release: another member is waiting for it
-    paused: bool = False  # start nothing new of this group: it is paused, or held
+    paused: bool = False  # start nothing new, because the group is paused or held
 
 
 def define(
@@ -128,13 +128,12 @@ def define(
     version: Any,
     options: Any = None,
 ) -> int | Rejection:
-    """Define a group, or confirm or renew its definition; returns the lowest floor.
+    """Create a group, or confirm or update its definition. Return its lowest floor.
 
-    `start` ("latest", "earliest", the first revision to read, or `["time", wall_ms]`) counts only
-    for a new group. The partition count stays for ever, 1 for a competing group, and so does the
-    mode. The pattern and the other options (`group_settings`) change with a higher `version`.
-    Options are the whole of a definition, what they leave out is the default; nil leaves them as
-    they are.
+    `start` ("latest", "earliest", a first revision or `["time", wall_ms]`) applies only to a new
+    group. The mode and the number of partitions (1 for a competing group) never change. The pattern
+    and the other options (`group_settings`) change with a higher `version`. Given options replace
+    all earlier ones; nil keeps them.
     """
     problem = validate_name(group, "group") or validate_pattern(pattern)
     if problem:
@@ -182,7 +181,7 @@ def define(
 
 
 def remove(apply: Apply, group: Any) -> bool | Rejection:
-    """Forget a group with everything that it holds; it lets go of retention."""
+    """Delete a group and all its state, so that it no longer holds back retention."""
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)
@@ -201,11 +200,11 @@ def forget(apply: Apply, row: Group) -> None:
 
 
 def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
-    """Set a group to `start` (as in `define`); returns the floor that every partition has now.
+    """Move a group to `start` (as in `define`), and return the new floor of all partitions.
 
-    The owners stay and get new tokens: checkpoints of the work that they had in hand are refused.
-    Of a competing group every lease is over, and what waited is forgotten. Effects of events that
-    are read again are applied again: that is what a replay is.
+    Owners keep their partitions but get new tokens, so checkpoints of in-flight work are rejected.
+    A competing group loses all leases and pending redeliveries. Events that are read again apply
+    their effects again.
     """
     row = tables.load_group(apply.connection, group)
     if row is None:
@@ -233,7 +232,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
 
 
 def discard(apply: Apply, group: Any, revisions: Any) -> int | Rejection:
-    """Delete dead letters of a group; returns how many. Those that waited for room follow."""
+    """Delete dead letters and return how many. Events that waited for free slots then take them."""
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)
@@ -292,7 +291,7 @@ def describe(
         "completed": row.completed,
         "dead": row.dead,
         "dead_held": row.dead_held,
-        "lost": loss.events if loss else 0,  # taken by retention, unread
+        "lost": loss.events if loss else 0,  # deleted by retention before they were read
         "lost_steady_ms": loss.steady_ms if loss else None,
         "members": [
             {"member": member, "ttl_ms": ttl_ms, "deadline_elapsed_ms": deadline_ms}
@@ -307,7 +306,7 @@ def describe(
                 "floor": partition.floor,
             }
             for partition in tables.load_partitions(connection, row.id, slowest_only=slowest_only)
-            if not settings.is_queue  # which is nowhere in the log: no program is to reckon its lag
+            if not settings.is_queue  # a queue has no log position, and so no lag
         ],
         "competing": competing_tables.describe(connection, row.id)
         if settings.is_competing
@@ -316,12 +315,12 @@ def describe(
 
 
 def assignments_version(connection: apsw.Connection) -> int:
-    """A number that rises with every change of any assignment: a cheap "look again"."""
+    """Return a counter that increases with every change of an assignment, for cheap polling."""
     return int(connection.execute("SELECT changes FROM group_state").get)
 
 
 def assignments(connection: apsw.Connection, member: str) -> list[Assignment]:
-    """What `member` owns in all groups, by group name and partition."""
+    """Return the partitions that `member` owns, ordered by group and partition."""
     rows = connection.execute(
         "SELECT name, partition, p.token, floor, next_owner IS NOT NULL,"
         f" {group_settings.stands_still('m.group_id')}"
@@ -369,7 +368,7 @@ def progress(connection: apsw.Connection, group: str, partition: int) -> tuple[i
 def is_completed(
     connection: apsw.Connection, group: str, partition: int, revision: int
 ) -> bool | None:
-    """Whether a group is done with an event of a partition, in whatever way; None without it."""
+    """Return whether a group has finished an event in any way; None if the partition is unknown."""
     floor = connection.execute(
         "SELECT floor FROM consumer_groups AS g JOIN group_partitions AS p ON p.group_id = g.id"
         " WHERE name = ? AND partition = ?",
@@ -402,7 +401,7 @@ def dead_letters(
 
 
 def floor_min(connection: apsw.Connection) -> int | None:
-    """The lowest floor of all protected groups, which retention does not pass; None without any."""
+    """Return the lowest floor of all protected groups, which retention may not pass, or None."""
     floors = [floor for _, _, floor in protected_floors(connection)]
     return min(floors, default=None)
 
@@ -416,7 +415,7 @@ def create(
     version: int,
     settings: Settings | None,
 ) -> int | Rejection:
-    """Write a new group, whose arguments are in order; returns its floor."""
+    """Insert a new group from validated arguments, and return its floor."""
     execute = apply.connection.execute
     if int(execute("SELECT count(*) FROM consumer_groups").get) >= GROUPS_MAX:
         return Rejection("limit_exceeded", f"a cluster has at most {GROUPS_MAX} consumer groups")
@@ -447,7 +446,7 @@ def _start_floor(apply: Apply, pattern: str, start: Any) -> int | Rejection:
         return _oldest_whole(apply, pattern, oldest) - 1
     if _is_time(start):
         if start[1] > apply.wall_ms:
-            return apply.revision  # from now on, then: what comes has a later time
+            return apply.revision  # a future time starts at the next event
         at = log.revision_at_or_after(apply.connection, start[1])
         return _oldest_whole(apply, pattern, at) - 1
     if not is_count(start, 1) or start > apply.revision + 1:
@@ -462,7 +461,8 @@ def _start_floor(apply: Apply, pattern: str, start: Any) -> int | Rejection:
 
 
 def _oldest_whole(apply: Apply, pattern: str, from_revision: int) -> int:
-    """The first revision, from `from_revision` on, after which nothing of a pattern is gone."""
+    """Return the first revision from `from_revision` on after which no matching event is
+    deleted."""
     found = compacted(apply.connection, pattern, from_revision)
     return from_revision if found is None else found.first_revision
 

@@ -1,6 +1,6 @@
-"""Requests about schedules that a node has to reckon for: time zones are no matter of the log.
+"""Schedule requests that need time zone data, which the node applies before proposing them.
 
-May not: fire anything; the leader's timekeeper does.
+Nothing fires here; the leader's timers do that.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ async def resume(node: Node, principal: str, name: str) -> object:
 
 
 async def coming(node: Node, name: str, number: int | None) -> list[int]:
-    """`schedule.next [name, number]` -> the next slots, as this node reckons."""
-    refusal = await await_callback(node.read_index)  # it may just have been added at another node
+    """`schedule.next [name, number]` -> the next slots, by this node's time zone data."""
+    refusal = await await_callback(node.read_index)  # another node may just have added it
     if isinstance(refusal, TremulaError):
         raise refusal
     known = _known(node, name)
@@ -75,10 +75,10 @@ async def coming(node: Node, name: str, number: int | None) -> list[int]:
     number = min(number or NEXT, NEXT_MAX)
     if (times := known.definition.get("times")) is not None:
         number = min(number, times - known.fired)
-        if number <= 0:  # it was resumed after its last time
+        if number <= 0:  # it was resumed after its last firing
             return []
     timing = _stored(known)
-    # rare ones, like every 29th of February, take a while
+    # Rare slots, such as every 29 February, take a while to find.
     more = await node.blocking(upcoming, timing, known.slot_ms, number - 1, known.shown_ms)
     return [known.slot_ms, *more]
 
@@ -86,8 +86,10 @@ async def coming(node: Node, name: str, number: int | None) -> list[int]:
 async def run(
     node: Node, principal: str, name: str, from_ms: int | None, to_ms: int | None
 ) -> object:
-    """`schedule.run [name, from_ms, to_ms]` -> how often it did what it does: once, now, or for
-    each slot from one time up to before another."""
+    """`schedule.run [name, from_ms, to_ms]` -> how often the effects were applied.
+
+    It runs once now, or for each slot from `from_ms` up to but excluding `to_ms`.
+    """
     known, now_ms = _known(node, name), _now_ms(node)
     slots_ms = [now_ms]
     if from_ms is not None:
@@ -140,5 +142,5 @@ def _known(node: Node, name: str) -> schedule_state.Schedule:
 
 
 def _now_ms(node: Node) -> int:
-    """The cluster's clock stands at its newest entry; this machine's goes on."""
+    """Return the current time. The cluster's clock only advances with new entries."""
     return max(node.machine.wall_ms, node.wall_ms())

@@ -1,8 +1,8 @@
-"""Options of jobs and queues as people write them, and as the state machine has them.
+"""Convert job and queue options from the form that users write to that of the state machine.
 
     delay="10m", backoff=["1s", "10s"], unique="1h"     delay_ms, backoff_ms, unique_key, unique_ms
 
-May not: load more than a program needs that only submits.
+Keep the imports light: every program that submits a job loads this module.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ JSON: Final = "application/json"
 
 
 class JobOptions(TypedDict, total=False):
-    """What can be said of a job: docs/guides/jobs.md describes each."""
+    """The options of a job; see docs/guides/jobs.md."""
 
     priority: Literal["critical", "high", "normal", "low"]
     delay: str | None
     delay_ms: int | None
-    at: datetime | str | None  # a time without a zone is one of this machine's
+    at: datetime | str | None  # a time without a zone is local time
     at_ms: int | None
     key: str | None
     concurrency_key: str | None
     concurrency: int | None
     tenant: str | None
     unique_key: str | None
-    unique: str | bool | None  # without a key: the same name and payload
+    unique: str | bool | None  # without a key, the name and payload decide
     unique_ms: int | None
     if_exists: Literal["return", "refuse", "replace", "reschedule", "cancel"]
     tags: Iterable[str]
@@ -47,7 +47,7 @@ class JobOptions(TypedDict, total=False):
 
 
 class QueueOptions(TypedDict, total=False):
-    """What can be said of a queue; None: the default."""
+    """The options of a queue. None restores the default."""
 
     lease: str | None
     lease_ms: int | None
@@ -66,7 +66,7 @@ _DURATIONS: Final = ("delay", "unique", "timeout", "max_age", "lease", "keep")
 
 
 def of_job(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any] | None:
-    """The options of a job; a ValueError says which of them is wrong."""
+    """Validate and convert a job's options. Raises ValueError."""
     given = {option: value for option, value in given.items() if value is not None}
     unique = given.get("unique")
     if unique and "unique_key" not in given:
@@ -80,7 +80,7 @@ def of_job(given: Mapping[str, Any], name: str, payload: bytes) -> dict[str, Any
 
 
 def of_queue(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of a queue; None is its default."""
+    """Validate and convert a queue's options. None means the default."""
     given = dict(given)
     if "rate" in given:
         given |= _rate(given.pop("rate"))
@@ -88,7 +88,7 @@ def of_queue(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def target(text: str) -> tuple[str, str]:
-    """Queue and name of a job, written as mail/send."""
+    """Split `mail/send` into the queue and the job name."""
     queue, slash, name = text.rpartition("/")
     if not (queue and slash and name):
         raise ValueError(f"expected a queue and a name like mail/send, got {text!r}")
@@ -96,8 +96,10 @@ def target(text: str) -> tuple[str, str]:
 
 
 def encoded(payload: object, content_type: str | None = None) -> tuple[bytes, str | None]:
-    """A payload with its content type: bytes as they are, text of a named type as UTF-8, and
-    whatever else as JSON."""
+    """Encode a payload and return it with its content type.
+
+    Bytes are unchanged, a string with a content type becomes UTF-8, and anything else JSON.
+    """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload), content_type
     if isinstance(payload, str) and content_type is not None:
@@ -106,7 +108,7 @@ def encoded(payload: object, content_type: str | None = None) -> tuple[bytes, st
 
 
 def as_json(value: object) -> str:
-    """A value in JSON; a TypeError or a ValueError says why it has none."""
+    """Encode a value as JSON. Raises TypeError or ValueError."""
     return exact_json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
@@ -141,7 +143,7 @@ def _step(text: object) -> int:
 
 
 def _rate(text: object) -> dict[str, int | None]:
-    """Of `100/1m`, or `100/m`."""
+    """Parse a rate like `100/1m` or `100/m`."""
     if text is None:
         return {"rate_jobs": None, "rate_ms": None}
     jobs, _, time = str(text).partition("/")
@@ -163,6 +165,6 @@ def _wall_ms(at: object) -> int:
 
 
 def _own_key(name: str, payload: bytes) -> str:
-    from hashlib import sha256  # few need it
+    from hashlib import sha256  # rarely needed
 
     return f"{name}:{sha256(payload).hexdigest()[:32]}"

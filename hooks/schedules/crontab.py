@@ -75,14 +75,14 @@ class Entry:
 
     @property
     def payload(self) -> dict[str, str]:
-        """What its jobs say."""
+        """The payload of its jobs."""
         known = {"command": self.command, "input": self.input, "user": self.user}
         return {name: value for name, value in known.items() if value is not None}
 
 
 @dataclass(frozen=True, slots=True)
 class Remark:
-    """What became of another line, or is left out."""
+    """A note about a line that does not become a schedule."""
 
     line: int
     text: str
@@ -91,7 +91,7 @@ class Remark:
 
 @dataclass(frozen=True, slots=True)
 class Crontab:
-    """All lines that say something."""
+    """The parsed lines of a crontab."""
 
     entries: tuple[Entry, ...]
     remarks: tuple[Remark, ...]
@@ -117,7 +117,7 @@ class Labels:
 
 
 class _Reader:
-    """Goes over the lines once; what stands above holds below."""
+    """Reads the lines in order, applying each variable to the lines below it."""
 
     def __init__(self, zone: str, queue: str, has_users: bool) -> None:
         self.entries: list[Entry] = []
@@ -131,7 +131,7 @@ class _Reader:
         self._labels = Labels()
 
     def read(self, number: int, text: str) -> None:
-        """One line that is neither empty nor a comment."""
+        """Parse a line that is neither empty nor a comment."""
         if found := _ENVIRONMENT.fullmatch(text):
             told = self._set(found[2], _unquoted(found[3]))
             self.remarks.append(Remark(number, told))
@@ -190,12 +190,12 @@ def read_crontab(
     is_user: Callable[[str], bool] = lambda name: name == "root",
     is_program: Callable[[str], bool] = lambda name: False,
 ) -> Crontab:
-    """The schedules of a crontab. Without `has_users` there is a column of users if each line has
-    a name there that `is_user` knows.
+    """Parse a crontab. Raises ValueError if it exceeds a limit or its user column is ambiguous.
 
-    Raises ValueError if the text exceeds a limit, or if that column is ambiguous.
+    Unless `has_users` is given, there is a user column if `is_user` accepts that word in every
+    line.
     """
-    # line ends of Windows and old Macs, and the spaces of web pages, which no shell takes for some
+    # Normalize Windows and old Mac line endings, and non-breaking spaces copied from web pages.
     text = text.replace("\r\n", "\n").replace("\r", "\n").replace("\xa0", " ")
     lines = [(number, line.strip()) for number, line in enumerate(text.split("\n"), 1)]
     lines = [(number, line) for number, line in lines if line and not line.startswith("#")]

@@ -1,7 +1,7 @@
-"""What a competing group may do: no event is lost between its tables, none is in two of them, and
-one that a member has leaves only by an answer under that very lease.
+"""Invariants of competing groups, checked on their tables before and after each step.
 
-Judged from the tables before and after, as `simulation.node.cursors` does for partitions.
+No event is lost between the tables or is in two of them, and a leased event is completed only by a
+settlement under that lease. `simulation.node.cursors` does the same for partitions.
 """
 
 from __future__ import annotations
@@ -29,24 +29,26 @@ _OLDEST = "SELECT coalesce(min(first_revision), 1) FROM event_batches"
 
 
 class Competing(NamedTuple):
-    """The rows of a competing group, as far as they are judged."""
+    """The rows of a competing group that the checks use."""
 
     cursor: int
-    tokens: Mapping[int, int]  # of each event that was read and is not completed: 0 if not leased
+    tokens: Mapping[int, int]  # by unfinished event; 0 if it is not leased
     letters: Mapping[int, None]
-    oldest: int  # what retention left of the log
+    oldest: int  # the oldest revision that retention has kept
 
 
 class Answer(NamedTuple):
-    """One answer in a `group.settle`."""
+    """One item of a `group.settle`."""
 
     revision: int
     token: int
 
 
 def read_competing(connection: apsw.Connection) -> dict[int, Competing]:
-    """All competing groups of a state; a Violation if the tables of one, or of a queue, do not fit
-    together."""
+    """Read all competing groups.
+
+    Raises Violation if a group's or queue's tables are inconsistent.
+    """
     for (identity,) in _rows(connection, _QUEUES):
         _check_queue(connection, identity)
     return {
@@ -115,7 +117,7 @@ def judge_competing(
     answers: Iterable[Answer],
     skips: Mapping[int, None],
 ) -> None:
-    """Hold a step against what it was allowed to do; `last_token` is the group's before it."""
+    """Check that a step was allowed. `last_token` is the group's token before it."""
     if after.cursor < before.cursor:
         raise Violation(f"the cursor of {name} went from {before.cursor} back to {after.cursor}")
     for revision, token in after.tokens.items():
@@ -130,9 +132,9 @@ def judge_competing(
     for revision, had in before.tokens.items():
         if revision in after.tokens or revision in after.letters or revision in skips:
             continue
-        if revision < after.oldest:  # retention took it
+        if revision < after.oldest:  # retention deleted it
             continue
-        # a later lease may have come within the same step
+        # A later lease may have been granted within the same step.
         if not any(
             token and (token == had or token > last_token) for token in given.get(revision, ())
         ):

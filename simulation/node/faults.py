@@ -1,5 +1,4 @@
-"""The stage of the node level, and the faults that only whole nodes know: orderly stops, and disks
-that are full or do not sync."""
+"""The fault stage for whole nodes, and the faults that only they have, such as disk errors."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from simulation.triggered_faults import MOMENTS
 
 _ON_THE_WIRE = [(what, b"\xa4type" + _packed) for whats in MOMENTS.values() for what in whats
                 for _packed in [bytes([0xA0 | len(what)]) + what.encode()]]  # fmt: skip
-"""Types of messages as msgpack writes them."""
+"""Message types in their msgpack encoding."""
 
 
 class NodeFaults(Faults):
@@ -49,24 +48,27 @@ class NodeFaults(Faults):
         self._put_right_in_time(self.stage.after)
 
     def _stop(self, random: Random, victim: str) -> None:
-        """SIGTERM, and a new process after a while."""
+        """Send SIGTERM, and restart the node after a while."""
         self.stage.stop(victim)
         self.restart_later(random, victim)
 
     def _rolling(self, random: Random, victim: str) -> None:
-        """One node after the other is stopped in order and started again, as for an upgrade."""
+        """Stop and restart the nodes one at a time, as in an upgrade."""
         names = random.sample(list(self.stage.names), len(self.stage.names))
         for turn, name in enumerate(names):
             self.later(turn * 1.5, partial(self.stage.stop, name))
             self.later(turn * 1.5 + 0.5, partial(self.stage.start, name))
 
     def _reload(self, random: Random, victim: str) -> None:
-        """A node reads its hooks again, as after SIGHUP."""
+        """Reload a node's hooks, as on SIGHUP."""
         self.stage.reload(victim)
 
     def _move(self, random: Random, victim: str) -> None:
-        """Some nodes die and come back at other addresses. Where one stays, that is enough for
-        them; if all go, or went before they had found each other, their files are corrected."""
+        """Kill some nodes and restart them at other addresses.
+
+        One node that stays is enough for them to find each other. If all move, or the cluster was
+        not settled, their configuration files are corrected.
+        """
         names = list(self.stage.names)
         moving = random.sample(names, random.randint(1, len(names)))
         is_known = len(moving) < len(names) and self.stage.is_settled()
@@ -79,40 +81,41 @@ class NodeFaults(Faults):
             self.restart_later(random, name)
 
     def _full_disk(self, random: Random, victim: str) -> None:
-        """The node ends, and each new one as well, until there is room again."""
+        """Fill a node's disk, so that it exits on every start until there is space again."""
         self.stage.full_disk(victim, True)
         until = random.choice([0.3, 2.0])
         self.later(until, partial(self.stage.full_disk, victim, False))
         self.later(until + 0.1, partial(self.stage.start, victim))
 
     def _no_files(self, random: Random, victim: str) -> None:
-        """A node that serves can open no more databases for a while, and goes on."""
+        """Keep a running node from opening databases for a while."""
         self.stage.no_files(victim, True)
         self.later(random.choice([1.0, 5.0]), partial(self.stage.no_files, victim, False))
 
     def _failing_sync(self, random: Random, victim: str) -> None:
-        """A sync fails: nothing that was to be synced may be believed in (fsyncgate)."""
+        """Fail one fsync, after which its data may not be trusted (fsyncgate)."""
         self.stage.failing_sync(victim, True)
         self.later(2.0, partial(self.stage.start, victim))
 
     def _rot(self, random: Random, victim: str) -> None:
-        """A byte on a disk changes while its node is down. One disk at a time: with two of three
-        gone a cluster could not be helped."""
+        """Corrupt a byte while a node is down. Only one disk at a time, so a majority survives."""
         if self.stage.can_miss(victim):
             self.stage.rot(victim, random)
             self.restart_later(random, victim)
 
     def _drift(self, random: Random, victim: str) -> None:
-        """The one wrong clock runs fast or slow from now on."""
+        """Make the one wrong clock run fast or slow."""
         self.stage.drift(random.choice([-500.0, -1.0, 1.0, 500.0]))
 
     def _put_right(self, random: Random, victim: str) -> None:
-        """All machines hear of a time server."""
+        """Correct the clocks of all machines, as NTP would."""
         self._put_right_in_time(self.later)
 
     def _put_right_in_time(self, later: Callable[[float, Callable[[], None]], None]) -> None:
-        """Once all nodes follow a leader: what a clock was set by while nobody knew the time cannot
-        be told from time that passed."""
+        """Correct the clocks once all nodes follow a leader.
+
+        Without a leader, a clock change cannot be told from elapsed time.
+        """
         if self.stage.is_led():
             self.stage.put_right()
         else:
@@ -122,8 +125,10 @@ class NodeFaults(Faults):
         self.play(self._stay_away(random, victim))
 
     def _stay_away(self, random: Random, name: str) -> Script:
-        """A node is stopped, or not heard, until its handlers' groups have given it up. It is back
-        at once, with what it had in hand, while others have only begun with that."""
+        """Stop or isolate a node until its handlers' groups have expired its membership.
+
+        It then returns with its in-flight events, which other nodes have only just started.
+        """
         stage = self.stage
         others = [other for other in stage.names if other != name]
         way = random.choice(["stopped", "alone", "mute"])
@@ -131,7 +136,7 @@ class NodeFaults(Faults):
             stage.freeze(name, 2 * CONDITION_S)
         elif way == "alone":
             self.separate([name], random.random() < 0.3, 2 * CONDITION_S)
-        else:  # it hears what happens, and goes on as long as it may
+        else:  # it still receives, and keeps working as long as it may
             for other in others:
                 stage.cut(name, other)
         yield lambda: not stage.is_member(name)
@@ -205,7 +210,7 @@ class NodeStage:
         self.crash(name, power=power)
 
     def is_settled(self) -> bool:
-        """All nodes are up, and the configuration that they follow has everybody where he is."""
+        """Return whether all nodes are up, and their configuration has every member's address."""
         machines, now = self._world.machines.values(), self._world.site.places.now
         return all(
             machine.is_up
@@ -216,8 +221,7 @@ class NodeStage:
         )
 
     def move(self, names: Sequence[str], *, corrected: bool) -> None:
-        """From their next start on they listen for their peers elsewhere; `corrected`: so do the
-        files of all founders say."""
+        """Give nodes new peer addresses for their next start; `corrected` updates all files."""
         places = self._world.site.places
         for name in names:
             places.move(name)
@@ -244,7 +248,7 @@ class NodeStage:
         self.after(0.0, action)
 
     def is_member(self, name: str) -> bool:
-        """Whether the cluster counts on the node as a member of its handlers' groups."""
+        """Return whether the node still has a session in its handlers' groups."""
         leader = self._world.leader()
         if leader is None or leader.node is None or not leader.is_up or leader.name == name:
             return True
@@ -275,13 +279,13 @@ class NodeStage:
         self._world.machines[name].disk.sync_s = sync_s or self._world.options.fsync_s
 
     def full_disk(self, name: str, is_full: bool) -> None:
-        """Writes that make a file longer are refused, or not any more."""
+        """Set whether writes that grow a file fail."""
         machine = self._world.machines[name]
         machine.disk.full = is_full
         machine.may_fail = machine.may_fail or is_full
 
     def no_files(self, name: str, are_out: bool) -> None:
-        """Its process has as many files open as it may, or may have more again."""
+        """Set whether the node's process is at its limit of open files."""
         machine = self._world.machines[name]
         if not are_out:
             machine.disk.files_max = None
@@ -289,13 +293,13 @@ class NodeStage:
             machine.disk.run_out_of_files()
 
     def failing_sync(self, name: str, fails: bool) -> None:
-        """Its next sync fails, or does not."""
+        """Set whether the node's next sync fails."""
         machine = self._world.machines[name]
         machine.disk.sync_fails = "once" if fails else "never"
         machine.may_fail = machine.may_fail or fails
 
     def can_miss(self, name: str) -> bool:
-        """Whether the disk of a voter can be lost now."""
+        """Return whether the cluster can afford to lose this voter's disk now."""
         machines, leader = self._world.machines, self._world.leader()
         if leader is None or any(machine.is_rotten for machine in machines.values()):
             return False
@@ -303,12 +307,12 @@ class NodeStage:
         return name in voters and len(voters) >= 3 and not self._world.is_operated
 
     def rot(self, name: str, random: Random) -> None:
-        """It dies, and one byte on its disk changes."""
+        """Kill the node and corrupt one byte on its disk."""
         self._world.note(name, "kill -9, and a byte on its disk rots")
         self._world.machines[name].rot(random)
 
     def drift(self, ms_per_s: float) -> None:
-        """How fast the one wrong clock moves away from the time."""
+        """Set the drift of the one wrong clock."""
         self._world.machines[self._world.founders[0]].clock_drift_ms_per_s = ms_per_s
 
     def sleep(self, seconds: int) -> None:
@@ -323,7 +327,7 @@ class NodeStage:
         return all(m.is_up and m.has_core and m.core.leader == leader.name for m in members)
 
     def put_right(self) -> None:
-        """All wall clocks show the time from now on."""
+        """Correct all wall clocks."""
         self.note("all clocks are put right")
         self._world.site.observer.sky.off_ms = 0
         for machine in self._world.machines.values():
@@ -345,7 +349,7 @@ class NodeStage:
     # --- what nodes do ---
 
     def sends(self, host: str, peer: str, data: bytes, arrival_s: float) -> None:
-        """Bytes leave a host: a moment that an ambush may wait for. HOT."""
+        """Record bytes that leave a host, which may trigger a waiting fault. Hot path."""
         world = self._world
         if world.trace.keeps_messages:
             what = _read(data) or f"bytes {len(data)}"
@@ -358,5 +362,5 @@ class NodeStage:
 
 
 def _read(data: bytes) -> str | None:
-    """The type of the first message in what one node sends another."""
+    """Return the type of the first peer message in `data`."""
     return next((what for what, mark in _ON_THE_WIRE if mark in data), None)

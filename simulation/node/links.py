@@ -1,11 +1,9 @@
-"""The network between simulated hosts: sessions of bytes, FIFO, that break rather than lose.
+"""The simulated network: FIFO byte sessions that break instead of losing data.
 
-Implements `cluster.net.network.Network` for each host on trio's clock. One seed decides every
-latency. A direction that is cut loses what is sent. As TCP does, an end repeats it after pauses
-that double, so that it arrives some time after the healing, unless an end gives up before; a host
-that dies breaks its sessions, at once or, when the power went, unheard.
-
-May not: look into the bytes.
+Implements `cluster.net.network.Network` for each host on trio's clock, with latencies from one
+seed. A cut direction drops what is sent. As in TCP, the sender retransmits with exponential
+backoff, so the data arrives some time after the cut heals unless either end gives up first. A host
+that dies breaks its sessions immediately or, after a power loss, silently.
 """
 
 from __future__ import annotations
@@ -35,39 +33,40 @@ from cluster.security.tls import Subject
 from simulation.node.determinism import Scheduler
 
 SILENCE_S = 30.0
-"""After so long without a sign of life TCP gives a session up (`cluster.net.network`)."""
+"""How long TCP waits for a silent peer before it closes a session (`cluster.net.network`)."""
 KEEPALIVE_S = 15.0
-"""A session that says nothing is probed this often: a host that was started again resets it."""
+"""The keepalive interval of an idle session. A restarted host answers with a reset."""
 
 REPEATED_AFTER_S = 0.2
-"""What was lost is sent again so soon, then after twice the time, and so on."""
+"""The first retransmission timeout, which then doubles."""
 
 _END = b""
 
 
 class Links:
-    """All hosts and what lies between them."""
+    """The links between all hosts."""
 
     def __init__(
         self, random: Random, scheduler: Scheduler, latency_s: tuple[float, float]
     ) -> None:
         self.random = random
         self.scheduler = scheduler
-        self.latency_s = latency_s  # at least, and at random more
+        self.latency_s = latency_s  # minimum and random spread
         self.cut: dict[tuple[str, str], float] = {}  # (from, to) -> since when
         self.delay_s: dict[tuple[str, str], float] = {}  # slow directions
-        self.has_certificates = False  # hosts show who they are
+        self.has_certificates = False  # whether sessions carry a certificate subject
         self.listening: dict[tuple[str, int], tuple[Handler, trio.Nursery]] = {}
         self.on_send: Callable[[str, str, bytes, float], None] | None = None
-        """Told of the sender, the receiver, the bytes and when they arrive, if nothing is cut."""
+        """Called with the sender, the receiver, the bytes, and their arrival time if nothing is
+        cut."""
         self._sessions: dict[SimulatedSession, None] = {}
 
     def at(self, host: str) -> HostNetwork:
-        """The network as one host has it."""
+        """Return one host's interface to the network."""
         return HostNetwork(self, host)
 
     def set_cut(self, cut: Collection[tuple[str, str]]) -> None:
-        """From now on exactly these directions carry nothing."""
+        """Cut exactly these directions, and heal all others."""
         before, now = self.cut, trio.current_time()
         self.cut = {way: before.get(way, now) for way in sorted(cut)}
         for session in self._sessions:
@@ -77,24 +76,24 @@ class Links:
             session.look_again()
 
     def crash(self, host: str, *, silent: bool = False) -> None:
-        """The host is gone. With `silent` its peers hear nothing of it for a while."""
+        """Take a host down. With `silent`, its peers do not notice for a while."""
         for address in [address for address in self.listening if address[0] == host]:
             del self.listening[address]
         for session in [session for session in self._sessions if session.host == host]:
             session.die(SILENCE_S if silent else 0.0)
 
     def disconnect(self, one: str, other: str) -> None:
-        """Break the sessions between two hosts; what is on the way is lost."""
+        """Break the sessions between two hosts, and drop the data in flight."""
         for session in [s for s in self._sessions if s.host == one and s.is_with(other)]:
             session.break_off()
 
     def revive(self, host: str) -> None:
-        """The host is there again, and knows nothing of the sessions of its former life."""
+        """Bring a host back, without its earlier sessions."""
         for session in self._sessions:
             session.peer_is_back(host)
 
     def latency(self, sender: str, to: str) -> float:
-        """Seconds that bytes take, this time."""
+        """Draw a latency in seconds."""
         least_s, spread_s = self.latency_s
         jitter_s = self.random.random() ** 3 * spread_s
         return least_s + jitter_s + self.delay_s.get((sender, to), 0.0)
@@ -123,11 +122,11 @@ class SimulatedSession:
         self._links = links
         self._peer = peer
         self._dead = False
-        self._reset_at = inf  # the host of the other end says then that it knows of no session
-        self._is_unknown = False  # to that host
+        self._reset_at = inf  # when a reset from the other host arrives
+        self._is_unknown = False  # whether the other host has lost the session
         self._died_at = inf
-        self._sent_in_vain_at = inf  # when something was sent first that finds no answer
-        self._lost = (0.0, 0.0)  # on the way here: since when, and when it is repeated next
+        self._sent_in_vain_at = inf  # the time of the first unacknowledged send
+        self._lost = (0.0, 0.0)  # incoming data: when lost, and when retransmitted
         self._incoming: deque[tuple[float, bytes]] = deque()
         self._looks_at = 0.0
         self._news = trio.Event()
@@ -138,7 +137,7 @@ class SimulatedSession:
 
     @property
     def buffered_bytes(self) -> int:
-        """What a cut holds back looks like a slow peer."""
+        """The bytes held back by a cut, which looks like a slow peer."""
         if (self.host, self._peer) not in self._links.cut:
             return 0
         return sum(len(data) for _, data in self.other._incoming)
@@ -148,7 +147,7 @@ class SimulatedSession:
         return self._peer, self.host
 
     def keep_watch(self) -> None:
-        """See `cluster.net.network.Session`: here everybody does."""
+        """Do nothing: every simulated session is monitored."""
 
     def is_silent(self) -> bool:
         now = trio.current_time()
@@ -166,7 +165,7 @@ class SimulatedSession:
                 self.close_reason = "connection reset"
                 self._links.forget(self)
             elif self._due() <= now:
-                await trio.lowlevel.checkpoint()  # first: who is cancelled here has lost nothing
+                await trio.lowlevel.checkpoint()  # first, so that a cancellation loses no data
                 if self.closed or self._due() > now:
                     continue
                 _, data = self._incoming.popleft()
@@ -212,7 +211,7 @@ class SimulatedSession:
         self.look_again()
 
     def die(self, unheard_s: float) -> None:
-        """The host of this end is gone: nothing leaves any more, and nothing is received."""
+        """Kill this end, which then sends and receives nothing."""
         self._dead = True
         self._died_at = trio.current_time()
         self._incoming.clear()
@@ -223,13 +222,13 @@ class SimulatedSession:
         return self._peer == host
 
     def break_off(self) -> None:
-        """Both ends are told at once."""
+        """Reset both ends immediately."""
         for end in (self, self.other):
             end._incoming.clear()
             end._reset(0.0)
 
     def peer_is_back(self, host: str) -> None:
-        """If the other end was at `host`, it is not known there any more."""
+        """Mark the session as unknown to `host`, if that is the other end and has restarted."""
         if self._peer == host and self.other._dead:
             self._is_unknown = True
             self._reset(KEEPALIVE_S)
@@ -239,7 +238,7 @@ class SimulatedSession:
         self.look_again()
 
     def look_again(self) -> None:
-        """Something about the way here has changed: whoever receives looks when it matters."""
+        """Wake the receiver now, or schedule that for when data or a reset is due."""
         due = min(self._due(), self._reset_at)
         now = trio.current_time()
         if due <= now or self.closed:
@@ -249,7 +248,7 @@ class SimulatedSession:
             self._links.scheduler.after(due - now, self.look_again)
 
     def healed(self, cut_since_s: float) -> None:
-        """The way here carries something again: what was lost comes when it is repeated next."""
+        """Schedule the data that a healed cut dropped for its next retransmission."""
         now = trio.current_time()
         if self._incoming and self._incoming[0][0] <= now:
             lost_at_s = max(cut_since_s, self._incoming[0][0])
@@ -259,7 +258,7 @@ class SimulatedSession:
             self._lost = lost_at_s, lost_at_s + REPEATED_AFTER_S * (2**repeats - 1)
 
     def _silent_since(self) -> float:
-        """Since when the other host has no way to answer, or what is sent no way to it."""
+        """Return since when the other host has been unreachable or unable to respond."""
         cut = self._links.cut
         ways = (cut.get(self.way_here, inf), cut.get((self.host, self._peer), inf))
         return min(*ways, self.other._died_at)
@@ -323,7 +322,7 @@ class HostNetwork:
             try:
                 with links.scheduler.on(host):
                     nursery.start_soon(attend)
-            except RuntimeError:  # the node there is just ending
+            except RuntimeError:  # that node is shutting down
                 raise ConnectionRefusedError(f"{host}:{port}") from None
             return near
         raise TimeoutError(ETIMEDOUT, f"{host}:{port}: no answer within {CONNECT_S} s")

@@ -1,19 +1,18 @@
-"""Disks with crash semantics under SQLite: `raft.db` and `state.db` of a simulated node.
+"""Simulated disks with crash semantics for a node's `raft.db` and `state.db`.
 
-One VFS lies between SQLite and the operating system. The real files show what the operating system
-would show: every write, at once. Beside each of them a book keeps what is *durable*: the bytes as
-of the last sync, and in order the writes since. `lose_power` makes the real files what a disk could
-hold then: the durable bytes and any of the later writes, the last one torn between two sectors.
+A VFS sits between SQLite and the operating system. The real files show every write immediately, as
+the page cache would. For each file a *book* records the durable bytes as of the last sync, and the
+writes since then. `lose_power` replaces the real files with what a disk could hold: the durable
+bytes plus any of the later writes, the last of which may be torn at a sector boundary.
 
-Files are in the book from when SQLite opens them in a folder that was added. What the product does
-to such a file behind SQLite's back (a rename over it, an unlink) is noticed at the next opening and
-at a power loss, by size, time and inode, and is taken to be durable: the product syncs what it
-renames, and the folder after it. Files that SQLite never opened are never lost. A folder is synced
-with the first sync of a file that is new in it; until then a deleted file may come back, and a
-created one may be missing.
+A file is tracked once SQLite opens it in an added folder; other files are never lost. Changes that
+bypass SQLite (a rename, an unlink) are detected by size, time and inode on the next open or power
+loss. They count as durable, because the product syncs what it renames and then the folder. A folder
+is synced with the first sync of a new file in it. Until then a deleted file may reappear, and a new
+one may be missing.
 
-May not: sync anything for real, or change a byte outside of the added folders. Several threads may
-use a disk, but then no seed repeats a run.
+Nothing is really synced, and nothing outside the added folders is changed. Several threads may use
+a disk, but a seed then no longer reproduces a run.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ Failing = Literal["never", "once", "always"]
 
 
 class Write(NamedTuple):
-    """Bytes at a place, which no sync has followed."""
+    """An unsynced write."""
 
     offset: int
     data: bytes
@@ -51,14 +50,14 @@ class Write(NamedTuple):
         image[self.offset : self.offset + len(self.data)] = self.data
 
     def torn(self, random: Random) -> Write:
-        """Its beginning, up to a boundary of sectors: perhaps nothing, never all of it."""
+        """Return the write cut at a sector boundary. It may be empty, but is never complete."""
         begin, end = self.offset // SECTOR_BYTES, -(-(self.offset + len(self.data)) // SECTOR_BYTES)
         cut = random.randrange(begin, end) * SECTOR_BYTES
         return Write(self.offset, self.data[: max(0, cut - self.offset)])
 
 
 class Truncate(NamedTuple):
-    """A new size, which no sync has followed."""
+    """An unsynced change of size."""
 
     size: int
 
@@ -68,7 +67,7 @@ class Truncate(NamedTuple):
 
 
 class Killed(apsw.IOError):
-    """Every call of a process that was killed ends so."""
+    """Raised by every call from a process that was killed."""
 
 
 class SimulatedDisks(apsw.VFS):
@@ -85,9 +84,11 @@ class SimulatedDisks(apsw.VFS):
     @classmethod
     @contextmanager
     def installed(cls) -> Iterator[SimulatedDisks]:
-        """The one of this process, as SQLite's default for the time of the block. The checksum VFS
-        of `state.db` stands on what was the default when it was registered, so that it is set up
-        anew at both ends: no connection may be open then."""
+        """Make the process's one instance SQLite's default VFS during the block.
+
+        The checksum VFS wraps whatever was the default when it was registered, so it is registered
+        again on entry and dropped on exit. No connection may be open at those times.
+        """
         if cls._only is None:
             cls._only = cls()
         disks = cls._only
@@ -112,14 +113,14 @@ class SimulatedDisks(apsw.VFS):
             apsw.set_default_vfs(disks._base)
 
     def add(self, folder: Path, random: Random) -> NodeDisk:
-        """A disk for what SQLite keeps in `folder`, which exists, and below it."""
+        """Add a disk for SQLite's files in an existing folder and its subfolders."""
         root = os.path.realpath(folder)
         assert root not in self._disks, f"{root} has a disk"
         disk = self._disks[root] = NodeDisk(root, random, self._base)
         return disk
 
     def seed(self, random: Random) -> None:
-        """Let SQLite draw anew, and from `random`: its salts are in the bytes that it writes."""
+        """Reseed SQLite from `random`, since its salts end up in the files."""
         self._random = random
         apsw.randomness(0)
 
@@ -155,33 +156,33 @@ def _drop_checksums() -> None:
 
 
 class NodeDisk:
-    """The disk of one node. Its attributes are the faults, to be set at any time."""
+    """One node's disk. Its attributes inject faults and may be set at any time."""
 
     def __init__(self, root: str, random: Random, base: str) -> None:
         self.root = root
-        self.full = False  # no file may grow, and nothing says so ahead, as with a quota
-        self.left_bytes = DISK_BYTES  # by which files may grow, as the operating system says
-        self.files_max: int | None = None  # that its process may have open; a new one: any number
-        self.sync_fails: Failing = "never"  # what was to be synced waits for the next sync
-        self.sync_s = (0.0, 0.0)  # how long a sync takes: at least, and at random more
+        self.full = False  # files cannot grow, without warning, as with a quota
+        self.left_bytes = DISK_BYTES  # the free space that the operating system reports
+        self.files_max: int | None = None  # the process's limit on open files; reset on restart
+        self.sync_fails: Failing = "never"  # unsynced data waits for the next sync
+        self.sync_s = (0.0, 0.0)  # the duration of a sync: minimum and random spread
         self.sync_takes: Callable[[float], None] = lambda seconds: None
-        # Told "before write", "after write" and so on for sync, truncate and delete. What it raises
-        # comes out of the SQLite call and kills: nothing is written after it.
+        # Called with "before write", "after write" and likewise for sync, truncate and delete. An
+        # exception kills the process and propagates out of the SQLite call.
         self.on_call: Callable[[str], None] = lambda kind: None
         self.dead = False
-        self.life = 0  # counts the processes; a file of an earlier one is dead for good
+        self.life = 0  # counts restarts; handles from earlier ones stay dead
         self._random = random
         self._base = base
         self._files: dict[str, _Book] = {}
         self._ghosts: dict[str, _Book] = {}  # deleted, and the folder not synced since
-        self._handles = 0  # open ones of this life
-        # Between a change of a real file and that of its book nobody may compare the two.
+        self._handles = 0  # open in the current process
+        # Held while a real file and its book may differ.
         self._lock = threading.RLock()
 
     def kill(self) -> None:
-        """As kill -9 does: what was written stays, and every later call of this process fails.
+        """Simulate kill -9: written data stays, and every later call from this process fails.
 
-        The files get new inodes, so that a new process does not meet the locks of the old one.
+        The files get new inodes, so that a new process does not meet the old one's locks.
         """
         with self._lock:
             if self.dead:
@@ -195,29 +196,28 @@ class NodeDisk:
             self._drop_wal_indexes()
 
     def revive(self) -> None:
-        """A new process may use the disk. Connections that the old one left open are closed."""
+        """Let a new process use the disk, and close the old one's connections."""
         for connection in apsw.connections():
             if connection.filename.startswith(self.root + "/"):
                 try:
                     connection.close(True)
                 except Killed:
-                    pass  # it had something to write yet
+                    pass  # it still had data to write
         self.dead = False
         self.files_max = None
 
     def run_out_of_files(self) -> None:
-        """From now on its process can open one more file than it has, which is not enough for
-        another connection to a database, and more when it has closed some."""
+        """Allow one more open file than now, which is too few for another database connection."""
         self.files_max = self._handles + 1
 
     def lose_power(self) -> None:
-        """Keep what is durable, and of the rest what chance will have. Nobody may be using it."""
+        """Keep the durable data and a random part of the rest. No file may be open."""
         assert not self._handles, "a power loss strikes processes first: kill, or close all"
         self._notice()
         books, ghosts, self._files, self._ghosts = self._files, self._ghosts, {}, {}
         for path in sorted({*books, *ghosts}):
             book, ghost = books.get(path), ghosts.get(path)
-            # without the folder's sync the old file may stand there, the new one or none
+            # Without a folder sync, the old file, the new one or neither may survive.
             if ghost is not None and self._random.random() < 0.5:
                 book = ghost
             elif book is not None and not book.listed and self._random.random() < 0.5:
@@ -230,8 +230,7 @@ class NodeDisk:
         self._drop_wal_indexes()
 
     def flip(self, random: Random, spared: str = "-none") -> tuple[Path, int] | None:
-        """Change one byte of a file, on the platter too, but of none whose name ends in `spared`;
-        says which, or None without any."""
+        """Corrupt one byte of a file whose name does not end in `spared`; return where, or None."""
         with self._lock:
             return self._flip(random, spared)
 
@@ -292,7 +291,7 @@ class NodeDisk:
 
     @contextmanager
     def call(self, kind: str, life: int | None = None) -> Iterator[None]:
-        """Around what changes the disk: a process may die before it and after it."""
+        """Wrap a change of the disk. The process may be killed before or after it."""
         life = self.life if life is None else life
         self.refuse_if_dead(life)
         self._tell(f"before {kind}", life)
@@ -327,7 +326,7 @@ class NodeDisk:
             raise Killed("the process that opened it was killed")
 
     def _notice(self) -> None:
-        """What the product did to the files itself."""
+        """Detect changes that the product made without SQLite."""
         for path, book in list(self._files.items()):
             stamp = _stamp(path)
             if stamp == book.stamp:
@@ -344,7 +343,7 @@ class NodeDisk:
 
 
 class SimulatedFile(apsw.VFSFile):
-    """An open file of one life of a node. The shared memory of a WAL index passes it natively."""
+    """An open file of one node process. The WAL index's shared memory bypasses it."""
 
     book: _Book
 
@@ -402,10 +401,7 @@ class SimulatedFile(apsw.VFSFile):
 
 
 class _Book:
-    """What is durable of one file, and what was done to it since.
-
-    `listed`: the folder's own durable content names the file.
-    """
+    """A file's durable content and its later changes. `listed`: its folder entry is durable."""
 
     def __init__(self, stamp: Stamp, durable: bytes, *, listed: bool = True) -> None:
         self.stamp = stamp
@@ -423,7 +419,7 @@ class _Book:
         self._unsynced.append(change)
         stamp = _stamp(path)
         if stamp is not None and stamp[2] == self.stamp[2]:
-            self.stamp = stamp  # else it was renamed over, which the next opening notices
+            self.stamp = stamp  # otherwise it was replaced, which the next open detects
 
     def sync(self) -> None:
         for change in self._unsynced:
@@ -431,8 +427,8 @@ class _Book:
         self._unsynced = []
 
     def survivor(self, random: Random) -> bytes:
-        """One of the contents that a power loss may leave."""
-        if random.random() < 0.5:  # the order was kept
+        """Return a random content that a power loss could leave."""
+        if random.random() < 0.5:  # writes reached the disk in order
             chosen = self._unsynced[: random.randint(0, len(self._unsynced))]
         else:
             share = random.random()
@@ -447,7 +443,7 @@ class _Book:
 
 
 Stamp = tuple[int, int, int]
-"""Size, time of change and inode: another one is another content."""
+"""Size, modification time and inode, which together identify a file's content."""
 
 
 def _stamp(path: str) -> Stamp | None:
@@ -459,7 +455,7 @@ def _stamp(path: str) -> Stamp | None:
 
 
 def _replace(path: str, content: bytes) -> Stamp:
-    """A new file in place of the old one, which whoever has it open goes on to see."""
+    """Replace a file with a new inode. Open handles keep seeing the old one."""
     fresh = Path(path + ".fresh")
     fresh.write_bytes(content)
     os.replace(fresh, path)
