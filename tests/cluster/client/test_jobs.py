@@ -177,7 +177,7 @@ def test_what_is_wrong_is_said(client: blocking.BlockingClient) -> None:
         client.submit("wrong", "any", delay="soon")
     with pytest.raises(Malformed, match='did you mean "lease"'):
         client.queue("wrong").define(leas="1m")  # type: ignore[call-arg]
-    with pytest.raises(Malformed, match="from 1ms to 12h"):
+    with pytest.raises(Malformed, match="expected 1ms to 12h"):
         client.submit("wrong", "any", timeout="2d")
     with pytest.raises(Malformed, match="expected only submit"):
         client.submit_many([put("k", "v")])
