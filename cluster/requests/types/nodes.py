@@ -13,7 +13,8 @@ class Member(NamedTuple):
     name: str
     uid: Annotated[str, Doc("The id of its data directory.")]
     address: Annotated[str, Doc("The address of its peer port.")]
-    role: Literal["voter", "learner"]
+    # Not a Literal: openapi-python-client fails to generate an enum for this array item.
+    role: Annotated[str, Doc("`voter` or `learner`.")]
 
 
 class PeerProgress(TypedDict):
