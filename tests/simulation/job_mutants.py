@@ -175,7 +175,7 @@ JOB_MUTANTS = [
     Mutant(
         edit("max_age_ignores_the_pause", Queue._is_too_late,
              "age_ms + delay_ms", "age_ms"),
-        "expected .*'dead'", pinned=QUEUES,
+        "expected .*'dead'", pinned=QUEUES, begin=12,
     ),
     Mutant(
         edit("a_snooze_counts_as_an_attempt", Queue.put_off,
