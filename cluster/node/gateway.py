@@ -22,7 +22,6 @@ from cluster.config.address import Address
 from cluster.config.gateway import Settings, settings_of
 from cluster.findings import Finding
 from cluster.logs import NodeLog
-from cluster.webhooks.incoming_config import incoming_of
 from hooks.handlers.host_process import describe_status, signal_group
 from hooks.handlers.output_capture import OutputForwarder
 from hooks.ports import Spawn
@@ -62,7 +61,7 @@ class Gateway:
         self._settings: Settings | None = None
         if config.gateway is not None:
             self._settings = settings_of(
-                config.gateway, config.tls, config.limits.gateway, incoming_of(config.webhooks)
+                config.gateway, config.tls, config.limits.gateway, config.webhooks.incoming
             )
         self._problem: str | None = _STARTING  # why it is not serving
         self._stopping = trio.CancelScope()

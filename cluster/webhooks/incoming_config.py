@@ -64,8 +64,3 @@ class WebhooksSection:
     incoming: tuple[Incoming, ...] = setting(
         array(table(Incoming)), (), "Webhooks of one sender, which the gateway publishes as events."
     )
-
-
-def incoming_of(section: WebhooksSection) -> tuple[Incoming, ...]:
-    """Return the incoming webhooks for a gateway."""
-    return section.incoming

@@ -153,7 +153,7 @@ async def test_a_signal_reloads_the_file_and_a_bad_one_changes_nothing(tmp_path:
         async def handled() -> bool:
             return (first, "first") in runs(tmp_path)
 
-        await until(handled, "the old code goes on")
+        await until(handled, "the old code keeps running")
 
         write_module(tmp_path, "second")
         added = tmp_path / "added"

@@ -180,7 +180,7 @@ async def test_requests_and_replies_with_a_schema(tmp_path: Path) -> None:
             sent = await cluster.cli("request", "send", "prices.get", '"nuts"', "--within", "1m")
             return '"nuts" is not one of' in sent.stderr
 
-        await until(is_refused, "a file that was mended is read when somebody asks for it")
+        await until(is_refused, "the fixed file is loaded on request")
 
 
 @pytest.mark.slow
