@@ -28,7 +28,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return
     for item in items:
         if item.get_closest_marker("timeout") is None:
-            is_slow = item.get_closest_marker("slow") is not None
+            is_slow = any(map(item.get_closest_marker, ("slow", "full")))
             item.add_marker(pytest.mark.timeout(SLOW_TEST_TIMEOUT_S if is_slow else TEST_TIMEOUT_S))
 
 

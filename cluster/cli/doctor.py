@@ -6,7 +6,6 @@ scan its data, which takes time and disk reads.
 
 import sys
 from collections.abc import Iterator
-from dataclasses import asdict
 from datetime import UTC, datetime
 from importlib.metadata import distributions
 from typing import Annotated, Any
@@ -22,6 +21,7 @@ from cluster.errors import TremulaError, UnknownRequest
 from cluster.findings import Finding
 from cluster.node.installation import conflicts
 from cluster.private_files import permission_findings
+from cluster.runbooks import describe_finding, find_runbook
 from cluster.security.certs import read_info
 from cluster.security.credentials import expiry_finding
 from cluster.security.identity import CertificateError
@@ -49,9 +49,7 @@ async def _doctor(
             _scan(node["endpoint"], response)
             for node, response in zip(nodes, await request_all(cli, "doctor.scan"), strict=True)
         ]
-    cli.out.show(
-        {"findings": [asdict(each) for each in findings]}, lambda: _show(cli.out, findings)
-    )
+    cli.out.show({"findings": [*map(describe_finding, findings)]}, lambda: _show(cli.out, findings))
     if any(finding.level == "problem" for finding in findings):
         raise typer.Exit(1)
 
@@ -102,6 +100,7 @@ def _scan(endpoint: str, response: Any) -> Finding:
 def _show(out: Output, findings: list[Finding]) -> None:
     styles = {"ok": "green", "warning": "yellow", "problem": "red"}
     for finding in findings:
-        remedy = f"\n{'':10}{finding.remedy}" if finding.remedy else ""
-        text = f"{finding.check}: {finding.detail}{remedy}"
+        runbook = "" if finding.level == "ok" else f"Runbook: {find_runbook(finding)}"
+        lines = filter(None, (f"{finding.check}: {finding.detail}", finding.remedy, runbook))
+        text = f"\n{'':10}".join(lines)
         out.coloured(f"{finding.level:<8}  ", styles[finding.level], text)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
 from typing import Any, Final
 
 import trio
@@ -26,6 +25,7 @@ from cluster.findings import Finding
 from cluster.gateway.call import Call, json_response
 from cluster.gateway.trio_guest import SameThreadClient
 from cluster.net.network import Dialer, Session, TcpNetwork
+from cluster.runbooks import describe_finding
 from hooks.control.stage import merge
 
 NODE_TIMEOUT_MS: Final = 2_000
@@ -158,7 +158,7 @@ async def health(call: Call) -> Response:
     findings += await _handlers(call)
     gateway = {"faults": call.service.faults}
     return json_response(
-        {"nodes": rows, "findings": list(map(asdict, findings)), "gateway": gateway}
+        {"nodes": rows, "findings": [*map(describe_finding, findings)], "gateway": gateway}
     )
 
 

@@ -508,7 +508,7 @@ class GatewayHealth(TypedDict):
 
 class Health(TypedDict):
     nodes: list[ReachableNode | UnreachableNode]
-    findings: list[nodes.Finding]
+    findings: list[nodes.DescribedFinding]
     gateway: GatewayHealth
 
 

@@ -68,6 +68,12 @@ class Finding(TypedDict):
     remedy: Annotated[str, Doc("What to do about it.")]
 
 
+class DescribedFinding(Finding):
+    """The result of one health check, with its runbook."""
+
+    runbook: Annotated[str, Doc("The path of the manual's page about this check.")]
+
+
 class ScanResult(TypedDict):
     """The result of verifying a node's database."""
 

@@ -101,7 +101,7 @@ function headline(nodes, issues, problems) {
   return `Healthy: ${count(nodes.length, "node")}, leader ${leader}.`;
 }
 
-function finding({ check, level, detail, remedy }) {
+function finding({ check, level, detail, remedy, runbook }) {
   return h(
     "li",
     { key: `${check} ${detail}` },
@@ -111,6 +111,7 @@ function finding({ check, level, detail, remedy }) {
       (remedy.startsWith("cluster ")
         ? commandLine(remedy)
         : h("span", { class: "quiet breaks" }, remedy)),
+    level !== "ok" && h("span", { class: "quiet breaks" }, `Runbook: ${runbook}`),
   );
 }
 
