@@ -31,6 +31,7 @@ IO_MODULES = {
     "hooks/webhooks": "failure_reports http_client sending verification",
     "cluster": "blocking callback_result private_files",
     "cluster/access": "identity_provider jwt_keys",
+    "cluster/backup": "archive",
     "cluster/config": "validate",
     "cluster/forwarding": "handler",
     "cluster/jobs": "findings node_worker waiting",

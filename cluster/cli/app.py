@@ -45,6 +45,7 @@ class _Commands(LazyGroup):
         "dlq": ("dead_letters", "Inspect, redrive and purge dead letters."),
         "event": ("event_store", "Query, export, import and replay the event log."),
         "retention": ("retention", "Manage retention of the event log."),
+        "backup": ("backup", "Create, verify and restore backups."),
         "node": ("node", "Start, verify or recover a node."),
         "gateway": ("gateway", "Serve the HTTP API and the dashboard."),
         "config": ("configuration", "Validate configuration files."),

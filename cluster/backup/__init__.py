@@ -1,0 +1,1 @@
+"""Backups: the file format, taking them from a running node, and restoring them."""
