@@ -2,40 +2,22 @@
 
 from __future__ import annotations
 
-import os
-import sys
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import asdict
-from pathlib import Path
-from typing import Annotated, BinaryIO, Final
 
 import typer
 
 from cluster.backup import archive
-from cluster.backup.archive import BackupError, Manifest, PassphraseError, Progress
-from cluster.cli.files import STDIN, open_input
-from cluster.cli.outcome import Exit, Failure
+from cluster.cli.backup_files import (
+    BackupFile,
+    PassphraseFile,
+    describe,
+    load_passphrase,
+    name_of,
+    open_backup,
+    show_progress,
+)
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
-from cluster.cli.times import show_time
-
-PASSPHRASE_VARIABLE: Final = "TREMULA_BACKUP_PASSPHRASE"
-PROGRESS_LINE_EVERY_S: Final = 5.0
-
-BackupFile = Annotated[
-    Path, typer.Argument(metavar="FILE", help="The backup, or - to read standard input.")
-]
-PassphraseFile = Annotated[
-    Path | None,
-    typer.Option(
-        "--passphrase-file",
-        envvar=f"{PASSPHRASE_VARIABLE}_FILE",
-        help="File with the passphrase of an encrypted backup. "
-        f"Alternatively, set {PASSPHRASE_VARIABLE}.",
-    ),
-]
 
 
 def register(app: typer.Typer) -> None:
@@ -59,68 +41,8 @@ def _verify(
         with open_backup(file) as stream, show_progress(out, "verifying") as progress:
             manifest = archive.verify(stream, passphrase, progress)
         out.print_result(
-            f"{_name(file)} is intact: {describe(manifest)}",
+            f"{name_of(file)} is intact: {describe(manifest)}",
             {"file": str(file), **asdict(manifest)},
         )
 
     run_command(out, run)
-
-
-def load_passphrase(file: Path | None) -> bytes | None:
-    """Return the passphrase from a file or the environment, or None if there is none."""
-    text = os.environ.get(PASSPHRASE_VARIABLE)
-    try:
-        if file is not None:
-            return archive.read_passphrase(file)
-        return None if text is None else archive.checked_passphrase(os.fsencode(text))
-    except ValueError as error:
-        raise Failure(f"{file or PASSPHRASE_VARIABLE}: {error}", code=Exit.USAGE) from None
-
-
-@contextmanager
-def open_backup(file: Path) -> Iterator[BinaryIO]:
-    """Open a backup or standard input, and convert a BackupError in the block to a Failure."""
-    try:
-        with open_input(file) as stream:
-            yield stream
-    except PassphraseError as error:
-        hint = f"Its checksum matches. Pass --passphrase-file, or set {PASSPHRASE_VARIABLE}."
-        raise Failure(f"{_name(file)} {error}", hint=hint, error_code="passphrase") from None
-    except BackupError as error:
-        hint = "Use another copy of the file, or another backup."
-        raise Failure(f"{_name(file)} {error}", hint=hint, error_code="invalid_backup") from None
-
-
-@contextmanager
-def show_progress(out: Output, what: str) -> Iterator[Progress]:
-    """Show progress on standard error: live on a terminal, or else a line every few seconds."""
-    has_lines = not (out.as_json or sys.stderr.isatty())
-    printed_at = time.monotonic()
-    with out.progress(what) as show:
-
-        def advance(done: int, total: int) -> None:
-            nonlocal printed_at
-            reached = f"{100 * done // max(total, 1)}% of {_mib(total)}"
-            show(reached)
-            if has_lines and time.monotonic() - printed_at >= PROGRESS_LINE_EVERY_S:
-                printed_at = time.monotonic()
-                out.note(f"{what}: {reached}")
-
-        yield advance
-
-
-def describe(manifest: Manifest) -> str:
-    """Summarize a backup in one line."""
-    return (
-        f"revision {manifest.revision} of cluster {manifest.cluster_name}, "
-        f"taken {show_time(manifest.created_ms)} on node {manifest.node}, "
-        f"{_mib(manifest.state_bytes)} of state{', encrypted' if manifest.encrypted else ''}"
-    )
-
-
-def _name(file: Path) -> str:
-    return "standard input" if file == STDIN else str(file)
-
-
-def _mib(size: int) -> str:
-    return f"{size / (1 << 20):,.1f} MiB"

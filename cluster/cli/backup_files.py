@@ -1,0 +1,96 @@
+"""What the backup commands share: passphrases, errors and progress."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, BinaryIO, Final
+
+import typer
+
+from cluster.backup import archive
+from cluster.backup.archive import BackupError, Manifest, PassphraseError, Progress
+from cluster.cli.files import STDIN, open_input
+from cluster.cli.outcome import Exit, Failure
+from cluster.cli.output import Output
+from cluster.cli.times import show_time
+
+PASSPHRASE_VARIABLE: Final = "TREMULA_BACKUP_PASSPHRASE"
+PROGRESS_LINE_EVERY_S: Final = 5.0
+
+BackupFile = Annotated[
+    Path, typer.Argument(metavar="FILE", help="The backup, or - to read standard input.")
+]
+PassphraseFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--passphrase-file",
+        envvar=f"{PASSPHRASE_VARIABLE}_FILE",
+        help="File with the passphrase of an encrypted backup. "
+        f"Alternatively, set {PASSPHRASE_VARIABLE}.",
+    ),
+]
+
+
+def load_passphrase(file: Path | None) -> bytes | None:
+    """Return the passphrase from a file or the environment, or None if there is none."""
+    text = os.environ.get(PASSPHRASE_VARIABLE)
+    try:
+        if file is not None:
+            return archive.read_passphrase(file)
+        return None if text is None else archive.checked_passphrase(os.fsencode(text))
+    except ValueError as error:
+        raise Failure(f"{file or PASSPHRASE_VARIABLE}: {error}", code=Exit.USAGE) from None
+
+
+@contextmanager
+def open_backup(file: Path) -> Iterator[BinaryIO]:
+    """Open a backup or standard input, and convert a BackupError in the block to a Failure."""
+    try:
+        with open_input(file) as stream:
+            yield stream
+    except PassphraseError as error:
+        hint = f"Its checksum matches. Pass --passphrase-file, or set {PASSPHRASE_VARIABLE}."
+        raise Failure(f"{name_of(file)} {error}", hint=hint, error_code="passphrase") from None
+    except BackupError as error:
+        hint = "Use another copy of the file, or another backup."
+        raise Failure(f"{name_of(file)} {error}", hint=hint, error_code="invalid_backup") from None
+
+
+@contextmanager
+def show_progress(out: Output, what: str) -> Iterator[Progress]:
+    """Show progress on standard error: live on a terminal, or else a line every few seconds."""
+    has_lines = not (out.as_json or sys.stderr.isatty())
+    printed_at = time.monotonic()
+    with out.progress(what) as show:
+
+        def advance(done: int, total: int) -> None:
+            nonlocal printed_at
+            reached = f"{100 * done // max(total, 1)}% of {show_mib(total)}"
+            show(reached)
+            if has_lines and time.monotonic() - printed_at >= PROGRESS_LINE_EVERY_S:
+                printed_at = time.monotonic()
+                out.note(f"{what}: {reached}")
+
+        yield advance
+
+
+def describe(manifest: Manifest) -> str:
+    """Summarize a backup in one line."""
+    return (
+        f"revision {manifest.revision} of cluster {manifest.cluster_name}, "
+        f"taken {show_time(manifest.created_ms)} on node {manifest.node}, "
+        f"{show_mib(manifest.state_bytes)} of state{', encrypted' if manifest.encrypted else ''}"
+    )
+
+
+def name_of(file: Path) -> str:
+    return "standard input" if file == STDIN else str(file)
+
+
+def show_mib(size: int) -> str:
+    return f"{size / (1 << 20):,.1f} MiB"
