@@ -23,6 +23,7 @@ class _Commands(LazyGroup):
 
     lazy_commands: ClassVar = {
         "dev": ("dev", "Run a local three-node cluster for development."),
+        "init": ("init", "Write the files of a production cluster."),
         "status": ("members", "Show the status of each node."),
         "kv": ("kv", "Read, write and watch keys."),
         "lease": ("leases", "Manage leases, which keep keys alive."),

@@ -16,6 +16,7 @@ from cluster.config.address import Address
 from cluster.config.bounds import NodeLimits
 from cluster.config.gateway import GatewaySection
 from cluster.config.tls import TlsSection
+from cluster.deployment.initial_settings import InitialSection
 from cluster.node.process import Scheduling
 from cluster.webhooks.incoming_config import WebhooksSection
 from hooks.configuration.config import HooksConfig
@@ -201,6 +202,12 @@ class NodeConfig:
         TlsSection(),
         "Mutual TLS for all connections; set `ca`, `certificate` and `key` together. The name in a"
         " client's certificate becomes the actor of its events.",
+    )
+    initial: InitialSection | None = setting(
+        table(InitialSection),
+        None,
+        "Replicated settings that a new cluster adopts before it serves any client. Use the same"
+        " section on all initial members. It never changes a cluster that has been in use.",
     )
     gateway: GatewaySection | None = setting(
         table(GatewaySection),

@@ -10,7 +10,7 @@ from hooks.configuration.tables import TableReader, parser
 NAME_CHARACTERS_MAX: Final = 63  # one DNS label, because a node's name is also in its certificate
 
 
-def _name_problem(text: str) -> str | None:
+def name_problem(text: str) -> str | None:
     is_plain = text.isascii() and text.replace("-", "").replace("_", "").isalnum()
     if is_plain and text[0].isalnum() and len(text) <= NAME_CHARACTERS_MAX:
         return None
@@ -18,7 +18,7 @@ def _name_problem(text: str) -> str | None:
     return expected(kind, text)
 
 
-name: Final = any_string.checked(_name_problem)
+name: Final = any_string.checked(name_problem)
 
 
 @parser("address")

@@ -17,7 +17,7 @@ from cluster.requests import REQUESTS, Request
 
 MACHINE_PREFIX: Final = "cluster.machine.machine:Machine."
 """The prefix of functions that need more than the state, and are methods of the machine."""
-ACCESS_PREFIX: Final = "cluster.access.state:"
+ACCESS_PREFIXES: Final = ("cluster.access.state:", "cluster.deployment.initial_settings:")
 
 
 class Operation(NamedTuple):
@@ -37,7 +37,7 @@ class Operation(NamedTuple):
         """Create an operation from its row in the request table."""
         least = sum(not argument.is_optional for argument in row.logged_arguments)
         arguments = least, len(row.logged_arguments)
-        is_access = row.function.startswith(ACCESS_PREFIX)
+        is_access = row.function.startswith(ACCESS_PREFIXES)
         return cls(
             function, *arguments, row.effect, row.revocable, row.since, row.audited_as, is_access
         )

@@ -32,6 +32,7 @@ from cluster.node.gateway import GatewaySupervisor
 from cluster.node.group_findings import check_groups
 from cluster.node.hooks.port import HookPort, Host
 from cluster.node.http import HttpPages
+from cluster.node.initialization import initialize_cluster
 from cluster.node.local_client import LocalClient
 from cluster.node.metrics import node as node_metrics
 from cluster.node.metrics.backlogs import publish_backlog_metrics
@@ -231,6 +232,9 @@ class Node:
             nursery.start_soon(self.reporting.run)
             self.peering.sync_members()
             self.transport.redial()
+            if not await initialize_cluster(self.config, self.replica, self.client, self.log, stop):
+                nursery.cancel_scope.cancel()
+                await trio.lowlevel.checkpoint()
             # Start the hook service before the port opens, so that the first client can query it.
             await self.hooks.serve(self.reporting, self.server.fetches)
             nursery.start_soon(self.schedule_sync.run)

@@ -94,6 +94,16 @@ def doctor_scan() -> t.ScanResult:
     """Verify the checksums and indexes of this node's database."""
 
 
+@Request(
+    "cluster.initialize", INTERNAL, "cluster.deployment.initial_settings:initialize", "", BOUNDED,
+    since=10,
+)  # fmt: skip
+def cluster_initialize(
+    admins: list[str], certificate_role: str, max_age_ms: Count, max_bytes: Count
+) -> bool:
+    """Adopt the `[initial]` section of a configuration file if the cluster is new."""
+
+
 @Request("clock.correct", INTERNAL, "pubsub.wall_clock:correct", "", BOUNDED, since=4)
 def clock_correct(offset_ms: int) -> Time:
     """Correct the cluster's wall clock, and return its previous time."""

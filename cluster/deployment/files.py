@@ -1,0 +1,112 @@
+"""Write the directory of `cluster init`: a CA, an admin credential, and the files of each node.
+
+Nothing that exists is overwritten, and a failed run removes what it has created.
+"""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from importlib.resources import files
+from pathlib import Path
+from typing import Final
+
+from cluster.client import environment
+from cluster.config import load
+from cluster.deployment.layout import ADMIN, CA, NodeAddress, render_configuration
+from cluster.private_files import make_private_directory, write_private
+from cluster.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue, read_info
+from cluster.security.identity import Kind
+
+CONFIGURATION: Final = "node.toml"
+UNIT: Final = "tremula.service"
+ENVIRONMENT: Final = "env"
+
+
+def create_cluster(directory: Path, nodes: Sequence[NodeAddress], hosts: Sequence[str]) -> None:
+    """Write the files of a new cluster. Every node's certificate is also valid for `hosts`."""
+    with _new_directories(directory, [CA, ADMIN, *(node.name for node in nodes)]):
+        create_ca(directory / CA, "tremula", datetime.now(UTC))
+        _issue(directory, ADMIN, Kind.CLIENT, ())
+        write_private(directory / ADMIN / ENVIRONMENT, _admin_environment(directory, nodes))
+        for node in nodes:
+            _write_node(directory, node, render_configuration(node, nodes, joins=False), hosts)
+
+
+def add_nodes(
+    directory: Path,
+    nodes: Sequence[NodeAddress],
+    existing: Sequence[NodeAddress],
+    hosts: Sequence[str],
+) -> None:
+    """Write the files of nodes that join the cluster of `existing`."""
+    with _new_directories(directory, [node.name for node in nodes]):
+        for node in nodes:
+            text = render_configuration(node, [*existing, node], joins=True)
+            _write_node(directory, node, text, hosts)
+
+
+def read_nodes(directory: Path) -> list[NodeAddress]:
+    """Return the nodes that have a configuration in `directory`. Raises ConfigError."""
+    nodes = {}
+    for path in sorted(directory.glob(f"*/{CONFIGURATION}")):
+        config = load(path, {})
+        name, address = config.node.name, config.listen.peer
+        if address.is_unspecified and config.tls.certificate:
+            # A certificate lists the node's name first, and then its host.
+            address = address._replace(
+                host=[*read_info(config.tls.certificate).hosts, name][:2][-1]
+            )
+        address = next(
+            (peer.address for peer in config.cluster.peers if peer.name == name), address
+        )
+        if path.parent.name == name:  # not a directory that was moved aside
+            nodes[name] = NodeAddress(name, address._replace(port=address.port - 1))
+    return [*nodes.values()]
+
+
+@contextmanager
+def _new_directories(parent: Path, names: Sequence[str]) -> Iterator[None]:
+    """Create directories, and remove them if the block fails. Raises FileExistsError."""
+    make_private_directory(parent)
+    created = []
+    try:
+        for name in names:
+            (parent / name).mkdir(0o700)
+            created.append(parent / name)
+        yield
+    except BaseException:
+        for path in created:
+            shutil.rmtree(path, ignore_errors=True)
+        raise
+
+
+def _write_node(directory: Path, node: NodeAddress, text: str, hosts: Sequence[str]) -> None:
+    _issue(directory, node.name, Kind.NODE, (node.client.host, *hosts))
+    (directory / node.name / CONFIGURATION).write_text(text, encoding="utf-8")
+    (directory / node.name / UNIT).write_bytes(files(__package__).joinpath(UNIT).read_bytes())
+
+
+def _issue(directory: Path, name: str, kind: Kind, hosts: tuple[str, ...]) -> None:
+    """Put a new certificate, its key and the CA's certificate in the holder's directory."""
+    issued = issue(
+        directory / CA, name, kind=kind, hosts=hosts, days=LEAF_DAYS_DEFAULT, now=datetime.now(UTC)
+    )
+    for path in (issued.key, issued.certificate):
+        shutil.move(path, directory / name)
+    shutil.copy(directory / CA / "ca.crt", directory / name)
+
+
+def _admin_environment(directory: Path, nodes: Sequence[NodeAddress]) -> str:
+    admin = directory.resolve() / ADMIN
+    variables = {
+        environment.ENDPOINTS: ",".join(str(node.client) for node in nodes),
+        environment.CA: admin / "ca.crt",
+        environment.CERTIFICATE: admin / f"{ADMIN}.crt",
+        environment.KEY: admin / f"{ADMIN}.key",
+    }
+    lines = (f"export {name}={shlex.quote(str(value))}\n" for name, value in variables.items())
+    return "# Source this file to use the cluster as its administrator.\n" + "".join(lines)

@@ -1,0 +1,43 @@
+"""Propose the `[initial]` settings to a new cluster, before this node opens its client port."""
+
+from __future__ import annotations
+
+from dataclasses import astuple
+from typing import Final
+
+import trio
+
+from cluster.config import NodeConfig
+from cluster.deployment.initial_settings import OPERATION, is_new
+from cluster.logs import NodeLog
+from cluster.node.local_client import LocalClient
+from cluster.node.replica import Replica
+
+BACKOFF_S: Final = 0.05
+WARN_AFTER_S: Final = 10.0
+
+
+async def initialize_cluster(
+    config: NodeConfig, replica: Replica, client: LocalClient, log: NodeLog, stop: trio.Event
+) -> bool:
+    """Wait until the cluster is no longer new. Return False if the node must stop first."""
+    if config.initial is None or config.cluster.join:
+        return True
+    warn_at = trio.current_time() + WARN_AFTER_S
+    while is_new(replica.machine.connection):
+        if stop.is_set():
+            return False
+        result: object = "no leader"
+        if replica.core is not None and replica.core.leader is not None:
+            result = await client.propose(OPERATION, astuple(config.initial))
+        if result is True:
+            log.info("applied the [initial] settings")
+        elif trio.current_time() >= warn_at:
+            warn_at = float("inf")
+            log.warning(
+                "serving no clients until [initial] is applied: all initial members must be"
+                " running this release, and this node must be a member",
+                reason=str(result),
+            )
+        await trio.sleep(BACKOFF_S)
+    return True
