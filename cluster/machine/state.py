@@ -11,7 +11,7 @@ This module does not interpret rows; the state machine does.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -52,6 +52,7 @@ PAGE_BYTES: Final = 2048
 CACHE_BYTES: Final = 32 * 1024 * 1024
 WAL_FILE_BYTES_MAX: Final = 64 * 1024 * 1024  # a larger one is truncated after a checkpoint
 SPARSE_SHARE: Final = 4  # if more than 1/n of the pages are free, a copy omits them
+_COPY_STEP_PAGES: Final = 1024  # about 5 ms
 _CHECKSUM_BYTES: Final = 8  # at the end of every page
 _STATEMENTS: Final = 200  # cached prepared statements: more than the code has
 _BUSY_MS: Final = 1_000  # locks between our own connections last microseconds
@@ -276,10 +277,10 @@ class Backup:
     """A consistent copy of the state, made in steps while the machine continues.
 
     On the machine's own connection, entries applied between two steps are copied too. On a separate
-    connection (in a thread), copy everything in one step, or SQLite starts over.
+    connection (in a thread), take all steps in one read transaction, or SQLite starts over.
     """
 
-    def __init__(self, connection: apsw.Connection, path: str | Path) -> None:
+    def __init__(self, connection: apsw.Connection, path: str | Path, syncs: bool = True) -> None:
         self._source = connection
         create_private_database(path)
         self._target = apsw.Connection(str(path), vfs=register_checksums())
@@ -288,6 +289,7 @@ class Backup:
             self._target.reserve_bytes(reserve=connection.reserve_bytes())
             self._target.pragma("page_size", connection.pragma("page_size"))
             self._target.pragma("journal_mode", "OFF")  # a half-made copy is thrown away
+            self._target.pragma("synchronous", "FULL" if syncs else "OFF")
             self._target.pragma("user_version", FORMAT)
             self._backup = self._target.backup("main", connection, "main")
         except apsw.Error as error:
@@ -318,13 +320,19 @@ def copy_bytes(connection: apsw.Connection) -> int:
     return 2 * (size - free) if _is_sparse(size, free) else size
 
 
-def backup(connection: apsw.Connection, path: str | Path) -> None:
+def backup(
+    connection: apsw.Connection,
+    path: str | Path,
+    on_step: Callable[[], None] = lambda: None,
+    syncs: bool = True,
+) -> None:
     """Write a consistent copy to `path`, which must not exist.
 
-    Omits free pages if there are many.
+    Omits free pages if there are many. `on_step` is called every few milliseconds, and may sleep
+    or raise.
     """
     if not _is_sparse(*sizes(connection)):
-        _copy_pages(connection, path)
+        _copy_pages(connection, path, on_step, syncs)
         return
     # The VFS adds no checksums to pages that SQLite writes before the first page, so a second copy
     # adds them.
@@ -332,13 +340,15 @@ def backup(connection: apsw.Connection, path: str | Path) -> None:
     try:
         with translate_errors(dense):
             create_private_database(dense)
+            connection.set_progress_handler(lambda: bool(on_step()), 1_000)
             connection.execute("VACUUM INTO ?", (str(dense),))
             source = apsw.Connection(str(dense), flags=apsw.SQLITE_OPEN_READONLY)
             try:
-                _copy_pages(source, path)
+                _copy_pages(source, path, on_step, syncs)
             finally:
                 source.close()
     finally:
+        connection.set_progress_handler(None)
         dense.unlink(missing_ok=True)
 
 
@@ -346,11 +356,15 @@ def _is_sparse(size: int, free: int) -> bool:
     return free > size // SPARSE_SHARE
 
 
-def _copy_pages(connection: apsw.Connection, path: str | Path) -> None:
-    copy = Backup(connection, path)
+def _copy_pages(
+    connection: apsw.Connection, path: str | Path, on_step: Callable[[], None], syncs: bool
+) -> None:
+    copy = Backup(connection, path, syncs)
     try:
-        while not copy.step(-1):
-            pass
+        with connection:
+            load(connection)  # starts the read transaction
+            while not copy.step(_COPY_STEP_PAGES):
+                on_step()
     finally:
         copy.close()
 

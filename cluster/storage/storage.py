@@ -12,7 +12,7 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import apsw
@@ -210,7 +210,6 @@ class Storage:
     def create_snapshot(self, ready: Callable[[SnapshotSource | None], None]) -> None:
         """Start creating a consistent snapshot. `ready` is called later, in the event loop."""
         assert self._nursery is not None, "copies are made while the node runs"
-        self.machine.commit()
         self._nursery.start_soon(self._create_snapshot, ready)
 
     async def _create_snapshot(self, ready: Callable[[SnapshotSource | None], None]) -> None:
@@ -219,23 +218,37 @@ class Storage:
             await trio.sleep(NO_SPACE_BACKOFF_S)
             ready(None)
             return
-        self._snapshot_count += 1
-        path = self._directory.path / f"state.db.copy-{self._snapshot_count}"
         try:
-            source = await self._blocking(self._create_snapshot_in_thread, path)
-        except (StorageFailed, OSError):
+            source = await self.take_snapshot(self.snapshot_path())
+        except (StorageFailed, OSError, Overloaded):
             # out of disk space or file descriptors: the peer waits, and the node continues
-            path.unlink(missing_ok=True)
             ready(None)
             return
         ready(source)
 
-    def _create_snapshot_in_thread(self, path: Path) -> _FileSource:
-        with self._lock, state.connected(self._directory.state_path) as connection:
-            state.backup(connection, path)
-        with state.connected(path) as copy:
-            meta = state.load(copy)
-        return _FileSource(path, meta)
+    def snapshot_path(self) -> Path:
+        """Return an unused name for a snapshot. A node removes such files when it starts."""
+        self._snapshot_count += 1
+        return self._directory.path / f"state.db.copy-{self._snapshot_count}"
+
+    async def take_snapshot(
+        self, path: Path, on_step: Callable[[], None] = lambda: None
+    ) -> Snapshot:
+        """Copy the applied state in a thread. `path` exists only meanwhile, whatever the outcome.
+
+        See `state.backup` for `on_step`. Raises StorageFailed, CorruptState, OSError, Overloaded.
+        """
+        self.machine.commit()
+        return await self._blocking(self._take_snapshot_in_thread, path, on_step)
+
+    def _take_snapshot_in_thread(self, path: Path, on_step: Callable[[], None]) -> Snapshot:
+        try:
+            with translate_errors(path), closing(self.open_reader()) as connection:
+                connection.pragma("cache_size", 100)  # each page is read once
+                state.backup(connection, path, on_step, syncs=False)
+            return Snapshot(path)
+        finally:
+            path.unlink(missing_ok=True)  # the open file is enough, and a crash leaves nothing
 
     # --- receiving a snapshot ---
 
@@ -258,12 +271,16 @@ class Storage:
             self.machine.connection.close()
 
 
-class _FileSource:
-    def __init__(self, path: Path, meta: state.Meta) -> None:
+class Snapshot:
+    """An open copy of the state, for a peer or a backup."""
+
+    def __init__(self, path: Path) -> None:
+        with state.connected(path) as copy:
+            self.meta = meta = state.load(copy)
+            self.entry_version = state.entry_version(copy)
         self.index, self.term = meta.applied_index, meta.applied_term
         self.members = Membership.decode(meta.members)
         self._file = path.open("rb")
-        path.unlink()  # the open file is enough, and a crash leaves nothing behind
         self.size = os.fstat(self._file.fileno()).st_size
         self.close = self._file.close
         weakref.finalize(self, self._file.close)  # a node can fail during the transfer
