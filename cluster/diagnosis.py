@@ -18,6 +18,47 @@ from hooks.configuration.terms import Scope
 
 CLOCK_SKEW_MS_MAX = 2_000
 LAG_ENTRIES_MAX = 10_000
+LOCAL_CHECKS = ("descriptors", "gateway", "log", "node", "permissions", "quorum")
+"""The checks whose remedies work without a quorum."""
+_RECOVERY = (
+    "Start or reconnect the missing voters. Only if their data is lost for good, stop all nodes "
+    "and run `cluster node recover --config FILE` on the one with the highest revision."
+)
+
+
+def cluster_findings(nodes: list[dict[str, Any]], own: list[Any]) -> list[Finding]:
+    """Return the findings for the nodes' statuses and their responses to `doctor.node`."""
+    lost = find_lost_quorum(nodes)
+    if lost is not None:  # a node that is no member suggests adding it
+        nodes = [
+            {**node, "problem": "not a member"} if node.get("role") == "outsider" else node
+            for node in nodes
+        ]
+    findings = [*agreement_findings(nodes)]
+    for node, response in zip(nodes, own, strict=True):
+        findings += own_findings(node, response)
+    if lost is None:
+        return findings
+    others = [f if f.check in LOCAL_CHECKS else replace(f, remedy="") for f in findings]
+    return [*(each for each in others if each.check != "leader"), lost]
+
+
+def find_lost_quorum(nodes: list[dict[str, Any]]) -> Finding | None:
+    """Return a problem if no node knows a leader, and too few voters respond to elect one."""
+    reachable = [node for node in nodes if "unreachable" not in node]
+    if not reachable or any(node["leader"] for node in reachable):
+        return None
+    newest = max(reachable, key=lambda node: int(node["applied_index"]))
+    voters = {(name, uid) for name, uid, _, role in newest["members"] if role == "voter"}
+    missing = voters - {(node["node"], node["uid"]) for node in reachable}
+    present, quorum = len(voters - missing), len(voters) // 2 + 1
+    if present >= quorum:
+        return None
+    detail = (
+        f"no leader, and {present} of {len(voters)} voters respond where it takes {quorum}; "
+        f"missing: {', '.join(sorted(name for name, _ in missing))}"
+    )
+    return Finding("quorum", "problem", detail, _RECOVERY)
 
 
 def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
@@ -41,6 +82,7 @@ def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         "leader", reachable, "leader", "An election may be going on: run this again."
     )
     yield _agreement_on("version", reachable, "version", "Upgrade the older ones.", level="warning")
+    yield from _hold_findings(reachable)
     known = [node for node in reachable if "time_zone_data" in node]  # older nodes omit it
     if known:
         yield _agreement_on(
@@ -99,6 +141,17 @@ def _agreement_on(
     return Finding(check, level, f"{key.replace('_', ' ')} differs: {listing}", remedy)
 
 
+def _hold_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report a data format that is held back, so that nobody forgets to confirm the upgrade."""
+    for node in nodes:
+        if held := node.get("held_entry_version"):  # older nodes omit it
+            yield Finding(
+                "version", "warning",
+                f"{node['node']} holds entry version {held}, so new features are off",
+                "When all nodes are upgraded and work well: cluster upgrade confirm",
+            )  # fmt: skip
+
+
 def _digest_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     """Check that nodes at the same applied index have the same state digest."""
     by_index: dict[int, dict[str, str]] = {}
@@ -108,7 +161,7 @@ def _digest_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         if len(set(digests.values())) > 1:
             yield Finding(
                 "digest", "problem", f"states differ at log index {index}: {digests}",
-                "Stop the node that differs from the majority and add it again.",
+                "Replace the node that differs from the majority: cluster member replace NAME",
             )  # fmt: skip
         elif len(digests) > 1:
             names = ", ".join(sorted(digests))

@@ -52,6 +52,7 @@ class _Commands(LazyGroup):
         "config": ("configuration", "Validate configuration files."),
         "member": ("members", "Manage cluster membership."),
         "leader": ("members", "Transfer leadership."),
+        "upgrade": ("upgrade", "Show and confirm an upgrade's data format."),
         "token": ("tokens", "Manage access tokens and certificate permissions."),
         "role": ("tokens", "Manage roles, which are named sets of grants."),
         "certs": ("certs", "Create TLS certificates for nodes and clients."),

@@ -16,7 +16,7 @@ import typer
 from cluster.cli.members import PROBE_TIMEOUT_S, probe_all, request_all
 from cluster.cli.output import Output
 from cluster.cli.session import Cli, client_command
-from cluster.diagnosis import agreement_findings, handler_findings, own_findings
+from cluster.diagnosis import cluster_findings, find_lost_quorum, handler_findings
 from cluster.errors import TremulaError, UnknownRequest
 from cluster.findings import Finding
 from cluster.node.installation import conflicts
@@ -40,10 +40,9 @@ async def _doctor(
     """Diagnose problems with the installation and the cluster. Exits with 1 if any is found."""
     findings = [*check_installation(), *_certificate(cli), *permission_findings(cli.secret_files)]
     nodes = await probe_all(cli)
-    findings += agreement_findings(nodes)
-    for node, response in zip(nodes, await request_all(cli, "doctor.node"), strict=True):
-        findings += own_findings(node, response)
-    findings += await _handlers(cli)
+    findings += cluster_findings(nodes, await request_all(cli, "doctor.node"))
+    if find_lost_quorum(nodes) is None:
+        findings += await _handlers(cli)
     if deep:
         findings += [
             _scan(node["endpoint"], response)

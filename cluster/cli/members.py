@@ -6,6 +6,8 @@ from typing import Annotated, Any
 import trio
 import typer
 
+from cluster.cli.joining import Joining, request_health
+from cluster.cli.quantities import seconds_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.client import Endpoint
 from cluster.config import Address, parse_address
@@ -26,6 +28,15 @@ COLUMNS = {
 }
 
 Name = Annotated[str, typer.Argument(help="The node's name.")]
+Patience = Annotated[
+    float,
+    seconds_option(
+        "--wait",
+        show_default="30s",
+        help="Give up if the node or the leader is unreachable for this long.",
+    ),
+]
+PATIENCE_S = 30.0
 
 
 def register(app: typer.Typer) -> None:
@@ -35,6 +46,8 @@ def register(app: typer.Typer) -> None:
     client_command(member, "add")(_add)
     client_command(member, "promote")(_promote)
     client_command(member, "remove")(_remove)
+    client_command(member, "replace")(_replace)
+    client_command(member, "ok-to-stop")(_ok_to_stop)
     app.add_typer(member, name="member")
     leader = typer.Typer(no_args_is_help=True, help="Transfer leadership.")
     client_command(leader, "transfer")(_transfer)
@@ -132,19 +145,92 @@ async def _add(
     cli: Cli,
     name: Name,
     address: Annotated[str, typer.Argument(help="Peer address of the node, as HOST:PORT.")],
+    promote: Annotated[
+        bool, typer.Option("--promote", help="Wait until it has caught up, and make it a voter.")
+    ] = False,
+    patience_s: Patience = PATIENCE_S,
     break_glass: BreakGlass = None,
 ) -> None:
-    """Add a node as a learner.
+    """Add a node as a learner, or with --promote as a voter.
 
-    Start the node with `join` in its [cluster] section first. Once it has caught up, `member
-    promote` makes it a voter.
+    Start the node first, with an empty data directory and a member in its cluster.peers or
+    cluster.join. If --promote is interrupted, run the command again.
     """
+    address = _check_address(address)
+    if promote:
+        await _join(cli, name, address, patience_s, break_glass, replaces=False)
+        return
+    await _change(cli, "member.add", [name, address, break_glass], f"{name} is a learner")
+    cli.out.note(f"next, once it has caught up: cluster member promote {name}")
+
+
+async def _replace(
+    cli: Cli,
+    name: Name,
+    address: Annotated[
+        str | None, typer.Argument(help="Its new peer address, as HOST:PORT. Default: the old one.")
+    ] = None,
+    patience_s: Patience = PATIENCE_S,
+    break_glass: BreakGlass = None,
+) -> None:
+    """Replace a lost member with a node of the same name and an empty data directory.
+
+    Once the new node has made contact, this removes the old member, adds the new one, and promotes
+    it when it has caught up. A member that still responds is never removed. If the command is
+    interrupted, run it again.
+    """
+    checked = None if address is None else _check_address(address)
+    await _join(cli, name, checked, patience_s, break_glass, replaces=True)
+
+
+async def _join(
+    cli: Cli,
+    name: str,
+    address: str | None,
+    patience_s: float,
+    break_glass: str | None,
+    *,
+    replaces: bool,
+) -> None:
+    async with cli.client() as client:
+        joining = Joining(
+            client=client, out=cli.out, name=name, address=address, replaces=replaces,
+            break_glass=break_glass,
+        )  # fmt: skip
+        await joining.run(patience_s)
+    sentence = f"{name} is a voter" if joining.steps else f"{name} is already a voter"
+    cli.out.print_result(sentence, {"name": name, "role": "voter", "steps": joining.steps})
+
+
+def _check_address(address: str) -> str:
     try:
-        checked = str(parse_address(address))
+        return str(parse_address(address))
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
-    await _change(cli, "member.add", [name, checked, break_glass], f"{name} is a learner")
-    cli.out.note(f"next, once it has caught up: cluster member promote {name}")
+
+
+async def _ok_to_stop(
+    cli: Cli,
+    names: Annotated[
+        list[str] | None, typer.Argument(help="The nodes to stop. Default: any one voter.")
+    ] = None,
+) -> None:
+    """Tell whether nodes can be stopped now without losing the quorum.
+
+    Exits with 0 if they can, with 1 if not, and with 4 if there is no leader to ask. Only voters
+    that respond, have caught up and are not shutting down count toward the quorum.
+    """
+    async with cli.client() as client:
+        health = await request_health(client, names)
+
+    def print_text() -> None:
+        columns = ("name", "role", "state", "lag_entries")
+        cli.out.table(columns, [[each[key] for key in columns] for each in health["members"]])
+        cli.out.note(health["reason"], style="green" if health["ok_to_stop"] else "red")
+
+    cli.out.show(health, print_text)
+    if not health["ok_to_stop"]:
+        raise typer.Exit(1)
 
 
 async def _promote(cli: Cli, name: Name) -> None:

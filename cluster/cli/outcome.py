@@ -130,7 +130,7 @@ def _hint(error: TremulaError) -> str:
             "If the node uses TLS, pass --ca (TREMULA_CA); see docs/guides/operations.md."
         )
     if isinstance(error, (NoLeader, NoMajority)):
-        return "A majority of the voters must be running. `cluster status` shows which respond."
+        return "A majority of the voters must be running. `cluster doctor` says what to do."
     if isinstance(error, Unauthorized):
         return (
             "Authenticate with --token-file (or TREMULA_TOKEN), or with --ca, --certificate and "

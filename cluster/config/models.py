@@ -89,13 +89,20 @@ class ClusterSection:
     peers: tuple[PeerEntry, ...] = setting(
         array(table(PeerEntry)),
         (),
-        "The initial voters of a new cluster, including this node; use the same list on each. Read"
-        " only at the first start. Later, use `cluster member add`, `promote` and `remove`.",
+        "The initial voters of a new cluster, including this node; use the same list on each. If"
+        " one of them has a cluster already, an empty node waits until it is added.",
     )
     join: tuple[Address, ...] = setting(
         array(values.address)._replace(type="array of addresses"),
         (),
         "Instead of `peers`: the peer addresses of some members of a running cluster to join.",
+    )
+    hold_entry_version: int = setting(
+        integer(0, None),
+        0,
+        "Keep an upgraded cluster at this data format until `cluster upgrade confirm`, so that"
+        " nodes can be rolled back. Release 0.2 has 9. With 0, the format changes as soon as all"
+        " members support a newer one.",
     )
 
 

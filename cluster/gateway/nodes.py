@@ -19,7 +19,7 @@ from cluster.client.asyncio import AsyncioClient
 from cluster.client.lifetime import Lifetime
 from cluster.client.portal import Host, Portal, own_thread
 from cluster.config.address import Address, parse_address
-from cluster.diagnosis import agreement_findings, handler_findings, own_findings
+from cluster.diagnosis import cluster_findings, find_lost_quorum, handler_findings
 from cluster.errors import Rejected, TremulaError
 from cluster.findings import Finding
 from cluster.gateway.call import Call, json_response
@@ -152,10 +152,9 @@ async def health(call: Call) -> Response:
     """`GET /health`."""
     results = await _nodes(call).query_nodes(call, ("status", ()), ("doctor.node", ()))
     rows = [_row(endpoint, each["status"]) for endpoint, each in results.items()]
-    findings = [*agreement_findings(rows)]
-    for row, each in zip(rows, results.values(), strict=True):
-        findings += own_findings(row, each.get("doctor.node", []))
-    findings += await _handlers(call)
+    findings = cluster_findings(rows, [each.get("doctor.node", []) for each in results.values()])
+    if find_lost_quorum(rows) is None:
+        findings += await _handlers(call)
     gateway = {"faults": call.service.faults}
     return json_response(
         {"nodes": rows, "findings": [*map(describe_finding, findings)], "gateway": gateway}

@@ -21,6 +21,7 @@ from cluster.gateway import (
     keys,
     leases,
     locks,
+    members,
     nodes,
     replies,
     streams,
@@ -397,6 +398,10 @@ ROUTES: Final = (
           request_name="status", response_type=t.Health),
     Route("GET", "/status", "status", "$api/status"),
     Route("GET", "/members", "members", "$api/members"),
+    Route("GET", "/members/health", "member.health", "$api/members/health"),
+    Route("GET", "/members/{name}/ok-to-stop", members.ok_to_stop, "$api/members/a/ok-to-stop",
+          description="Succeed only if the cluster keeps its quorum when this member stops now.",
+          request_name="member.health", parameters=t.MemberPath, errors="404 409"),
     Route("GET", "/whoami", "whoami", "$api/whoami"),
 )
 # fmt: on

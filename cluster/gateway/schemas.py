@@ -506,6 +506,12 @@ class GatewayHealth(TypedDict):
     faults: Annotated[int, Doc("Internal errors since the gateway started.")]
 
 
+class MemberPath(TypedDict):
+    """A member of the cluster."""
+
+    name: str
+
+
 class Health(TypedDict):
     nodes: list[ReachableNode | UnreachableNode]
     findings: list[nodes.DescribedFinding]

@@ -1,4 +1,4 @@
-"""Membership changes and leadership transfers, requested on any node.
+"""Membership changes, leadership transfers and health reports, requested on any node.
 
 Only the leader can perform them. Any other node forwards the request over its peer session and
 relays the response. If the session breaks first, the outcome is unknown.
@@ -6,45 +6,54 @@ relays the response. If the session breaks first, the outcome is unknown.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from cluster.callback_result import Done
 from cluster.config import parse_address
 from cluster.errors import LeaderChanged, NotLeader, Rejected, TremulaError, from_wire
+from cluster.machine.operations import VERSION, pack
+from cluster.members import health
 from cluster.raft.core import Core
 from cluster.raft.peers import Hello
 from cluster.raft.stock import Message
 from pubsub.rejection import Rejection
 
-Request = Literal["add", "promote", "remove", "transfer", "move"]
+Request = Literal["add", "promote", "remove", "transfer", "move", "health", "confirm"]
 
 
 class Administration:
     """Performs or forwards one node's administrative requests.
 
-    `known(name)` returns the last handshake of that node. `is_at_home(name)` returns whether this
-    node reaches the member at its configured address.
+    `candidates()` returns the handshakes of the nodes that are present. `is_at_home(name)` returns
+    whether this node reaches the member at its configured address.
     """
 
     def __init__(
         self,
         core: Core,
         *,
-        known: Callable[[str], Hello | None],
+        candidates: Callable[[], Iterable[Hello]],
         is_at_home: Callable[[str], bool],
         send: Callable[[str, Message], None],
         wake: Callable[[], None],
         clock: Callable[[], float],
     ) -> None:
         self._core = core
-        self._find_candidate = known
+        self._candidates = candidates
         self._is_at_home = is_at_home
         self._send = send
         self._wake = wake
         self._clock = clock
         self._forwarded: dict[int, tuple[str, Done]] = {}
         self._last_request_id = 0
+        self._stopping: set[str] = set()  # nodes that still respond, but are about to exit
+
+    def announce_stop(self) -> None:
+        """Tell the members not to count on this node, which may take a while to shut down."""
+        self._stopping.add(self._core.name)
+        for member in self._core.members.members:
+            self._send(member.name, {"type": "stopping"})
 
     def request(
         self,
@@ -90,12 +99,15 @@ class Administration:
             if done is not None:
                 failed = message["error"] is not None
                 done(from_wire(message["error"]) if failed else message["result"])
+        elif message["type"] == "stopping":
+            self._stopping.add(sender)
         else:
             return False
         return True
 
     def link_down(self, peer: str) -> None:
         """Fail the requests forwarded to `peer` with an unknown outcome."""
+        self._stopping.discard(peer)
         for request_id in [i for i, (leader, _) in self._forwarded.items() if leader == peer]:
             self._forwarded.pop(request_id)[1](LeaderChanged())
 
@@ -123,9 +135,39 @@ class Administration:
             self._move(name or "", address, done)
         elif request == "transfer":
             core.transfer_leadership(self._clock(), name, done)
+        elif request == "health":
+            core.read(lambda error: done(error or self._describe_health()))
+        elif request == "confirm":
+            self._confirm_upgrade(done)
         else:
             done(Rejected("unknown_operation", f"no such change: {request!r}"))
         self._wake()
+
+    def _describe_health(self) -> object:
+        core = self._core
+        if not core.is_leader:
+            return NotLeader(core.leader)
+        return health.describe(core, self._clock(), self._stopping, self._candidates())
+
+    def _confirm_upgrade(self, done: Done) -> None:
+        """Write one entry of the newest version despite all holds, which ends them for good."""
+        core, versions = self._core, self._core.versions
+        unready = [
+            name
+            for name in core.progress()
+            if (support := versions.find(name)) is None or support.newest != VERSION
+        ]
+        if unready and versions.agreed < VERSION:
+            detail = f"these members are down or run another release: {', '.join(unready)}"
+            done(Rejected("upgrade_incomplete", detail))
+            return
+
+        def applied(result: object) -> None:
+            versions.is_confirming = False
+            done(result if isinstance(result, TremulaError) else VERSION)
+
+        versions.is_confirming = True
+        core.proposals.add(pack(0, 0, "session.expire", [0]), applied)  # it changes nothing
 
     def _confirming_rejections(self, done: Done) -> Done:
         """Wrap `done` to confirm leadership before a rejection, which is a definite error."""
@@ -163,9 +205,9 @@ class Administration:
         except ValueError as error:
             done(Rejected("malformed", str(error)))
             return
-        known = self._find_candidate(name)
+        known = next((each for each in self._candidates() if each.name == name), None)
         if known is None:
-            hint = "start it with cluster.join set to the address of a member, and try again"
+            hint = "start it with a member in its cluster.peers or cluster.join"
             done(Rejected("member_unreachable", f"{name} has not contacted the leader: {hint}"))
             return
         self._core.change_members("added_learner", name, known.uid, address or known.address, done)

@@ -1,7 +1,7 @@
 """Bootstrap: a node either forms a cluster with its configured peers or joins an existing one.
 
-The configured peer list is used once, while no peer has a cluster yet. When all peers have
-responded and none has a cluster, they become the initial members. The cluster id is a digest of
+The configured peer list is used once, while no peer has a cluster yet. When all peers are
+connected and none has a cluster, they become the initial members. The cluster id is a digest of
 their names and uids, so each of them computes the same id.
 
 A peer that already has a cluster reports its id and its initial members. A node that is among them
@@ -13,7 +13,7 @@ Pure code, no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from cluster.raft.membership import Member, Membership, cluster_id
@@ -43,17 +43,20 @@ class Bootstrap:
     def record_handshake(self, other: Hello) -> None:
         self._handshakes[other.name] = other
 
-    def decide(self, joins: bool) -> ClusterIdentity | None:
+    def decide(
+        self, joins: bool, connected_uid: Callable[[str], str | None]
+    ) -> ClusterIdentity | None:
         """Return the node's cluster once it is certain. With `joins`, never form a new one.
 
-        If there is a peer list, only its nodes are trusted, so that a node of another cluster that
-        happens to connect cannot take this node over.
+        `connected_uid(name)` returns the uid of that peer if it has a session now. One that has
+        left since its handshake may have been restored from a backup meanwhile.
         """
         for other in self._handshakes.values():
-            trusted = not self._peers or other.name in self._peers
-            if other.cluster_id is not None and trusted:
+            if other.cluster_id is not None and self._is_trusted(other):
                 return ClusterIdentity(other.cluster_id, other.founders)
         if joins or self.missing:
+            return None
+        if any(connected_uid(peer) != self._handshakes[peer].uid for peer in self._peers):
             return None
         founders = Membership(
             [
@@ -65,3 +68,10 @@ class Bootstrap:
             ]
         )
         return ClusterIdentity(cluster_id(founders), founders.encode())
+
+    def _is_trusted(self, other: Hello) -> bool:
+        """With a peer list, trust only its nodes and those that expect this node at its address, so
+        that a node of another cluster that happens to connect cannot take this node over."""
+        own = self._own
+        is_expected = any((row[0], row[2]) == (own.name, own.address) for row in other.members)
+        return not self._peers or other.name in self._peers or is_expected

@@ -30,6 +30,8 @@ class KnownPeers:
     def record_handshake(self, other: Hello) -> None:
         """Record that a session with `other` began."""
         _put_bounded(self._handshakes, other.name, other)
+        if (refused := self._refused.get(other.name)) and refused[0].uid == other.uid:
+            del self._refused[other.name]  # from now on, its session shows whether it is present
 
     def record_refusal(self, other: Hello, now: float) -> None:
         """Record that `other` was refused because a member has its name.
@@ -40,6 +42,10 @@ class KnownPeers:
 
     def handshakes(self) -> Iterable[Hello]:
         return self._handshakes.values()
+
+    def names(self) -> Iterable[str]:
+        """Return the name of every node that has made contact, even if it was refused."""
+        return self._handshakes | self._refused
 
     def candidate(self, name: str, connected_uid: str | None, now: float) -> Hello | None:
         """Return the node that would be added as `name`. `connected_uid` is that of its session.

@@ -38,7 +38,8 @@ REFUSAL_LOGGED_EVERY_S = 60.0  # per host and reason; the metric counts every re
 REFUSALS_MAX = 1024
 LOG_WAITING_AFTER_S = 2.0
 _MISSING_REMEDY = (
-    "Start it. If it moved, configure the address of one member on it. If it is gone, remove it"
+    "Start it. If it moved, configure the address of one member on it. If it is lost: "
+    "cluster member replace NAME"
 )
 
 
@@ -124,7 +125,7 @@ class Peering:
             return
         identity = self._directory.identity
         joins = bool(self._config.cluster.join) or identity.applicant
-        cluster = self._bootstrap.decide(joins)
+        cluster = self._bootstrap.decide(joins, self.transport.uid_of)
         if cluster is None:
             return
         self._directory.join(cluster.cluster_id, cluster.founders)
@@ -149,10 +150,12 @@ class Peering:
             return False
         return core.leader is not None or self._omitted_at_index <= core.members_index
 
-    def candidate(self, name: str) -> Hello | None:
-        """Return the node that would be added as `name`."""
-        connected_uid = self.transport.uid_of(name)
-        return self._known_peers.candidate(name, connected_uid, trio.current_time())
+    def candidates(self) -> Iterator[Hello]:
+        """Yield the node that would be added under each name."""
+        known, now = self._known_peers, trio.current_time()
+        for name in known.names():
+            if found := known.candidate(name, self.transport.uid_of(name), now):
+                yield found
 
     def restore_addresses(self, stored: object) -> None:
         """Restore the addresses that an earlier process stored under ADDRESSES_NOTE, if any."""
@@ -337,6 +340,7 @@ class Peering:
     def link_up(self, name: str) -> None:
         self._log.info("peer connected", peer=name)
         self._refusals.pop(("missing", name), None)
+        self._finish_bootstrap()
         if self.engine is not None:
             self.engine.link_up(name)
 

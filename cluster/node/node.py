@@ -167,8 +167,8 @@ class Node:
         """Serve until `stop` is set; then hand over leadership, drain, and close."""
         if self.directory.lost_data is not None:
             self.log.error(
-                "this node forgot what it may have acknowledged: it does not vote until it is "
-                "removed and added again",
+                "this node forgot what it may have acknowledged: it does not vote until you run "
+                "`cluster member replace`",
                 missing=self.directory.lost_data,
             )
         self.peering.check_can_recover_from_peers()
@@ -206,9 +206,9 @@ class Node:
         self.replica.on_tick.append(self.peering.sync_members)
         self.peering.engine = engine
         self.peering.restore_addresses(raft_log.get_meta(ADDRESSES_NOTE))
-        self.peering.administration = Administration(
+        self.peering.administration = administration = Administration(
             engine.core,
-            known=self.peering.candidate,
+            candidates=self.peering.candidates,
             is_at_home=self.peering.is_at_home,
             send=self.transport.send,
             wake=engine.wake,
@@ -254,6 +254,7 @@ class Node:
             self.reporting.node_started(VERSION, self.uid)
             await stop.wait()
             self._stopping = True
+            administration.announce_stop()
             self.gateway.stop()
             await shut_down(
                 self.config.limits.hooks,
@@ -370,6 +371,7 @@ class Node:
             bounds=Bounds(
                 raft.entry_operations_max, raft.entry_bytes_max, raft.snapshot_chunk_bytes
             ),
+            held_version=self.config.cluster.hold_entry_version,
             now=trio.current_time(),
         )
 
@@ -452,6 +454,8 @@ class Node:
             "node": self.name,
             "uid": self.uid,
             "version": VERSION,
+            "entry_version": machine.entry_version,
+            "held_entry_version": core.versions.active_hold,
             "cluster_id": self.cluster_id,
             "cluster_name": self.config.cluster.name,
             "role": core.role,
@@ -519,7 +523,7 @@ class Node:
         if self._stopping:
             return "stopping"
         if not self.peering.is_member:
-            return "not a member of the cluster: add it with `cluster member add`"
+            return "not a member of the cluster: run `cluster member add` or `replace`"
         return "starting" if self.readiness is None else self.readiness.problem()
 
     # --- callbacks of components ---

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from cluster.errors import LeaderChanged, NoLeader, NotLeader, Rejected
-from cluster.machine.operations import VERSION, seal
+from cluster.machine.operations import seal
 from cluster.raft.batch_delay import BatchDelay
 from cluster.raft.consensus import HEADER_VERSION, MEMBERSHIP, REGULAR, STALL_MAX_S
 from cluster.raft.leader import Replicator
@@ -23,7 +23,7 @@ from cluster.raft.membership import CHANGES_SINCE, Change, Membership, is_member
 from cluster.raft.proposals import Done, Forwarded, Proposal, Proposals, overloaded
 from cluster.raft.reads import ReadRounds
 from cluster.raft.stock import Message
-from cluster.raft.versions import EntryVersions
+from cluster.raft.versions import EntryVersions, Support
 
 ReadDone = Callable[[object], None]
 """Called once: with None when the local state is fresh enough, or with a TremulaError."""
@@ -55,7 +55,9 @@ class Bounds(NamedTuple):
 class Core(Replicator):
     """See the module docstring for the call order. Every callback is called exactly once."""
 
-    def __init__(self, *, bounds: Bounds | None = None, **arguments: Any) -> None:
+    def __init__(
+        self, *, bounds: Bounds | None = None, held_version: int | None = None, **arguments: Any
+    ) -> None:
         now: float = arguments["now"]
         self.bounds = bounds or Bounds()
         self.proposals = Proposals(arguments["random"].getrandbits(48))
@@ -73,7 +75,7 @@ class Core(Replicator):
         self._membership_index = 0
         self._stall_until = now
         self._clock_stored_at = now
-        self.versions = EntryVersions()
+        self.versions = EntryVersions(held_version)
         self._handlers = {
             "append_entries": self._receive_append_entries,
             "append_reply": self._receive_append_reply,
@@ -154,7 +156,7 @@ class Core(Replicator):
     def peer_connected(self, now: float, name: str) -> None:
         """Start over with a new session to `name`; messages in flight on the old one are lost."""
         self._connected[name] = True
-        self._send(name, {"type": "release", "entry_version": VERSION})
+        self._send(name, self.versions.own.encode())
         progress = self._progress.get(name)
         if progress is not None:
             progress.connected = True
@@ -342,7 +344,7 @@ class Core(Replicator):
                 )
 
     def _receive_release(self, now: float, sender: str, message: Message) -> None:
-        self.versions.record(sender, message["entry_version"])
+        self.versions.record(sender, Support.decode(message))
 
     def _receive_forward(self, now: float, sender: str, message: Message) -> None:
         if not self.is_leader:
@@ -494,13 +496,18 @@ class Core(Replicator):
         allowance = self.timing.election_max + max(self._stall, self._peer_stall)
         return self._now - self._progress[name].heard_at < allowance
 
+    def has_caught_up(self, name: str) -> bool:
+        """Return whether a peer is known to have nearly all of this leader's log."""
+        progress = self._progress[name]
+        lag = self.log.last.index - progress.match
+        return not (progress.snapshotting or progress.probing) and lag <= CATCH_UP_ENTRIES_MAX
+
     def _promotion_refusal(self, name: str) -> Exception | None:
         if name in self.members.voters:
             return Rejected("member_exists", f"{name} is already a voter")
         progress = self._progress[name]
-        lag = self.log.last.index - progress.match
-        heard = progress.connected and self.is_responsive(name)
-        if progress.snapshotting or lag > CATCH_UP_ENTRIES_MAX or not heard:
+        if not (progress.connected and self.is_responsive(name) and self.has_caught_up(name)):
+            lag = self.log.last.index - progress.match
             return Rejected("member_lags", f"{name} lacks {lag} entries, wait and try again")
         return None
 

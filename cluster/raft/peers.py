@@ -88,8 +88,7 @@ def check_peer(
     if is_other and other.cluster_id is not None and not _may_be_ahead(own, members, other):
         return Refusal(
             "forgotten_data",
-            f"{other.name!r} is a member with another data directory: remove it and add it "
-            "again (cluster member remove, then add)",
+            f"{other.name!r} is a member with another data directory, and has to be replaced",
         )
     return None
 

@@ -34,6 +34,7 @@ class Progress:
         "sent_commit",
         "sent_probe",
         "snapshot_from",
+        "snapshot_percent",
         "snapshotting",
     )
 
@@ -46,6 +47,7 @@ class Progress:
         self.connected = connected
         self.snapshotting = False
         self.snapshot_from = 0  # the snapshot being sent has at least this index
+        self.snapshot_percent: int | None = None  # how much of it was sent, once it exists
         # Until the first success the logs may differ, so send one message at a time.
         self.probing = True
         self.sent_probe = False
@@ -92,6 +94,7 @@ class Progress:
     def restart(self, next_index: int) -> None:
         """Start a new flight at `next_index`, after a conflict or a reconnect."""
         self.flight += 1
+        self.snapshot_percent = None
         self.sent_commit = 0
         self.next = max(next_index, self.match + 1)
         self.probing = True

@@ -157,6 +157,7 @@ class Snapshots:
             sending.digest.update(data[sending.digested - sending.offset :])
             sending.digested = end
         sending.sent_at = now
+        self._core.progress()[name].snapshot_percent = 100 * sending.offset // source.size
         self._send(
             name,
             {
@@ -176,13 +177,15 @@ class Snapshots:
         sending = self._sending.get(sender)
         if sending is None or sending.source is None or message["id"] != sending.transfer_id:
             return
-        if not self._core.is_leader or message["term"] != self._core.term:
+        if sender not in self._core.progress() or message["term"] != self._core.term:
             return
         self._core.on_snapshot_reply(now, sender, message["installed"])
         if message["installed"] is not None:
             self.sent += 1
             self._drop(sender)
             return
+        if message["offset"] == sending.offset > 0:
+            return  # the reply to a resent chunk; answering it would double every later chunk
         if message["offset"] < sending.offset:  # the receiver started over
             sending.digest = hashlib.blake2b(digest_size=16)
             sending.digested = 0

@@ -71,6 +71,17 @@ def member_remove(name: str, members: list[str] | None = None) -> Revision:
     members."""
 
 
+@Request("member.health", QUERY, "cluster.server.membership:health", "observe", BOUNDED)
+def member_health(stopping: list[str] | None = None) -> t.MemberHealth:
+    """Return the leader's view of the members, and whether the quorum survives if those in
+    `stopping` are stopped now, or by default any one voter."""
+
+
+@Request("upgrade.confirm", ACTION, "cluster.server.membership:confirm_upgrade", "admin", BOUNDED)
+def upgrade_confirm() -> int:
+    """Enable the newest entry version, even if nodes hold it back, and return it."""
+
+
 @Request("leader.transfer", ACTION, "cluster.server.membership:transfer", "admin", BOUNDED)
 def leader_transfer(name: str | None = None) -> None:
     """Transfer the leadership to a member, by default the most suitable one."""

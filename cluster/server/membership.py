@@ -1,17 +1,25 @@
-"""Requests that change the membership or the leader.
+"""Requests about the membership, the leader and the entry version.
 
-Each returns once the change is complete, and is audited.
+A change returns once it is complete, and is audited.
 """
 
 from __future__ import annotations
 
-from cluster.errors import Malformed, TremulaError
+from typing import Any
+
+import trio
+
+from cluster.callback_result import await_callback
+from cluster.errors import Malformed, NotLeader, OutcomeUnknown, Rejected, TremulaError
 from cluster.machine.operations import is_text
 from cluster.members.administration import Request
+from cluster.members.health import judge_stop
 from cluster.server.node import ServedNode
 from cluster.vetoes.proposed_changes import Item
 from hooks.vetoes.rule import NO_REASON, Operation
 from pubsub.limits import NAME_BYTES_MAX
+
+HEALTH_POLL_INTERVAL_S = 0.02
 
 
 async def add(
@@ -44,6 +52,31 @@ async def remove(node: ServedNode, principal: str, name: str, members: list[str]
 async def transfer(node: ServedNode, principal: str, name: str | None) -> object:
     """`leader.transfer [name]`: transfer the leadership to a member, by default the best one."""
     return await _administer(node, principal, "leader.transfer", "transfer", name)
+
+
+async def health(node: ServedNode, stopping: list[str] | None) -> object:
+    """`member.health [stopping]`: count only the members that respond after the request arrived."""
+    began = trio.current_time()
+    while True:
+        waited_ms = (trio.current_time() - began) * 1000
+        found: Any = await node.administer("health", None)
+        if isinstance(found, TremulaError):
+            return NotLeader(node.leader) if isinstance(found, OutcomeUnknown) else found
+        if all((member["silent_ms"] or 0) <= waited_ms for member in found["members"]):
+            return found | judge_stop(found, stopping or ())
+        await trio.sleep(HEALTH_POLL_INTERVAL_S)  # a silent member soon counts as unreachable
+
+
+async def confirm_upgrade(node: ServedNode, principal: str) -> object:
+    """`upgrade.confirm []` -> the entry version in use."""
+    version = await node.administer("confirm", None)
+    if not isinstance(version, int):
+        return version
+    is_current = await await_callback(node.read_index) is None
+    if is_current and node.machine.entry_version < version:
+        return Rejected("upgrade_incomplete", "a member disconnected meanwhile: try again")
+    node.report_change(principal, "upgrade.confirm", None)
+    return version
 
 
 async def _administer(

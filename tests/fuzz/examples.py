@@ -183,6 +183,8 @@ EXAMPLES: dict[str, list[Any]] = {
     "member.add": ["b", Id.ADDRESS, "why"],
     "member.promote": ["b"],
     "member.remove": ["b", ["solo", "b"]],
+    "member.health": [["solo"]],
+    "upgrade.confirm": [],
     "leader.transfer": ["b"],
 }
 FOLLOW_UPS: dict[str, tuple[str, list[Any]]] = {

@@ -8,7 +8,7 @@ from cluster.machine import operations
 from cluster.machine.operations import VERSION, VERSION_MIN
 from cluster.raft.consensus import HEADER_VERSION, MEMBERSHIP
 from cluster.raft.stock import Message
-from cluster.raft.versions import EntryVersions
+from cluster.raft.versions import EntryVersions, Support
 from tests.raft.ensemble import Ensemble, Sent
 
 
@@ -88,7 +88,19 @@ def test_a_node_alone_writes_the_newest_version() -> None:
 def test_a_newer_peer_does_not_raise_the_version_above_ours() -> None:
     """A peer from a newer release does not raise the version above our own."""
     versions = EntryVersions()
-    versions.record("b", VERSION + 5)
+    versions.record("b", Support(VERSION + 5))
     assert versions.newest(["b"]) == VERSION
     versions.forget("b")
     assert versions.newest(["b"]) == VERSION_MIN
+
+
+def test_any_member_can_hold_the_version_until_it_is_confirmed() -> None:
+    """A hold survives the wire, and a confirmation never overrides what a member supports."""
+    holding, leader = EntryVersions(VERSION - 1), EntryVersions()
+    leader.record("b", Support.decode(holding.own.encode()))
+    assert holding.newest([]) == leader.newest(["b"]) == VERSION - 1
+    leader.is_confirming = True
+    assert leader.newest(["b"]) == VERSION
+    assert leader.newest(["b", "down"]) == VERSION_MIN
+    holding.agreed = VERSION
+    assert (holding.newest([]), holding.active_hold) == (VERSION, None)

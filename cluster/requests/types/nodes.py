@@ -25,6 +25,33 @@ class PeerProgress(TypedDict):
     snapshot: Annotated[bool, Doc("Whether it is receiving a snapshot.")]
 
 
+class MemberState(TypedDict):
+    """The health of one member."""
+
+    name: str
+    role: Annotated[str, Doc("`voter` or `learner`.")]
+    address: Annotated[str, Doc("The address of its peer port.")]
+    state: Literal["healthy", "unreachable", "stopping", "snapshot", "lagging"]
+    silent_ms: Annotated[int | None, Doc("The time since its last response, if it is reachable.")]
+    lag_entries: Annotated[int, Doc("The committed entries that it is not known to have.")]
+    snapshot_percent: Annotated[int | None, Doc("How much of a snapshot it has received.")]
+    entry_version_max: Annotated[int | None, Doc("The newest entry version that it supports.")]
+    held_entry_version: Annotated[int | None, Doc("The older version that it holds, if any.")]
+
+
+class MemberHealth(TypedDict):
+    """The leader's view of the members."""
+
+    ok_to_stop: Annotated[bool, Doc("Whether enough healthy voters would remain.")]
+    reason: Annotated[str, Doc("The same as a sentence.")]
+    failure_tolerance: Annotated[int, Doc("How many more voters can fail.")]
+    quorum: Annotated[int, Doc("How many voters the cluster needs.")]
+    leader: str
+    entry_version: Annotated[int, Doc("The data format in use.")]
+    members: list[MemberState]
+    waiting: Annotated[list[str], Doc("Nodes that wait to be added, or to replace a member.")]
+
+
 class GatewayStatus(TypedDict):
     """The gateway that a node runs."""
 
@@ -39,6 +66,8 @@ class Status(TypedDict):
     node: str
     uid: str
     version: str
+    entry_version: Annotated[int, Doc("The data format in use.")]
+    held_entry_version: Annotated[int | None, Doc("The older version that it holds, if any.")]
     cluster_id: str
     cluster_name: str
     role: Annotated[str, Doc("Its Raft role, such as `leader` or `follower`.")]

@@ -36,7 +36,13 @@ def test_every_administrative_change_is_audited(name: str) -> None:
     if not row.is_administration or row.kind not in (Kind.MUTATION, Kind.ACTION):
         return
     audited = {each.audited_as for each in REQUESTS.values()}
-    reported_by_nodes = {"member.add", "member.promote", "member.remove", "leader.transfer"}
+    reported_by_nodes = {
+        "member.add",
+        "member.promote",
+        "member.remove",
+        "leader.transfer",
+        "upgrade.confirm",
+    }
     assert name in audited | reported_by_nodes | AUDIT_EXCEPTIONS.keys()
 
 

@@ -38,7 +38,7 @@ class AdminCluster:
 
         return Administration(
             self.nodes.core(name),
-            known=self.known.get,
+            candidates=self.known.values,
             is_at_home=lambda member: member in self.at_home,
             send=send,
             wake=lambda: self.woken.append(name),

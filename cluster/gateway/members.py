@@ -1,0 +1,16 @@
+"""The route that tells whether a member can be stopped."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from cluster.errors import Rejected
+from cluster.gateway.call import Call, json_response
+
+
+async def ok_to_stop(call: Call) -> Response:
+    """`GET /members/NAME/ok-to-stop`: the status is the answer, as in `curl --fail`."""
+    health = await call.send_request("member.health", [call.path["name"]])
+    if not health["ok_to_stop"]:
+        raise Rejected("quorum_at_risk", health["reason"])
+    return json_response(health)
