@@ -309,4 +309,5 @@ _META_FIELDS: Final[Sequence[tuple[str, Callable[[Any], bool]]]] = (
 )
 META_TRACE: Final = 3
 META_HOPS: Final = 5
+META_TRACEPARENT: Final = 6
 META_NAMESPACE: Final = 7

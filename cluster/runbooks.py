@@ -27,6 +27,7 @@ _CHECKS: Final = {
     "replace-node": "digest scan",
     "review-definitions": "schedules settings veto webhooks",
     "slow-node": "lag",
+    "tracing-fails": "tracing",
     "upgrade": "version",
     "waiting-jobs": "jobs",
 }

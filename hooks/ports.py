@@ -12,6 +12,7 @@ import trio
 from hooks.effects import Effect
 from hooks.system_ports import Log as Log
 from hooks.system_ports import Spawn as Spawn
+from hooks.tracing import Span
 from pubsub.events import Event
 
 if TYPE_CHECKING:
@@ -98,6 +99,9 @@ class ClaimedJob(Protocol):
     def lease_deadline(self) -> float:
         """The earliest time at which the lease can expire, on trio's clock."""
 
+    def start_span(self) -> Span | None:
+        """Start the span of this attempt, if the job has a traceparent."""
+
     async def report_progress(self, text: str, percent: int | None) -> None:
         """Append to the job's log and report its progress."""
 
@@ -139,6 +143,10 @@ class ClusterPort(Protocol):
     @property
     def has_deliveries(self) -> bool:
         """Whether every node accepts webhook attempts in checkpoints."""
+
+    @property
+    def traces_effects(self) -> bool:
+        """Whether every node accepts the traceparent of an attempt in checkpoints."""
 
     @property
     def node(self) -> str:

@@ -103,6 +103,7 @@ class HookContext:
     cluster_id: str
     log: Log
     coalesced: int = 0  # how many earlier events of the key were skipped in favour of this one
+    traceparent: str | None = None  # the W3C trace context for the work that the attempt causes
     scope: trio.CancelScope | None = None  # see `cancel_scope`
     clients: Clients | None = None  # see `client`
     job: JobChannel | None = None  # see `progress` and `cancelled`
@@ -182,7 +183,7 @@ class HookContext:
             correlation_id=event.revision if correlation_id is None else correlation_id,
             causation_id=event.revision,
             hops=1 + max(delivery.event.hops for delivery in self.deliveries),
-            traceparent=event.traceparent,
+            traceparent=self.traceparent or event.traceparent,
         )
 
     @property

@@ -18,3 +18,18 @@ def validate_traceparent(text: object) -> str | None:
     if not parent.strip("0"):
         return "traceparent: the parent id must not be all zeros"
     return None
+
+
+def normalized(text: object) -> str | None:
+    """Return a traceparent in the form of version 00, or None if it is missing or invalid.
+
+    Later versions may append any text, which must not reach a header or an environment variable.
+    """
+    if not isinstance(text, str) or validate_traceparent(text) is not None:
+        return None
+    return f"00{text[2:55]}"
+
+
+def is_sampled(traceparent: str) -> bool:
+    """Return whether the caller records this trace. `traceparent` must be valid."""
+    return bool(int(traceparent[53:55], 16) & 1)

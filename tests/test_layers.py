@@ -41,6 +41,7 @@ IO_MODULES = {
     "cluster/schedules": "file_sync",
     "cluster/server": "caller connection fetching handshake reads replies server streams",
     "cluster/storage": "datadir disk_space housekeeping indexing storage",
+    "cluster/tracing": "sdk",
     "cluster/transfer": "importer progress",
     "cluster/vetoes": "gate node_rules ordering rule_calls",
     "cluster/webhooks": "admin",
@@ -75,7 +76,12 @@ RAFT_DEPENDENCIES = (
 )
 
 # The entry points, which read the environment and pass it on.
-READS_ENVIRONMENT = ("cluster/cli/", "cluster/client/environment.py", "cluster/node/daemon.py")
+READS_ENVIRONMENT = (
+    "cluster/cli/",
+    "cluster/client/environment.py",
+    "cluster/node/daemon.py",
+    "cluster/gateway/__main__.py",
+)
 
 
 # These keep an old import path working, so they may import from a package above.

@@ -8,6 +8,7 @@ import signal
 import threading
 from collections.abc import Sequence
 from dataclasses import fields
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -17,6 +18,7 @@ import typer
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
 from cluster.config.address import check_host, parse_address
+from cluster.tracing.export import exporting
 from hooks.configuration.durations import translate, without_unit
 from pubsub.topics import did_you_mean
 
@@ -118,7 +120,9 @@ async def _gateway(
             threading.Thread(target=_stop_at_eof, daemon=True).start()
         nodes = Nodes(dict.fromkeys(cli.endpoints), cli.tls)
         try:
-            await gateway_server.serve(settings, nodes, lambda: _print_started(cli, settings), stop)
+            with exporting(os.environ, {"tremula.process": "gateway"}, cli.out.note):
+                started = partial(_print_started, cli, settings)
+                await gateway_server.serve(settings, nodes, started, stop)
         except OSError as error:
             raise Failure(f"--listen: {error.strerror or error}") from None
         nursery.cancel_scope.cancel()

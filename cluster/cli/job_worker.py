@@ -20,6 +20,8 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
 from cluster.client.job_handle import Job
 from cluster.errors import Rejected, TremulaError
+from cluster.tracing.export import exporting
+from hooks import tracing
 from hooks.handlers.command import Command, describe_status
 from hooks.jobs import commands
 from hooks.jobs.progress_reports import ProgressReporter
@@ -67,7 +69,8 @@ async def _work(
                 raise
         cli.out.note(f"waiting for jobs in {queue}")
         run = partial(_run, cli, command)
-        await client.work(queue, run, concurrency=concurrency, worker=worker, grace=grace)
+        with exporting(os.environ, {"tremula.process": "worker"}, cli.out.note):
+            await client.work(queue, run, concurrency=concurrency, worker=worker, grace=grace)
 
 
 async def _run(cli: Cli, command: list[str], job: Job) -> object:
@@ -77,6 +80,8 @@ async def _run(cli: Cli, command: list[str], job: Job) -> object:
         "KEY": job.key or "",
     }  # fmt: skip
     environment = {f"TREMULA_JOB_{name}": value for name, value in variables.items()}
+    if job.traceparent is not None:
+        environment[tracing.VARIABLE] = job.traceparent
     running = _RunningCommand(Command(command, {**os.environ, **environment}), job)
     status = await running.run()
     await running.progress_reporter.flush()

@@ -24,6 +24,8 @@ from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure, failure_of, rep
 from cluster.cli.output import Output
 from cluster.cli.quantities import seconds_option
 from cluster.client import Client, ClientOptions, Endpoint, environment, open_client
+from hooks import tracing
+from pubsub.traceparent import normalized
 
 Endpoints = Annotated[
     str | None,
@@ -178,6 +180,7 @@ def run_command(out: Output, run: Callable[[], None]) -> None:
 
 def _run(out: Output, common: dict[str, Any], function: Callable[[Cli], Awaitable[None]]) -> None:
     cli = _connect_options(out, **common)
+    tracing.CURRENT.set(normalized(os.environ.get(tracing.VARIABLE)))
     # Deliver Ctrl-C to the main task. In one of the client's tasks it would close the connection
     # that a graceful exit needs.
     trio.run(partial(function, cli), restrict_keyboard_interrupt_to_checkpoints=True)

@@ -60,7 +60,9 @@ from cluster.client.webhooks import Webhooks
 from cluster.errors import TremulaError, unwrap_single
 from cluster.net.network import Dialer, TcpNetwork
 from cluster.protocol import LINEARIZABLE, REPLY_UNTIL, prefix_range
+from cluster.requests import TRACED
 from cluster.version import VERSION
+from hooks import tracing
 from hooks.effects import Effect, items
 
 if TYPE_CHECKING:  # most programs never need them
@@ -168,6 +170,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         """Start a request, and call `done(result or TremulaError)` exactly once. Hot path."""
         if self._trace is not None:
             trace = with_defaults(trace, self._trace)
+        if (traceparent := tracing.current()) is not None and name in TRACED:
+            trace = with_defaults(trace, [None, None, None, traceparent])
         if self._override is not None:
             name, args = with_veto_override(self._override, name, args)
         self.dispatcher.start(name, args, done, timeout_ms, trace, identity)

@@ -317,15 +317,16 @@ class CompetingIntake:
     ) -> None:
         """Settle a batch, in halves if it is too costly or has effects without a grant."""
         items = [item for item, _, _ in batch]
-        effects = [
-            [item[0], verdict.operations]
-            for item, verdict, _ in batch
-            if verdict is not None and verdict.operations is not None
-        ]
+        effects: list[list[Any]] = []
+        for item, verdict, _ in batch:
+            if verdict is not None and verdict.traceparent and self._requesting.traces_outcomes():
+                effects.append([item[0], verdict.operations or [], verdict.traceparent])
+            elif verdict is not None and verdict.operations is not None:
+                effects.append([item[0], verdict.operations])
         arguments = [self._host.group, self._host.member, items, effects]
         response, is_definite = await self._host.submit("group.settle", arguments)
         is_certain = is_certain and is_definite
-        is_forbidden = bool(effects) and isinstance(response, Forbidden)
+        is_forbidden = isinstance(response, Forbidden) and any(unit[1] for unit in effects)
         if is_forbidden and len(batch) == 1:
             await self._dead_letter_forbidden(batch[0], response, sent_at, is_certain=is_certain)
             return

@@ -213,7 +213,10 @@ class _Worker(Consumer):
         intake = job.delivery.holder
         assert isinstance(intake, _JobIntake), "a worker has only a job intake"
         intake.record_duration(job.started_at)
+        if job.traceparent is not None:
+            verdict = (verdict or Verdict())._replace(traceparent=job.traceparent)
         intake.settle_as(job.delivery, verdict_name, argument, verdict, waiter)
+        job.verdict_name = verdict_name
 
     def lease_deadline(self, job: Job) -> float:
         """See `JobHolder`."""

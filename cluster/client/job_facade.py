@@ -61,6 +61,11 @@ class JobFacade(Proxy[Job]):
         return self._target.headers
 
     @property
+    def traceparent(self) -> str | None:
+        """The W3C trace context for the work that this attempt causes."""
+        return self._target.traceparent
+
+    @property
     def data(self) -> bytes:
         """The payload as it was sent."""
         return self._target.data

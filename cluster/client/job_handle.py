@@ -23,10 +23,12 @@ from cluster.client.delivery import Delivery, Effect, Waiter, verdict_of
 from cluster.client.requesting import in_ms, raises_malformed
 from cluster.errors import Fenced, LimitExceeded, Malformed
 from hooks.jobs.options import JSON, as_json
+from hooks.tracing import Span
 from pubsub.consumer_groups.cursor import Verdict
 from pubsub.encoding import shorten
 from pubsub.jobs.options import JOB_OPTIONS
 from pubsub.limits import ERROR_BYTES_MAX, REDELIVERY_DELAY_MS_MAX, RESULT_BYTES_MAX
+from pubsub.traceparent import normalized
 
 log: Final = logging.getLogger("tremula.jobs")
 POLICY_PREFIX: Final = "job-"
@@ -61,7 +63,8 @@ class Job:
     """A job leased to this worker."""
 
     __slots__ = (
-        "_delivery", "_holder", "_origin", "_payload", "cancelling", "key", "queue", "started_at",
+        "_delivery", "_holder", "_origin", "_payload", "cancelling", "key", "queue",
+        "started_at", "traceparent", "verdict_name",
     )  # fmt: skip
 
     def __init__(
@@ -76,6 +79,9 @@ class Job:
         self._delivery = delivery
         self._holder = holder
         self._payload = delivery.event.payload
+        # The W3C trace context for the work that this attempt causes.
+        self.traceparent = normalized(delivery.event.traceparent)
+        self.verdict_name: str | None = None  # how it was settled, as in `group.settle`
 
     def __repr__(self) -> str:
         return f"Job({self.queue!r}, {self.id}, {self.name!r}, attempt={self.attempt})"
@@ -227,6 +233,20 @@ class Job:
             except Fenced:
                 log.warning("%r was lost: another worker has it", self)
         return is_own
+
+    def start_span(self) -> Span | None:
+        """Start the span of this attempt, if the job has a traceparent. The caller ends it."""
+        if self.traceparent is None:
+            return None
+        attributes: dict[str, str | int] = {
+            "messaging.system": "tremula",
+            "messaging.destination.name": self.queue,
+            "tremula.job.id": self.id,
+            "tremula.attempt": self.attempt,
+        }
+        span = Span(f"job {self.name}", "CONSUMER", [self.traceparent], attributes)
+        self.traceparent = span.traceparent
+        return span
 
     async def _settle(
         self, verdict_name: str, argument: object, verdict: Verdict | None = None

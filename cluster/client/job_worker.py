@@ -19,6 +19,7 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
+from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
@@ -35,6 +36,7 @@ from cluster.errors import Fenced, Malformed, TremulaError, unwrap_single
 from hooks.callables import NotRun, call_blocking, is_async, leaves, resolve, validate_callable
 from hooks.effects import Effect
 from hooks.registry import GiveUp, Snooze
+from hooks.tracing import Span
 from pubsub.consumer_groups.lease import EventsLease
 from pubsub.durations import format_duration
 from pubsub.topics import did_you_mean
@@ -58,6 +60,7 @@ TIMEOUT: Final = "timeout"
 CANCELLED: Final = "cancelled"
 LOST: Final = "lost"
 STOPPED: Final = "stopped"
+_OUTCOMES: Final = {"ack": "succeeded", "nack": "failed", "dead": "failed", "later": "postponed"}
 _BLOCKING_METHODS: Final = [name for name in vars(BlockingJob) if not name.startswith("_")]
 
 
@@ -108,7 +111,11 @@ class Work:
                         working.start_soon(self._stop_claiming, stop, claiming)
                         while True:
                             await self._slots.acquire()
-                            working.start_soon(self._attempt, await self._jobs.take())
+                            job = await self._jobs.take()
+                            if (span := job.start_span()) is None:
+                                working.start_soon(self._attempt, job)
+                            else:
+                                working.start_soon(self._traced_attempt, job, span)
                 watching.cancel_scope.cancel()
         except BaseExceptionGroup as group:
             raise unwrap_single(group) from None
@@ -121,6 +128,14 @@ class Work:
         self._stopped_at = trio.current_time()
         claiming.cancel()
         self._jobs.rest()
+
+    async def _traced_attempt(self, job: Job, span: Span) -> None:
+        try:
+            with span.as_current():
+                await self._attempt(job)
+        finally:
+            outcome = _OUTCOMES.get(job.verdict_name or "", "stopped")
+            span.end("error" if outcome == "failed" else None, {"tremula.outcome": outcome})
 
     async def _attempt(self, job: Job) -> None:
         attempt = _Attempt(job)
@@ -135,7 +150,8 @@ class Work:
                     thread = self._idle.pop() if self._idle else _Thread()
                     in_thread = _JobInThread(job)
                     try:
-                        returned = await thread.run(partial(call_blocking, function, in_thread))
+                        call = partial(copy_context().run, call_blocking, function, in_thread)
+                        returned = await thread.run(call)
                     finally:
                         keeps_slot = thread.is_running
                         if keeps_slot:

@@ -25,6 +25,7 @@ from cluster.client.delivery import Delivery, Effect, verdict_of
 from cluster.client.options import ClientOptions
 from cluster.errors import Closed, TremulaError, unwrap_single
 from cluster.net.network import Dialer
+from hooks import tracing
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -99,6 +100,8 @@ class Portal:
         if self._thread_id == threading.get_ident():  # waiting for the result would deadlock
             raise RuntimeError("a function that the client calls must not call that client")
         future: Future[T] = Future()
+        if (traceparent := tracing.current()) is not None:
+            function = partial(_with_traceparent, traceparent, function)
         self.call_soon(partial(self._begin, function, future), future)
         return future
 
@@ -221,6 +224,12 @@ class Portal:
                     nursery.cancel_scope.cancel()
             finally:
                 self._nursery = None
+
+
+async def _with_traceparent(traceparent: str, function: Callable[[], Awaitable[T]]) -> T:
+    """Call a function in the trace of the calling thread. The task has its own context."""
+    tracing.CURRENT.set(traceparent)
+    return await function()
 
 
 def _resolve(future: Future[Any], *, result: Any = None, error: Exception | None = None) -> None:

@@ -84,6 +84,11 @@ class Requesting(ABC):
     ) -> Any:
         """Send any request of docs/reference/protocol.md."""
 
+    def traces_outcomes(self) -> bool:
+        """Return whether `group.settle` accepts the traceparent of an attempt."""
+        link = self.dispatcher.link
+        return link is not None and bool(link.node_info.get("traces_outcomes"))
+
     def request_nowait(self, name: str, args: list[Any], done: Done) -> None:
         """Start a request, and call `done(result or TremulaError)` exactly once."""
         self.dispatcher.start(name, args, done)

@@ -30,6 +30,7 @@ from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.nodes import Names, Nodes
 from cluster.security.identity import CertificateError
 from cluster.security.tls import client_context
+from cluster.tracing.export import exporting
 
 NICENESS: Final = 5
 OOM_SCORE_ADJUSTMENT: Final = "500"
@@ -93,8 +94,10 @@ def main() -> None:
     config = json.loads(sys.stdin.readline())
     level = logging.INFO if config["settings"]["log_requests"] else logging.WARNING
     logging.basicConfig(level=level, format="%(levelname)s %(message)s")
+    process = {"tremula.node": config["node"], "tremula.process": "gateway"}
     try:
-        trio.run(_run, config)
+        with exporting(os.environ, process, lambda problem: None):  # the node logs it
+            trio.run(_run, config)
     except* (OSError, CertificateError) as group:
         error: BaseException = group
         while isinstance(error, BaseExceptionGroup):

@@ -29,6 +29,7 @@ from cluster.gateway.call import STREAM_PATH
 from cluster.gateway.callers import known_caller
 from cluster.gateway.headers import header, headers_of, routing_path
 from cluster.gateway.service import Service, address_of
+from cluster.gateway.spans import TRACEPARENT, serve_traced
 
 log: Final = logging.getLogger("tremula.http")
 SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
@@ -85,6 +86,8 @@ class Middleware:
         if response is None:
             try:
                 with self._acquire_slot(request, began):
+                    if TRACEPARENT in headers_of(scope):
+                        return await serve_traced(self._app, scope, receive, send_with_headers)
                     return await self._app(scope, receive, send_with_headers)
             except Overloaded as error:
                 response = problems.error_response(error)

@@ -24,6 +24,8 @@ from cluster.server import consumption
 from cluster.server.fetching import Fetches
 from hooks.effects import Effect
 from hooks.ports import JobLost, JobRefused, Unavailable
+from hooks.tracing import Span
+from pubsub.consumer_groups.effect_unit import TRACED_SINCE
 from pubsub.events import Event
 from pubsub.rejection import Rejection
 
@@ -67,6 +69,10 @@ class LocalJob:
     def lease_deadline(self) -> float:
         """See `ClaimedJob`."""
         return self._job.until
+
+    def start_span(self) -> Span | None:
+        """See `ClaimedJob`."""
+        return self._job.start_span()
 
     async def report_progress(self, text: str, percent: int | None) -> None:
         """Report progress. A failure to record it must not hold up the job."""
@@ -144,6 +150,10 @@ class LocalRequests(Requesting):
         if isinstance(result, TremulaError):
             raise result
         return result
+
+    def traces_outcomes(self) -> bool:
+        """See `Requesting`."""
+        return self._replica.machine.entry_version >= TRACED_SINCE
 
     async def _fetch(self, args: list[Any], identity: tuple[int, int]) -> object:
         fetches, principal = self._fetches, self._client.principal

@@ -24,6 +24,7 @@ from cluster.node.children import ProcessSpawner
 from cluster.node.node import Node
 from cluster.node.nonblocking_output import NonBlockingStreams
 from cluster.storage.disk_space import Disk
+from cluster.tracing.export import exporting
 from hooks.handlers.orphans import StrayReaper
 from hooks.ports import Spawn
 from hooks.registry import Registry
@@ -97,7 +98,10 @@ async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: boo
         node.metrics.sample("tremula_log_lines_lost_total", lambda: {(): streams.lost})
         node.checks.append(streams.findings)
         on_hangup.append(node.reload)
-        await node.run(stop)
+        described = {"tremula.node": node.name, "tremula.process": "node"}
+        with exporting(os.environ, described, log.warning) as export:
+            node.checks.append(export.findings)
+            await node.run(stop)
         nursery.cancel_scope.cancel()
 
 

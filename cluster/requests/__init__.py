@@ -74,6 +74,13 @@ CHECKED_ON_CURRENT_STATE: Final = frozenset(
 
 A put or a renewal waits for that only if the node does not know its lease.
 """
+TRACED: Final = frozenset(
+    row.name
+    for row in _ROWS
+    if row.kind is Kind.MUTATION and (row.effect or row.vetoed) and row.nests != "effects"
+)
+"""Writes that a client sends with the current trace context. The others are sent by background
+tasks, which outlive the span that started them."""
 ACTIONS: Final = frozenset(
     row.name for row in _ROWS if row.kind is Kind.ACTION and not row.is_local
 )

@@ -197,7 +197,10 @@ def group_fetch(
     halve="cluster.server.splitting:halve_settle",
 )
 def group_settle(
-    group: str, member: str, answers: list[t.Acknowledgement], effects: list[tuple[int, Effects]]
+    group: str,
+    member: str,
+    answers: list[t.Acknowledgement],
+    effects: list[tuple[int, Effects] | tuple[int, Effects, str]],
 ) -> list[t.Refusal]:
     """Acknowledge leased events, and apply the effects given for their revisions."""
 

@@ -19,6 +19,7 @@ from cluster.server.counters import Counters
 from cluster.server.faults import ContainFault
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
+from pubsub.consumer_groups.effect_unit import TRACED_SINCE
 
 LINGER_S: Final = 1.0  # how long a refused client may keep sending
 LINGER_QUIET_S: Final = 0.05  # its connection is closed after this much silence
@@ -109,6 +110,7 @@ class Handshake:
         return rights
 
     def _greeting_fields(self) -> dict[str, object]:
+        is_traced = self._node.machine.entry_version >= TRACED_SINCE
         return {
             "node": self._node.name,
             "cluster_id": self._node.cluster_id,
@@ -120,6 +122,7 @@ class Handshake:
             "watches_prefixes": True,
             "watches_queues": True,
             "request_values_max": self._limits.request_values_max,
+            **({"traces_outcomes": True} if is_traced else {}),
         }
 
 

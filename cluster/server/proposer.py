@@ -7,14 +7,14 @@ path.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import apsw
 
 from cluster.callback_result import Done
-from cluster.errors import Overloaded, Rejected
+from cluster.errors import Overloaded, Rejected, TremulaError
 from cluster.machine.operations import pack as pack_operation
-from cluster.protocol import META_HOPS, META_TRACE
+from cluster.protocol import META_HOPS, META_TRACE, META_TRACEPARENT
 from cluster.requests import GUARDED, REQUESTS
 from cluster.server.admission import Rights
 from cluster.server.authorizer import LoggedMeta
@@ -26,9 +26,13 @@ from cluster.server.series import Series
 from cluster.server.splitting import SplitRequest
 from cluster.vetoes.gate import VetoGate
 from hooks.configuration.definition import GROUP_PREFIX
+from hooks.tracing import Span
 from pubsub.consumer_groups import membership
 from pubsub.limits import EFFECT_HOPS_MAX
 from pubsub.rejection import Rejection
+from pubsub.traceparent import normalized
+
+_TRACEPARENT: Final = META_TRACEPARENT - META_TRACE
 
 
 class Proposer:
@@ -75,10 +79,17 @@ class Proposer:
         if type(meta) is list and (meta[META_HOPS - META_TRACE] or 0) > EFFECT_HOPS_MAX:
             detail = f"a chain of more than {EFFECT_HOPS_MAX} effects: check for a loop of handlers"
             raise Rejected("hops_exceeded", detail)
+        span = None
+        if type(meta) is list and (parent := normalized(meta[_TRACEPARENT])):
+            span = Span(name, "SERVER", [parent], {"tremula.request": name})
+            if span.traceparent != parent:
+                meta = [*meta[:_TRACEPARENT], span.traceparent, *meta[_TRACEPARENT + 1 :]]
         operation = pack_operation(client_id, seq, name, args, caller.principal, meta)
         size = len(operation)
         caller.pending_bytes += size
         done: Done = partial(caller.respond_to_mutation, request_id, size, name)
+        if span is not None:
+            done = partial(_end_span, span, done)
         if row.halve and not (row.nests and caller.splits_outcomes):
             propose_part = partial(self._propose_part, caller, request_id, name, meta, submit)
             done = SplitRequest(row, args, propose_part, done).on_result
@@ -136,6 +147,11 @@ class Proposer:
         else:
             for request_id in series.ids:
                 caller.respond(request_id, results)
+
+
+def _end_span(span: Span, done: Done, result: object) -> None:
+    span.end(result.code if isinstance(result, Rejection | TremulaError) else None)
+    done(result)
 
 
 def _guard(connection: apsw.Connection, name: str, args: list[Any]) -> None:

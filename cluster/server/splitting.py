@@ -64,8 +64,8 @@ def halve_settle(group: str, member: str, items: Args, effects: Args) -> list[Ar
         return []
     halves = []
     for half in (items[: len(items) // 2], items[len(items) // 2 :]):
-        acked = {revision for revision, _, verdict, _ in half if verdict == "ack"}
-        halves.append([group, member, half, [unit for unit in effects if unit[0] in acked]])
+        ended = {revision for revision, _, verdict, _ in half if verdict != "extend"}
+        halves.append([group, member, half, [unit for unit in effects if unit[0] in ended]])
     return halves
 
 

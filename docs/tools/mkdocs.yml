@@ -45,6 +45,7 @@ nav:
       - guides/from-etcd-or-consul.md
       - guides/from-celery-or-cron.md
   - Operations:
+      - guides/tracing.md
       - guides/operations.md
       - guides/access.md
       - guides/identity-providers.md

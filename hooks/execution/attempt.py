@@ -90,6 +90,7 @@ class Attempt:
     token: int  # the fencing token of the event's partition
     cluster_id: str
     coalesced: int = 0  # how many earlier events of the same key the newest one replaced
+    traceparent: str | None = None  # the trace context for the work that the attempt causes
     cancel_signal: CancelSignal | None = None  # jobs only: set when the job is cancelled
     job_output: JobOutput | None = None  # jobs only
 

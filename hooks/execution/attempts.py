@@ -7,6 +7,7 @@ from typing import Final
 import trio
 
 from hooks.configuration.definition import HandlerType
+from hooks.execution import spans
 from hooks.execution.attempt import (
     Attempt,
     Failed,
@@ -24,6 +25,7 @@ from hooks.execution.work import HandlerWork
 from hooks.jobs.submission import submission
 from hooks.limits import DELIVERIES_KEPT_MAX, HookLimits
 from hooks.ports import ClusterPort
+from hooks.tracing import Span
 from hooks.webhooks.failure_reports import FailureReporter
 from hooks.webhooks.stored_settings import StoredWebhookSettings
 from pubsub.consumer_groups.failures import Failure, with_failure
@@ -96,16 +98,19 @@ class Attempts:
     ) -> None:
         """Start an attempt. Hot path."""
         newest = items[-1]
+        deliveries = tuple([item.delivery for item in items if item.delivery is not None])
+        span = spans.start_attempt(work.definition, deliveries, newest.attempt)
         attempt = Attempt(
             handler=work.definition,
-            deliveries=tuple([item.delivery for item in items if item.delivery is not None]),
+            deliveries=deliveries,
             number=newest.attempt,
             token=newest.partition.token,
             cluster_id=self._port.cluster_id,
             coalesced=newest.coalesced,
+            traceparent=None if span is None else span.traceparent,
         )
         self._newest[newest] = None
-        on_end = partial(self._end, work, items, attempt, now_ms, wall_ms)
+        on_end = partial(self._end, work, items, attempt, span, now_ms, wall_ms)
         outcome: Outcome | None = newest.failure  # set if its filter has already failed
         if outcome is None and isinstance(attempt.handler.settings, StoredWebhookSettings):
             outcome = _outside_pattern(attempt)
@@ -123,6 +128,7 @@ class Attempts:
         work: HandlerWork,
         items: Sequence[Item],
         attempt: Attempt,
+        span: Span | None,
         started_ms: int,
         wall_ms: int,
         outcome: Outcome | None,
@@ -134,6 +140,10 @@ class Attempts:
         del self._newest[items[-1]]
         for item in items:
             item.stop = None
+        if span is not None:
+            spans.end_attempt(span, outcome)
+            if isinstance(outcome, Succeeded) and port.traces_effects:
+                items[-1].traceparent = span.traceparent
         # Submitting a job is not recorded as an attempt: the handler runs later, in the job.
         is_submission = attempt.handler.submits_jobs and isinstance(outcome, Succeeded)
         if not is_submission:

@@ -83,6 +83,9 @@ class Item:
     others: tuple[int, ...] = ()  # on the newest event of a batch: the other revisions
     epoch = 0  # the breaker's epoch when its attempt started
     took_ms: int | None = None  # the duration of its successful attempt, if it is to be reported
+    traceparent: str | None = (
+        None  # of its successful attempt, if the cluster accepts it with effects
+    )
 
     def __init__(self, delivery: Delivery, partition: "PartitionWork", key: str) -> None:
         self.delivery: Delivery | None = delivery  # cleared when finished, as it may be large

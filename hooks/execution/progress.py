@@ -196,7 +196,9 @@ class Progress:
         """Encode the effects of an event. A batch's effects go under its newest event."""
         operations = [effect.to_wire() for effect in item.effects]
         unit: list[object] = [item.partition.number, item.revision, operations]
-        if item.others:
+        if item.traceparent is not None:
+            unit += [list(item.others), item.traceparent]
+        elif item.others:
             unit.append(list(item.others))
         return unit
 

@@ -4,7 +4,7 @@ From the node to the host:
 
     [START, version, settings]      sent once, first
     [RUN, id, handler_id, handler name, [delivery, ...], attempt, token, cluster_id,
-     timeout_ms, coalesced, [type, settings] or nil, whether it runs a job]
+     timeout_ms, coalesced, traceparent, [type, settings] or nil, whether it runs a job]
     [CANCEL, id]
 
 From the host to the node:
@@ -34,7 +34,7 @@ from typing import Any, Final
 
 import msgpack
 
-VERSION: Final = 8
+VERSION: Final = 9
 
 START: Final = 1
 RUN: Final = 2

@@ -373,7 +373,7 @@ class _Server:
     def _context(
         self, attempt_id: int, name: str, scope: trio.CancelScope | None, fields: Sequence[Any]
     ) -> HookContext:
-        deliveries, attempt, token, cluster_id, _, coalesced, *_ = fields
+        deliveries, attempt, token, cluster_id, _, coalesced, traceparent, *_ = fields
         return HookContext(
             deliveries=tuple(map(Delivery.from_wire, deliveries)),
             handler=name,
@@ -382,6 +382,7 @@ class _Server:
             cluster_id=cluster_id,
             log=_PipeLog(self._pipes, name, attempt_id),
             coalesced=coalesced,
+            traceparent=traceparent,
             scope=scope,
             clients=self._clients,
             job=self._job_channels.get(attempt_id),

@@ -191,6 +191,7 @@ class HostProcess:
             attempt.cluster_id,
             attempt.handler.timeout_ms,
             attempt.coalesced,
+            attempt.traceparent,
             _built_in(attempt),
             attempt.is_job,
         )

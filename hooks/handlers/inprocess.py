@@ -87,6 +87,7 @@ class InlineRunner(Runner):
             cluster_id=attempt.cluster_id,
             log=self._log if attempt.job_output is None else JobLog(self._log, attempt.job_output),
             coalesced=attempt.coalesced,
+            traceparent=attempt.traceparent,
             scope=trio.CancelScope(deadline=due) if awaited else None,
             clients=self._clients,
             job=None

@@ -18,6 +18,7 @@ from typing import Final
 
 import trio
 
+from hooks import tracing
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.sections import ShellRules
 from hooks.configuration.shell_settings import ShellSettings
@@ -251,6 +252,8 @@ def environment(attempt: Attempt, available: Mapping[str, str]) -> dict[str, str
         fields["TREMULA_HOOK_EVENTS"] = str(len(attempt.deliveries))
     if attempt.coalesced:
         fields["TREMULA_HOOK_COALESCED"] = str(attempt.coalesced)
+    if attempt.traceparent is not None:
+        fields[tracing.VARIABLE] = attempt.traceparent
     settings = ShellSettings.of(attempt.handler.settings)
     if settings.keep_background:
         fields[KEEP_VARIABLE] = "1"

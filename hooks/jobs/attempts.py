@@ -16,6 +16,7 @@ from typing import Final
 import trio
 
 from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.execution import spans
 from hooks.execution.attempt import Attempt, Failed, FailureKind, Outcome, Postponed, Succeeded
 from hooks.execution.history import History
 from hooks.execution.runner import Runner
@@ -85,6 +86,7 @@ class JobAttempts:
             return Failed(FailureKind.ERROR, str(error), final=True)
         if job.timeout_ms is not None:
             handler = replace(handler, timeout_ms=job.timeout_ms)
+        span = job.start_span()
         attempt = Attempt(
             handler=handler,
             deliveries=(delivery,),
@@ -92,6 +94,7 @@ class JobAttempts:
             token=job.token,
             cluster_id=port.cluster_id,
             coalesced=coalesced,
+            traceparent=None if span is None else span.traceparent,
             cancel_signal=job.cancelling,
             job_output=reporter.add,
         )
@@ -104,6 +107,8 @@ class JobAttempts:
         finally:
             took_ms = port.monotonic_ms() - started_ms
             self._history.record(attempt, outcome, wall_ms, took_ms)
+            if span is not None:
+                spans.end_attempt(span, outcome)
             if outcome is None:
                 metrics.cancelled += 1
             else:

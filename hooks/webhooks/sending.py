@@ -101,6 +101,8 @@ def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) ->
     deliveries, cluster_id = context.deliveries, context.cluster_id
     token, template = _token(settings), _template(settings)
     url, headers = _target(settings, token, template)
+    if context.traceparent is not None and "traceparent" not in map(str.lower, headers):
+        headers["traceparent"] = context.traceparent
     if template is None:
         written = formats.format_events(deliveries, cluster_id, settings)
     else:

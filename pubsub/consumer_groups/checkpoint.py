@@ -18,6 +18,7 @@ from pubsub.consumer_groups.effect_unit import (
     EFFECTS_REFUSED_PREFIX,
     apply_unit,
     check_cost,
+    is_traced,
 )
 from pubsub.consumer_groups.failures import REPORTED_SINCE
 from pubsub.consumer_groups.group_tables import DeadLetter, Group, unknown_group
@@ -66,6 +67,7 @@ class _EffectUnit(NamedTuple):
     revision: int
     operations: Any
     others: tuple[int, ...] = ()  # the other events of its batch
+    traceparent: str | None = None  # of the attempt
 
     @property
     def revisions(self) -> tuple[int, ...]:
@@ -128,7 +130,7 @@ def record(
     progress = _parse_progress(apply, partitions)
     if isinstance(progress, Rejection):
         return progress
-    units = _parse_effects(effects, progress)
+    units = _parse_effects(apply, effects, progress)
     if isinstance(units, Rejection):
         return units
     stored = _load(apply.connection, row.id, progress)
@@ -227,7 +229,7 @@ def _apply_effects(
     for unit in units:
         if stored[unit.partition].is_completed(unit.revision):
             continue
-        result = apply_unit(apply, unit.revision, unit.operations)
+        result = apply_unit(apply, unit.revision, unit.operations, traceparent=unit.traceparent)
         if isinstance(result, Rejection):
             refused += [
                 [unit.partition, revision, result.code, result.detail]
@@ -372,22 +374,26 @@ def _parse_executed(value: Any) -> list[Execution] | Rejection:
     return [Execution(*each) for each in value]
 
 
-def _parse_effects(effects: Any, progress: dict[int, _Progress]) -> list[_EffectUnit] | Rejection:
+def _parse_effects(
+    apply: Apply, effects: Any, progress: dict[int, _Progress]
+) -> list[_EffectUnit] | Rejection:
     """Parse the effects of a checkpoint. Each must belong to an event that it completes."""
     if not isinstance(effects, list | tuple) or len(effects) > CHECKPOINT_EFFECTS_MAX:
         return malformed(f"effects: expected a list of at most {CHECKPOINT_EFFECTS_MAX} items")
     units: list[_EffectUnit] = []
     seen: dict[int, None] = {}
     for item in effects:
-        if not isinstance(item, list | tuple) or len(item) not in (3, 4):
+        if not isinstance(item, list | tuple) or not (
+            len(item) in (3, 4) or is_traced(apply, item, 5)
+        ):
             return malformed("effects: expected a list of [partition, revision, operations]")
         number, revision, operations = item[:3]
-        others = item[3] if len(item) == 4 else ()
+        others = item[3] if len(item) > 3 else ()
         if not is_count(number) or not is_count(revision):
             return malformed("effects: partition and revision must be non-negative integers")
         if not isinstance(others, list | tuple) or not all(map(is_count, others)):
             return malformed("effects: expected a list of revisions for the rest of a batch")
-        unit = _EffectUnit(number, revision, operations, tuple(others))
+        unit = _EffectUnit(number, revision, operations, tuple(others), *item[4:])
         for each in unit.revisions:
             # An effect without its completion would be applied again by the next owner.
             if number not in progress or not progress[number].completes(each):

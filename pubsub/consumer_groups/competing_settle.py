@@ -17,8 +17,14 @@ from pubsub.consumer_groups import competing_tables as tables
 from pubsub.consumer_groups import leasing_groups
 from pubsub.consumer_groups.competing_leases import active_lease_rows
 from pubsub.consumer_groups.competing_tables import CompetingGroup, PendingEvent
-from pubsub.consumer_groups.effect_unit import EFFECTS_REFUSED_PREFIX, apply_unit, check_cost
+from pubsub.consumer_groups.effect_unit import (
+    EFFECTS_REFUSED_PREFIX,
+    apply_unit,
+    check_cost,
+    is_traced,
+)
 from pubsub.consumer_groups.steps import verdict_steps
+from pubsub.events import expand_meta
 from pubsub.jobs.queue import Queue
 from pubsub.limits import (
     CHECKPOINT_EFFECTS_MAX,
@@ -52,7 +58,8 @@ def settle(
 
     `effects` is `[[revision, [[operation, args], ...]], ...]`, each for an event that is acked
     here. They are applied atomically with the ack. If the dead-letter list is full, a new dead
-    letter waits for space.
+    letter waits for space. A third item is the traceparent of the attempt; with no operations, it
+    may accompany any verdict.
 
     Returns `[[revision, code, detail], ...]` for the rejected items: `fenced`, or the code of
     rejected effects, whose event had no effect and is now a dead letter.
@@ -61,9 +68,10 @@ def settle(
     problem = None if acks else _validate_items(items, apply.version)
     if problem is not None:
         return problem
-    units = _parse_effects(effects, items)
-    if isinstance(units, Rejection):
-        return units
+    parsed = _parse_effects(apply, effects, items)
+    if isinstance(parsed, Rejection):
+        return parsed
+    units, traceparents = parsed
     row = leasing_groups.load(apply, group)
     if row is None:
         return tables.reject_not_competing(apply.connection, group)
@@ -75,8 +83,26 @@ def settle(
     verdicts = {item[0]: steps for item in items if (steps := verdict_steps(item[2], item[3]))}
     if problem := check_cost(apply, units, verdicts, set(leases.dying(items))):
         return problem
+    refused = _apply_verdicts(apply, row, leases, items, units, traceparents)
+    leases.store()
+    row.store()
+    return refused
+
+
+def _apply_verdicts(
+    apply: Apply,
+    row: CompetingGroup,
+    leases: "_Leases",
+    items: Sequence[Any],
+    units: dict[int, Any],
+    traceparents: dict[int, str],
+) -> list[list[Any]]:
+    """Apply each item of a settle, and return the rejected ones."""
     refused: list[list[Any]] = []
+    meta = apply.meta
     for revision, token, verdict, argument in items:
+        traceparent = traceparents.get(revision)
+        apply.meta = meta if traceparent is None else [*expand_meta(meta)[:4], traceparent]
         if verdict == "extend" and leases.is_cancelling(token, revision):
             refused.append([revision, "cancelled", for_entry(apply, _CANCELLED)])
             continue
@@ -89,7 +115,9 @@ def settle(
             refused.append(_fenced(apply, revision, token))
         elif verdict == "ack":
             unit = units.get(revision)
-            result = None if unit is None else apply_unit(apply, revision, unit, row.HOP)
+            result = (
+                None if unit is None else apply_unit(apply, revision, unit, row.HOP, traceparent)
+            )
             if isinstance(result, Rejection):
                 refused.append([revision, result.code, result.detail])
                 row.dead_letter(event, f"{EFFECTS_REFUSED_PREFIX}{result.code}: {result.detail}")
@@ -102,8 +130,7 @@ def settle(
             row.postpone(event, argument)
         elif verdict == "dead":
             row.dead_letter(event, argument)
-    leases.store()
-    row.store()
+    apply.meta = meta
     return refused
 
 
@@ -294,21 +321,30 @@ _ARGUMENTS: Final[dict[str, tuple[Callable[[Any], bool], str, int]]] = {
 """The argument of each verdict, and the entry version from which it may be other than nil."""
 
 
-def _parse_effects(effects: Any, items: Sequence[Any]) -> dict[int, Any] | Rejection:
-    """Return the effects by revision. Each must belong to an acked event."""
+def _parse_effects(
+    apply: Apply, effects: Any, items: Sequence[Any]
+) -> tuple[dict[int, Any], dict[int, str]] | Rejection:
+    """Return the effects and the traceparents by revision. Effects must belong to an ack."""
     if not isinstance(effects, list | tuple) or len(effects) > CHECKPOINT_EFFECTS_MAX:
         return malformed(f"effects: expected a list of at most {CHECKPOINT_EFFECTS_MAX} items")
     units: dict[int, Any] = {}
+    traceparents: dict[int, str] = {}
     if not effects:
-        return units
+        return units, traceparents
     acked = {item[0]: None for item in items if item[2] == "ack"}
     for effect in effects:
-        if not isinstance(effect, list | tuple) or len(effect) != 2:
+        if not isinstance(effect, list | tuple) or not (
+            len(effect) == 2 or is_traced(apply, effect, 3)
+        ):
             return malformed("effects: expected a list of [revision, operations]")
-        revision, operations = effect
+        revision, operations = effect[:2]
+        if len(effect) == 3 and is_count(revision):
+            traceparents[revision] = effect[2]
+            if operations == []:
+                continue
         if not is_count(revision) or revision not in acked:
             return malformed("effects: each must belong to an event that this request acks")
         if revision in units:
             return malformed(f"effects: event {revision} is listed twice")
         units[revision] = operations
-    return units
+    return units, traceparents

@@ -30,6 +30,7 @@ class Verdict(NamedTuple):
     attempts: int = 0
     error: str | None = None  # it failed and becomes a dead letter
     failures: Sequence[Any] = ()  # the failed attempts, in the format of `failures.to_wire`
+    traceparent: str | None = None  # of the attempt, for the events that its outcome causes
 
     @property
     def steps(self) -> int:

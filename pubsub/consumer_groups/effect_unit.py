@@ -19,6 +19,7 @@ from pubsub.limits import (
 )
 from pubsub.lookup import batch_bytes
 from pubsub.rejection import Rejection, split_hint
+from pubsub.traceparent import normalized
 
 EFFECTS_REFUSED_PREFIX: Final = "effects refused: "
 """The start of the error of a dead letter whose effects were rejected. Stored: do not reword it."""
@@ -30,6 +31,9 @@ suggested name.
 """
 STORED_BYTES_SINCE: Final = 10
 """The first entry version that limits the stored data that effects and failures touch."""
+TRACED_SINCE: Final = 10
+"""The first entry version in which a unit may end with the traceparent of its attempt, and in
+which the event that ends a job has a traceparent."""
 _UNMEASURED_OPERATIONS_MAX: Final = REPLACED_BYTES_MAX >> 20  # at most 1 MiB per operation
 _NESTING: Final = frozenset(("batch", "txn"))
 _LISTS: Final = (list, tuple)  # faster than a union
@@ -73,18 +77,23 @@ def too_costly(cost: str, limit: int) -> Rejection:
     return Rejection("too_costly", f"{cost}, and the limit is {limit}: send fewer in one request")
 
 
-def apply_unit(apply: Apply, revision: int, operations: Any, hop: int = 1) -> Any:
+def apply_unit(
+    apply: Apply, revision: int, operations: Any, hop: int = 1, traceparent: str | None = None
+) -> Any:
     """Apply operations with the event at `revision` as their cause. A Rejection changed nothing.
 
     `hop` is added to the cause's hop count, which limits chains of effects. Jobs pass 0.
+    `traceparent` replaces that of the cause.
     """
     meta = apply.meta
-    result = _apply_unit(apply, revision, operations, hop)
+    result = _apply_unit(apply, revision, operations, hop, traceparent)
     apply.meta = meta
     return result
 
 
-def _apply_unit(apply: Apply, revision: int, operations: Any, hop: int) -> Any:
+def _apply_unit(
+    apply: Apply, revision: int, operations: Any, hop: int, traceparent: str | None
+) -> Any:
     problem = validate_operations(operations)
     if problem is not None:
         return problem
@@ -99,9 +108,16 @@ def _apply_unit(apply: Apply, revision: int, operations: Any, hop: int) -> Any:
         revision if correlation_id is None else correlation_id,
         revision,
         hops,
-        cause.traceparent if cause else None,
+        traceparent or (cause.traceparent if cause else None),
     )
     return run_atomically(apply, operations)
+
+
+def is_traced(apply: Apply, unit: Sequence[Any], length: int) -> bool:
+    """Return whether a unit has `length` items, of which the last is a valid traceparent."""
+    if len(unit) != length or apply.version < TRACED_SINCE:
+        return False
+    return unit[-1] is not None and normalized(unit[-1]) == unit[-1]
 
 
 def operations_of(unit: Any) -> Any:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_tables
 from pubsub.consumer_groups.competing_tables import CompetingGroup, PendingEvent, PendingFields
+from pubsub.consumer_groups.effect_unit import TRACED_SINCE
 from pubsub.consumer_groups.group_tables import DeadLetter
 from pubsub.durations import format_duration
 from pubsub.events import JOB_CANCELLED, JOB_COMPLETED, JOB_DEAD, expand_meta
@@ -379,8 +380,10 @@ class Queue(CompetingGroup):
             [(state, due_ms, now_ms, job_id) for job_id in job_ids],
         )
         actor, queue, topic = expand_meta(self._apply.meta)[0], self.queue, _TOPICS[state]
+        is_traced = self._apply.version >= TRACED_SINCE
+        traceparent = expand_meta(self._apply.meta)[4] if is_traced else None
         for job_id, name, attempt, order_key, limit_key, unique_key, correlation, hops in rows:
-            meta = tables.job_event_meta(actor, job_id, correlation, hops)
+            meta = tables.job_event_meta(actor, job_id, correlation, hops, traceparent)
             data = (queue, job_id, name, attempt, *details)
             self._apply.emit(topic, str(job_id), data, meta)
             if order_key is not None or limit_key is not None:

@@ -230,10 +230,16 @@ class Content(NamedTuple):
 
 
 def job_event_meta(
-    actor: str | None, job_id: int, correlation: int | str | None, hops: int
+    actor: str | None,
+    job_id: int,
+    correlation: int | str | None,
+    hops: int,
+    traceparent: str | None = None,
 ) -> Meta | None:
     """Return the meta for an event about a job's progress or outcome."""
-    return compress_meta(actor, job_id if correlation is None else correlation, job_id, hops, None)
+    return compress_meta(
+        actor, job_id if correlation is None else correlation, job_id, hops, traceparent
+    )
 
 
 def find(connection: apsw.Connection, group_id: int, job_id: int) -> Job | None:

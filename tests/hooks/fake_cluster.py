@@ -170,6 +170,7 @@ class FakePort:
         self.is_upgraded = False
         self.has_jobs = True
         self.has_deliveries = False  # this cluster uses an older checkpoint version
+        self.traces_effects = False
         self.stale_leader: str | None = None  # the leader at the time of the disconnect
         self._stale: tuple[apsw.Connection, int] | None = None  # the state at the disconnect
         self._random = random.Random(seed)

@@ -205,7 +205,7 @@ JOB_MUTANTS = [
         "a move of unique jobs", pinned=QUEUES,
     ),
     Mutant(
-        edit("refused_effects_complete_a_job", competing_settle.settle,
+        edit("refused_effects_complete_a_job", competing_settle._apply_verdicts,
              "isinstance(result, Rejection)", "False"),
         "refused settlements", pinned=QUEUES,
     ),

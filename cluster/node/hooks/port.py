@@ -34,6 +34,7 @@ from hooks.ports import ClientFactory, Clients, Spawn
 from hooks.registry import Registry
 from hooks.webhooks import attempt_log
 from hooks.webhooks import state as webhook_state
+from pubsub.consumer_groups.effect_unit import TRACED_SINCE
 from pubsub.events import Event
 
 JOBS_SINCE = 7  # the entry version that introduced jobs
@@ -209,6 +210,10 @@ class HookPort:
     @property
     def has_deliveries(self) -> bool:
         return self._replica.machine.entry_version >= attempt_log.SINCE
+
+    @property
+    def traces_effects(self) -> bool:
+        return self._replica.machine.entry_version >= TRACED_SINCE
 
     @property
     def node(self) -> str:

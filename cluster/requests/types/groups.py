@@ -130,6 +130,7 @@ class CheckpointEffects(NamedTuple):
     batch: Annotated[
         list[int] | None, Doc("Other events that become dead letters if the effects are rejected.")
     ] = None
+    traceparent: Annotated[str | None, Doc("The trace context of the attempt.")] = None
 
 
 class Acknowledgement(NamedTuple):
