@@ -230,6 +230,22 @@ class Compacted(DefiniteError):
 
 
 @dataclass(eq=False)
+class HistoryChanged(Compacted):
+    """The cluster was restored, and the events that the reader saw after `restored_revision` are
+    lost. The new history starts at `first_revision`. Handle it like `Compacted`."""
+
+    kind = "history_changed"
+    restored_revision: int
+
+    def message(self) -> str:
+        return (
+            f"the history changed: the cluster was restored to revision {self.restored_revision}, "
+            "and the events that followed it are lost; read the current state again, or resume "
+            f"at revision {self.first_revision}"
+        )
+
+
+@dataclass(eq=False)
 class Unauthorized(DefiniteError):
     """The caller is not authenticated."""
 
@@ -494,7 +510,7 @@ REGISTRY: dict[str, type[TremulaError]] = {
         Malformed, UnknownRequest, Compacted, Unauthorized, Forbidden, Stopping, VersionMismatch,
         Unreachable, Closed, Fenced, JobFailed, LeaseLost, NodeFault, Timeout, LeaderChanged,
         ConnectionLost, RetryRefused, ActionFault, PartlyApplied, OtherDefinite, OtherUnknown,
-        LockLost, LockTimeout,
+        LockLost, LockTimeout, HistoryChanged,
     )
 }  # fmt: skip
 

@@ -39,6 +39,13 @@ class Finding:
     remedy: str = ""
 
 
+PAUSED = Finding(
+    "paused",
+    "warning",
+    "restored with --paused: no handlers, webhooks, forwarding, schedules or backups run",
+    "Unless this is a rehearsal, run `cluster backup resume`.",
+)
+
 Check = Callable[[], Iterable[Finding] | Awaitable[Iterable[Finding]]]
 
 

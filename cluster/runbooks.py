@@ -23,6 +23,7 @@ _CHECKS: Final = {
     "host-problems": "descriptors gateway log packages permissions software",
     "node-down": "cluster leader members node",
     "quorum-lost": "quorum",
+    "rehearse-restore": "paused",
     "renew-certificates": "certificate",
     "replace-node": "digest scan",
     "review-definitions": "schedules settings veto webhooks",

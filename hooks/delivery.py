@@ -165,8 +165,3 @@ def to_redelivery(notice: Event, read: Callable[[int], Event | None]) -> Deliver
         return None
     again = to_delivery(found.event)
     return again._replace(fact=notice.revision, redrives=found.redrives)
-
-
-def event_id(cluster_id: str, revision: int) -> str:
-    """Return an event's external id, which is permanent and the same on every node."""
-    return f"{cluster_id}-{revision}"

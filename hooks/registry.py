@@ -17,11 +17,12 @@ import trio
 
 from hooks.callables import validate_callable
 from hooks.configuration.terms import RegisteredFunction
-from hooks.delivery import Delivery, event_id
+from hooks.delivery import Delivery
 from hooks.execution.attempt import DRY_RUN_TOKEN, Exchange, Function
 from hooks.ports import Clients, Log, Origin
 from pubsub.durations import format_duration, in_ms
 from pubsub.events import Event
+from pubsub.history import event_id
 from pubsub.limits import REDELIVERY_DELAY_MS_MAX
 
 _MARK: Final = "__tremula_hook__"

@@ -17,6 +17,7 @@ from urllib.parse import quote, unquote
 
 from pubsub import exact_json
 from pubsub.events import Event, Identifier
+from pubsub.history import event_id, origin_of
 from pubsub.limits import MESSAGE_ID_BYTES_MAX
 from pubsub.topics import is_reserved, validate_topic
 
@@ -84,13 +85,13 @@ class Publication(NamedTuple):
 def attributes(event: Event, cluster_id: str) -> dict[str, Attribute]:
     """Return an event's context attributes. `from_user_event` adds those that describe user data.
 
-    `id` is `<cluster id>-<revision>`, which is the same on every node and never changes. `sequence`
-    and `partitionkey` are documented extensions of the specification.
+    `id` is `<cluster id>-<revision>`, which is the same on every node and survives a restore.
+    `sequence` and `partitionkey` are documented extensions of the specification.
     """
     known: dict[str, Attribute | None] = {
         "specversion": SPEC_VERSION,
-        "id": f"{cluster_id}-{event.revision}",
-        "source": f"{SOURCE_PREFIX}{cluster_id}",
+        "id": event_id(cluster_id, event.revision),
+        "source": f"{SOURCE_PREFIX}{origin_of(cluster_id, event.revision)}",
         "type": event.topic,
         "time": timestamp(event.wall_ms),
         "sequence": f"{event.revision:020d}",  # padded so that string order is log order
@@ -317,7 +318,7 @@ def _encoded(text: str, name: str) -> bytes:
 
 def _identifier(value: Identifier | None, cluster_id: str) -> str | None:
     """Export a correlation or causation id. A revision becomes the id of that event."""
-    return f"{cluster_id}-{value}" if isinstance(value, int) else value
+    return event_id(cluster_id, value) if isinstance(value, int) else value
 
 
 def _optional(value: Attribute | None) -> str | None:

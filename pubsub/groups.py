@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from pubsub import log
+from pubsub import history, log
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups import (
@@ -435,8 +435,8 @@ def create(
     group_id = int(execute("SELECT next_group_id FROM group_state").get)
     execute("UPDATE group_state SET next_group_id = next_group_id + 1")
     execute(
-        "INSERT INTO consumer_groups VALUES(?, ?, ?, ?, ?, 0, 0, 0, 0)",
-        (group_id, group, pattern, partitions, version),
+        "INSERT INTO consumer_groups VALUES(?, ?, ?, ?, ?, ?, 0, 0, 0)",
+        (group_id, group, pattern, partitions, version, history.token_floor(apply.connection)),
     )
     rows = [Partition(number, None, 0, None, floor) for number in range(partitions)]
     tables.store_partitions(apply.connection, group_id, rows)

@@ -7,6 +7,7 @@ from dataclasses import asdict
 import typer
 
 from cluster.backup import archive
+from cluster.cli import restore
 from cluster.cli.backup_files import (
     BackupFile,
     PassphraseFile,
@@ -17,12 +18,14 @@ from cluster.cli.backup_files import (
     show_progress,
 )
 from cluster.cli.output import Output
-from cluster.cli.session import AsJson, run_command
+from cluster.cli.session import AsJson, client_command, run_command
 
 
 def register(app: typer.Typer) -> None:
     group = typer.Typer(no_args_is_help=True, help="Create, verify and restore backups.")
     group.command("verify")(_verify)
+    group.command("restore")(restore.restore)
+    client_command(group, "resume")(restore.resume)
     app.add_typer(group, name="backup")
 
 

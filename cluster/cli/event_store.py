@@ -23,6 +23,7 @@ from cluster.transfer.events import EventImporter, Imported, Trace, read_events
 from hooks.events.publisher import cloud_event
 from pubsub import exact_json
 from pubsub.events import Identifier
+from pubsub.history import event_id
 from pubsub.index import trace
 from pubsub.limits import MESSAGE_ID_WINDOW_MS
 
@@ -233,8 +234,9 @@ def _build_filter(
 
 def parse_identifier(text: str, cluster_id: str) -> Identifier:
     """Parse a revision, bare or as a CloudEvents ID. Any other string is a user-defined ID."""
-    number = text.removeprefix(f"{cluster_id}-")
-    is_revision = number.isascii() and number.isdigit() and len(number) < 19
+    number = text.rpartition("-")[2]
+    is_number = number.isascii() and number.isdigit() and len(number) < 19
+    is_revision = is_number and text in (number, event_id(cluster_id, int(number)))
     return int(number) if is_revision else text
 
 

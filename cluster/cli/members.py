@@ -12,6 +12,7 @@ from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.client import Endpoint
 from cluster.config import Address, parse_address
 from cluster.errors import Malformed, TremulaError
+from cluster.findings import PAUSED
 
 VOTERS_SAFE = 3  # fewer voters cannot survive a failure
 PROBE_TIMEOUT_S = 2.0  # a node that does not respond in this time is shown as unreachable
@@ -101,6 +102,8 @@ async def _status(cli: Cli) -> None:
                 cli.out.note(f"{node['node']}: {node['problem']}", style="yellow")
             elif problem := (node.get("gateway") or {}).get("problem"):  # older nodes have none
                 cli.out.note(f"{node['node']}: no gateway, {problem}", style="yellow")
+        if any(node.get("paused") for node in responding):
+            cli.out.note(f"{PAUSED.detail}. {PAUSED.remedy}", style="yellow")
         for name, address in _unqueried_members(cli, responding):
             cli.out.note(f"{name} was not queried: add {address} to --endpoints")
 

@@ -7,16 +7,16 @@ import socket
 from collections.abc import Sequence
 from functools import partial
 from importlib.metadata import distributions
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import trio
 import typer
 
+from cluster.cli import restore
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
+from cluster.cli.restore import Config
 from cluster.cli.session import AsJson, run_command, unwrap_error
-from cluster.cli.times import show_time
 from cluster.config import NodeConfig, load, located
 from cluster.machine.corruption import CorruptState, UnsupportedState
 from cluster.machine.operations import UnsupportedEntry
@@ -25,15 +25,12 @@ from cluster.node.nonblocking_output import NonBlockingStreams
 from cluster.node.startup_errors import UnusableResource
 from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
 from cluster.security.identity import CertificateError
-from cluster.storage.datadir import IDENTITY, LOCK, DataDir, DataDirError, WrongDirectory
+from cluster.storage.datadir import IDENTITY, LOCK, DataDirError, WrongDirectory
 from cluster.storage.divergence import Diverged
 from cluster.storage.scan import scan_stopped
 from hooks.configuration.terms import Problem
 from hooks.execution.runtime import HooksRefused
 from hooks.handlers.host import HostNotStarted
-
-if TYPE_CHECKING:
-    from cluster.storage.recovery import Recovered
 
 # Errors that are not bugs. Their message says what to do, and a traceback would hide it.
 _EXPECTED_ERRORS = (
@@ -54,11 +51,8 @@ def register(app: typer.Typer) -> None:
     node = typer.Typer(no_args_is_help=True, help="Start, verify or recover a node.")
     node.command("start")(_start)
     node.command("verify")(_verify)
-    node.command("recover")(_recover)
+    node.command("recover")(restore.recover)
     app.add_typer(node, name="node")
-
-
-Config = Annotated[Path, typer.Option("--config", "-c", help="The node's TOML configuration file.")]
 
 
 def _start(
@@ -135,54 +129,3 @@ def _verify(config: Config, as_json: AsJson = False) -> None:
         out.print_result(f"{directory}: {summary}", {"data_dir": str(directory), "detail": summary})
 
     run_command(out, run)
-
-
-def _recover(
-    config: Config,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
-    as_json: AsJson = False,
-) -> None:
-    """Start a new single-node cluster from this node's data directory.
-
-    Use it to restore a backup, or after a majority of the voters is lost. It cannot be undone.
-    """
-    out = Output(as_json=as_json)
-
-    def run() -> None:
-        from cluster.members.peering import own_address  # only this command needs it
-        from cluster.storage.recovery import preview, recover
-
-        node_config = load(config, os.environ)
-        name, path = node_config.node.name, node_config.node.data_dir
-        try:
-            directory = DataDir.open_copy(path, name)
-            found = preview(directory)
-            if not yes:
-                if not out.is_interactive:
-                    raise Failure("this cannot be undone; use --yes to confirm", code=Exit.USAGE)
-                typer.confirm(f"{_recovery_warning(found)} Continue?", abort=True)
-            found = recover(directory, str(own_address(node_config)), lambda: os.urandom(8).hex())
-        except _EXPECTED_ERRORS as error:
-            raise Failure(str(error)) from None
-        details = {**found._asdict(), "new_cluster_id": directory.identity.cluster_id}
-        directory.close()
-        out.print_result(
-            f"{name} is the only member of a new cluster, {details['new_cluster_id']}", details
-        )
-        out.note("next: cluster node start; then add the others, each with an empty data directory")
-
-    run_command(out, run)
-
-
-def _recovery_warning(found: "Recovered") -> str:
-    text = (
-        f"{found.node} will start a new cluster from its state at {show_time(found.wall_ms)} "
-        f"(about revision {found.revision}). Later writes on other nodes will be lost."
-    )
-    if found.others:
-        text += (
-            f" The other nodes ({', '.join(found.others)}) must be added again, each with an "
-            "empty data directory. Stop them first: a majority of them would continue as the old "
-            "cluster."
-        )
-    return text

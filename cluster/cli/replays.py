@@ -14,7 +14,7 @@ from cluster.cli.quantities import count_of
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import parse_time
 from cluster.client import Client
-from cluster.errors import UnknownRequest
+from cluster.errors import HistoryChanged, UnknownRequest
 from pubsub.topics import validate_pattern
 
 COLUMNS = (
@@ -146,8 +146,8 @@ async def check_retained(
     requested = first if start.isdigit() else max(1, first - 1)
     try:
         kept = await client.request("events.kept", [requested, wanted])
-    except UnknownRequest:
-        return  # an older node
+    except (UnknownRequest, HistoryChanged):
+        return  # an older node, or a revision that a restore skipped
     if kept <= requested:
         return
     gone = f"retention removed events of {wanted} before revision {kept}"

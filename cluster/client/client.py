@@ -113,7 +113,7 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     def cluster_id(self) -> str | None:
         """The cluster ID of the connected node, if any."""
         link = self.dispatcher.link
-        return None if link is None else link.node_info.get("cluster_id")
+        return None if link is None else link.cluster_id
 
     async def request(
         self,

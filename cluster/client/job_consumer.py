@@ -27,7 +27,16 @@ from cluster.client.job_handle import Job, log
 from cluster.client.job_lease_keeper import JobLeaseKeeper
 from cluster.client.requesting import Requesting
 from cluster.client.subscription import Subscription
-from cluster.errors import Closed, DiskFull, Fenced, Malformed, Rejected, TremulaError, Unauthorized
+from cluster.errors import (
+    Closed,
+    DiskFull,
+    Fenced,
+    HistoryChanged,
+    Malformed,
+    Rejected,
+    TremulaError,
+    Unauthorized,
+)
 from pubsub.consumer_groups.cursor import Verdict
 from pubsub.consumer_groups.lease import EventsLease, LeasedJobs
 from pubsub.jobs.options import QUEUE_PREFIX
@@ -164,6 +173,8 @@ class _JobIntake(CompetingIntake):
             ) as events:
                 async for event in events:
                     self._cancel(int(event.key or 0))
+        except HistoryChanged:
+            await self._watch_cancellations()
         except (Closed, Unauthorized):
             pass  # The worker ends with the same error.
         except TremulaError as error:

@@ -34,6 +34,7 @@ from cluster.protocol import (
     ProtocolViolation,
     Reader,
 )
+from pubsub.history import ClusterId
 
 LARGE_BYTES = SERIES_BYTES_MAX
 """Requests above this size count against the byte limit.
@@ -94,6 +95,8 @@ class Link:
     ) -> None:
         self.session = session
         self.node_info = node_info
+        cluster_id, ancestors = node_info.get("cluster_id"), node_info.get("ancestors") or ()
+        self.cluster_id = None if cluster_id is None else ClusterId.of(cluster_id, ancestors)
         self.pending: dict[int, Call] = {}
         self.sinks: dict[int, Sink] = {}
         self.received_at = now  # also the start of the current wait for a response

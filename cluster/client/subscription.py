@@ -19,6 +19,7 @@ from cluster.client.link import Link
 from cluster.client.results import Event, event_from_wire
 from cluster.errors import (
     Closed,
+    HistoryChanged,
     NoLeader,
     NotLeader,
     Overloaded,
@@ -26,6 +27,7 @@ from cluster.errors import (
     TremulaError,
     from_wire,
 )
+from pubsub import history
 
 Start = int | str | list[Any]
 """A revision, "latest", "earliest", ["time", wall_ms] or ["earliest", revision]."""
@@ -60,6 +62,8 @@ class Subscription:
         self._queue = queue
         self._event_filter = wanted
         self._link: Link | None = None
+        self._cluster_id: str | None = None  # of the node that reported the position
+        self._next_revision = 0
         self._id = 0
         self._next_number = 1
         # Events and bookmarks (integers) that were received but not yet returned.
@@ -73,7 +77,7 @@ class Subscription:
         return self
 
     async def __anext__(self) -> Event:
-        """Wait for the next event. Raises Compacted and other permanent errors."""
+        """Wait for the next event. Raises Compacted, HistoryChanged and other permanent errors."""
         while True:
             event = self.next_nowait()
             if event is not None:
@@ -118,6 +122,10 @@ class Subscription:
 
     def link_up(self, link: Link) -> None:
         """See `Resumable`."""
+        if error := self._history_change(link.cluster_id):
+            self._dispatcher.unsubscribe(self)
+            self._end(error)
+            return
         waiting = sum(1 for item in self._received if not isinstance(item, int))
         self._link = link
         self._next_number = 1
@@ -176,7 +184,24 @@ class Subscription:
         self._dispatcher.unsubscribe(self)
         self._end(problem)
 
+    def _history_change(self, cluster_id: str | None) -> HistoryChanged | None:
+        """Check that a cluster has the events up to the position.
+
+        A node sees only the revision, which is ambiguous after a restore with too small a margin.
+        """
+        if cluster_id is None or self._cluster_id is None:
+            return None
+        shared = history.shared_until(self._cluster_id, cluster_id)
+        if self._next_revision <= shared + 1:
+            return None
+        restores = history.ancestors_of(cluster_id)
+        following = (each.next_revision for each in restores if each.last_revision == shared)
+        return HistoryChanged(next(following, shared + 1), shared)
+
     def _resume_at(self, revision: int) -> None:
+        self._next_revision = revision
+        if self._link is not None:
+            self._cluster_id = self._link.cluster_id
         self._start = ["earliest", revision] if self._tolerates_compaction else revision
 
     def _use_credit(self) -> None:

@@ -27,6 +27,7 @@ from cluster.security.tls import client_context
 from hooks.effects import compare, put
 from hooks.registry import HookContext, TryAgain
 from pubsub.encoding import decode_secret
+from pubsub.history import ancestors_of
 
 FACTORY: Final = "cluster.forwarding.handler:open_forwards"
 ClientOf = Callable[[Mapping[str, Any]], Awaitable[Client]]
@@ -55,10 +56,12 @@ class Forwarder:
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Send the attempt's deliveries that the target does not have yet."""
         client = await self._client_of(settings)
-        name = f"{POSITION_PREFIX}{context.cluster_id}/{context.handler}"
+        name = _position_key(context.cluster_id, context.handler)
         with _retry_target_errors():
-            stored = await client.get(name)
-        target = _Target(client, name, ForwardPosition.of(name, stored))
+            position = ForwardPosition.of(name, await client.get(name))
+            if not position.revision:
+                position = await _inherited_position(client, context)
+        target = _Target(client, name, position)
         if (target_id := client.cluster_id) is None:
             raise ConnectionError("the connection to the other cluster broke")
         prefix: str | None = settings["keys"]
@@ -69,6 +72,23 @@ class Forwarder:
             plan.publish_item(each, context.cluster_id, target_id, settings["target_topic"])
             for each in plan.unforwarded(context.deliveries, target.position)
         )
+
+
+def _position_key(cluster_id: str, handler: str) -> str:
+    return f"{POSITION_PREFIX}{cluster_id}/{handler}"
+
+
+async def _inherited_position(client: Client, context: HookContext) -> ForwardPosition:
+    """Start a restored cluster after the restored events that its ancestors have forwarded.
+
+    Raises Closed if the target has closed itself to them.
+    """
+    for ancestor in reversed(ancestors_of(context.cluster_id)):
+        name = _position_key(ancestor.cluster_id, context.handler)
+        position = ForwardPosition.of(name, await client.get(name))
+        if position.revision:
+            return ForwardPosition(min(position.done, ancestor.last_revision))
+    return ForwardPosition()
 
 
 class _OpenClient(NamedTuple):
@@ -184,7 +204,7 @@ async def _mirror(
     items = []
     for each in new:
         path = plan.path_of_change(each)
-        if each.triggered or target_id in path or not plan.is_mirrored(each, prefix):
+        if each.triggered or plan.has_passed(path, target_id) or not plan.is_mirrored(each, prefix):
             continue
         key = str(each.event.key)
         read = {} if plan.has_new_state(each) else {key: await context.client.get(key)}

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, Protocol
 from cluster.limits import HEADERS_MAX, PAYLOAD_BYTES_MAX, REQUEST_BYTES_MAX
 from cluster.protocol import REPLY_UNTIL
 from hooks.configuration.definition import INTERNAL_KEY_PREFIX
-from hooks.delivery import Delivery, event_id
+from hooks.delivery import Delivery
 from hooks.effects import Effect, delete, publish, put
 from hooks.events import publisher
 from hooks.registry import TryAgain
@@ -30,6 +30,7 @@ from pubsub.events import (
     SYSTEM_TOPICS,
     Event,
 )
+from pubsub.history import all_ids, event_id
 
 POSITION_PREFIX: Final = f"{INTERNAL_KEY_PREFIX}forwarded/"
 """The key prefix under which a target stores the positions of other clusters' handlers."""
@@ -153,7 +154,7 @@ def publish_item(
     path = headers.get(PATH, "").split()
     if not event.is_system:
         path = path or path_of_change(delivery)
-    if target in path or str(event.key).startswith(POSITION_PREFIX):
+    if has_passed(path, target) or str(event.key).startswith(POSITION_PREFIX):
         return Item(delivery.revision, None)
     origin = event_id(cluster_id, event.revision)
     # Otherwise a publisher could claim the id of a future local event and get that event dropped.
@@ -173,6 +174,11 @@ def publish_item(
         schema_version=None if event.is_system else event.schema_version,
     )
     return Item(delivery.revision, effect, "" if fits else by)
+
+
+def has_passed(path: Iterable[str], cluster_id: str) -> bool:
+    """Return whether a path includes a cluster, or one that it was restored from."""
+    return not set(all_ids(cluster_id)).isdisjoint(path)
 
 
 def path_of_change(delivery: Delivery) -> list[str]:

@@ -20,6 +20,7 @@ from cluster.access.secrets import PREFIXES, TICKET_PREFIX
 from cluster.client.asyncio import AsyncioClient
 from cluster.errors import (
     Forbidden,
+    HistoryChanged,
     LimitExceeded,
     Malformed,
     Overloaded,
@@ -66,7 +67,7 @@ class Caller:
         """
         try:
             return await self.client.request(name, arguments, timeout_ms=VERIFY_TIMEOUT_MS)
-        except (Unauthorized, Forbidden, Malformed, LimitExceeded):
+        except (Unauthorized, Forbidden, Malformed, LimitExceeded, HistoryChanged):
             raise
         except TremulaError:
             return None

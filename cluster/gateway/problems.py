@@ -29,6 +29,7 @@ _BY_KIND: Final = {
     "unknown_request": HTTPStatus.NOT_FOUND,
     "limit_exceeded": HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     "compacted": HTTPStatus.GONE,
+    "history_changed": HTTPStatus.GONE,
     "fenced": HTTPStatus.CONFLICT,
     "lease_lost": HTTPStatus.CONFLICT,
     "lock_lost": HTTPStatus.CONFLICT,

@@ -17,7 +17,7 @@ from starlette.responses import Response, StreamingResponse
 
 from cluster.client.asyncio import AsyncioClient, AsyncioSubscription
 from cluster.client.results import Event
-from cluster.errors import Compacted, Malformed, TremulaError, field_names
+from cluster.errors import Compacted, HistoryChanged, Malformed, TremulaError, field_names
 from cluster.gateway.arguments import number
 from cluster.gateway.bodies import dumps, event_of, parsed_bytes, plain
 from cluster.gateway.call import Call, decode_body
@@ -35,8 +35,9 @@ RETRY_MS: Final = (500, 3_000)
 """The range of the reconnect delay after a shutdown, which is usually a restart."""
 # Proxies hold streams back otherwise.
 HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+_GONE: Final = (Compacted.kind, HistoryChanged.kind)
 _MARKED_ID: Final = re.compile(r"0[0-9]")
-"""The id of a `compacted` event. With a leading zero it is still the same number to any client."""
+"""The id of such an error event. With a leading zero it is still the same number to any client."""
 
 
 async def stream(call: Call) -> Response:
@@ -50,11 +51,13 @@ async def stream(call: Call) -> Response:
     is_sse = NDJSON not in call.request.headers.get("accept", SSE)
     kind = SSE if is_sse else NDJSON
     pattern, only_requests = call.query.get("pattern", ">"), call.flag("requests")
-    kept_from = await _first_kept(call, pattern, revision)
-    # An EventSource that resumes cannot read the body of an error, so it gets an error event. That
-    # event's id has a leading zero, so the next reconnect gets 410, which closes the EventSource.
-    if kept_from is not None and (not last_id or _MARKED_ID.match(last_id)):
-        raise Compacted(kept_from)
+    try:
+        await _check_start(call, pattern, revision)
+    except Compacted:
+        # An EventSource that resumes cannot read the body of an error, so it gets an error event.
+        # That event's id has a leading zero, so the next reconnect gets 410, which closes it.
+        if not last_id or _MARKED_ID.match(last_id):
+            raise
     if call.request.method == "HEAD":
         return Response(None, 200, HEADERS, kind)
     events = subscribe(call.client, pattern, revision, only_requests=only_requests)
@@ -63,14 +66,12 @@ async def stream(call: Call) -> Response:
     return StreamingResponse(lines, 200, HEADERS, kind)
 
 
-async def _first_kept(call: Call, pattern: str, after: int | None) -> int | None:
-    """Return where the log resumes if retention has removed events that the stream needs.
-
-    Raise any other error that the stream would end with at once, while it can set the status.
-    """
+async def _check_start(call: Call, pattern: str, after: int | None) -> None:
+    """Raise the error that the stream would end with at once, while it can set the status."""
     first = INTEGER_MAX if after is None else after + 1
     kept_from: int | None = await call.caller.check("events.kept", first, pattern, LOCAL)
-    return None if kept_from == first else kept_from
+    if kept_from is not None and kept_from != first:
+        raise Compacted(kept_from)
 
 
 def subscribe(
@@ -142,8 +143,8 @@ async def _sse(items: Messages, position: int | None) -> AsyncIterator[bytes]:
         if kind == "event":
             yield b"id: %d\ndata: %b\n\n" % (revision or 0, _line(content))
         elif kind == "error":
-            is_compacted = isinstance(content, dict) and content["kind"] == Compacted.kind
-            mark = b"id: 0%d\n" % position if is_compacted and position is not None else b""
+            is_gone = isinstance(content, dict) and content["kind"] in _GONE
+            mark = b"id: 0%d\n" % position if is_gone and position is not None else b""
             yield b"%bevent: error\ndata: %b\n\n" % (mark, _line(content))
         elif kind == "closing":  # spread the reconnects
             yield b"retry: %d\n\n" % randrange(*RETRY_MS)

@@ -51,7 +51,7 @@ from hooks.schedules import file_state
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_rules
 from hooks.vetoes.rule import NO_REASON
-from pubsub import log
+from pubsub import history, log
 from pubsub.arguments import is_count, malformed
 from pubsub.events import (
     AUDIT_CHANGED,
@@ -84,7 +84,7 @@ class Machine:
         self.digest = meta.digest  # of the applied state
         self.steady_ms = meta.steady_ms
         self.elapsed_ms = meta.elapsed_ms
-        self.cluster_id = meta.cluster_id
+        self.cluster_id = history.ClusterId.of(meta.cluster_id or "", history.load(connection))
         self.members = meta.members
         self.entry_version = state.entry_version(connection)
         # Which system topics reach subscribers; None means all.
@@ -396,7 +396,7 @@ class Machine:
         else:
             result = function(self._apply, *args)
         if audited_as and self.connection.total_changes() != written:
-            self._audit(audited_as, args[0], result)
+            self._audit(audited_as, args[0] if args else None, result)
         if changes_access:
             self.fingerprints = Fingerprints(self.connection)
         counts = self.operations[name]

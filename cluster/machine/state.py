@@ -38,7 +38,7 @@ from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
 from hooks.webhooks import attempt_log, failure_state
 from hooks.webhooks import state as webhook_state
-from pubsub import groups, log, retention, wall_clock
+from pubsub import groups, history, log, retention, wall_clock
 from pubsub.publishing import delayed, message_ids, replies, topic_tails
 
 FORMAT: Final = 2
@@ -107,6 +107,7 @@ _SCHEMAS_ADDED: Final = (
     veto_state.SCHEMA,
     lease_table.SCHEMA,
     lock_queue.SCHEMA,
+    history.SCHEMA,
 )
 """Tables that are created when a state without them is opened, because some were added later.
 

@@ -11,11 +11,12 @@ import trio
 
 from cluster.access.token_findings import certificate_role_finding
 from cluster.errors import Overloaded
-from cluster.findings import Finding
+from cluster.findings import PAUSED, Finding
 from cluster.machine import state
 from cluster.machine.corruption import RECOVERY_ADVICE, CorruptState
 from cluster.private_files import permission_findings
 from cluster.raft.log import StorageFailed
+from pubsub import history
 
 if TYPE_CHECKING:
     from cluster.node.node import Node
@@ -28,6 +29,8 @@ async def findings(node: Node) -> list[dict[str, Any]]:
         result = check()
         found += await result if isinstance(result, Awaitable) else result
         await trio.lowlevel.checkpoint()
+    if history.is_paused(node.machine.connection):
+        found.append(PAUSED)
     found += permission_findings(_private_paths(node))
     if node.config.tls.enabled:
         found.append(certificate_role_finding(node.machine))

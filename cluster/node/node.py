@@ -63,7 +63,7 @@ from cluster.version import VERSION
 from cluster.vetoes.node_rules import NodeVetoRules
 from cluster.vetoes.proposed_changes import Item
 from hooks.schedules import zone_data
-from pubsub import retention
+from pubsub import history, retention
 from pubsub.log import Compacted
 
 
@@ -481,6 +481,7 @@ class Node:
             },
             "gateway": self.gateway.status(),
             "problem": self.readiness_problem(),
+            "paused": history.is_paused(machine.connection),
         }
 
     def report_change(

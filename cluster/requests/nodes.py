@@ -115,6 +115,11 @@ def cluster_initialize(
     """Adopt the `[initial]` section of a configuration file if the cluster is new."""
 
 
+@Request("backup.resume", MUTATION, "hooks.replicated.rehearsal:resume", "admin", BOUNDED, since=10)
+def backup_resume() -> bool:
+    """Resume a cluster that was restored paused. Return whether it was paused."""
+
+
 @Request("clock.correct", INTERNAL, "pubsub.wall_clock:correct", "", BOUNDED, since=4)
 def clock_correct(offset_ms: int) -> Time:
     """Correct the cluster's wall clock, and return its previous time."""

@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 
 import apsw
 
-from cluster.errors import Compacted
+from cluster.errors import Compacted, HistoryChanged
 from cluster.server.context import ReadContext
 from cluster.server.node import ServedNode
-from pubsub import log
+from pubsub import history, log
 from pubsub.events import Event
 from pubsub.index import event_query
 from pubsub.index.event_query import Filter, Page, Source
@@ -33,12 +33,19 @@ T = TypeVar("T")
 _HIGHEST = 2**63 - 1
 
 
+def check_history(node: ServedNode, from_revision: int) -> None:
+    """Raise HistoryChanged if a reader resumes after an event that was lost in a restore."""
+    if lost := history.lost_with(node.machine.cluster_id, from_revision):
+        raise HistoryChanged(lost.next_revision, lost.last_revision)
+
+
 def read(
     context: ReadContext, from_revision: int, pattern: str | None, limit: int | None
 ) -> tuple[list[Event], int, int]:
     """`events.read` -> [events, next revision, newest revision]. An empty page need not be the last
     one."""
     node = context.node
+    check_history(node, from_revision)
     found = node.read_events(from_revision, context.page_rows(limit), context.limits.page_bytes_max)
     if log.has_gap(found, from_revision):
         lost = node.compacted(pattern or ">", from_revision)
@@ -59,6 +66,7 @@ def get(context: ReadContext, revision: int) -> Event | None:
 
 def kept_from(context: ReadContext, first: int, pattern: str | None) -> int:
     """`events.kept` -> the first revision from which retention has removed no matching event."""
+    check_history(context.node, first)
     lost = context.node.compacted(pattern or ">", first)
     return first if lost is None else lost.first_revision
 

@@ -111,6 +111,7 @@ class Handshake:
 
     def _greeting_fields(self) -> dict[str, object]:
         is_traced = self._node.machine.entry_version >= TRACED_SINCE
+        ancestors = self._node.machine.cluster_id.ancestors
         return {
             "node": self._node.name,
             "cluster_id": self._node.cluster_id,
@@ -123,6 +124,7 @@ class Handshake:
             "watches_queues": True,
             "request_values_max": self._limits.request_values_max,
             **({"traces_outcomes": True} if is_traced else {}),
+            **({"ancestors": ancestors} if ancestors else {}),
         }
 
 

@@ -22,6 +22,7 @@ import trio
 from cluster.access.redaction import redact_events
 from cluster.errors import (
     Compacted,
+    HistoryChanged,
     LimitExceeded,
     Malformed,
     NoLeader,
@@ -31,6 +32,7 @@ from cluster.errors import (
 from cluster.protocol import BOOKMARK, ERROR, EVENTS, OK
 from cluster.server.arguments import count
 from cluster.server.caller import Caller
+from cluster.server.event_store import check_history
 from cluster.server.faults import ContainFault
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
@@ -180,6 +182,11 @@ class SubscriptionStream(Stream):
         self.caller.send(self.request_id, BOOKMARK, revision)
 
     def pump(self, node: ServedNode, events_max: int) -> bool:
+        try:  # not only at the start: a new member learns of a restore with its snapshot
+            check_history(node, self.subscription.next_revision)
+        except HistoryChanged as error:
+            self.finish(error)
+            return False
         is_published = None if self.is_watch else node.machine.is_published
         pumped = self.subscription.pump(node, events_max, is_published=is_published)
         if pumped.events:

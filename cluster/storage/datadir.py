@@ -6,6 +6,7 @@
     state.db        the replicated state
     index.db        the event index
     operator-token  see cluster/access/operator_token.py
+    restoring       exists while `cluster backup restore` has not finished
 
 The uid is created with the directory. A wiped directory gets a new one. So does a directory that
 lost data that the node may have acknowledged (an older copy, a missing or truncated file): its
@@ -22,7 +23,8 @@ import json
 import os
 import shutil
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,6 +38,7 @@ from cluster.raft.sqlite_log import SqliteLog
 
 FORMAT = 1
 IDENTITY, MARK, LOCK = "identity.json", "raft.mark", "lock"
+RESTORING = "restoring"
 LOG, STATE, INCOMING, INDEX = "raft.db", "state.db", "state.db.incoming", "index.db"
 _FILES = (
     LOG, f"{LOG}-wal", f"{LOG}-shm", STATE, f"{STATE}-wal", f"{STATE}-shm", INCOMING, MARK,
@@ -98,9 +101,56 @@ class DataDir:
         return cls(path, identity, _lock(path), None)
 
     @classmethod
+    @contextmanager
+    def restoring(cls, path: Path, node: str) -> Iterator[DataDir]:
+        """Lock an empty directory for a block that fills it. Raises DataDirError or OSError.
+
+        If the block fails, the directory is left as it was. If the process is killed, no node
+        starts on the directory, and the next restore replaces its contents.
+        """
+        marker = path / RESTORING
+        created = [each for each in (path / LOCK, path, *path.parents) if not each.exists()]
+        lock = _lock(path)
+        try:
+            was_interrupted = marker.exists()
+            names = sorted({each.name for each in path.iterdir()} - {LOCK, "lost+found"})
+            if names and not was_interrupted:
+                raise WrongDirectory(
+                    f"{path} is not empty (it has {', '.join(names[:3])}): move it away, or set "
+                    "another node.data_dir"
+                )
+            try:
+                os.close(open_private(marker, os.O_CREAT | os.O_WRONLY))
+                _remove_restored(path)
+                yield cls(path, Identity(node, "", None, []), lock, None)
+            except BaseException:
+                _remove_restored(path)
+                if not was_interrupted:
+                    marker.unlink(missing_ok=True)
+                raise
+            if os.geteuid() == 0:  # the node runs as the owner of its directory
+                owner = path.stat()
+                for name in (*_FILES, IDENTITY, LOCK):
+                    with suppress(FileNotFoundError):
+                        os.chown(path / name, owner.st_uid, owner.st_gid, follow_symlinks=False)
+            marker.unlink()
+            sync_directory(path)
+        except BaseException:
+            for each in created:
+                with suppress(OSError):
+                    each.rmdir() if each.is_dir() else each.unlink()
+            raise
+        finally:
+            os.close(lock)
+
+    @classmethod
     def _check_contents(
         cls, path: Path, node: str, new_uid: Callable[[], str], lock: int
     ) -> DataDir:
+        if (path / RESTORING).exists():
+            raise WrongDirectory(
+                f"the restore into {path} was interrupted: run `cluster backup restore` again"
+            )
         identity = _read_identity(path / IDENTITY)
         lost_data: str | None = None
         if identity is None and any((path / name).exists() for name in (LOG, STATE)):
@@ -312,6 +362,12 @@ def _write_identity(path: Path, identity: Identity) -> None:
 def _remove(path: Path) -> None:
     for name in _FILES:
         (path / name).unlink(missing_ok=True)
+
+
+def _remove_restored(path: Path) -> None:
+    (path / IDENTITY).unlink(missing_ok=True)
+    _remove(path)
+    sync_directory(path)
 
 
 def _move_aside(path: Path) -> None:

@@ -29,7 +29,7 @@ from cluster.machine import state
 from cluster.machine.corruption import CorruptState, storage_error
 from cluster.private_files import create_private_database
 from cluster.storage.storage import Storage
-from pubsub import log
+from pubsub import history, log
 from pubsub.apply import Terms
 from pubsub.index import event_index, event_query
 from pubsub.index.event_merge import Merger
@@ -75,6 +75,10 @@ class AppliedLog:
             return log.first_revision(connection)
         except apsw.Error as error:
             raise storage_error(connection.filename, error) from error
+
+    def count_after(self, revision: int) -> int:
+        machine = self._storage.machine
+        return history.count_revisions(machine.cluster_id.ancestors, revision + 1, machine.revision)
 
     def columns(self, from_revision: int, events_max: int, bytes_max: int) -> Columns | None:
         connection = self._storage.machine.connection
@@ -151,7 +155,7 @@ class EventIndex:
     @property
     def lag(self) -> int:
         """The number of events that are not indexed yet."""
-        return max(0, self._log.revision - self._recent.last_revision)
+        return self._log.count_after(self._recent.last_revision)
 
     def applied(self) -> None:
         """Note that entries were applied. Hot path."""

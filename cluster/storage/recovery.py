@@ -1,18 +1,18 @@
-"""`cluster node recover`: create a new cluster from one copy of a data directory.
+"""Create a new cluster from a backup (`restore`), or from one node's data directory (`recover`).
 
-Use it to restore a backup, or when a cluster has permanently lost its majority. Everything in the
-copy counts as committed: the rest of its log is applied, the other members are removed, and the
-node becomes the only member of a cluster with a new id. Directories of the old cluster, including
-older copies of this one, cannot join it, because no two clusters share an id.
+The node becomes the only member of a cluster with a new id. Directories of the old cluster cannot
+join it, because no two clusters share an id. The old cluster may have continued after this state,
+so every counter whose values leave the cluster advances by a margin (docs/guides/restore.md).
 
-The identity is written last. If the command is interrupted before that, the node does not start,
-and the command can be run again.
+The identity is written last. If a command is interrupted before that, the node does not start, and
+the command can be run again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from contextlib import closing
+from typing import Final, NamedTuple
 
 import apsw
 import msgpack
@@ -24,20 +24,67 @@ from cluster.raft.log import Entry
 from cluster.raft.membership import Membership, cluster_id
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir, DataDirError
+from pubsub import history
+from pubsub import log as event_log
+from pubsub.consumer_groups.group_settings import protected_floors
+from pubsub.events import AUDIT_CHANGED
 from pubsub.wall_clock import correction_at
 
+MARGIN_MIN: Final = 1_000_000
+REVISIONS_PER_MS: Final = 1_000  # far more than any cluster writes
+EPOCH_MS: Final = 1_767_225_600_000  # 2026-01-01
 
-class Recovered(NamedTuple):
-    """A summary of a data directory before its recovery."""
+_COUNTERS: Final = (
+    ("consumer_groups", "token"),
+    ("group_partitions", "token"),  # this also fences the members of the old cluster
+    ("meta", "next_client_id"),
+    ("lease_totals", "last_id"),
+    ("delayed_totals", "next_id"),
+    ("replay_state", "next_replay_id"),
+)
+"""The sources of identifiers. All others are revisions, or random."""
+
+
+class Plan(NamedTuple):
+    """How the new cluster starts."""
+
+    address: str  # the node's peer address
+    uid: str  # a new one for its directory
+    now_ms: int
+    margin: int | None = None  # None: `default_margin`
+    paused: bool = False
+
+
+class Source(NamedTuple):
+    """The state from which a new cluster starts."""
 
     node: str
     cluster_id: str
     revision: int
     wall_ms: int
-    others: list[str]  # the members that recovery removes
+    others: list[str]  # the members that are removed
 
 
-def preview(directory: DataDir) -> Recovered:
+class Recovered(NamedTuple):
+    """The new cluster."""
+
+    source: Source
+    cluster_id: str
+    margin: int
+    paused: bool  # also if the source was paused
+
+
+def default_margin(source: Source, now_ms: int) -> int:
+    """Return a margin above all that was issued since the source's time.
+
+    Revisions advance at least to the microseconds since `EPOCH_MS`, so they also exceed those of
+    every earlier restore, of this or any other backup.
+    """
+    since_source = MARGIN_MIN + max(0, now_ms - source.wall_ms) * REVISIONS_PER_MS
+    return max(since_source, (now_ms - EPOCH_MS) * REVISIONS_PER_MS - source.revision)
+
+
+def preview(directory: DataDir) -> Source:
     """Describe a data directory without changing replicated state. Raises like `recover`."""
     _check(directory)
     with state.connected(directory.state_path) as connection:
@@ -45,71 +92,99 @@ def preview(directory: DataDir) -> Recovered:
         return _describe(directory, connection)
 
 
-def recover(directory: DataDir, address: str, new_uid: Callable[[], str]) -> Recovered:
-    """Make the node the only member of a new cluster, reached at `address`. Blocks.
+def recover(directory: DataDir, plan: Plan) -> Recovered:
+    """Start a new cluster from a node's directory. Its whole log counts as committed. Blocks.
 
-    Raises DataDirError, CorruptState, CorruptLog or StorageFailed.
+    Raises DataDirError, CorruptState, UnsupportedState, CorruptLog or StorageFailed.
     """
     _check(directory)
-    node = directory.identity.node
-    log = SqliteLog.open(directory.log_path)
-    try:
+
+    def catch_up(machine: Machine, log: SqliteLog) -> None:
+        state.verify_pages(machine.connection)
+        for index in range(machine.applied_index + 1, log.last.index + 1):
+            entry = log.get(index)
+            if entry is None:
+                raise CorruptState(machine.connection.filename, f"entry {index} is in no log")
+            machine.apply(entry.index, entry.term, entry.command)
+            if machine.is_commit_due:
+                machine.commit()
+        machine.commit()
+
+    return _start_cluster(directory, plan, "node.recover", catch_up)
+
+
+def restore(directory: DataDir, plan: Plan) -> Recovered:
+    """Start a new cluster from a directory that has only the verified state of a backup.
+
+    It reads only a few pages of the state. Raises like `recover`.
+    """
+    SqliteLog.create(directory.log_path)
+    return _start_cluster(directory, plan, "backup.restore", lambda machine, log: None)
+
+
+def _start_cluster(
+    directory: DataDir, plan: Plan, action: str, catch_up: Callable[[Machine, SqliteLog], None]
+) -> Recovered:
+    founders = [[directory.identity.node, plan.uid, plan.address, "voter"]]
+    new_id, path = cluster_id(Membership.decode(founders)), directory.state_path
+    with closing(SqliteLog.open(directory.log_path)) as log, translate_errors(path):
         directory.finish_installation(log)
-        with translate_errors(directory.state_path):
-            connection = state.open_state(directory.state_path, applied_index_min=log.first.index)
-            state.verify_pages(connection)
+        with closing(state.open_state(path, applied_index_min=log.first.index)) as connection:
+            if (version := state.entry_version(connection)) > operations.VERSION:
+                raise operations.UnsupportedEntry("version", version, operations.VERSION)
+            catch_up(Machine(connection), log)
+            source = _describe(directory, connection)
+            margin = default_margin(source, plan.now_ms) if plan.margin is None else plan.margin
+            with connection:
+                _begin_history(connection, source, margin, plan.paused, action)
+                connection.execute("UPDATE meta SET cluster_id = ?", (new_id,))
             machine = Machine(connection)
-            _apply_rest(machine, log)
-            found = _describe(directory, connection)
-            term = max(log.term, directory.marker().read()[0]) + 1
-            founders = [[node, new_uid(), address, "voter"]]
+            term = max(log.term, directory.marker().read()[0], machine.applied_term) + 1
             _remove_other_members(machine, term, founders)
-            new_id = cluster_id(Membership.decode(founders))
-            connection.execute("UPDATE meta SET cluster_id = ?", (new_id,))
+            is_paused = history.is_paused(connection)
             if state.checkpoint(connection).applied_index != machine.applied_index:
-                raise DataDirError(f"another program reads {directory.state_path}: end it first")
-            connection.close()
+                raise DataDirError(f"another program reads {path}: stop it first")
         log.reset(Entry(b"", machine.applied_index, term))
         log.set_term(term, None)
         log.commit()
-        marker = directory.marker()
-        marker.lower(term, machine.applied_index)
-        marker.close()
-    finally:
-        log.close()
+        with closing(directory.marker()) as marker:
+            marker.lower(term, machine.applied_index)
     directory.form_cluster(new_id, founders)
-    return found
+    return Recovered(source, new_id, margin, is_paused)
 
 
 def _check(directory: DataDir) -> None:
     path = directory.path
     if directory.identity.cluster_id is None:
         raise DataDirError(
-            f"{path} belongs to no cluster yet: what was there before lies in its forgotten-* "
-            "folders, if there are any; move the files of one into an empty directory"
+            f"{path} belongs to no cluster yet. If it has forgotten-* folders, they hold its "
+            "earlier contents: move the files of one into an empty directory"
         )
     for file in (directory.log_path, directory.state_path):
         if not file.exists():
             raise DataDirError(f"{file} is missing: the copy is not complete")
 
 
-def _describe(directory: DataDir, connection: apsw.Connection) -> Recovered:
-    identity, meta = directory.identity, state.load(connection)
-    shown_ms = correction_at(connection).wall_ms_at(meta.steady_ms)
-    others = sorted(row[0] for row in meta.members if row[0] != identity.node)
-    return Recovered(identity.node, identity.cluster_id or "", meta.revision, shown_ms, others)
+def _describe(directory: DataDir, connection: apsw.Connection) -> Source:
+    node, meta = directory.identity.node, state.load(connection)
+    wall_ms = correction_at(connection).wall_ms_at(meta.steady_ms)
+    others = sorted(row[0] for row in meta.members if row[0] != node)
+    return Source(node, meta.cluster_id or "", meta.revision, wall_ms, others)
 
 
-def _apply_rest(machine: Machine, log: SqliteLog) -> None:
-    """Apply the rest of the log: any of its entries may have been acknowledged."""
-    for index in range(machine.applied_index + 1, log.last.index + 1):
-        entry = log.get(index)
-        if entry is None:
-            raise CorruptState(machine.connection.filename, f"entry {index} is in no log")
-        machine.apply(entry.index, entry.term, entry.command)
-        if machine.is_commit_due:
-            machine.commit()
-    machine.commit()
+def _begin_history(
+    connection: apsw.Connection, source: Source, margin: int, is_paused: bool, action: str
+) -> None:
+    """Advance all counters, and append an audit event as the first event of the new history."""
+    first = source.revision + margin + 1
+    history.add(connection, history.Ancestor(source.cluster_id, source.revision, first), is_paused)
+    event = msgpack.packb((AUDIT_CHANGED, None, (source.node, action, source.cluster_id), None))
+    index = state.load(connection).applied_index
+    event_log.append(connection, event_log.Batch.from_packed(first, index, source.wall_ms, [event]))
+    connection.execute("UPDATE meta SET revision = ?", (first,))
+    connection.execute("INSERT OR IGNORE INTO replay_state VALUES(0, 1)")
+    for table, column in _COUNTERS:
+        connection.execute(f"UPDATE {table} SET {column} = max({column} + ?, ?)", (margin, first))
 
 
 def _remove_other_members(machine: Machine, term: int, founders: list[list[str]]) -> None:
@@ -122,6 +197,8 @@ def _remove_other_members(machine: Machine, term: int, founders: list[list[str]]
         body = msgpack.packb((*header, kind, node, at, members))
         machine.apply(machine.applied_index + 1, term, bytes([operations.MEMBERSHIP]) + body)
 
+    # Retention must keep waiting for the removed nodes' handlers, which are expected back.
+    protected = [(group,) for group, _, _ in protected_floors(machine.connection)]
     for other in [row for row in rows if row[0] != name]:
         rows = [row for row in rows if row is not other]
         change("removed", other[0], "", rows)
@@ -132,4 +209,9 @@ def _remove_other_members(machine: Machine, term: int, founders: list[list[str]]
         change("promoted", name, "", founders)
     else:
         change("moved", name, address, founders)
+    machine.connection.executemany(
+        "UPDATE group_settings SET protected = 1"
+        " WHERE group_id = (SELECT id FROM consumer_groups WHERE name = ?)",
+        protected,
+    )
     machine.commit()

@@ -23,8 +23,10 @@ from hooks.execution.runner import OnEnd, Runner, Tasks
 from hooks.limits import VETO_BUDGET_MS, VETO_REASON_BYTES_MAX
 from hooks.ports import Log
 from hooks.vetoes.rule import SUBSCRIBER, Rule
+from pubsub import history
 from pubsub.topics import Pattern
 
+_EXTERNAL: Final = (HandlerType.SHELL, HandlerType.WEBHOOK)
 _TOKEN: Final = 1  # a placeholder: rules have no partition
 _STARTS_PER_TURN: Final = 32  # attempts of one request that start before other tasks get to run
 
@@ -78,10 +80,12 @@ class RuleCaller:
     ) -> bool:
         """Call one rule for all items concurrently, and return whether it ends the request."""
         code = self._code_of(rule)
+        if rule.type in _EXTERNAL and history.is_paused(self._machine().connection):
+            code = "it is not called until `cluster backup resume`"
         if isinstance(code, str):
             return verdict.record_failure(rule, items[0], code)
         runner, handler = code
-        cluster_id = str(self._machine().cluster_id)
+        cluster_id = self._machine().cluster_id
         attempts = (
             Attempt(
                 handler=handler,
@@ -169,8 +173,7 @@ class RuleCaller:
 
 def reason_of(rule: Rule, outcome: Failed) -> str:
     """Return a rule's reason without internal details: a receiver's URL or an exit status."""
-    is_external = rule.type in (HandlerType.SHELL, HandlerType.WEBHOOK)
-    text = outcome.quoted if is_external else outcome.error
+    text = outcome.quoted if rule.type in _EXTERNAL else outcome.error
     reason = keep_tail(text.strip(), VETO_REASON_BYTES_MAX)
     return reason or rule.reason or "it gives no reason"
 

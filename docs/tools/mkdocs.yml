@@ -47,6 +47,7 @@ nav:
   - Operations:
       - guides/tracing.md
       - guides/operations.md
+      - guides/restore.md
       - guides/access.md
       - guides/identity-providers.md
       - guides/browsers.md

@@ -18,7 +18,7 @@ from hooks.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
 from hooks.execution.service import HookService
 from hooks.replicated import registrations, settings
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
-from pubsub import groups
+from pubsub import groups, history
 from pubsub.rejection import Rejection
 from pubsub.topics import is_reserved
 
@@ -170,7 +170,7 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
         "scope": definition.scope.value,
         "version": definition.version,
         "filter": definition.filter,
-        "state": _state(handler, described),
+        "state": _state(handler, described, history.is_paused(service.port.connection)),
         "defined_here": handler.local is not None,
         "enabled": handler.is_enabled,
         "disabled_reason": None if registration is None else registration.disabled_reason,
@@ -189,11 +189,11 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
     }
 
 
-def _state(handler: KnownHandler, described: list[dict[str, Any]]) -> str:
+def _state(handler: KnownHandler, described: list[dict[str, Any]], are_all_paused: bool) -> str:
     """Return the handler's state: one word, or two if it is both disabled and paused."""
     if handler.is_removed:
         return "removed"
-    paused = bool(described) and all(group["paused"] for group in described)
+    paused = are_all_paused or (bool(described) and all(group["paused"] for group in described))
     if not handler.is_enabled:
         return "disabled, paused" if paused else "disabled"
     return "paused" if paused else "enabled"

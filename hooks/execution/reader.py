@@ -14,7 +14,7 @@ from hooks.execution.work import HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.routing import is_published
-from pubsub import groups
+from pubsub import groups, history
 from pubsub.consumer_groups.addressing import ADDRESSED, recipient
 from pubsub.events import Event
 from pubsub.groups import Assignment
@@ -44,8 +44,9 @@ class EventReader:
             return []
         self._assignments_version, self.is_stale = version, False
         owned: dict[str, list[Assignment]] = {}
-        for assignment in groups.assignments(connection, member):
-            owned.setdefault(assignment.group, []).append(assignment)
+        is_paused = history.is_paused(connection)
+        for each in groups.assignments(connection, member):
+            owned.setdefault(each.group, []).append(each._replace(paused=each.paused or is_paused))
         lost: list[Item] = []
         for lane in lanes:
             group = lane.placement.group
@@ -128,7 +129,10 @@ class EventReader:
         for work in readers:
             first, last = work.position + 1, found[-1].revision
             lost = compacted(self._port.connection, work.definition.pattern.text, first)
-            missing = last - first + 1 - sum(event.revision >= first for event in found)
+            revisions = history.count_revisions(
+                history.ancestors_of(self._port.cluster_id), first, last
+            )
+            missing = revisions - sum(event.revision >= first for event in found)
             if lost is None or missing <= 0:
                 continue
             work.metrics.compacted += missing

@@ -20,6 +20,7 @@ from hooks.configuration.definition import HandlerDefinition, HandlerType
 from hooks.configuration.terms import Scope
 from hooks.replicated import registrations, settings
 from hooks.replicated.registrations import Registration
+from pubsub import history
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +29,7 @@ class ActiveConfig:
 
     registered: Mapping[str, Registration]
     publish_topics: tuple[str, ...]  # the topics that reach handlers; empty means all
+    is_paused: bool = False  # restored for a rehearsal
 
     @classmethod
     def load(cls, connection: apsw.Connection) -> "ActiveConfig":
@@ -35,6 +37,7 @@ class ActiveConfig:
         return cls(
             registered=registrations.load(connection),
             publish_topics=tuple(settings.publish_topics(connection)),
+            is_paused=history.is_paused(connection),
         )
 
 
@@ -94,7 +97,10 @@ def placement_of(
         definition=definition,
         group=definition.group_of(node_info.name),
         is_member=fits and definition.gets_events,
-        runs_jobs=fits and definition.queue is not None and registration.enabled,
+        runs_jobs=fits
+        and definition.queue is not None
+        and registration.enabled
+        and not active.is_paused,
         problem=problem,
     )
 

@@ -3,7 +3,7 @@
 From the node to the host:
 
     [START, version, settings]      sent once, first
-    [RUN, id, handler_id, handler name, [delivery, ...], attempt, token, cluster_id,
+    [RUN, id, handler_id, handler name, [delivery, ...], attempt, token, [cluster_id, ancestors],
      timeout_ms, coalesced, traceparent, [type, settings] or nil, whether it runs a job]
     [CANCEL, id]
 

@@ -35,6 +35,7 @@ from hooks.handlers.threads import Threads
 from hooks.limits import HookLimits
 from hooks.ports import Clients, Origin
 from hooks.registry import HookContext, Registry
+from pubsub.history import ClusterId
 from tremula.shadowing import share_with_folders
 
 _READ_BYTES = 64 * 1024
@@ -379,7 +380,7 @@ class _Server:
             handler=name,
             attempt=attempt,
             fencing_token=token,
-            cluster_id=cluster_id,
+            cluster_id=ClusterId.of(*cluster_id),
             log=_PipeLog(self._pipes, name, attempt_id),
             coalesced=coalesced,
             traceparent=traceparent,

@@ -33,6 +33,7 @@ from hooks.handlers.command import describe_status, signal_group
 from hooks.handlers.output_capture import OutputForwarder, format_line
 from hooks.limits import HookLimits
 from hooks.ports import Log, Spawn
+from pubsub.history import ancestors_of
 
 _READ_BYTES: Final = 64 * 1024
 _NO_MESSAGE: Final = "it exited without a message"
@@ -188,7 +189,7 @@ class HostProcess:
             [delivery.to_wire() for delivery in attempt.deliveries],
             attempt.number,
             attempt.token,
-            attempt.cluster_id,
+            (attempt.cluster_id, ancestors_of(attempt.cluster_id)),
             attempt.handler.timeout_ms,
             attempt.coalesced,
             attempt.traceparent,

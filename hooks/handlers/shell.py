@@ -22,7 +22,6 @@ from hooks import tracing
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.sections import ShellRules
 from hooks.configuration.shell_settings import ShellSettings
-from hooks.delivery import event_id
 from hooks.execution.attempt import (
     Attempt,
     Failed,
@@ -40,6 +39,7 @@ from hooks.jobs import commands
 from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.ports import Log, OnCommand, Spawn
 from pubsub import exact_json
+from pubsub.history import event_id
 
 BASE_ENVIRONMENT: Final = {"PATH": "/usr/local/bin:/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
 ATTEMPT_VARIABLE: Final = "TREMULA_HOOK_ATTEMPT"  # set for every command

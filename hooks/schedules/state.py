@@ -20,6 +20,7 @@ import msgpack
 
 from hooks.limits import FIRED_BYTES_MAX, FIRINGS_MAX, SCHEDULE_BYTES_MAX, SCHEDULES_MAX
 from hooks.replicated import authors
+from pubsub import history
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups.effect_unit import (
@@ -323,9 +324,11 @@ def due(connection: apsw.Connection, wall_ms: int) -> list[Schedule]:
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """Return the earliest due time on the steady clock, or None if no schedule has one."""
+    """Return the earliest due time on the steady clock, or None if no schedule may fire."""
     due_ms = connection.execute("SELECT min(due_ms) FROM schedules WHERE due_ms IS NOT NULL").get
-    return None if due_ms is None else int(due_ms) - correction_at(connection).offset_ms
+    if due_ms is None or history.is_paused(connection):
+        return None
+    return int(due_ms) - correction_at(connection).offset_ms
 
 
 def _fire(

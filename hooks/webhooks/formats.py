@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from hooks.delivery import Delivery, event_id
+from hooks.delivery import Delivery
 from hooks.webhooks import templating
 from hooks.webhooks.settings import Form
 from pubsub import cloudevents, exact_json
+from pubsub.history import event_id
 
 _JSON: Final = "application/json"
 _EVENT_PATH: Final = "/api/v1/events/"

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from pubsub import log
+from pubsub import history, log
 from pubsub.consumer_groups.addressing import ADDRESSED, recipient
 from pubsub.consumer_groups.event_summaries import summarize
 from pubsub.events import Event
@@ -91,7 +91,8 @@ def _count_scanned(
         if batch.first_revision > last:
             break
         if examined >= BACKLOG_COUNTED_MAX or size >= BACKLOG_SCANNED_BYTES_MAX:
-            return Backlog(count + last + 1 - batch.first_revision, oldest or batch.first_revision)
+            rest = history.count_revisions(history.load(state), batch.first_revision, last)
+            return Backlog(count + rest, oldest or batch.first_revision)
         size += len(batch.blob)
         for revision, found in enumerate(summarize(batch.blob), batch.first_revision):
             examined += 1

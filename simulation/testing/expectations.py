@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Literal
 
-from hooks.delivery import event_id
 from pubsub.events import Event
+from pubsub.history import event_id
 from pubsub.topics import closest
 
 By = Literal["key", "revision", "event_id"] | Callable[[Event], Hashable]

@@ -28,6 +28,7 @@ TABLES = (
     "group_completions",
     "dead_letters",
     "entry_format",
+    "ancestors",
     "topic_tails",
     "message_ids",
     "delayed_events",

@@ -186,6 +186,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "member.health": [["solo"]],
     "upgrade.confirm": [],
     "leader.transfer": ["b"],
+    "backup.resume": [],
 }
 FOLLOW_UPS: dict[str, tuple[str, list[Any]]] = {
     "webhook.create": ("publish", ["unused.a", "k", b"{}"]),

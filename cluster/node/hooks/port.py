@@ -221,7 +221,7 @@ class HookPort:
 
     @property
     def cluster_id(self) -> str:
-        return self._replica.cluster_id or ""
+        return self._replica.machine.cluster_id
 
     @property
     def connection(self) -> apsw.Connection:

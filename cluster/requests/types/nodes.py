@@ -86,6 +86,7 @@ class Status(TypedDict):
     peers: dict[str, PeerProgress]
     gateway: GatewayStatus | None
     problem: Annotated[str | None, Doc("Why the node cannot serve requests now.")]
+    paused: NotRequired[Annotated[bool, Doc("Whether it was restored paused, and not resumed.")]]
 
 
 class Finding(TypedDict):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
-from itertools import count
 from pathlib import Path
 
 import pytest
@@ -14,7 +12,7 @@ from cluster.machine.machine import Machine
 from cluster.raft.log import Entry
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir, DataDirError
-from cluster.storage.recovery import preview, recover
+from cluster.storage.recovery import Plan, preview, recover
 from cluster.storage.storage import Storage
 from pubsub import log as event_log
 from tests.cluster.entries import put
@@ -22,6 +20,7 @@ from tests.cluster.entries import put
 FOUNDERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
 KEYS = 9
 APPLIED = 5
+PLAN = Plan("a:1", "new", 0)
 
 
 def entry(index: int) -> Entry:
@@ -52,17 +51,12 @@ def reordered(one: Entry) -> tuple[int, int, bytes]:
     return one.index, one.term, one.command
 
 
-def uids() -> Callable[[], str]:
-    numbers = count()
-    return lambda: f"new-{next(numbers)}"
-
-
 def test_recovery_applies_the_whole_log(copy: Path) -> None:
     """Recovery applies the whole log, which may hold acknowledged writes, and removes the other
     members with the usual events."""
     directory = DataDir.open_copy(copy, "a")
     assert preview(directory).others == ["b", "c"]
-    recover(directory, "10.0.0.9:7471", uids())
+    recover(directory, Plan("10.0.0.9:7471", "new-0", 0))
     directory.close()
 
     reopened = DataDir.open(copy, "a", lambda: "uid")
@@ -90,7 +84,7 @@ def test_recovery_preserves_the_clocks(copy: Path) -> None:
     log.append(Entry(bytes([operations.REGULAR]) + body, log.last.index + 1, 3))
     log.commit()
     log.close()
-    assert recover(directory, "a:1", uids()).wall_ms == 1_000_000 + 7_200_000
+    assert recover(directory, PLAN).source.wall_ms == 1_000_000 + 7_200_000
     connection = state.open_state(directory.state_path)
     machine = Machine(connection)
     assert (machine.steady_ms, machine.wall_ms) == (1_000_000, 1_000_000 + 7_200_000)
@@ -101,10 +95,10 @@ def test_recovery_preserves_the_clocks(copy: Path) -> None:
 def test_each_recovery_gets_a_new_cluster_id(copy: Path, tmp_path: Path) -> None:
     """Recovering the same copy twice creates two clusters with different ids."""
     shutil.copytree(copy, tmp_path / "other")
-    new_uid, cluster_ids = uids(), []
+    cluster_ids = []
     for path in (copy, tmp_path / "other"):
         directory = DataDir.open_copy(path, "a")
-        recover(directory, "a:1", new_uid)
+        recover(directory, PLAN._replace(uid=path.name))
         cluster_ids.append(directory.identity.cluster_id)
         directory.close()
     assert len({*cluster_ids, "old"}) == 3
@@ -116,10 +110,10 @@ def test_interrupted_recovery_can_be_repeated(copy: Path, monkeypatch: pytest.Mo
     with monkeypatch.context() as patch:
         patch.setattr(DataDir, "form_cluster", interrupt)
         with pytest.raises(KeyboardInterrupt):
-            recover(directory, "a:1", uids())
+            recover(directory, PLAN)
     with pytest.raises(Exception, match="it belongs to cluster"):
         Storage(directory, lambda applied: None, 0)
-    recover(directory, "a:1", uids())
+    recover(directory, PLAN)
     connection = state.open_state(directory.state_path)
     assert Machine(connection).cluster_id == directory.identity.cluster_id
     connection.close()
@@ -142,5 +136,5 @@ def test_unusable_directory_is_refused(copy: Path, tmp_path: Path) -> None:
         DataDir.open_copy(copy, "a")
     directory.state_path.unlink()
     with pytest.raises(DataDirError, match=r"state\.db is missing"):
-        recover(directory, "a:1", uids())
+        recover(directory, PLAN)
     directory.close()

@@ -75,7 +75,8 @@ export function events(view) {
   };
 
   const onError = (problem) => {
-    if (problem.kind === "compacted") return load(); // retention overtook this page
+    // Retention overtook this page, or the cluster was restored.
+    if (["compacted", "history_changed"].includes(problem.kind)) return load();
     state.problem = { message: problem.detail };
     draw();
   };

@@ -1,0 +1,202 @@
+"""`cluster backup restore | resume` and `cluster node recover`: start a new cluster from old
+data."""
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from cluster.backup import archive
+from cluster.cli.backup_files import (
+    BackupFile,
+    PassphraseFile,
+    describe,
+    load_passphrase,
+    open_backup,
+    show_progress,
+)
+from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
+from cluster.cli.output import Output
+from cluster.cli.session import AsJson, Cli, run_command
+from cluster.cli.times import show_time
+
+if TYPE_CHECKING:  # The commands import the node's code late, because it is slow to load.
+    from cluster.config import NodeConfig
+    from cluster.storage.recovery import Plan, Recovered, Source
+
+MARGIN_MAX: Final = 10**15  # a JSON number is exact up to 9 * 10**15
+WARNING: Final = (
+    "tokens and certificates revoked since then are valid again, and values erased since then "
+    "are back: revoke and erase them again"
+)
+
+Config = Annotated[Path, typer.Option("--config", "-c", help="The node's TOML configuration file.")]
+Margin = Annotated[
+    int | None,
+    typer.Option(
+        "--revision-margin",
+        min=1,
+        max=MARGIN_MAX,
+        metavar="N",
+        help="Advance revisions and fencing tokens by N, which must exceed all that were issued "
+        "and lost. The default follows the clock, at a million per second.",
+    ),
+]
+Paused = Annotated[
+    bool,
+    typer.Option(
+        "--paused",
+        help="Run no handlers, webhooks, forwarding, schedules, jobs on nodes or scheduled "
+        "backups until `cluster backup resume`. Use it for a rehearsal.",
+    ),
+]
+
+
+def restore(
+    file: BackupFile,
+    config: Config,
+    paused: Paused = False,
+    margin: Margin = None,
+    passphrase_file: PassphraseFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Create a new single-node cluster from a backup, in this node's empty data directory.
+
+    Run it on one node only, under any node name. Then start that node, and add the others. If the
+    backup is truncated or corrupt, nothing changes and the exit code is 1.
+    """
+    out = Output(as_json=as_json)
+
+    def run() -> None:
+        from cluster.config import load
+        from cluster.storage import recovery
+        from cluster.storage.datadir import DataDir
+
+        node_config, passphrase = load(config, os.environ), load_passphrase(passphrase_file)
+        node = node_config.node
+        with (
+            open_backup(file) as stream,
+            _storage_errors(node.data_dir),
+            DataDir.restoring(node.data_dir, node.name) as directory,
+        ):
+            with show_progress(out, "restoring") as progress:
+                manifest = archive.unpack(stream, directory.state_path, passphrase, progress)
+            done = recovery.restore(directory, _plan(node_config, margin, paused))
+        _report(out, node_config, done, f"restored {describe(manifest)}")
+
+    run_command(out, run)
+
+
+def recover(
+    config: Config,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")] = False,
+    paused: Paused = False,
+    margin: Margin = None,
+    as_json: AsJson = False,
+) -> None:
+    """Create a new single-node cluster from this node's data directory.
+
+    Use it after a majority of the voters is lost, or on a copy of a data directory. It cannot be
+    undone.
+    """
+    out = Output(as_json=as_json)
+
+    def run() -> None:
+        from cluster.config import load
+        from cluster.storage import recovery
+        from cluster.storage.datadir import DataDir
+
+        node_config = load(config, os.environ)
+        node = node_config.node
+        with (
+            _storage_errors(node.data_dir),
+            closing(DataDir.open_copy(node.data_dir, node.name)) as directory,
+        ):
+            source = recovery.preview(directory)
+            if not yes:
+                if not out.is_interactive:
+                    raise Failure("this cannot be undone; use --yes to confirm", code=Exit.USAGE)
+                typer.confirm(f"{_recovery_warning(source)} Continue?", abort=True)
+            with out.progress("recovering"):
+                done = recovery.recover(directory, _plan(node_config, margin, paused))
+        state = f"revision {done.source.revision}, written {show_time(done.source.wall_ms)}"
+        _report(out, node_config, done, f"recovered {state}")
+
+    run_command(out, run)
+
+
+async def resume(cli: Cli) -> None:
+    """Start the handlers, webhooks and schedules of a cluster that was restored with --paused."""
+    async with cli.client() as client:
+        was_paused = await client.request("backup.resume")
+    text = "the cluster is resumed" if was_paused else "the cluster is not paused"
+    cli.out.print_result(text, {"was_paused": was_paused})
+
+
+@contextmanager
+def _storage_errors(path: Path) -> Iterator[None]:
+    """Convert the errors of a data directory to a Failure."""
+    from cluster.machine.corruption import CorruptState, UnsupportedState
+    from cluster.machine.operations import UnsupportedEntry
+    from cluster.raft.log import CorruptLog, StorageFailed
+    from cluster.storage.datadir import DataDirError
+
+    try:
+        yield
+    except (
+        CorruptLog, CorruptState, DataDirError, StorageFailed, UnsupportedEntry, UnsupportedState,
+    ) as error:  # fmt: skip
+        raise Failure(str(error)) from None
+    except OSError as error:
+        hint = "Free some space, and run it again." if error.errno in DISK_FULL_ERRNOS else ""
+        raise Failure(f"{error.filename or path}: {error.strerror}", hint=hint) from None
+
+
+def _plan(config: "NodeConfig", margin: int | None, paused: bool) -> "Plan":
+    from cluster.members.peering import own_address
+    from cluster.storage.recovery import Plan
+
+    now_ms = time.time_ns() // 1_000_000
+    return Plan(str(own_address(config)), os.urandom(8).hex(), now_ms, margin, paused)
+
+
+def _report(out: Output, config: "NodeConfig", done: "Recovered", summary: str) -> None:
+    """Print the new cluster, what came back with it, and the next steps."""
+    name = config.node.name
+
+    def print_text() -> None:
+        out.line(summary)
+        out.line(f"{name} is the only member of a new cluster, {done.cluster_id}")
+        out.line(f"revisions and fencing tokens advanced by {done.margin:,}")
+        if done.paused:
+            out.line("it is paused until `cluster backup resume`")
+        out.note(f"warning: {WARNING}", style="yellow")
+        out.note(f"next: start {name}. Start the other nodes with empty data directories (do not")
+        out.note("restore on them), and add each one:")
+        others = [
+            f"{peer.name} {peer.address}" for peer in config.cluster.peers if peer.name != name
+        ]
+        for other in others or ["NAME HOST:PORT"]:
+            out.note(f"  cluster member add {other} --promote")
+
+    details = {"new_cluster_id": done.cluster_id, "revision_margin": done.margin}
+    fields = {**done.source._asdict(), **details, "paused": done.paused, "warning": WARNING}
+    out.show(fields, print_text)
+
+
+def _recovery_warning(source: "Source") -> str:
+    text = (
+        f"{source.node} will start a new cluster from its state at {show_time(source.wall_ms)} "
+        f"(about revision {source.revision}). Later writes on other nodes will be lost."
+    )
+    if source.others:
+        text += (
+            f" The other nodes ({', '.join(source.others)}) must be added again, each with an "
+            "empty data directory. Stop them first: a majority of them would continue as the old "
+            "cluster."
+        )
+    return text
