@@ -91,6 +91,13 @@ ROLES_MAX: Final = 100
 GRANTS_MAX: Final = 100  # grants plus roles of one token, or grants of one role
 GRANTS_BYTES_MAX: Final = 8 * KIB
 
+# Disk space.
+USAGE_ROWS_MAX: Final = 1_000  # prefixes or topics in a result
+USAGE_GROUPS_MAX: Final = 2_000  # prefixes or topics that a scan keeps in memory
+USAGE_SCANS_MAX: Final = 8  # in progress on one node
+USAGE_TIMEOUT_MS: Final = 600_000  # for one scan
+DEFRAG_BACKLOG_BYTES_MAX: Final = 1 << 30  # of entries that wait for the copy of the state
+
 DIGESTS_MAX: Final = 4_096  # entry digests that a node keeps to compare with its peers
 INTEGER_MAX: Final = 2**63 - 1  # SQLite's maximum; msgpack allows one more bit
 CLOCK_MS_MAX: Final = 2**62  # for an entry's clocks, so that deadlines stay below INTEGER_MAX

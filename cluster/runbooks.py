@@ -18,7 +18,7 @@ _CHECKS: Final = {
     "access-warnings": "access jwt tokens",
     "clock-skew": "clock",
     "consumer-lag": "groups",
-    "disk-full": "disk state",
+    "disk-full": "disk retention state",
     "failing-handler": "handlers",
     "host-problems": "descriptors gateway log packages permissions software",
     "node-down": "cluster leader members node",

@@ -40,6 +40,7 @@ IO_MODULES = {
     "cluster/raft": "dialer engine transport wal_tail",
     "cluster/schedules": "file_sync",
     "cluster/server": "caller connection fetching handshake reads replies server streams",
+    "cluster/space": "defrag scans",
     "cluster/storage": "datadir disk_space housekeeping indexing storage",
     "cluster/tracing": "sdk",
     "cluster/transfer": "importer progress",

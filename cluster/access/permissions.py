@@ -118,6 +118,16 @@ def _range(args: Args, connection: apsw.Connection) -> Needs:
     yield Need("keys.read", _text(args[0]), None if end is None else _text(end))
 
 
+def _prefix(args: Args, connection: apsw.Connection) -> Needs:
+    prefix = _optional(args, 0)
+    return _range([*prefix_range("" if prefix is None else _text(prefix))], connection)
+
+
+def _pattern(args: Args, connection: apsw.Connection) -> Needs:
+    pattern = _optional(args, 0)
+    yield Need("topics.read", ALL_TOPICS if pattern is None else _text(pattern))
+
+
 def _items(args: Args, connection: apsw.Connection) -> Needs:
     """Yield the needs of a batch: `[[name, argument, ...], ...]`."""
     for name, *arguments in map(_list, _list(args[0])):
@@ -425,6 +435,8 @@ def _operation(name: Any, args: Args, connection: apsw.Connection) -> Needs:
 
 _RULES: Final[dict[str, NeedsFunction]] = {
     "range()": _range,
+    "prefix()": _prefix,
+    "pattern()": _pattern,
     "items()": _items,
     "txn()": _txn,
     "events()": _events,

@@ -47,6 +47,8 @@ class _Commands(LazyGroup):
         "event": ("event_store", "Query, export, import and replay the event log."),
         "retention": ("retention", "Manage retention of the event log."),
         "backup": ("backup", "Create, verify and restore backups."),
+        "usage": ("space", "Show what takes the disk space."),
+        "defrag": ("space", "Return free space to the file system."),
         "node": ("node", "Start, verify or recover a node."),
         "gateway": ("gateway", "Serve the HTTP API and the dashboard."),
         "config": ("configuration", "Validate configuration files."),

@@ -146,7 +146,7 @@ async def _respond(route: Route, validator: RouteValidator, call: Call) -> Respo
         return await route.handler(call)
     texts = {**call.query, **call.path}
     arguments = await call.decode(arguments_of, route.handler, call.fields, texts)
-    result = await call.send_request(route.handler, *arguments)
+    result = await call.client.request(route.handler, arguments, timeout_ms=route.timeout_ms)
     if route.row_type is not None:
         result = [dict(zip(route.row_type._fields, row, strict=False)) for row in result]
     return json_response({route.result: result} if route.result else result)

@@ -31,6 +31,7 @@ from cluster.gateway import (
 from cluster.gateway import schemas as t
 from cluster.gateway.arguments import json_fields
 from cluster.gateway.call import Call
+from cluster.limits import USAGE_TIMEOUT_MS
 from cluster.requests import REQUESTS, Argument, Request
 from cluster.requests.types.jobs import Queue
 from cluster.requests.validation import fields_of
@@ -58,6 +59,7 @@ class Route:
     )
     success_statuses: str = "200"  # the statuses of success
     errors: str = ""  # error statuses besides those of every route
+    timeout_ms: int | None = None  # of a request that takes longer than the client's default
 
     @property
     def request(self) -> Request:
@@ -393,6 +395,13 @@ ROUTES: Final = (
     Route("PUT", "/certificates/default-role", "certificate_role.set",
           '-X PUT -d \'{"role": "admin"}\' $api/certificates/default-role', result="changed",
           errors="404"),
+    Route("GET", "/usage", "usage.summary", "$api/usage", timeout_ms=USAGE_TIMEOUT_MS),
+    Route("GET", "/usage/keys", "usage.keys", '"$api/usage/keys?prefix=orders/"',
+          timeout_ms=USAGE_TIMEOUT_MS),
+    Route("GET", "/usage/topics", "usage.topics", '"$api/usage/topics?pattern=orders.*"',
+          timeout_ms=USAGE_TIMEOUT_MS),
+    Route("POST", "/defrag", "defrag.start", "-X POST $api/defrag"),
+    Route("GET", "/defrag", "defrag.status", "$api/defrag"),
     Route("GET", "/health", nodes.health, "$api/health",
           description="Return the status of every node, and the findings of `cluster doctor`.",
           request_name="status", response_type=t.Health),

@@ -31,6 +31,7 @@ from cluster.machine.corruption import (
     storage_error,
     translate_errors,
 )
+from cluster.machine.dense_copy import copy_rows
 from cluster.machine.operations import VERSION_MIN
 from cluster.private_files import create_private_database
 from hooks.replicated import capture, registrations, reports, settings
@@ -318,7 +319,7 @@ class Backup:
 def copy_bytes(connection: apsw.Connection) -> int:
     """Return the disk space that `backup` needs."""
     size, free = sizes(connection)
-    return 2 * (size - free) if _is_sparse(size, free) else size
+    return size - free if _is_sparse(size, free) else size
 
 
 def backup(
@@ -335,22 +336,13 @@ def backup(
     if not _is_sparse(*sizes(connection)):
         _copy_pages(connection, path, on_step, syncs)
         return
-    # The VFS adds no checksums to pages that SQLite writes before the first page, so a second copy
-    # adds them.
-    dense = Path(f"{path}-dense")
-    try:
-        with translate_errors(dense):
-            create_private_database(dense)
-            connection.set_progress_handler(lambda: bool(on_step()), 1_000)
-            connection.execute("VACUUM INTO ?", (str(dense),))
-            source = apsw.Connection(str(dense), flags=apsw.SQLITE_OPEN_READONLY)
-            try:
-                _copy_pages(source, path, on_step, syncs)
-            finally:
-                source.close()
-    finally:
-        connection.set_progress_handler(None)
-        dense.unlink(missing_ok=True)
+    with translate_errors(path):
+        create_private_database(path)
+        connection.set_progress_handler(lambda: bool(on_step()), 1_000)
+        try:
+            copy_rows(connection, path, syncs=syncs)
+        finally:
+            connection.set_progress_handler(None)
 
 
 def _is_sparse(size: int, free: int) -> bool:

@@ -13,9 +13,10 @@ from cluster.access.token_findings import certificate_role_finding
 from cluster.errors import Overloaded
 from cluster.findings import PAUSED, Finding
 from cluster.machine import state
-from cluster.machine.corruption import RECOVERY_ADVICE, CorruptState
+from cluster.machine.corruption import RECOVERY_ADVICE, CorruptState, translate_errors
 from cluster.private_files import permission_findings
 from cluster.raft.log import StorageFailed
+from cluster.server.reads import read_in_thread
 from pubsub import history
 
 if TYPE_CHECKING:
@@ -58,14 +59,10 @@ async def scan(node: Node, principal: str) -> dict[str, Any]:
     node.is_scanning = True
     path = node.directory.state_path
     try:
-        pages = await node.blocking(_verify, path)
+        with translate_errors(path):
+            pages = await read_in_thread(node, state.verify)
     except (CorruptState, StorageFailed) as problem:
         return {"problems": [str(problem)], "remedy": RECOVERY_ADVICE}
     finally:
         node.is_scanning = False
     return {"problems": [], "detail": f"{pages} pages of {path.name} are whole"}
-
-
-def _verify(path: Path) -> int:
-    with state.connected(path) as connection:
-        return state.verify(connection)

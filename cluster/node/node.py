@@ -54,6 +54,9 @@ from cluster.schedules.file_sync import ScheduleFileSync
 from cluster.security.credentials import Credentials
 from cluster.server import Server
 from cluster.server.admission import Admission
+from cluster.space.defrag import Defragmenter
+from cluster.space.findings import retention_findings
+from cluster.space.scans import Scans
 from cluster.storage.datadir import DataDir
 from cluster.storage.disk_space import Disk, DiskSpace
 from cluster.storage.housekeeping import Housekeeping
@@ -111,6 +114,9 @@ class Node:
         self.on_applied, self.on_flush = replica.on_applied, replica.on_flush
         self.open_reader, self.open_index = replica.open_reader, replica.open_index
         self.read_events = replica.read_events
+        self.defragmenter = Defragmenter(replica, self.disk_space, ports.blocking, log)
+        self.scans = Scans()
+        self.checks.append(partial(retention_findings, self))
         self.server: Server | None = None
         self.reporting: NodeReporter | None = None
         self.client = LocalClient(self.name, replica.propose, ports.random)

@@ -29,6 +29,7 @@ from cluster.requests import (
     locks,
     nodes,
     schedules,
+    space,
     vetoes,
     webhooks,
 )
@@ -50,6 +51,7 @@ FEATURES: Final = {
         "Webhooks": webhooks,
         "Veto rules": vetoes,
         "Access control": access,
+        "Disk space": space,
         "Nodes and sessions": nodes,
     }.items()
 }

@@ -11,6 +11,8 @@ from cluster.requests.types.base import Level
 
 _GRANTS: Final = {
     "range()": "keys.read:PREFIX",
+    "prefix()": "keys.read:PREFIX",
+    "pattern()": "topics.read:PATTERN",
     "txn()": "keys.read and keys.write for the keys of both branches",
     "lease()": "leases.use for one's own lease or else leases.manage, and keys.write for its keys",
     "leases()": "the same as for lease.revoke, for each lease",

@@ -29,6 +29,7 @@ from cluster.raft.membership import Membership
 from cluster.raft.transport import Transport
 from cluster.requests import Growth
 from pubsub.rejection import Rejection
+from pubsub.sizes import format_size
 
 SHARE_MAX: Final = 8
 """The reserve is at most this fraction (1/n) of a small disk."""
@@ -188,12 +189,11 @@ class DiskSpace:
         """Yield the findings for `cluster doctor`."""
         free, size = self.disk
         if self.reusable_bytes > max(self.state_bytes // SPARSE_SHARE, 1 << 20):
-            inside = f"{_mib(self.reusable_bytes)} of {_mib(self.state_bytes)} of state.db"
-            yield Finding("state", "ok", f"{inside} are free for what comes")
-        detail = f"{_mib(free)} of {_mib(size)} are free on the disk of {self._path}"
-        remedy = (
-            "Enlarge the disk, delete keys, or let retention take events: cluster retention cap"
-        )
+            inside = f"{format_size(self.reusable_bytes)} of {format_size(self.state_bytes)}"
+            text = f"{inside} of state.db are free pages, which `cluster defrag` returns"
+            yield Finding("state", "ok", text)
+        detail = f"{format_size(free)} of {format_size(size)} are free on the disk of {self._path}"
+        remedy = "Find what takes the space with `cluster usage` and remove it, or enlarge the disk"
         if self.full:
             names = ", ".join(self.full)
             text = f"{detail}; writes are refused, since the disks of {names} are nearly full"
@@ -202,7 +202,7 @@ class DiskSpace:
             text = f"{detail}: this node will stop when nothing is left"
             yield Finding("disk", "problem", text, remedy)
         elif free + self.reusable_bytes < WARNING_FACTOR * self.reserve_bytes:
-            text = f"{detail}; below {_mib(self.reserve_bytes)} no more is written"
+            text = f"{detail}; below {format_size(self.reserve_bytes)} writes are refused"
             yield Finding("disk", "warning", text, remedy)
         elif not self.has_space_for(self.state_bytes - self.reusable_bytes):
             text = f"{detail}: too little for a copy of the state, which a new node needs"
@@ -233,7 +233,3 @@ def _has_large_result(args: list[Any]) -> bool:
             case [_, _, "ack", str(result) | bytes(result)] if len(result) > SMALL_RESULT_BYTES:
                 return True
     return False
-
-
-def _mib(size: int) -> str:
-    return f"{size / (1 << 20):,.0f} MiB"

@@ -14,8 +14,10 @@ The index must never delay a tick, and no result may depend on it.
 
 from __future__ import annotations
 
+import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -28,6 +30,7 @@ from cluster.logs import NodeLog
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState, storage_error
 from cluster.private_files import create_private_database
+from cluster.storage.datadir import replace_database
 from cluster.storage.storage import Storage
 from pubsub import history, log
 from pubsub.apply import Terms
@@ -148,6 +151,9 @@ class EventIndex:
         self._polled_at = -inf
         self._polled_revision = 0
         self._changed = trio.Event()
+        self._turn = trio.Lock()  # held by `run`, or during a pause
+        self._following = trio.CancelScope()
+        self._opening = threading.Lock()  # the file is not replaced while a reader opens it
         self._shared_term_ranges: deque[_SharedTermRange] = deque(maxlen=SHARED_TERM_RANGES_MAX)
 
     # --- for the node ---
@@ -183,9 +189,11 @@ class EventIndex:
         self.applied()
         while True:
             try:
-                if self._connection is None:
-                    self._open()
-                await self._follow()
+                with trio.CancelScope() as self._following:
+                    async with self._turn:
+                        if self._connection is None:
+                            self._open()
+                        await self._follow()
             except apsw.Error as error:
                 # Wait first: a process that is being killed must not touch its files again.
                 self._disconnect()
@@ -204,6 +212,38 @@ class EventIndex:
         except apsw.Error:
             pass  # the file is rebuilt if necessary
 
+    # --- defragmentation (cluster/space/defrag.py) ---
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the file is in use, and not waiting for a retry or a rebuild."""
+        return self._connection is not None and self._problem is None
+
+    def sizes(self) -> tuple[int, int]:
+        """Return the size of the file and its free bytes, or zeros if it is not open."""
+        return (0, 0) if self._connection is None else state.sizes(self._connection)
+
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Write nothing to the file during the block."""
+        self._following.cancel()
+        try:
+            async with self._turn:
+                yield
+        finally:
+            self._changed.set()
+
+    def connect(self) -> apsw.Connection:
+        """Open another connection to the file."""
+        return _connect(self.path)
+
+    def replace_with(self, path: Path) -> None:
+        """Continue with a copy that was made during this pause."""
+        with self._opening:
+            self._disconnect()
+            self.path.unlink()  # a crash must not leave it without its write-ahead file
+            replace_database(path, self.path)
+
     # --- for readers ---
 
     def open_view(self) -> IndexView:
@@ -213,9 +253,10 @@ class EventIndex:
             return IndexView([], None)
         connection: apsw.Connection | None = None
         try:
-            connection = _connect(self.path, readonly=True)
-            connection.execute("BEGIN")
-            sources = event_query.sources(connection, recent)
+            with self._opening:
+                connection = _connect(self.path, readonly=True)
+                connection.execute("BEGIN")
+                sources = event_query.sources(connection, recent)
             return IndexView(sources, connection, self.report_error)
         except apsw.Error as error:
             if connection is not None:

@@ -11,7 +11,8 @@ from __future__ import annotations
 import os
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -44,7 +45,6 @@ CHECKPOINT_ROUNDS_MAX = 16
 """If writes outrun this many checkpoints in a thread, the event loop moves the rest all the same.
 That slows the writers down, and keeps the write-ahead file bounded."""
 NO_SPACE_BACKOFF_S = 1.0
-SHRINK_BYTES_MIN = 64 << 20  # less is not worth delaying the start
 
 
 class Storage:
@@ -69,12 +69,14 @@ class Storage:
         self._lock = threading.Lock()
         self._nursery: trio.Nursery | None = None
         self._snapshot_count = 0
+        self._recorded: deque[tuple[int, int, bytes]] | None = None
+        self.recorded_bytes = 0  # of the entries in `recording`; its user subtracts what it takes
+        self.is_closed = False  # replacing the file failed, so the node must stop
         self.on_installed: Callable[[], None] = lambda: None
         self.has_space_for = has_space_for
-        for stale in directory.path.glob("state.db.copy-*"):
+        for stale in directory.path.glob("*.db.copy-*"):
             stale.unlink()
         self.machine = self._open(applied_index_min)
-        self._shrink()
         self.tail = Tail()
 
     def _open(self, applied_index_min: int) -> Machine:
@@ -107,29 +109,14 @@ class Storage:
         """Return the size of the state file and its free bytes."""
         return state.sizes(self.machine.connection)
 
-    def _shrink(self) -> None:
-        """Replace a state file that is mostly free pages with a compact copy, before it is used."""
-        connection = self.machine.connection
-        size, free = state.sizes(connection)
-        if free < max(SHRINK_BYTES_MIN, size // 2) or size - free > VERIFIED_AT_START_BYTES_MAX:
-            return
-        if not self.has_space_for(state.copy_bytes(connection)):
-            return
-        if state.checkpoint(connection).applied_index is None:
-            return  # a reader still needs the write-ahead file
-        path = self._directory.path / "state.db.copy-0"
-        try:
-            state.backup(connection, path)
-        except StorageFailed:
-            path.unlink(missing_ok=True)  # the old file still works
-            return
-        connection.close()
-        replace_database(path, self._directory.state_path)
-        self.machine = self._open(self.machine.applied_index)
-
     def run_in(self, nursery: trio.Nursery) -> None:
-        """Set the nursery in which snapshots for peers are created."""
+        """Set the nursery in which copies of the state are made."""
         self._nursery = nursery
+
+    def start_task(self, task: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        """Start a task that ends before the state is closed."""
+        assert self._nursery is not None, "copies are made while the node runs"
+        self._nursery.start_soon(task, *arguments)
 
     def stamps(self) -> tuple[int, int, int, int]:
         machine = self.machine
@@ -138,6 +125,9 @@ class Storage:
 
     def apply(self, index: int, term: int, command: bytes) -> list[object]:
         applied = self.machine.apply(index, term, command)
+        if self._recorded is not None:
+            self._recorded.append((index, term, command))
+            self.recorded_bytes += len(command)
         if applied.trimmed_to:
             self.tail.forget(applied.trimmed_to)
         if applied.batch is not None:
@@ -205,12 +195,46 @@ class Storage:
                 raise Overloaded("the node's table of open files", descriptors.limit()) from None
             return connection
 
+    # --- defragmentation (cluster/space/defrag.py) ---
+
+    @contextmanager
+    def recording(self) -> Iterator[deque[tuple[int, int, bytes]]]:
+        """Commit, and collect the arguments of each later `apply` during the block."""
+        self.machine.commit()
+        self._recorded, self.recorded_bytes = deque(), 0
+        try:
+            yield self._recorded
+        finally:
+            self._recorded = None
+
+    def replace_with(self, path: Path, finish: Callable[[], None]) -> bool:
+        """Continue with a copy, which `finish` makes current and durable. Open readers keep the
+        old file.
+
+        Call it right after a complete checkpoint: a crash may leave the old file without its
+        write-ahead file. Returns False, without calling `finish`, if a thread is in the way.
+        """
+        if not self._lock.acquire(blocking=False):
+            return False
+        old, target = self.machine, self._directory.state_path
+        try:
+            finish()
+            self.is_closed = True
+            with translate_errors(target):
+                old.connection.close()
+                replace_database(path, target)
+                self.machine = new = Machine(state.open_state(target))
+            self.is_closed = False
+        finally:
+            self._lock.release()
+        new.digests, new.operations, new.duplicates = old.digests, old.operations, old.duplicates
+        return True
+
     # --- sending a snapshot ---
 
     def create_snapshot(self, ready: Callable[[SnapshotSource | None], None]) -> None:
         """Start creating a consistent snapshot. `ready` is called later, in the event loop."""
-        assert self._nursery is not None, "copies are made while the node runs"
-        self._nursery.start_soon(self._create_snapshot, ready)
+        self.start_task(self._create_snapshot, ready)
 
     async def _create_snapshot(self, ready: Callable[[SnapshotSource | None], None]) -> None:
         if not self.has_space_for(state.copy_bytes(self.machine.connection)):

@@ -109,6 +109,8 @@ EXAMPLES: dict[str, list[Any]] = {
     "replay.cancel": [1],
     "replay.show": [1],
     "retention.set": ["old.>", HOUR_MS, 1_000, 1 << 30],
+    "usage.keys": ["app/", 5],
+    "usage.topics": ["orders.>", 5],
     "retention.delete": ["old.>"],
     "retention.cap": [1 << 30, 1 << 40],
     "capture.set": ["app/c", "truncated", 10],

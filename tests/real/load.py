@@ -57,10 +57,10 @@ class Load:
 
         await until(check, f"{count} more writes are acknowledged", timeout_s=timeout_s)
 
-    async def verify(self) -> None:
-        """Compare the whole event log with the acknowledged writes."""
+    async def verify(self, from_revision: int = 1) -> None:
+        """Compare the event log with the acknowledged writes."""
         written: dict[str, list[int]] = {key: [] for key in self.acknowledged}
-        following = 1
+        following = from_revision
         while True:
             events, following, newest = await self._client.read_events(following)
             for event in events:

@@ -21,6 +21,7 @@ AUDIT_EXCEPTIONS = {
     "webhook.recover": "audited by the events that it emits",
     "hooks.test": "changes nothing; commands that it runs are counted",
     "doctor.scan": "changes nothing",
+    "defrag.start": "reported by the node that it concerns",
     "hook.trigger": "audited by the event that it emits",
 }
 

@@ -117,7 +117,7 @@ async def test_free_pages_in_the_state_count_as_space(autojump_clock: MockClock)
     ("free", "level", "words"),
     [
         (SIZE, "ok", "are free on the disk"),
-        (RESERVE * 3, "warning", "no more is written"),
+        (RESERVE * 3, "warning", "writes are refused"),
         (RESERVE - 1, "problem", "this node will stop"),
     ],
 )

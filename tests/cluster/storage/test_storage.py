@@ -318,25 +318,6 @@ async def test_a_snapshot_has_no_free_pages(
     assert state.verify(connection) > 0
 
 
-def test_free_pages_are_reclaimed_at_startup(
-    tmp_path: Path, homes: Callable[..., MemberStorage], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The file is compacted if it is mostly free pages and the disk has space for the new copy."""
-    monkeypatch.setattr(storage, "SHRINK_BYTES_MIN", 500_000)
-    home = homes(tmp_path / "a")
-    home.write("k")
-    size, files = add_free_pages(home), home.files()
-    rows = dump(home.storage.machine.connection)
-    for has_room in (False, True):
-        home.storage.machine.connection.close()
-        monkeypatch.setattr(state, "copy_bytes", lambda connection, room=has_room: int(room))
-        home.storage = Storage(home.directory, home.applied.append, 0, has_space_for=bool)
-        assert (home.directory.state_path.stat().st_size < size // 4) is has_room
-    assert dump(home.storage.machine.connection) == rows
-    assert home.files() == files
-    home.write("goes on")
-
-
 async def test_snapshots_leave_no_files_behind(
     tmp_path: Path, homes: Callable[..., MemberStorage]
 ) -> None:

@@ -1,0 +1,1 @@
+"""Disk space: what takes it, and how to return it to the file system."""
