@@ -13,7 +13,7 @@ from typing import Any
 
 from cluster.cli.quantities import count_of
 from cluster.errors import TremulaError
-from cluster.findings import Finding, Level
+from cluster.findings import Finding, Level, format_seconds
 from hooks.configuration.terms import Scope
 
 CLOCK_SKEW_MS_MAX = 2_000
@@ -61,6 +61,9 @@ def find_lost_quorum(nodes: list[dict[str, Any]]) -> Finding | None:
     return Finding("quorum", "problem", detail, _RECOVERY)
 
 
+BACKUP_INTERVAL_MS = 86_400_000  # assumed if no node has a schedule
+
+
 def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     """Check that the nodes respond, agree on the leader, and hold the same state."""
     reachable = [node for node in nodes if "unreachable" not in node]
@@ -92,6 +95,7 @@ def agreement_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         )  # fmt: skip
     yield from _digest_findings(reachable)
     yield from _lag_findings(reachable)
+    yield from _backup_findings(reachable)
     clocks = [node["wall_ms"] for node in reachable]
     own_ms = int(datetime.now(UTC).timestamp() * 1000)
     skew = max(abs(clock - own_ms) for clock in clocks)
@@ -174,6 +178,23 @@ def _lag_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         lag = newest - node["applied_index"]
         if lag > LAG_ENTRIES_MAX:
             yield Finding("lag", "warning", f"{node['node']} is {lag} entries behind")
+
+
+def _backup_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+    """Report the age of the newest backup through any node. Warn after two intervals."""
+    known = {node["node"]: node["backup"] for node in nodes if "backup" in node}
+    ages = [(each["age_ms"], name) for name, each in known.items() if each["age_ms"] is not None]
+    intervals_ms = [each["interval_ms"] for each in known.values() if each["interval_ms"]]
+    remedy = "Run `cluster backup create FILE`, or schedule backups in [backup]."
+    if ages:
+        age_ms, name = min(ages)
+        detail = f"the newest backup is {format_seconds(age_ms / 1000)} old (node {name})"
+        if age_ms > 2 * min(intervals_ms, default=BACKUP_INTERVAL_MS) + 60_000:
+            yield Finding("backup", "warning", detail, remedy)
+        else:
+            yield Finding("backup", "ok", detail)
+    elif known:  # older nodes do not report it
+        yield Finding("backup", "warning", "no backup was taken through these nodes", remedy)
 
 
 def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> Iterator[Finding]:

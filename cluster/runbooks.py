@@ -16,6 +16,7 @@ INDEX: Final = "docs/guides/troubleshooting.md"
 
 _CHECKS: Final = {
     "access-warnings": "access jwt tokens",
+    "back-up": "backup",
     "clock-skew": "clock",
     "consumer-lag": "groups",
     "disk-full": "disk retention state",

@@ -31,7 +31,7 @@ IO_MODULES = {
     "hooks/webhooks": "failure_reports http_client sending verification",
     "cluster": "blocking callback_result private_files",
     "cluster/access": "identity_provider jwt_keys",
-    "cluster/backup": "archive",
+    "cluster/backup": "archive atomic_file capture download schedule service throttle",
     "cluster/config": "validate",
     "cluster/forwarding": "handler",
     "cluster/jobs": "findings node_worker waiting",

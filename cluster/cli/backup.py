@@ -8,6 +8,7 @@ import typer
 
 from cluster.backup import archive
 from cluster.cli import restore
+from cluster.cli.backup_create import create
 from cluster.cli.backup_files import (
     BackupFile,
     PassphraseFile,
@@ -23,6 +24,7 @@ from cluster.cli.session import AsJson, client_command, run_command
 
 def register(app: typer.Typer) -> None:
     group = typer.Typer(no_args_is_help=True, help="Create, verify and restore backups.")
+    client_command(group, "create")(create)
     group.command("verify")(_verify)
     group.command("restore")(restore.restore)
     client_command(group, "resume")(restore.resume)

@@ -30,7 +30,7 @@ PassphraseFile = Annotated[
     typer.Option(
         "--passphrase-file",
         envvar=f"{PASSPHRASE_VARIABLE}_FILE",
-        help="File with the passphrase of an encrypted backup. "
+        help="File with the passphrase that encrypts the backup. "
         f"Alternatively, set {PASSPHRASE_VARIABLE}.",
     ),
 ]

@@ -13,6 +13,7 @@ from typing import Final, get_args
 
 from cluster.config import values
 from cluster.config.address import Address
+from cluster.config.backup import BackupSection
 from cluster.config.bounds import NodeLimits
 from cluster.config.gateway import GatewaySection
 from cluster.config.tls import TlsSection
@@ -221,6 +222,9 @@ class NodeConfig:
         None,
         "The HTTP API and the dashboard, in a process that the node supervises. It runs only if"
         " this section is present. If other machines can reach it, every request needs a token.",
+    )
+    backup: BackupSection | None = setting(
+        table(BackupSection), None, "Scheduled backups. They run only if this section is present."
     )
     webhooks: WebhooksSection = setting(table(WebhooksSection), WebhooksSection(), "")
     jwt: JwtSection = setting(

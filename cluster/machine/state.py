@@ -338,7 +338,7 @@ def backup(
         return
     with translate_errors(path):
         create_private_database(path)
-        connection.set_progress_handler(lambda: bool(on_step()), 1_000)
+        connection.set_progress_handler(on_step, 5_000)  # type: ignore[arg-type]
         try:
             copy_rows(connection, path, syncs=syncs)
         finally:

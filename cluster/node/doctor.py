@@ -44,6 +44,8 @@ def _private_paths(node: Node) -> Iterator[Path | None]:
     yield from (node.directory.path, config.tls.key)
     if config.gateway is not None:
         yield config.gateway.key
+    if config.backup is not None:
+        yield config.backup.passphrase_file
     for webhook in config.webhooks.incoming:
         yield from (webhook.secret_file, webhook.token_file)
     for handler in service.handlers if service else ():

@@ -17,6 +17,8 @@ import trio
 from cluster import findings
 from cluster.access import operator_token, secrets
 from cluster.access.token_findings import TokenFindings
+from cluster.backup.records import BackupRecords
+from cluster.backup.service import Backups
 from cluster.callback_result import Done, await_callback
 from cluster.config import NodeConfig
 from cluster.errors import Stopping, TremulaError
@@ -154,6 +156,7 @@ class Node:
         )
         self.transport = self.peering.transport
         self.checks.append(self.peering.findings)
+        self.backups: Backups  # set before the client port opens
 
     def _trust_local_tokens(self, admission: Admission) -> None:
         """Trust this node's handlers, and the operator token in its data directory.
@@ -245,6 +248,7 @@ class Node:
             await self.hooks.serve(self.reporting, self.server.fetches)
             nursery.start_soon(self.schedule_sync.run)
             await nursery.start(self.vetoes.run, self.server.gate, self.server.replies)
+            self._start_backups(BackupRecords(raft_log, engine.wake, self.log), nursery)
             client = self.config.listen.client
             listener: Listener = await nursery.start(
                 self.server.run,
@@ -302,6 +306,11 @@ class Node:
             self, limits=config.limits.client, certificate_required=needs, provider=provider,
             own_rules=self.vetoes,
         )  # fmt: skip
+
+    def _start_backups(self, records: BackupRecords, nursery: trio.Nursery) -> None:
+        self.backups = Backups(self, records, nursery)
+        self.backups.publish_metrics(self.metrics)
+        self.checks.append(self.backups.findings)
 
     def _make_readiness(self, core: Core) -> Readiness:
         self.readiness = Readiness(self.name, core, self.transport, self.read_index)
@@ -488,6 +497,7 @@ class Node:
             "gateway": self.gateway.status(),
             "problem": self.readiness_problem(),
             "paused": history.is_paused(machine.connection),
+            "backup": self.backups.status(),
         }
 
     def report_change(

@@ -20,6 +20,7 @@ from typing import Final
 
 from cluster.requests import (
     access,
+    backups,
     events,
     groups,
     handlers,
@@ -52,6 +53,7 @@ FEATURES: Final = {
         "Veto rules": vetoes,
         "Access control": access,
         "Disk space": space,
+        "Backups": backups,
         "Nodes and sessions": nodes,
     }.items()
 }

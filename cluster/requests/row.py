@@ -98,6 +98,7 @@ class _Columns(NamedTuple):
     redact: str = ""  # how its result, or [each row], is redacted (cluster/access/redaction.py)
     is_local: bool = False  # a task on this node alone, which needs no leader
     gets_authorizer: bool = False  # an action that gets the caller's Authorizer, not its principal
+    gets_caller: bool = False  # a query that gets its connection's Caller
     halve: str = ""  # module:function that splits it if too costly (cluster/server/splitting.py)
     by_ticket: bool = False  # a stream ticket allows it, if the ticket covers its `pattern`
 

@@ -118,6 +118,8 @@ class Dispatcher:
         if call.row.kind is Kind.ACTION:
             caller = call.caller
             args.insert(0, caller.authorizer if call.row.gets_authorizer else caller.principal)
+        elif call.row.gets_caller:
+            args.insert(0, call.caller)
         if call.row.growth is Growth.GROWS and (refusal := self._node.disk_refusal()):
             raise refusal
         self._start_task(self._serve_in_task, call, args)

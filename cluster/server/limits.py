@@ -45,6 +45,7 @@ class ServerLimits:
     subscriptions_max: int = limit(256, "Subscriptions per connection.")
     events_per_turn: int = limit(256, "Events sent to a subscription before the next is served.")
     bookmark_s: float = limit(2.0, "Idle seconds after which a subscriber gets a bookmark.")
+    backup_idle_s: float = limit(300.0, "Seconds after which a backup that is not read is dropped.")
     # A batch is applied without a pause. etcd and Consul allow 128; Consul's former 64 was too low.
     batch_operations_max: int = limit(1_000, "Items in a batch, or in a part of a transaction.")
 
@@ -64,4 +65,4 @@ class ServerLimits:
         assert 1 <= self.batch_operations_max <= BATCH_OPERATIONS_MAX
         assert min(self.connections_max, self.pipelined_requests_max) > 0
         assert min(self.subscriptions_max, self.events_per_turn) > 0
-        assert min(self.greeting_s, self.bookmark_s) > 0
+        assert min(self.greeting_s, self.bookmark_s, self.backup_idle_s) > 0

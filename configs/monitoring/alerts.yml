@@ -50,6 +50,21 @@ groups:
         annotations:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
           description: "Below tremula_disk_reserve_bytes on a majority of the nodes, writes are refused."
+      - alert: TremulaBackupTooOld
+        # two intervals of the schedule, or two days without one
+        expr: min(tremula_backup_age_seconds) > 2 * (min(tremula_backup_interval_seconds) or vector(86400))
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the newest backup is {{ $value | humanizeDuration }} old"
+          description: "`cluster doctor` shows why scheduled backups fail. See docs/runbooks/back-up.md."
+      - alert: TremulaNoBackup
+        expr: absent(tremula_backup_age_seconds)
+        for: 24h
+        labels: {severity: ticket}
+        annotations:
+          summary: "no backup of the cluster has been taken"
+          description: "Run `cluster backup create FILE`, or schedule backups. See docs/runbooks/back-up.md."
       - alert: TremulaLogLostEvents
         expr: tremula_log_lost_groups > 0
         labels: {severity: page}

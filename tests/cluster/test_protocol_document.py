@@ -99,6 +99,7 @@ def test_every_row_names_a_function_that_takes_its_arguments(name: str) -> None:
     before = {Kind.ACTION: 2, Kind.STREAM: 3, Kind.AWAITED: 3}.get(
         row.kind, 1
     ) + row.function.count(":Machine.")
+    before += row.gets_caller
     state = row.kind is Kind.SEARCH
     arguments = row.logged_arguments if row.is_operation else row.arguments
     signature = inspect.signature(function)

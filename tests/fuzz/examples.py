@@ -63,6 +63,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "lease.list": [0, 10],
     "lock.acquire": ["app/lock/6", b"v", HOUR_MS, {"kind": "semaphore", "limit": 2, "wait": True}],
     "lock.release": ["app/lock/5", True],
+    "backup.read": [0],
     "lock.wait": ["app/lock/4", 1, "waiting", 1],
     "lock.get": ["app/lock", 0, 10],
     "lock.list": ["app/", "app/a", 10],

@@ -242,6 +242,14 @@ SAMPLED: Mapping[str, Sampled] = {
         "enforced.",
         ("rule", "outcome"),
     ),
+    # Backups
+    "tremula_backup_age_seconds": Sampled(
+        "Age of the newest backup through this node, scheduled or not. Absent before the first."
+    ),
+    "tremula_backup_interval_seconds": Sampled(
+        "Time between scheduled backups. Absent without [backup]."
+    ),
+    "tremula_backup_failures_total": Sampled("Backups that failed, or that a client abandoned."),
     # Ports
     "tremula_certificate_ends_seconds": Sampled(
         "Unix time at which the node's certificate expires. Absent without TLS."

@@ -60,6 +60,13 @@ class GatewayStatus(TypedDict):
     process: Annotated[int | None, Doc("Its process id.")]
 
 
+class BackupStatus(TypedDict):
+    """The backups of a node."""
+
+    age_ms: Annotated[int | None, Doc("The age of the newest that was taken through this node.")]
+    interval_ms: Annotated[int | None, Doc("The interval of its schedule, if it has one.")]
+
+
 class Status(TypedDict):
     """The status of a node."""
 
@@ -87,6 +94,7 @@ class Status(TypedDict):
     gateway: GatewayStatus | None
     problem: Annotated[str | None, Doc("Why the node cannot serve requests now.")]
     paused: NotRequired[Annotated[bool, Doc("Whether it was restored paused, and not resumed.")]]
+    backup: NotRequired[BackupStatus]
 
 
 class Finding(TypedDict):

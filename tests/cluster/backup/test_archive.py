@@ -41,6 +41,7 @@ def with_new_checksum(data: bytes) -> io.BytesIO:
 
 @either
 def test_a_state_is_unpacked_as_it_was(tmp_path: Path, passphrase: bytes | None) -> None:
+    """A state of several chunks is read back into a private file."""
     state = random.Random(1).randbytes(2_500_000) + bytes(5_000_000) + SMALL
     data, target = packed(state, passphrase), tmp_path / "state.db"
     manifest = archive.unpack(io.BytesIO(data), target, passphrase)
@@ -54,6 +55,7 @@ def test_a_state_is_unpacked_as_it_was(tmp_path: Path, passphrase: bytes | None)
 def test_every_truncation_extension_and_bit_flip_is_refused(
     passphrase: bytes | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Damage is never reported as a wrong passphrase."""
     # Each flip in the salt would cost a key derivation.
     monkeypatch.setattr(
         archive, "_derive_key", lambda *parts: hashlib.sha256(b"".join(parts)).digest()
@@ -72,23 +74,27 @@ def test_every_truncation_extension_and_bit_flip_is_refused(
 
 @pytest.mark.parametrize("passphrase", [None, b"wrong"])
 def test_a_bad_passphrase_leaves_no_file(tmp_path: Path, passphrase: bytes | None) -> None:
+    """An intact file with a missing or wrong passphrase has its own error."""
     with pytest.raises(PassphraseError):
         archive.unpack(io.BytesIO(packed(SMALL, b"secret")), tmp_path / "state.db", passphrase)
     assert not list(tmp_path.iterdir())
 
 
 def test_encryption_authenticates_the_manifest() -> None:
+    """A new checksum does not hide a changed manifest."""
     forged = packed(SMALL, b"secret").replace(b'"revision": 7', b'"revision": 8')
     with pytest.raises(PassphraseError):
         archive.verify(with_new_checksum(forged), b"secret")
 
 
 def test_unknown_manifest_fields_are_ignored() -> None:
+    """A later release may add fields without a new format."""
     later = packed(SMALL).replace(b'"revision"', b'"later": [], "revision"')
     assert archive.verify(with_new_checksum(later)).revision == 7
 
 
 def test_no_more_is_unpacked_than_the_manifest_announces() -> None:
+    """A small file cannot fill the disk unexpectedly."""
     written: list[bytes] = []
     with pytest.raises(BackupError):
         archive.verify(io.BytesIO(packed(bytes(50 << 20), size=10)), write=written.append)

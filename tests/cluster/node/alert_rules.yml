@@ -11,6 +11,7 @@ tests:
       - {series: 'tremula_raft_is_leader{instance="b"}', values: "0x90"}
       - {series: 'tremula_raft_leader_changes_total{instance="a"}', values: "7x30 0x60"}
       - {series: 'tremula_log_lost_groups{instance="a"}', values: "0x90"}
+      - {series: 'tremula_backup_age_seconds{instance="a"}', values: "86400+60x90"}
       - {series: 'tremula_handler_attempts_total{handler="h", outcome="done"}', values: "0+60x90"}
       - {series: 'tremula_handler_attempts_total{handler="h", outcome="failed"}', values: "0+6x90"}
       - {series: 'tremula_handler_lost_events_total{handler="h"}', values: "0x90"}
@@ -78,6 +79,28 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: 'ALERTS{alertname="TremulaCertificateEnds", alertstate="firing", severity="ticket", instance="a"}', value: 1}
+
+  - name: hourly backups have stopped
+    interval: 1m
+    input_series:
+      - {series: 'tremula_raft_is_leader{instance="a"}', values: "1x1500"}
+      - {series: 'tremula_backup_age_seconds{instance="a"}', values: "7000+60x30"}
+      - {series: 'tremula_backup_interval_seconds{instance="a"}', values: "3600x30"}
+    promql_expr_test:
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 20m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TremulaBackupTooOld", alertstate="firing", severity="ticket"}', value: 1}
+
+  - name: there has been no backup for a day
+    interval: 1m
+    input_series:
+      - {series: 'tremula_raft_is_leader{instance="a"}', values: "1x1500"}
+    promql_expr_test:
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 1445m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TremulaNoBackup", alertstate="firing", severity="ticket"}', value: 1}
 
   - name: the state of c is wrong, c has stopped, a and b say so
     interval: 1m

@@ -1,0 +1,53 @@
+"""Slow a backup's thread down while the node applies writes, and stop it on request.
+
+The thread sleeps instead of running at a low priority: it could lose the CPU while it holds the
+GIL, and the event loop would wait for it.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+REST_FACTOR: Final = 6  # under load, backups work for one part in seven of the time
+REST_S_MAX: Final = 1.0
+BUSY_ENTRIES: Final = 5  # this many log entries within the window count as load
+BUSY_WINDOW_S: Final = 0.5
+BUSY_HOLD_S: Final = 1.0
+
+
+class Stopped(Exception):
+    """Unwinds the thread of a backup that was stopped."""
+
+
+class Throttle:
+    """Paces one backup. `running` counts the backups that share the node's budget."""
+
+    def __init__(self, applied_index: Callable[[], int], running: Callable[[], int]) -> None:
+        self._applied_index = applied_index
+        self._running = running
+        self._stopped = threading.Event()
+        self._step_began = time.monotonic()
+        self._window = self._step_began, applied_index()
+        self._busy_until = 0.0
+        self.stop = self._stopped.set
+
+    def begin_step(self) -> None:
+        """Start timing a step. Raises Stopped."""
+        if self._stopped.is_set():
+            raise Stopped
+        self._step_began = time.monotonic()
+
+    def rest(self) -> None:
+        """Under load, sleep in proportion to the step, including its waits for disk and CPU."""
+        now, index = time.monotonic(), self._applied_index()
+        began, first_index = self._window
+        if is_busy := index - first_index >= BUSY_ENTRIES * max(1, (now - began) / BUSY_WINDOW_S):
+            self._busy_until = now + BUSY_HOLD_S
+        if is_busy or now - began > BUSY_WINDOW_S:
+            self._window = now, index
+        if now < self._busy_until:
+            factor = (REST_FACTOR + 1) * self._running() - 1
+            self._stopped.wait(min(factor * (now - self._step_began), REST_S_MAX))
