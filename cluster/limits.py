@@ -88,6 +88,7 @@ TOKENS_MAX: Final = 1_000  # includes certificate entries and recently expired t
 TOKENS_KEPT_MS: Final = 30 * 86_400_000  # an expired or revoked token stays listed, for diagnosis
 TOKENS_EXPIRED_MAX: Final = 64  # tokens expired or deleted by one access.expire
 ROLES_MAX: Final = 100
+REVOCATIONS_MAX: Final = 100_000  # revoked certificates, which are looked up on disk
 GRANTS_MAX: Final = 100  # grants plus roles of one token, or grants of one role
 GRANTS_BYTES_MAX: Final = 8 * KIB
 

@@ -24,6 +24,7 @@ _SHARED_QUERIES: Final = (
     "SELECT is_on FROM access_state",
     "SELECT role FROM access_certificate_role",
     "SELECT name, grants FROM access_roles ORDER BY name",
+    "SELECT count(*) FROM access_revocations",
 )
 _PRINCIPAL_QUERY: Final = (
     "SELECT name, identity, secret_hash, old_hash, grants, roles, over_ms FROM access_tokens"

@@ -57,7 +57,7 @@ class _Commands(LazyGroup):
         "upgrade": ("upgrade", "Show and confirm an upgrade's data format."),
         "token": ("tokens", "Manage access tokens and certificate permissions."),
         "role": ("tokens", "Manage roles, which are named sets of grants."),
-        "certs": ("certs", "Create TLS certificates for nodes and clients."),
+        "certs": ("certs", "Create, renew and revoke TLS certificates."),
         "doctor": ("doctor", "Diagnose problems with the installation and the cluster."),
         "bench": ("bench", "Measure throughput and latency."),
     }

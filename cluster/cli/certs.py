@@ -1,25 +1,61 @@
-"""`cluster certs ...`: create a certificate authority, issue certificates, set their role."""
+"""`cluster certs ...`: create and rotate a CA, and issue, renew and revoke its certificates."""
 
 from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
+from cluster.cli.members import PROBE_TIMEOUT_S, request_all
+from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, client_command, run_command
+from cluster.cli.times import show_time
 from cluster.config import parse_address
-from cluster.security.certs import LEAF_DAYS_DEFAULT, IssuedCertificate, create_ca, issue
+from cluster.errors import TremulaError
+from cluster.security import rotation
+from cluster.security.ca_directory import CaDirectory, CertificateFile, find_ca
+from cluster.security.certs import (
+    CA_DAYS,
+    LEAF_DAYS_DEFAULT,
+    IssuedCertificate,
+    create_ca,
+    issue,
+    read_info,
+    record_path,
+)
 from cluster.security.identity import Kind
 
-Directory = Annotated[Path, typer.Option("--dir", help="Directory of the CA.")]
+ID_DIGITS = 8  # of a key id in a table
+
+Directory = Annotated[
+    Path, typer.Option("--dir", help="Directory of the CA, or the one that `cluster init` wrote.")
+]
+Hosts = Annotated[
+    list[str] | None,
+    typer.Option("--host", help="IP address or DNS name at which the node is reached. Repeatable."),
+]
+
+
+class Step(StrEnum):
+    """A step of a CA rotation."""
+
+    START = "start"
+    SWITCH = "switch"
+    FINISH = "finish"
 
 
 def register(app: typer.Typer) -> None:
-    certs = typer.Typer(no_args_is_help=True, help="Create TLS certificates for nodes and clients.")
+    certs = typer.Typer(no_args_is_help=True, help="Create, renew and revoke TLS certificates.")
     certs.command("init")(_init)
     certs.command("issue")(_issue)
+    certs.command("renew")(_renew)
+    client_command(certs, "status")(_status)
+    client_command(certs, "revoke")(_revoke)
+    client_command(certs, "revoked")(_revoked)
+    client_command(certs, "rotate-ca")(_rotate_ca)
     client_command(certs, "default-role")(_default_role)
     app.add_typer(certs, name="certs")
 
@@ -35,7 +71,7 @@ def _init(
     out = Output(as_json=as_json)
 
     def run() -> None:
-        issued = create_ca(directory, cluster, datetime.now(UTC))
+        issued = create_ca(find_ca(directory), cluster, datetime.now(UTC))
         _show(out, issued)
         out.note(f"next: cluster certs issue NAME --host ADDRESS --dir {directory}")
 
@@ -44,12 +80,7 @@ def _init(
 
 def _issue(
     name: Annotated[str, typer.Argument(help="Name of the node or client.")],
-    host: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--host", help="IP address or DNS name at which the node is reached. Repeatable."
-        ),
-    ] = None,
+    host: Hosts = None,
     client: Annotated[
         bool,
         typer.Option("--client", help="Issue a client certificate, which cannot act as a node."),
@@ -71,7 +102,7 @@ def _issue(
         kind = Kind.CLIENT if client else Kind.NODE
         now = datetime.now(UTC)
         hosts = tuple(_hosts(host or ()))
-        _show(out, issue(directory, name, kind=kind, hosts=hosts, days=days, now=now))
+        _show(out, issue(find_ca(directory), name, kind=kind, hosts=hosts, days=days, now=now))
         if client:
             out.note(
                 "This certificate alone makes its holder an admin, unless the cluster has another"
@@ -81,6 +112,234 @@ def _issue(
             )
 
     run_command(out, run)
+
+
+def _renew(
+    holders: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[NAME|FILE]...", help="The certificates to renew. Default: all in --dir."
+        ),
+    ] = None,
+    directory: Directory = Path(),
+    days: Annotated[
+        int, typer.Option(min=1, max=CA_DAYS, help="Validity period in days, from now.")
+    ] = LEAF_DAYS_DEFAULT,
+    host: Hosts = None,
+    new_key: Annotated[
+        bool, typer.Option("--new-key", help="Also replace the private key, as after a leak.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Renew certificates in place. They keep their name, kind, hosts and key by default."""
+    out = Output(as_json=as_json)
+
+    def run() -> None:
+        if new_key and not holders:
+            raise typer.BadParameter("--new-key lifts revocations, so name the certificates")
+        ca, now = CaDirectory(directory), datetime.now(UTC)
+        if not (files := ca.select(holders or ())):
+            raise Failure(f"{directory} has no certificates to renew", code=Exit.USAGE)
+        if host and (len(files) > 1 or files[0].info.kind != Kind.NODE):
+            raise typer.BadParameter("--host needs exactly one certificate, that of a node")
+        not_after, hosts = now + timedelta(days=days), tuple(_hosts(host or ()))
+        renewed = [
+            ca.renew(each, now=now, not_after=not_after, hosts=hosts, new_key=new_key)
+            for each in files
+        ]
+        rows = [
+            {"name": info.name, "kind": info.kind, "expires_ms": _in_ms(info.not_after),
+             "serial": info.serial, "certificate": str(path)}
+            for path, _, info in renewed
+        ]  # fmt: skip
+        table = [(r["name"], r["kind"], f"{not_after:%F}", r["certificate"]) for r in rows]
+        out.show({"renewed": rows}, lambda: out.table(("name", "kind", "expires", "file"), table))
+        if not new_key:
+            out.note("The keys are unchanged, so a revoked certificate stays revoked.")
+        for each in files if new_key else ():
+            command = f"cluster certs revoke {record_path(ca.path, each.certificate)}"
+            out.note(f"The old key of {each.info.name} works until it is revoked: {command}")
+        out.note("next: copy the files to their holders, which load them without a restart")
+
+    run_command(out, run)
+
+
+async def _status(
+    cli: Cli,
+    directory: Annotated[
+        Path | None,
+        typer.Option("--dir", help="Also check that every node has loaded the files in it."),
+    ] = None,
+) -> None:
+    """Show the certificate and the CAs that each node uses. Exits with 1 if a node is not ready."""
+    ca = None if directory is None else CaDirectory(directory)
+    nodes = await _query_members(cli)
+    problems = _problems(nodes, ca)
+    step = ca and rotation.next_step(ca)
+
+    def print_text() -> None:
+        rows = [
+            (
+                node["node"], own["serial"][:ID_DIGITS], _date(own["expires_ms"]),
+                node["issuer"] and node["issuer"][:ID_DIGITS],
+                [each["key_id"][:ID_DIGITS] for each in node["authorities"]],
+            )
+            for node in nodes
+            if (own := node.get("certificate"))
+        ]  # fmt: skip
+        cli.out.table(("node", "serial", "expires", "signed by", "trusts"), rows)
+        for problem in problems:
+            cli.out.note(problem, style="red")
+        if ca and not problems:
+            cli.out.note(f"Every node has loaded the files in {directory}.", style="green")
+            if step != Step.START:
+                cli.out.note(f"next: cluster certs rotate-ca {step} --dir {directory}")
+
+    cli.out.show({"nodes": nodes, "problems": problems, "ready": not problems}, print_text)
+    if problems:
+        raise typer.Exit(Exit.DEFINITE_ERROR)
+
+
+async def _revoke(
+    cli: Cli,
+    holder: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME|FILE",
+            help="A certificate file, or a name to revoke all that the CA in --dir issued to it.",
+        ),
+    ],
+    directory: Directory = Path(),
+    force: Annotated[
+        bool, typer.Option("--force", help="Revoke it even if a node or this command uses it.")
+    ] = False,
+) -> None:
+    """Revoke a certificate and its renewals on all nodes, permanently."""
+    files = _find_certificates(holder, directory)
+    names = {each.info.key_id: each.info.name for each in files}
+    users = {read_info(cli.certificate).key_id: "this command"} if cli.certificate else {}
+    if not force and any(each.info.kind == Kind.NODE for each in files):
+        loaded = (each for each in await _query_members(cli) if each.get("certificate"))
+        users |= {each["certificate"]["key_id"]: f"node {each['node']}" for each in loaded}
+    if not force and (used := names.keys() & users.keys()):
+        raise Failure(
+            f"{users[used.pop()]} uses this certificate, and would be locked out",
+            hint="Replace it first with `cluster certs renew NAME --new-key`, or use --force.",
+        )
+    async with cli.client() as client:
+        rows: list[dict[str, Any]] = []
+        for key_id, name in names.items():
+            is_changed = await client.tokens.revoke_certificate(name, key_id)
+            rows.append({"name": name, "key_id": key_id, "changed": is_changed})
+            if not cli.out.as_json:
+                word = "revoked" if is_changed else "already revoked"
+                cli.out.line(f"{word}: {name} (key {key_id[:ID_DIGITS]})")
+    cli.out.show({"revoked": rows}, lambda: None)
+
+
+def _find_certificates(holder: str, directory: Path) -> list[CertificateFile]:
+    """Return the certificate in a file, or all that the CA has issued to a name."""
+    if Path(holder).is_file():
+        files = [CertificateFile.read(Path(holder))]
+    else:
+        files = [each for each in CaDirectory(directory).history() if each.info.name == holder]
+    if not files:
+        detail = f"{holder!r} is neither a file nor the name of a certificate in {directory}"
+        raise Failure(detail, code=Exit.USAGE)
+    if any(each.certificate.issuer == each.certificate.subject for each in files):
+        hint = "Replace it with `cluster certs rotate-ca`."
+        raise Failure(f"{holder} is a CA, which cannot be revoked", hint=hint, code=Exit.USAGE)
+    return files
+
+
+async def _revoked(cli: Cli) -> None:
+    """List the revoked certificates."""
+    async with cli.client() as client:
+        found = sorted(await client.tokens.revoked_certificates(), key=lambda r: r["revoked_ms"])
+    digits = ID_DIGITS if cli.out.is_interactive else None
+    rows = [
+        (row["name"], row["key_id"][:digits], show_time(row["revoked_ms"]), row["revoked_by"])
+        for row in found
+    ]
+    cli.out.show({"revoked": found}, lambda: cli.out.table(("name", "key", "revoked", "by"), rows))
+
+
+async def _rotate_ca(
+    cli: Cli,
+    step: Annotated[
+        Step,
+        typer.Argument(
+            help="start: also trust a new CA. switch: sign the certificates with it. "
+            "finish: stop trusting the old CA."
+        ),
+    ],
+    directory: Directory = Path(),
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not check that the nodes are ready for this step.")
+    ] = False,
+) -> None:
+    """Replace the CA of a running cluster. Copy the changed files after each of the three steps."""
+    ca, now = CaDirectory(directory), datetime.now(UTC)
+    is_checked = step != Step.START and step == rotation.next_step(ca) and not force
+    if is_checked and (problems := _problems(await _query_members(cli), ca)):
+        raise Failure(
+            f"the cluster is not ready for this step: {'; '.join(problems)}",
+            hint="Copy the files of the previous step and try again. --force skips the check.",
+        )
+    if step == Step.FINISH:
+        changed = rotation.finish(ca)
+    else:
+        changed = (rotation.start if step == Step.START else rotation.switch)(ca, now)
+    files = [str(path) for path in changed]
+    cli.out.show({"step": step, "files": files}, lambda: cli.out.line("\n".join(files)))
+    if step == Step.SWITCH and (names := rotation.holders_left_behind(ca, now)):
+        cli.out.note(
+            f"The files of {', '.join(sorted(names))} are elsewhere. Renew those that are still in"
+            f" use: cluster certs renew FILE --dir {directory}",
+            style="yellow",
+        )
+    cli.out.note(f"next: copy these files, then run: cluster certs status --dir {directory}")
+
+
+async def _query_members(cli: Cli) -> list[dict[str, Any]]:
+    """Return each member's `certificate.status`, or only its name and a `problem`."""
+    async with cli.client() as client:
+        members = [member[0] for member in await client.request("members")]
+        addresses = (await client.status())["client_addresses"]
+    responses = await request_all(cli, "certificate.status")
+    found = {each["node"]: each for each in responses if not isinstance(each, TremulaError)}
+    for name in set(members) - found.keys():
+        found[name] = {"node": name, "problem": "no response; add its address to --endpoints"}
+        try:
+            if address := addresses.get(name):
+                timeout_s = min(PROBE_TIMEOUT_S, cli.timeout_s)
+                async with cli.client([parse_address(address)], timeout_s=timeout_s) as client:
+                    response = await client.request("certificate.status")
+                if response["node"] == name:
+                    found[name] = response
+        except TremulaError as error:
+            found[name]["problem"] = error.message()
+    return [found[name] for name in sorted(members)]
+
+
+def _problems(nodes: list[dict[str, Any]], ca: CaDirectory | None) -> list[str]:
+    """Return the reasons why the nodes are not ready for the next change of certificates."""
+    problems, clients = [], set()
+    for node in nodes:
+        if problem := node["problem"] or (ca and rotation.node_problem(ca, node)):
+            problems.append(f"{node['node']}: {problem}")
+        elif ca:
+            clients |= rotation.clients_left_behind(ca, node)
+    advice = "has only a certificate from the old CA: cluster certs renew FILE"
+    return [*problems, *(f"the client {name} {advice}" for name in sorted(clients))]
+
+
+def _date(wall_ms: int) -> str:
+    return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%F}"
+
+
+def _in_ms(moment: datetime) -> int:
+    return int(moment.timestamp() * 1000)
 
 
 async def _default_role(

@@ -255,6 +255,8 @@ class AsyncioTokens(Facade[Tokens]):
     create_ticket = async_method(Tokens.create_ticket)
     certificate_role = async_method(Tokens.certificate_role)
     set_certificate_role = async_method(Tokens.set_certificate_role)
+    revoke_certificate = async_method(Tokens.revoke_certificate)
+    revoked_certificates = async_method(Tokens.revoked_certificates)
 
 
 class AsyncioJob(JobFacade):

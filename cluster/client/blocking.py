@@ -296,6 +296,8 @@ class BlockingTokens(Facade[Tokens]):
     create_ticket = blocking(Tokens.create_ticket)
     certificate_role = blocking(Tokens.certificate_role)
     set_certificate_role = blocking(Tokens.set_certificate_role)
+    revoke_certificate = blocking(Tokens.revoke_certificate)
+    revoked_certificates = blocking(Tokens.revoked_certificates)
 
 
 class BlockingJobs(JobsFacade[BlockingJob]):

@@ -121,6 +121,24 @@ class Tokens:
         token."""
         return bool(await self._requesting.request("certificate_role.set", [role], **wait))
 
+    async def revoke_certificate(
+        self, name: str, key_id: str, **wait: Unpack[TimeoutOptions]
+    ) -> bool:
+        """Revoke all certificates with a key, permanently. Return False if they already were.
+
+        `key_id` is the SHA-256 of the public key (SubjectPublicKeyInfo), in hexadecimal.
+        """
+        return bool(await self._requesting.request("certificate.revoke", [name, key_id], **wait))
+
+    async def revoked_certificates(self, **wait: Unpack[TimeoutOptions]) -> Rows:
+        """Return all revoked certificates, in the order of their key ids."""
+        found: Rows = []
+        while page := await self._requesting.request(
+            "certificate.revoked", [found[-1]["key_id"] if found else ""], **wait
+        ):
+            found += page
+        return found
+
 
 def _lifetime_ms(expires: str | None) -> int | None:
     """Parse `expires`. On the wire 0 means never, so a zero duration is rejected."""

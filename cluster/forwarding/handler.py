@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from ssl import SSLContext
 from typing import Any, Final, NamedTuple
 
 import trio
@@ -23,6 +24,7 @@ from cluster.forwarding import plan
 from cluster.forwarding.plan import POSITION_PREFIX, ForwardPosition, Item, Step
 from cluster.net.network import TcpNetwork
 from cluster.security.identity import CertificateError
+from cluster.security.reloading import ReloadingContext
 from cluster.security.tls import client_context
 from hooks.effects import compare, put
 from hooks.registry import HookContext, TryAgain
@@ -95,6 +97,7 @@ class _OpenClient(NamedTuple):
     """An open client and the credentials that it was created with."""
 
     client: Client
+    tls: SSLContext | None
     credentials: tuple[object, ...]
     nursery: trio.Nursery
 
@@ -103,7 +106,7 @@ class TargetClients:
     """Keeps one client per target, and replaces it when its token or certificates change.
 
     A renewed certificate thus takes effect without a restart, and no client keeps retrying with an
-    old token.
+    old token. Unusable TLS files leave the previous ones in use.
     """
 
     def __init__(self, nursery: trio.Nursery) -> None:
@@ -117,11 +120,10 @@ class TargetClients:
         async with self._lock:
             known = self._open.get(target)
             try:
-                credentials = _credentials(settings)
+                tls = known.tls if known else target[2] and client_context(*target[2:])
+                credentials = _credentials(settings, tls)
                 if known is not None and known.credentials == credentials:
                     return known.client
-                paths = [None if name is None else Path(name) for name in target[2:]]
-                tls = None if paths[0] is None else client_context(paths[0], *paths[1:])
             except (OSError, ValueError, CertificateError) as error:
                 raise TryAgain(str(error)) from error
             nursery: trio.Nursery = await self._nursery.start(_cancellable_nursery)
@@ -132,19 +134,17 @@ class TargetClients:
                 tls=tls,
                 options=ClientOptions(token=credentials[0]),
             )
-            self._open[target] = _OpenClient(client, credentials, nursery)
+            self._open[target] = _OpenClient(client, tls, credentials, nursery)
             if known is not None:
                 known.nursery.cancel_scope.cancel()  # its requests in flight will be retried
             return client
 
 
-def _credentials(settings: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Return the token, and the inode, size and modification time of each TLS file."""
+def _credentials(settings: Mapping[str, Any], tls: SSLContext | None) -> tuple[Any, ...]:
+    """Return the token, and the newest usable version of the TLS files."""
     file = settings["target_token_file"]
     token = None if file is None else decode_secret(Path(file).read_bytes()).strip()
-    files = (settings[name] for name in _TARGET[2:])
-    found = (None if each is None else Path(each).stat() for each in files)
-    return token, *(each and (each.st_ino, each.st_size, each.st_mtime_ns) for each in found)
+    return token, tls.current() if isinstance(tls, ReloadingContext) else None
 
 
 async def _cancellable_nursery(*, task_status: trio.TaskStatus[trio.Nursery]) -> None:

@@ -29,7 +29,7 @@ from cluster.gateway import server as gateway_server
 from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.nodes import Names, Nodes
 from cluster.security.identity import CertificateError
-from cluster.security.tls import client_context
+from cluster.security.reloading import ReloadingContext
 from cluster.tracing.export import exporting
 
 NICENESS: Final = 5
@@ -40,7 +40,13 @@ _INPUT, _OUTPUT = 0, 1
 
 async def _run(config: dict[str, Any]) -> None:
     settings = _settings(config["settings"])
-    tls = client_context(*map(Path, config["tls"])) if config["tls"] else None
+    tls = node_files = None
+    if config["tls"]:
+        from cluster.security.node_files import watch_node_files  # slow to import
+
+        files = watch_node_files(config["node"], *map(Path, config["tls"]))
+        tls = ReloadingContext.following(lambda: files.current().client)
+        node_files = files if settings.certificate == Path(config["tls"][1]) else None
     own: Names = {Address(*config["node_address"]): config["node"]}
     nodes = Nodes(own, tls)
     stop = trio.Event()
@@ -48,7 +54,7 @@ async def _run(config: dict[str, Any]) -> None:
         nursery.start_soon(_read_node_updates, nodes, own, stop)
         started = f"{json.dumps({'problem': None})}\n"
         await gateway_server.serve(
-            settings, nodes, lambda: _write_output(started), stop, _report_alive
+            settings, nodes, lambda: _write_output(started), stop, _report_alive, node_files
         )
         nursery.cancel_scope.cancel()
 

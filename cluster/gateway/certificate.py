@@ -1,62 +1,41 @@
-"""Reload the gateway's TLS certificate when its files change.
+"""The certificate of the gateway's HTTPS port, reloaded like those of a node.
 
 Public CAs renew certificates every few weeks, and a restart would end all streams.
 """
 
 from __future__ import annotations
 
-import logging
 import ssl
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-log: Final = logging.getLogger("tremula.http")
+from cluster.security.reloading import Reloader, ReloadingContext
 
 
 class ReloadingCertificate:
     """A certificate and its key. Open connections keep the certificate that they started with."""
 
-    def __init__(self, *files: Path) -> None:
-        self._files = files
-        self._stamps = self._read_stamps()
-        self._make: Callable[[], ssl.SSLContext] | None = None
-        self._newest: ssl.SSLContext | None = None
+    def __init__(self, certificate: Path, key: Path, node_files: Reloader[Any] | None) -> None:
+        """If the files are a node's, `node_files` decides whether a new version is acceptable."""
+        self._paths = (certificate, key)
+        self._node_files = node_files
+        self._files: Reloader[ssl.SSLContext] | None = None
 
     def context(self, _: object, make: Callable[[], ssl.SSLContext]) -> ssl.SSLContext:
         """See `ssl_context_factory` of uvicorn; `make` reads the files."""
-        self._make = make
-        context = make()
-        context.sni_callback = self._select_context
-        return context
+
+        def load(_: object) -> ssl.SSLContext:
+            if self._node_files is not None:
+                self._node_files.current()
+                if self._node_files.problem is not None:
+                    raise ssl.SSLError(0, self._node_files.problem)
+            return make()
+
+        self._files = Reloader(self._paths, load)
+        return ReloadingContext.following(self._files.current)
 
     def reload_if_changed(self) -> None:
-        """Reload the files if they have changed.
-
-        Keep the current certificate if they are unusable.
-        """
-        stamps = self._read_stamps()
-        if stamps == self._stamps or self._make is None:
-            return
-        self._stamps = stamps
-        try:
-            self._newest = self._make()
-        except OSError as error:  # perhaps only one of the two files was replaced so far
-            log.error("cannot load %s, keeping the previous certificate: %s", self._files[0], error)
-        else:
-            log.info("%s was renewed", self._files[0])
-
-    def _select_context(self, connection: Any, _: str | None, __: ssl.SSLContext) -> None:
-        if self._newest is not None:
-            connection.context = self._newest
-
-    def _read_stamps(self) -> list[tuple[int, int, int] | None]:
-        return [_stamp(file) for file in self._files]
-
-
-def _stamp(file: Path) -> tuple[int, int, int] | None:
-    try:
-        found = file.stat()
-    except OSError:
-        return None
-    return found.st_ino, found.st_size, found.st_mtime_ns
+        """Reload now, so that unusable files are logged even if no client connects."""
+        if self._files is not None:
+            self._files.current()

@@ -8,7 +8,7 @@ import logging
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import trio
 import uvicorn
@@ -22,6 +22,7 @@ from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
 from cluster.net import descriptors
 from cluster.net.network import listen
+from cluster.security.reloading import Reloader
 
 HEARTBEAT_S: Final = 2
 STOP_TIMEOUT_S: Final = 3
@@ -41,10 +42,12 @@ async def serve(
     started: Callable[[], None],
     stop: trio.Event,
     alive: Callable[[int], None] | None = None,
+    node_files: Reloader[Any] | None = None,
 ) -> None:
     """Serve until `stop` is set. Raise OSError if the address cannot be bound.
 
     While the server runs, `alive` is called every `HEARTBEAT_S` with the number of new faults.
+    `node_files` is given if the certificate in `settings` is a node's.
     """
     reported = 0
 
@@ -58,7 +61,7 @@ async def serve(
 
     limits = settings.limits
     certificate = (
-        ReloadingCertificate(settings.certificate, settings.key)
+        ReloadingCertificate(settings.certificate, settings.key, node_files)
         if settings.certificate and settings.key
         else None
     )

@@ -17,7 +17,9 @@ from cluster.requests import REQUESTS, Request
 
 MACHINE_PREFIX: Final = "cluster.machine.machine:Machine."
 """The prefix of functions that need more than the state, and are methods of the machine."""
-ACCESS_PREFIXES: Final = ("cluster.access.state:", "cluster.deployment.initial_settings:")
+ACCESS_PREFIXES: Final = (
+    "cluster.access.state:", "cluster.access.revocations:", "cluster.deployment.initial_settings:",
+)  # fmt: skip
 
 
 class Operation(NamedTuple):

@@ -20,8 +20,8 @@ import apsw
 import apsw.sqlite_extra
 import msgpack
 
+from cluster.access import revocations, tickets
 from cluster.access import state as access_state
-from cluster.access import tickets
 from cluster.leases import table as lease_table
 from cluster.locks import queue as lock_queue
 from cluster.machine import kv, sessions
@@ -101,6 +101,7 @@ _SCHEMAS_ADDED: Final = (
     schedule_state.SCHEMA,
     access_state.SCHEMA,
     tickets.SCHEMA,
+    revocations.SCHEMA,
     replies.SCHEMA,
     failure_state.SCHEMA,
     webhook_state.SCHEMA,

@@ -62,6 +62,7 @@ class Peering:
         metrics: NodeMetrics,
         server_tls: ssl.SSLContext | None,
         client_tls: ssl.SSLContext | None,
+        certificate_refusal: Callable[[Subject | None], str | None],
         on_digest: Callable[[str, int, bytes], None],
         on_disk_report: Callable[[str, bool], None],
     ) -> None:
@@ -74,6 +75,7 @@ class Peering:
         self._addresses = AddressBook(self._name, directory.identity.uid, own)
         self._clients = ClientAddresses(self._name, directory.identity.uid, config.listen.client)
         self._directory = directory
+        self._certificate_refusal = certificate_refusal
         self._log = log
         self._metrics = metrics
         self._on_digest = on_digest
@@ -257,6 +259,8 @@ class Peering:
         )
 
     def check_peer(self, other: Hello, subject: Subject | None) -> Refusal | None:
+        if reason := self._certificate_refusal(subject):
+            return Refusal("wrong_certificate", reason)
         refusal = peers.check_peer(self.hello(), self._members, other, subject)
         if refusal is not None and refusal.code == "forgotten_data":
             self._known_peers.record_refusal(other, trio.current_time())

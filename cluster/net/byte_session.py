@@ -19,7 +19,7 @@ import trio
 
 from cluster.net.keepalive import SilenceDetector
 from cluster.security.identity import host_in_certificate
-from cluster.security.tls import Subject, subject_of
+from cluster.security.tls import Subject, identify
 from cluster.security.tls_errors import explain_error, plaintext_response
 
 RECEIVE_BYTES = 65_536  # Below glibc's mmap threshold: a larger buffer costs page faults per call.
@@ -206,7 +206,7 @@ class TlsSession:
                 raise ssl.SSLError(error.errno, f"TLS: {reason}") from error
             else:
                 self._flush()
-                self.peer = PeerIdentity(self.peer.address, subject_of(self._tls.getpeercert()))
+                self.peer = PeerIdentity(self.peer.address, identify(self._tls))
                 return
 
     async def receive(self) -> bytes:

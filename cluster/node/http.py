@@ -13,6 +13,7 @@ import trio
 
 from cluster.net.network import Session
 from cluster.node.metrics.registry import NodeMetrics
+from cluster.security.tls import Subject
 
 REQUEST_BYTES_MAX: Final = 8_192  # nginx and Apache take 8 KiB of request line and headers
 REQUEST_TIMEOUT_S: Final = 5.0  # Prometheus gives up after 10 s, a Kubernetes probe after 1 s
@@ -21,16 +22,18 @@ METRICS: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 # A check returns None if all is well, or else a description of the problem.
 Check = Callable[[], str | None]
+Refusal = Callable[[Subject | None], str | None]
 
 
 class HttpPages:
     """The pages of one node; `serve` is the handler to give to `Network.serve`."""
 
     def __init__(
-        self, metrics: NodeMetrics, *, live: Check, ready: Check, has_tls: bool = False
+        self, metrics: NodeMetrics, *, live: Check, ready: Check, refusal: Refusal | None = None
     ) -> None:
+        """With TLS, `refusal` returns why a verified certificate is not accepted."""
         self._metrics = metrics
-        self._has_tls = has_tls
+        self._refusal = refusal
         self._checks = {"/livez": live, "/readyz": ready}
 
     async def serve(self, session: Session) -> None:
@@ -38,15 +41,14 @@ class HttpPages:
         reason: str | None = "slow"
         with trio.move_on_after(REQUEST_TIMEOUT_S):
             head = await _request_head(session)
-            is_known = not self._has_tls or session.peer.subject is not None
-            response = await self._respond(head, is_known)
+            response = await self._respond(head, session.peer.subject)
             reason = None if head is not None else "malformed"
             session.send_nowait(response)
             await session.drain()
         if reason is not None:
             self._metrics.refused_connections.labels("http", reason).inc()
 
-    async def _respond(self, head: tuple[str, str] | None, is_known: bool) -> bytes:
+    async def _respond(self, head: tuple[str, str] | None, subject: Subject | None) -> bytes:
         if head is None:
             return _response("400 Bad Request", TEXT, b"this is not an HTTP/1.1 request\n")
         method, target = head
@@ -55,9 +57,9 @@ class HttpPages:
             return _response(
                 "405 Method Not Allowed", TEXT, b"GET and HEAD only\n", "Allow: GET, HEAD"
             )
-        if path == "/metrics" and not is_known:
-            status, content_type = "403 Forbidden", TEXT
-            body = b"the metrics want a client certificate\n"
+        if path == "/metrics" and self._refusal and (subject is None or self._refusal(subject)):
+            reason = self._refusal(subject) or "the metrics require a client certificate"
+            status, content_type, body = "403 Forbidden", TEXT, f"{reason}\n".encode()
         elif path == "/metrics":
             status, content_type, body = "200 OK", METRICS, await self._metrics.render()
         elif check := self._checks.get(path):

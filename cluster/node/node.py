@@ -29,6 +29,7 @@ from cluster.members.administration import Administration, Request
 from cluster.members.peering import ADDRESSES_NOTE, Peering
 from cluster.net import descriptors
 from cluster.net.network import Listener
+from cluster.node.certificates import CertificateWatcher
 from cluster.node.clocks import Clocks
 from cluster.node.gateway import GatewaySupervisor
 from cluster.node.group_findings import check_groups
@@ -140,9 +141,10 @@ class Node:
         self.hooks.on_replaced.append(self.schedule_sync.recheck)
         self.hooks.reload.on_reloaded += [self.schedule_sync.recheck, self.vetoes.recheck]
         self.credentials = Credentials(config, ports.wall_ms)
-        self.checks.append(self.credentials.findings)
+        self.certificates: CertificateWatcher = CertificateWatcher(self)
+        self.checks.append(self.certificates.findings)
         self.readiness: Readiness | None = None  # set once the client port is open
-        self.peering = Peering(
+        self.peering: Peering = Peering(
             config,
             self.directory,
             ports.network,
@@ -151,6 +153,7 @@ class Node:
             metrics=self.metrics,
             server_tls=self.credentials.server,
             client_tls=self.credentials.client,
+            certificate_refusal=self.certificates.refusal,
             on_digest=replica.divergence.report,
             on_disk_report=self.disk_space.record_report,
         )
@@ -184,14 +187,15 @@ class Node:
         listen = self.config.listen
         async with trio.open_nursery() as nursery:
             http_tls = None if listen.http.is_loopback else self.credentials.probes
-            has_tls = http_tls is not None
+            refusal = None if http_tls is None else self.certificates.refusal
             pages = HttpPages(
-                self.metrics, live=lambda: None, ready=self.readiness_problem, has_tls=has_tls
+                self.metrics, live=lambda: None, ready=self.readiness_problem, refusal=refusal
             )
             with attribute_errors_to("listen", "http"):
                 http = await self._ports.network.serve(
                     listen.http.host, listen.http.port, http_tls, pages.serve, nursery
                 )
+            nursery.start_soon(self.certificates.run)
             nursery.start_soon(self._start, stop, http, nursery)
             await stop.wait()
             if self.engine is None:
@@ -290,7 +294,7 @@ class Node:
         node_metrics.publish_state(metrics, replica, self.disk_space)
         node_metrics.publish_client_port(metrics, server)
         node_metrics.publish_gateway(metrics, None if self.config.gateway is None else self.gateway)
-        node_metrics.publish_identity(metrics, self.credentials.expires_at)
+        node_metrics.publish_identity(metrics, self.credentials)
         publish_handler_metrics(metrics, replica, self.hooks.runtime)
         publish_backlog_metrics(metrics, self, self.hooks.runtime)
 

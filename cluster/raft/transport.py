@@ -14,7 +14,7 @@ closed and counted.
 from __future__ import annotations
 
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, Protocol
 
@@ -27,6 +27,7 @@ from cluster.raft import dialer, messages, peers
 from cluster.raft.dialer import PeerDialer
 from cluster.raft.peers import Hello, Refusal
 from cluster.raft.stock import Message
+from cluster.security.tls import Subject
 
 GREETING_TIMEOUT_S = 5.0
 GREETING_BYTES_MAX = 1 << 20
@@ -96,6 +97,12 @@ class Transport:
         """Close all sessions, so that peers get this node's changed identity in a new handshake."""
         for session in [*self._outbound.values(), *self._inbound.values()]:
             session.close("reconnecting")
+
+    def close_refused(self, refusal: Callable[[Subject | None], str | None]) -> None:
+        """Close each session for whose certificate `refusal` returns a reason."""
+        for session in self._watched:
+            if reason := refusal(session.peer.subject):
+                session.close(reason)
 
     def require_uid(self, name: str, uid: str) -> None:
         """Disconnect any node that has this name but a different uid."""

@@ -13,6 +13,7 @@ from cluster.requests.row import (
     INTERNAL,
     MUTATION,
     PAGE,
+    QUERY,
     READ,
     Request,
 )
@@ -124,6 +125,27 @@ def certificate_role_set(role: str) -> Changed:
 )
 def certificate_role_show() -> t.CertificateRole:
     """Return the role of certificates that have no entry of their own."""
+
+
+@Request(
+    "certificate.revoke", MUTATION, "cluster.access.revocations:revoke", "admin", BOUNDED, since=10
+)
+def certificate_revoke(name: str, key_id: t.KeyId) -> Changed:
+    """Revoke all certificates with this key, permanently. `name` is for the list and the audit."""
+
+
+@Request(
+    "certificate.revoked", PAGE, "cluster.server.admission:revoked_certificates", "admin", BOUNDED
+)
+def certificate_revoked(after: t.AfterKeyId | None = None) -> list[t.Revocation]:
+    """List the revoked certificates."""
+
+
+@Request(
+    "certificate.status", QUERY, "cluster.node.certificates:status", "admin", BOUNDED, is_local=True
+)
+def certificate_status() -> t.CertificateStatus:
+    """Describe the certificates that this node and its clients use."""
 
 
 @Request(

@@ -4,23 +4,34 @@ A certificate has its holder's name as the common name and its kind as the organ
 the kind `node` is accepted on the peer port, so a client that has a node's name is still a client.
 A node's name is also among its DNS names, so that peers can verify it at any address.
 
-Existing files are never overwritten. Private keys are created with mode 0600.
+Issuing never overwrites a file. Private keys are created with mode 0600. The CA keeps a copy of
+each certificate in `issued/`, so that it can be revoked when its holder's files are lost.
 """
 
 import datetime
 import os
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cluster.config.address import check_host, ip_address
 from cluster.private_files import make_private_directory
-from cluster.security.identity import CertificateError, Kind, host_in_certificate
+from cluster.security.identity import CertificateError, Kind, host_in_certificate, key_id_of
 
+BUNDLE, CA_KEY, ISSUED = "ca.crt", "ca.key", "issued"  # in the directory of a CA
+NEXT_KEY = "ca.next.key"  # exists from `rotate-ca start` to `switch`
+PREVIOUS_KEY = "ca.previous.key"  # exists from `rotate-ca switch` to `finish`
 CA_DAYS = 3650
 LEAF_DAYS_DEFAULT = 825  # the maximum that Apple's verifier accepts for a private CA
 # Errors from parsing a certificate. OpenSSL accepts some that this library rejects.
@@ -46,20 +57,40 @@ class CertificateInfo:
     kind: str
     hosts: tuple[str, ...]
     not_after: datetime.datetime
+    serial: str  # in hexadecimal
+    key_id: str
+
+
+class Authority(NamedTuple):
+    """A CA that can sign."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
 
 
 def create_ca(directory: Path, cluster: str, now: datetime.datetime) -> IssuedCertificate:
     """Create `ca.crt` and `ca.key` in `directory`, and the directory if it is missing."""
     make_private_directory(directory)
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{cluster} certificate authority")])
+    created = new_ca(f"{cluster} certificate authority", now)
+    return _write(directory / BUNDLE, directory / CA_KEY, *created, "cluster certs rotate-ca")
+
+
+def new_ca(common_name: str, now: datetime.datetime, *, is_successor: bool = False) -> Authority:
+    """Create a CA. A successor gets a unique subject, because it shares a bundle with another."""
+    key, attributes = new_key(), [x509.NameAttribute(NameOID.COMMON_NAME, common_name)]
+    if is_successor:
+        attributes.append(x509.NameAttribute(NameOID.SERIAL_NUMBER, os.urandom(8).hex()))
+    name = x509.Name(attributes)
     builder = (
-        _builder(name, name, key.public_key(), now, CA_DAYS)
+        _builder(name, name, key.public_key(), now, now + datetime.timedelta(days=CA_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(certificate_signing=True), critical=True)
     )
-    certificate = builder.sign(key, hashes.SHA256())
-    return _write(directory / "ca.crt", directory / "ca.key", certificate, key)
+    return Authority(builder.sign(key, hashes.SHA256()), key)
+
+
+def new_key() -> ec.EllipticCurvePrivateKey:
+    return ec.generate_private_key(ec.SECP256R1())
 
 
 def issue(
@@ -75,8 +106,31 @@ def issue(
     if not 1 <= days <= CA_DAYS or not name or len(name.encode()) > 64 or "/" in name:
         expected = f"expected a name of 1 to 64 bytes without '/', and 1 to {CA_DAYS} days"
         raise CertificateError(directory / name, expected)
-    ca_certificate, ca_key = _load_ca(directory)
-    key = ec.generate_private_key(ec.SECP256R1())
+    if f"{name}.key" in (NEXT_KEY, PREVIOUS_KEY):
+        raise CertificateError(directory / name, "this name is reserved for the CA")
+    key = new_key()
+    certificate = sign(
+        load_ca(directory), directory / name, key.public_key(), name=name, kind=kind, hosts=hosts,
+        now=now, not_after=now + datetime.timedelta(days=days),
+    )  # fmt: skip
+    paths = directory / f"{name}.crt", directory / f"{name}.key"
+    issued = _write(*paths, certificate, key, f"cluster certs renew {name} --dir {directory}")
+    record(directory, certificate)
+    return issued
+
+
+def sign(
+    authority: Authority,
+    path: Path,
+    public_key: CertificatePublicKeyTypes,
+    *,
+    name: str,
+    kind: Kind,
+    hosts: Sequence[str],
+    now: datetime.datetime,
+    not_after: datetime.datetime,
+) -> x509.Certificate:
+    """Create the certificate of a node or a client. `path` names it in errors."""
     subject = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, kind.value),
@@ -87,34 +141,75 @@ def issue(
     if kind is Kind.NODE:
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     builder = (
-        _builder(subject, ca_certificate.subject, key.public_key(), now, days)
+        _builder(subject, authority.certificate.subject, public_key, now, not_after)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(certificate_signing=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key()),
             critical=False,
         )
     )
     if kind is Kind.NODE:
-        names = dict.fromkeys(_general_name(directory / name, host) for host in (name, *hosts))
+        names = dict.fromkeys(_general_name(path, host) for host in (name, *hosts))
         builder = builder.add_extension(x509.SubjectAlternativeName(list(names)), critical=False)
-    certificate = builder.sign(ca_key, hashes.SHA256())
-    return _write(directory / f"{name}.crt", directory / f"{name}.key", certificate, key)
+    return builder.sign(authority.key, hashes.SHA256())
+
+
+def record_path(directory: Path, certificate: x509.Certificate) -> Path:
+    """Return where the CA in `directory` keeps its copy of a certificate."""
+    return directory / ISSUED / f"{certificate.serial_number:x}.crt"
+
+
+def record(directory: Path, certificate: x509.Certificate) -> None:
+    """Keep a copy of a certificate in the CA's directory."""
+    if not (path := record_path(directory, certificate)).exists():
+        replace_files({path: pem([certificate])})
 
 
 def read_info(path: Path) -> CertificateInfo:
-    """Read the name, kind, hosts and expiry time from a certificate file."""
-    certificate = _load_certificate(path)
+    """Describe the first certificate in a file."""
     try:
-        return CertificateInfo(
-            name=_attribute(certificate.subject, NameOID.COMMON_NAME),
-            kind=_attribute(certificate.subject, NameOID.ORGANIZATIONAL_UNIT_NAME),
-            hosts=hosts_of(certificate),
-            not_after=certificate.not_valid_after_utc,
-        )
+        return describe(load_certificates(path)[0])
     except PARSE_ERRORS as error:
         raise CertificateError(path, f"has a malformed field: {error}") from None
+
+
+def describe(certificate: x509.Certificate) -> CertificateInfo:
+    """Describe a certificate. Raises one of `PARSE_ERRORS`."""
+    return CertificateInfo(
+        name=_attribute(certificate.subject, NameOID.COMMON_NAME),
+        kind=_attribute(certificate.subject, NameOID.ORGANIZATIONAL_UNIT_NAME),
+        hosts=hosts_of(certificate),
+        not_after=certificate.not_valid_after_utc,
+        serial=f"{certificate.serial_number:x}",
+        key_id=key_id_of(certificate.public_bytes(serialization.Encoding.DER)),
+    )
+
+
+def read_authorities(
+    bundle: Iterable[bytes], chain_file: Path
+) -> tuple[list[CertificateInfo], CertificateInfo | None]:
+    """Describe the CAs in DER that can be parsed, and the one of them that a chain leads to."""
+    found, issuer = [], None
+    own: list[x509.Certificate] = []
+    with suppress(CertificateError):
+        own = load_certificates(chain_file)
+    for encoded in bundle:
+        with suppress(*PARSE_ERRORS):
+            authority = x509.load_der_x509_certificate(encoded)
+            found.append(describe(authority))
+            if issuer is None and any(is_issued_by(each, authority) for each in own):
+                issuer = found[-1]
+    return found, issuer
+
+
+def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
@@ -129,9 +224,9 @@ def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
 def _builder(
     subject: x509.Name,
     issuer: x509.Name,
-    public_key: ec.EllipticCurvePublicKey,
+    public_key: CertificatePublicKeyTypes,
     now: datetime.datetime,
-    days: int,
+    not_after: datetime.datetime,
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -140,7 +235,7 @@ def _builder(
         .public_key(public_key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - _CLOCK_SLACK)
-        .not_valid_after(now + datetime.timedelta(days=days))
+        .not_valid_after(not_after)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
     )
 
@@ -175,31 +270,76 @@ def _attribute(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
     return str(found[0].value) if found else ""
 
 
-def _load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    certificate = _load_certificate(directory / "ca.crt")
-    path = directory / "ca.key"
+def load_ca(directory: Path, key_file: str = CA_KEY) -> Authority:
+    """Load a CA's key, and its certificate from the bundle or, if it was retired, the records."""
+    path = directory / key_file
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
+    except FileNotFoundError:
+        detail = "does not exist: pass the directory of the cluster's existing CA with --dir"
+        raise CertificateError(path, detail) from None
     except OSError as error:
         raise CertificateError(path, f"cannot be read: {error.strerror}") from None
     except (ValueError, TypeError) as error:
         raise CertificateError(path, f"is not an unencrypted private key in PEM: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise CertificateError(path, "is not a key created by `cluster certs init`")
-    return certificate, key
+    records = (directory / ISSUED).glob("*.crt") if key_file == PREVIOUS_KEY else ()
+    for file in chain([directory / BUNDLE], records):
+        for certificate in load_certificates(file):
+            if certificate.public_key() == key.public_key():
+                return Authority(certificate, key)
+    raise CertificateError(directory / BUNDLE, f"has no certificate for {path}")
 
 
-def _load_certificate(path: Path) -> x509.Certificate:
+def load_certificates(path: Path) -> list[x509.Certificate]:
+    """Load the certificates in a file, of which there is at least one."""
     try:
-        return x509.load_pem_x509_certificate(path.read_bytes())
-    except FileNotFoundError:
-        raise CertificateError(
-            path, f"does not exist; `cluster certs init {path.parent}` creates a CA"
-        ) from None
+        return x509.load_pem_x509_certificates(path.read_bytes())
     except OSError as error:
         raise CertificateError(path, f"cannot be read: {error.strerror}") from None
     except PARSE_ERRORS as error:
         raise CertificateError(path, f"is not a certificate in PEM: {error}") from None
+
+
+def pem(certificates: Iterable[x509.Certificate]) -> bytes:
+    return b"".join(each.public_bytes(serialization.Encoding.PEM) for each in certificates)
+
+
+def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
+def replace_files(contents: Mapping[Path, bytes]) -> None:
+    """Replace each file atomically, in order, once all new contents are on disk.
+
+    A file keeps its mode and owner, and a new one is private. Symbolic links are followed.
+    """
+    staged: dict[Path, Path] = {}
+    try:
+        for path, data in contents.items():
+            target = path.resolve()
+            make_private_directory(target.parent)
+            descriptor, name = tempfile.mkstemp(".tmp", f".{target.name}.", target.parent)
+            staged[Path(name)] = target
+            with open(descriptor, "wb") as file:
+                with suppress(FileNotFoundError):
+                    old = target.stat()
+                    os.fchmod(descriptor, old.st_mode & 0o777)
+                    with suppress(PermissionError):
+                        os.fchown(descriptor, old.st_uid, old.st_gid)
+                file.write(data)
+                file.flush()
+                os.fsync(descriptor)
+        for temporary, path in staged.items():
+            temporary.replace(path)
+    except OSError as error:
+        raise CertificateError(path, f"cannot be written: {error.strerror}") from None
+    finally:
+        for temporary in staged:
+            temporary.unlink(missing_ok=True)
 
 
 def _write(
@@ -207,17 +347,14 @@ def _write(
     key_path: Path,
     certificate: x509.Certificate,
     key: ec.EllipticCurvePrivateKey,
+    replacing_command: str,
 ) -> IssuedCertificate:
-    key_bytes = key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
-    )
     for path in (key_path, certificate_path):
         if path.exists():
-            raise CertificateError(path, "already exists and is never overwritten; move it first")
-    _create(key_path, key_bytes, mode=0o600)
-    _create(certificate_path, certificate.public_bytes(serialization.Encoding.PEM), mode=0o644)
+            detail = f"already exists and is never overwritten; `{replacing_command}` replaces it"
+            raise CertificateError(path, detail)
+    _create(key_path, key_pem(key), mode=0o600)
+    _create(certificate_path, pem([certificate]), mode=0o644)
     return IssuedCertificate(certificate=certificate_path, key=key_path)
 
 

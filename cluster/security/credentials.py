@@ -8,54 +8,62 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Final
 
 from cluster.config import NodeConfig
 from cluster.findings import Finding, Level
-from cluster.security.certs import read_info
 from cluster.security.identity import CertificateError
+from cluster.security.node_files import NodeFiles, watch_node_files
+from cluster.security.reloading import Reloader, ReloadingContext
 from cluster.security.self_check import certificate_problems
-from cluster.security.tls import client_context, server_context
 
 EXPIRY_WARNING: Final = timedelta(days=30)
 
 
 class Credentials:
-    """One node's TLS contexts. Without certificates they are None, and there are no findings."""
+    """One node's TLS contexts, which follow `files`. Without certificates all of these are None."""
 
     def __init__(self, config: NodeConfig, wall_ms: Callable[[], int]) -> None:
         tls = config.tls
+        self.files: Reloader[NodeFiles] | None = None
         self.server: ssl.SSLContext | None = None
         self.probes: ssl.SSLContext | None = None
         self.client: ssl.SSLContext | None = None
-        self.expires_at: datetime | None = None
         self._config = config
         self._wall_ms = wall_ms
         if tls.ca and tls.certificate and tls.key:
-            files = (tls.ca, tls.certificate, tls.key)
-            self.server = server_context(*files)
-            self.probes = server_context(*files, for_probes=True)
-            self.client = client_context(*files)
-            self.expires_at = _expiry(tls.certificate)
+            files = watch_node_files(config.node.name, tls.ca, tls.certificate, tls.key)
+            self.files = files
+            self.server = ReloadingContext.following(lambda: files.value.server)
+            self.probes = ReloadingContext.following(lambda: files.value.probes)
+            self.client = ReloadingContext.following(lambda: files.value.client)
+
+    @property
+    def expires_at(self) -> datetime | None:
+        """When the certificate in use expires."""
+        certificate = self.files.value.certificate if self.files else None
+        return certificate.not_after if certificate else None
 
     def findings(self) -> Iterator[Finding]:
-        """Report when the certificate expires, and why peers or clients would reject the files."""
-        path = self._config.tls.certificate
-        if path is None:
+        """Report when the certificate and its CA expire, and what is wrong with the files."""
+        if self.files is None:
             return
+        now = datetime.fromtimestamp(self._wall_ms() / 1000, UTC)
         if self.expires_at is not None:
-            now = datetime.fromtimestamp(self._wall_ms() / 1000, UTC)
-            is_renewed = (_expiry(path) or self.expires_at) > self.expires_at
-            remedy = "Restart the node: the file has a newer one." if is_renewed else ""
-            yield expiry_finding(str(path), self.expires_at, now, remedy)
+            yield expiry_finding(str(self._config.tls.certificate), self.expires_at, now)
+        if (issuer := self.files.value.issuer) and issuer.not_after - now <= EXPIRY_WARNING:
+            remedy = "Replace it: cluster certs rotate-ca"
+            yield replace(expiry_finding("its CA", issuer.not_after, now), remedy=remedy)
+        if self.files.problem is not None:
+            remedy = "The node uses the previous files. Fix these before it restarts."
+            yield Finding("certificate", "problem", self.files.problem, remedy)
+            return
         try:
             for problem in credential_problems(self._config):
                 # Only a warning: peers may trust more CAs than this node does.
-                yield Finding(
-                    "certificate", "warning", problem, "See docs/guides/operations.md, TLS."
-                )
+                yield Finding("certificate", "warning", problem, "See docs/guides/tls.md.")
         except CertificateError as error:
             yield Finding("certificate", "problem", str(error), "The node would not start again.")
 
@@ -72,19 +80,10 @@ def credential_problems(config: NodeConfig) -> Iterator[str]:
         yield from certificate_problems(*files, node=config.node.name, has_peers=has_peers)
 
 
-def _expiry(certificate: Path) -> datetime | None:
-    """Return the expiry time, or None if only OpenSSL can parse the file, which suffices to
-    serve."""
-    try:
-        return read_info(certificate).not_after
-    except CertificateError:
-        return None
-
-
-def expiry_finding(what: str, expires_at: datetime, now: datetime, remedy: str = "") -> Finding:
+def expiry_finding(what: str, expires_at: datetime, now: datetime) -> Finding:
     """Return a finding about a certificate's remaining lifetime."""
     left = expires_at - now
     level: Level = "ok" if left > EXPIRY_WARNING else "warning" if left > timedelta() else "problem"
     detail = f"{what} expires in {left.days} days" if left > timedelta() else f"{what} has expired"
-    remedy = remedy or "Issue a new one: cluster certs issue"
+    remedy = "Renew it: cluster certs renew"
     return Finding("certificate", level, detail, "" if level == "ok" else remedy)

@@ -4,11 +4,12 @@ The cipher suites are OpenSSL's defaults for TLS 1.3 and are not configurable.
 """
 
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from cluster.security.identity import CertificateError, Kind
+from cluster.security.identity import CertificateError, Kind, key_id_of
+from cluster.security.reloading import Reloader, ReloadingContext
 
 # A TLS port responds to plaintext with an unencrypted alert, which starts with this byte.
 ALERT: Final = 0x15  # RFC 8446, section 5.1
@@ -21,6 +22,8 @@ class Subject:
 
     name: str
     kind: str
+    key_id: str = ""
+    authority: str = ""  # the key id of the trusted CA that its chain leads to
 
     @property
     def is_node(self) -> bool:
@@ -47,8 +50,20 @@ def client_context(
 
     Nodes dial each other with the peer's node name as the host name, which is among the DNS names
     of every node certificate.
+
+    A client that uses the context loads changed files when it next connects, unless you modify the
+    context.
     """
-    return _load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ca, certificate, key)
+    paths = [Path(each).absolute() if each else None for each in (certificate, key)]
+    ca = Path(ca).absolute()
+
+    def load(_: object) -> ssl.SSLContext:
+        return _load(ReloadingContext(ssl.PROTOCOL_TLS_CLIENT), ca, *paths)
+
+    files = Reloader([ca, *filter(None, paths)], load)
+    assert isinstance(files.value, ReloadingContext)
+    files.value.source = files.current
+    return files.value
 
 
 def subject_of(peer_certificate: dict[str, Any] | None) -> Subject | None:
@@ -57,6 +72,24 @@ def subject_of(peer_certificate: dict[str, Any] | None) -> Subject | None:
         return None
     fields = {name: value for part in peer_certificate["subject"] for name, value in part}
     return Subject(name=fields.get("commonName", ""), kind=fields.get("organizationalUnitName", ""))
+
+
+def identify(tls: ssl.SSLObject) -> Subject | None:
+    """Return the subject of the other side of a completed handshake, with its key ids."""
+    if (subject := subject_of(tls.getpeercert())) is None:
+        return None
+    chain = peer_chain(tls, "get_verified_chain")
+    return replace(subject, key_id=key_id_of(chain[0]), authority=key_id_of(chain[-1]))
+
+
+def peer_chain(tls: ssl.SSLObject, method: str) -> list[bytes]:
+    """Return the result of `get_verified_chain` or `get_unverified_chain`, in DER."""
+    # The public methods exist from Python 3.13; 3.11 and 3.12 have only the private ones.
+    source: Any = tls if hasattr(tls, method) else getattr(tls, "_sslobj", None)
+    return [
+        each if isinstance(each, bytes) else ssl.PEM_cert_to_DER_cert(each.public_bytes())
+        for each in getattr(source, method)() or ()
+    ]
 
 
 def _load(
@@ -70,7 +103,8 @@ def _load(
     try:
         context.load_verify_locations(cafile=ca)
     except ssl.SSLError as error:
-        raise CertificateError(ca, f"holds no certificate in PEM ({error.reason})") from None
+        reason = error.reason or "one is incomplete"
+        raise CertificateError(ca, f"holds no certificate in PEM ({reason})") from None
     if certificate is None:
         return context
     _readable(certificate)
@@ -80,7 +114,8 @@ def _load(
     try:
         context.load_cert_chain(certificate, key, password=_refuse_password)
     except ssl.SSLError as error:
-        raise CertificateError(certificate, f"cannot be used with {key} ({error.reason})") from None
+        reason = error.reason or "one of them is incomplete or not PEM"
+        raise CertificateError(certificate, f"cannot be used with {key} ({reason})") from None
     except _EncryptedKeyError:
         raise CertificateError(key, "is encrypted; use a key without a passphrase") from None
     return context

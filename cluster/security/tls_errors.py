@@ -5,9 +5,9 @@ our clients and peers recognize (`tls.ALERT`), or an error page if it speaks HTT
 """
 
 import ssl
-from typing import Any, Final
+from typing import Final
 
-from cluster.security.tls import ALERT, SPEAKS_TLS
+from cluster.security.tls import ALERT, SPEAKS_TLS, peer_chain
 
 HOSTS_SHOWN_MAX: Final = 10
 
@@ -56,16 +56,10 @@ def _presented_hosts(tls: ssl.SSLObject) -> str:
 
     from cluster.security.certs import PARSE_ERRORS, hosts_of
 
-    # The public method exists from Python 3.13; 3.11 and 3.12 have only the private one.
-    source: Any = tls if hasattr(tls, "get_unverified_chain") else getattr(tls, "_sslobj", None)
-    chain = source.get_unverified_chain() or ()
-    if not chain:
+    if not (chain := peer_chain(tls, "get_unverified_chain")):
         return ""
-    leaf = chain[0]
-    if not isinstance(leaf, bytes):
-        leaf = ssl.PEM_cert_to_DER_cert(leaf.public_bytes())
     try:
-        hosts = hosts_of(x509.load_der_x509_certificate(leaf))
+        hosts = hosts_of(x509.load_der_x509_certificate(chain[0]))
     except PARSE_ERRORS:
         return ""
     shown = ", ".join(repr(host) for host in hosts[:HOSTS_SHOWN_MAX])

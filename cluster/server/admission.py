@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgpack
 
-from cluster.access import lease_permissions, secrets, tickets
+from cluster.access import lease_permissions, revocations, secrets, tickets
 from cluster.access import state as access_state
 from cluster.access.grants import ADMIN, Grant, Need, first_missing, union
 from cluster.access.permissions import needs_of
 from cluster.errors import Forbidden, Unauthorized
 from cluster.requests import REQUESTS
+from cluster.security.tls import Subject
 from cluster.server.context import ReadContext
 from cluster.server.node import ServedNode
 
@@ -53,24 +54,29 @@ class Credentials(NamedTuple):
     # Set by `Admission.verify`: the subject, the roles and the expiry of a valid JWT.
     jwt: tuple[str, tuple[str, ...], int] | None = None
     secret: secrets.TokenCredentials | None = None  # in place of `token`, for a ticket's requester
+    key_id: str = ""  # of its certificate
 
     @classmethod
-    def of(cls, certificate: str | None, details: dict[str, Any]) -> Credentials:
+    def of(cls, subject: Subject | None, details: dict[str, Any]) -> Credentials:
         """Read the credentials from the fields of a client's greeting."""
         token = details.get("token")
-        is_text = isinstance(token, str)
-        return cls(certificate, token if is_text else None, bool(details.get("for_others")))
+        token = token if isinstance(token, str) else None
+        name, key_id = (subject.name, subject.key_id) if subject else (None, "")
+        return cls(name, token, bool(details.get("for_others")), key_id=key_id)
 
     def pack(self) -> bytes:
         """Encode what a ticket stores about its requester, which excludes the token itself."""
         secret = secrets.parse_token(self.token or "")
-        return bytes(msgpack.packb([self.certificate, self.for_others, self.jwt, secret]))
+        return bytes(
+            msgpack.packb([self.certificate, self.for_others, self.jwt, secret, self.key_id])
+        )
 
     @classmethod
     def unpack(cls, packed: bytes) -> Credentials:
         """Decode the result of `pack`."""
-        certificate, for_others, jwt, secret = msgpack.unpackb(packed, use_list=False)
-        return cls(certificate, None, for_others, jwt, secret and secrets.TokenCredentials(*secret))
+        certificate, for_others, jwt, secret, *key_id = msgpack.unpackb(packed, use_list=False)
+        secret = secret and secrets.TokenCredentials(*secret)
+        return cls(certificate, None, for_others, jwt, secret, *key_id)
 
 
 class Client(Protocol):
@@ -95,6 +101,11 @@ def whoami(client: Client) -> dict[str, Any]:
 def certificate_role(context: ReadContext) -> dict[str, Any]:
     """`certificate_role.show`: return the role of certificates without an entry of their own."""
     return access_state.describe_certificate_role(context.machine.connection)
+
+
+def revoked_certificates(context: ReadContext, after: str | None = None) -> list[dict[str, Any]]:
+    """`certificate.revoked`: return a page of the revoked certificates."""
+    return revocations.page(context.machine.connection, after or "")
 
 
 class Admission:
@@ -130,8 +141,14 @@ class Admission:
         jwt = await self._provider.authenticate(token, self._current_state().roles)
         return credentials._replace(jwt=jwt)
 
+    def is_revoked(self, credentials: Credentials) -> bool:
+        """Return whether the client's certificate is revoked, which no token makes up for."""
+        return revocations.is_revoked(self._node.machine.connection, credentials.key_id)
+
     def rights(self, credentials: Credentials) -> Rights | None:
         """Return the rights for these credentials, or None if they are not accepted."""
+        if self.is_revoked(credentials):
+            return None
         snapshot, name = self._current_state(), credentials.certificate
         if credentials.jwt is not None:
             subject, roles, until_s = credentials.jwt
@@ -181,6 +198,8 @@ class Admission:
             credentials.token is not None or not credentials.for_others
         ):  # a gateway's health check is not audited
             self._node.report_refusal(credentials.certificate or ANONYMOUS, None)
+        if self.is_revoked(credentials):
+            return Unauthorized(f'the certificate "{credentials.certificate}" is revoked')
         if credentials.token is not None:
             return Unauthorized("the token is unknown, expired or revoked")
         if credentials.certificate is not None and not credentials.for_others:

@@ -52,7 +52,7 @@ class Handshake:
             self._counters.add("stranger_greeting")
             raise violation.error from None
         details = protocol.client_details(greeting)
-        credentials = Credentials.of(session.peer.name, details)
+        credentials = Credentials.of(session.peer.subject, details)
         # A proxy passes on the requests of clients that may not split them.
         caller.reads_leases = bool(details.get("reads_leases"))
         caller.splits_outcomes = bool(details.get("splits_outcomes")) and not credentials.for_others
@@ -93,6 +93,8 @@ class Handshake:
 
     async def _authenticate_again(self, credentials: Credentials) -> Rights | None:
         """Catch up before refusing a client: this node may not have applied its token yet."""
+        if self._admission.is_revoked(credentials):
+            return None
         if credentials.token is None:
             may_be_new = credentials.certificate is not None and not credentials.for_others
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -188,9 +188,18 @@ class Server:
     def _review_rights(self) -> None:
         """Disconnect the clients whose rights were changed by the entries just applied."""
         for caller in self.admission.clients_with_changed_rights(self.connections):
-            if not caller.is_leaving:
-                caller.leave()
-                self._start_task(_disconnect, caller)
+            self._dismiss(caller)
+
+    def disconnect_clients_of(self, authorities: Container[str]) -> None:
+        """Disconnect the clients whose certificates are from the CAs with these key ids."""
+        for caller in self.connections:
+            if (subject := caller.session.peer.subject) and subject.authority in authorities:
+                self._dismiss(caller)
+
+    def _dismiss(self, caller: Caller) -> None:
+        if not caller.is_leaving:
+            caller.leave()
+            self._start_task(_disconnect, caller)
 
 
 async def _disconnect(caller: Caller) -> None:

@@ -49,6 +49,7 @@ nav:
       - guides/operations.md
       - guides/restore.md
       - guides/access.md
+      - guides/tls.md
       - guides/identity-providers.md
       - guides/browsers.md
       - guides/http-proxy.md

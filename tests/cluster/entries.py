@@ -81,6 +81,7 @@ TABLES = (
     "access_tokens",
     "access_roles",
     "access_certificate_role",
+    "access_revocations",
     "access_tickets",
     "endpoints",
     "deliveries",

@@ -183,6 +183,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "role.set": ["spare", GRANTS],
     "role.remove": ["spare"],
     "certificate_role.set": ["reader"],
+    "certificate.revoke": ["ann", "5e" * 32],
     "member.add": ["b", Id.ADDRESS, "why"],
     "member.promote": ["b"],
     "member.remove": ["b", ["solo", "b"]],

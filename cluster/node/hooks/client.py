@@ -25,7 +25,7 @@ from cluster.client.options import ClientOptions
 from cluster.client.portal import Portal
 from cluster.client.publishing import Meta
 from cluster.net.network import Dialer, Network, Session, TcpNetwork
-from cluster.security.tls import client_context
+from cluster.security.reloading import ReloadingContext
 from hooks.ports import ClientFactory, Origin
 from hooks.registry import ClientUnavailable
 
@@ -48,7 +48,12 @@ def factory(config: NodeConfig, token: str) -> ClientFactory:
 
 def open_clients(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> HostClients:
     """Create the clients of a handler host. They connect on first use."""
-    tls = None if arguments["tls"] is None else client_context(*map(Path, arguments["tls"]))
+    tls = None
+    if arguments["tls"] is not None:
+        from cluster.security.node_files import watch_node_files  # slow to import
+
+        files = watch_node_files(arguments["node"], *map(Path, arguments["tls"]))
+        tls = ReloadingContext.following(lambda: files.current().client)
     endpoint = (arguments["host"], arguments["port"])
     return HostClients(nursery, arguments["node"], endpoint, tls, arguments["token"])
 

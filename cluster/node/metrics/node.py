@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from datetime import datetime
 
 import apsw
 
@@ -13,6 +12,7 @@ from cluster.node.gateway import GatewaySupervisor
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.node.replica import Replica
 from cluster.raft.transport import Transport
+from cluster.security.credentials import Credentials
 from cluster.server import Server
 from cluster.server.counters import LIMIT
 from cluster.storage.disk_space import DiskSpace
@@ -114,11 +114,15 @@ def publish_gateway(metrics: NodeMetrics, gateway: GatewaySupervisor | None) -> 
     sample("tremula_gateway_faults_total", lambda: {(): gateway.faults} if gateway else {})
 
 
-def publish_identity(metrics: NodeMetrics, certificate_expiry: datetime | None) -> None:
+def publish_identity(metrics: NodeMetrics, credentials: Credentials) -> None:
     metrics.sample("tremula_build_info", lambda: {(VERSION,): 1})
     metrics.sample(
         "tremula_certificate_ends_seconds",
-        lambda: {} if certificate_expiry is None else {(): certificate_expiry.timestamp()},
+        lambda: {(): at.timestamp()} if (at := credentials.expires_at) else {},
+    )
+    metrics.sample(
+        "tremula_certificate_reload_failing",
+        lambda: {(): files.problem is not None} if (files := credentials.files) else {},
     )
 
 

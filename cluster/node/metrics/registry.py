@@ -254,6 +254,9 @@ SAMPLED: Mapping[str, Sampled] = {
     "tremula_certificate_ends_seconds": Sampled(
         "Unix time at which the node's certificate expires. Absent without TLS."
     ),
+    "tremula_certificate_reload_failing": Sampled(
+        "1 while the node cannot use its changed TLS files and keeps the previous ones."
+    ),
     "tremula_connections": Sampled("Open connections, by port.", ("port",)),
     "tremula_client_port_total": Sampled(
         "Events on the client port: timeouts, violations (of the protocol), faults (bugs in "

@@ -7,6 +7,8 @@ from typing_extensions import TypedDict
 from cluster.requests.types.base import Count, Doc, Time
 
 Grants = Annotated[list[str], Doc("Grants such as `observe` or `keys.read:orders/`.")]
+KeyId = Annotated[str, Doc("The SHA-256 of a certificate's public key, in lower-case hexadecimal.")]
+AfterKeyId = Annotated[str, Doc("The last `key_id` of the previous page.")]
 Lifetime = Annotated[Count, Doc("The time from now until it expires, or 0 for never.")]
 Secret = Annotated[str | None, Doc("The token, shown only once. Null for a certificate.")]
 TicketLifetime = Annotated[Count, Doc("Ten minutes by default, and at most one hour.")]
@@ -67,3 +69,40 @@ class CertificateRole(TypedDict):
 
     role: str
     is_admin: bool
+
+
+class Revocation(TypedDict):
+    """A revoked certificate."""
+
+    key_id: KeyId
+    name: str
+    revoked_by: str | None
+    revoked_ms: Time
+
+
+class Certificate(TypedDict):
+    """A certificate that a node has loaded."""
+
+    name: str
+    serial: Annotated[str, Doc("The serial number in hexadecimal.")]
+    key_id: KeyId
+    expires_ms: Time
+
+
+class ClientCertificate(TypedDict):
+    """The certificate of a connected client."""
+
+    name: str
+    key_id: KeyId
+    issuer: Annotated[str, Doc("The key id of its CA.")]
+
+
+class CertificateStatus(TypedDict):
+    """The certificates in use at one node. Without TLS there are none."""
+
+    node: str
+    certificate: Certificate | None
+    issuer: Annotated[str | None, Doc("The key id of the CA of the node's certificate.")]
+    authorities: Annotated[list[Certificate], Doc("The CAs that the node trusts.")]
+    problem: Annotated[str | None, Doc("Why the node has not loaded the files on its disk.")]
+    clients: Annotated[list[ClientCertificate], Doc("At most 1,000 different ones.")]

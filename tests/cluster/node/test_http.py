@@ -48,8 +48,8 @@ async def _serving(tls: ssl.SSLContext | None = None) -> AsyncIterator[Server]:
     async with trio.open_nursery() as nursery:
         metrics = NodeMetrics()
         server = Server(0, metrics)
-        has_tls = tls is not None
-        pages = HttpPages(metrics, live=lambda: None, ready=lambda: server.problem, has_tls=has_tls)
+        refusal = None if tls is None else lambda subject: None
+        pages = HttpPages(metrics, live=lambda: None, ready=lambda: server.problem, refusal=refusal)
         network = TcpNetwork(nursery)
         listener = await network.serve("127.0.0.1", 0, tls, pages.serve, nursery)
         server.port = listener.port

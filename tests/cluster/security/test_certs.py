@@ -151,8 +151,8 @@ def test_errors_name_the_unusable_file(tmp_path: Path) -> None:
 
 
 def test_invalid_host_and_missing_ca_are_explained(tmp_path: Path) -> None:
-    """`certs issue` explains why a host is invalid and how to create a missing CA."""
-    with pytest.raises(CertificateError, match="cluster certs init"):
+    """`certs issue` explains why a host is invalid and never suggests a second CA."""
+    with pytest.raises(CertificateError, match="existing CA with --dir"):
         certs.issue(tmp_path, "a", kind=Kind.NODE, hosts=(), days=1, now=NOW)
     _authority(tmp_path)
     for host, reason in (("a b", "has ' ' in it"), ("", "expected a host"), ("1.2.3.4.5", "IPv4")):

@@ -57,15 +57,22 @@ def test_node_warns_before_its_certificate_expires(node: Node) -> None:
     found = [node.findings_on(day)[0] for day in (1, 80, 101)]
     assert [finding.level for finding in found] == ["ok", "warning", "problem"]
     assert "a.crt expires in 19 days" in found[1].detail
-    assert "certs issue" in found[1].remedy
+    assert "certs renew" in found[1].remedy
 
 
-def test_renewed_certificate_requires_a_restart(node: Node, tmp_path: Path) -> None:
-    """After the certificate files are replaced, the finding says to restart the node."""
+def test_findings_follow_a_reload(node: Node, tmp_path: Path) -> None:
+    """After the files are replaced and reloaded, the new expiry counts."""
     for name in ("a.crt", "a.key"):
         (tmp_path / name).unlink()
     _issue(tmp_path, 800)
-    assert node.findings_on(80)[0].remedy.startswith("Restart the node")
+    assert node.credentials.files is not None
+    node.credentials.files.current()
+    assert [finding.level for finding in node.findings_on(80)] == ["ok"]
+
+
+def test_node_warns_before_its_ca_expires(node: Node) -> None:
+    """A renewal does not help then."""
+    assert "rotate-ca" in node.findings_on(certs.CA_DAYS - 5)[1].remedy
 
 
 def test_missing_key_file_is_reported_before_a_restart(node: Node, tmp_path: Path) -> None:
