@@ -31,7 +31,7 @@ from hooks.limits import DEFAULT_LIMITS, PROBLEM_BYTES_MAX, HookLimits
 from hooks.ports import ClusterPort, Spawn
 from hooks.replicated import registrations
 from hooks.templates.store import KEY, MEMBERS, PREFIX, Query, RenderError, Store, TooMuchData, View
-from pubsub import groups
+from pubsub import groups, history
 from pubsub.encoding import shorten
 
 ReportProblem = Callable[[str, str | None], None]
@@ -130,6 +130,7 @@ class FileRunner(Runner):
     ) -> None:
         """Render at startup. A new handler gets events only once its group exists, so it is
         rendered again then."""
+        await self._wait_until(self._may_render)
         settings = FileSettings.of(handler.settings)
         if settings.template or settings.commands():
             # A restarted node may be behind its file. It must not roll that back and reload.
@@ -142,11 +143,17 @@ class FileRunner(Runner):
             is_new = not self._has_group(handler)
             await self._update(handler)
             if is_new:
-                await self._wait_for_group(handler)
+                await self._wait_until(partial(self._has_group, handler))
                 await self._update(handler)
 
-    async def _wait_for_group(self, handler: HandlerDefinition) -> None:
-        while not self._has_group(handler):
+    def _may_render(self) -> bool:
+        """Return whether the cluster is not paused. A joining node knows once it has a state."""
+        port = self._port
+        is_joining = not port.revision and port.node not in dict(port.members())
+        return not (is_joining or history.is_paused(port.connection))
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
             applied = trio.Event()
             unwatch = self._port.watch_applied(applied.set)
             try:

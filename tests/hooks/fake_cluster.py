@@ -18,7 +18,7 @@ from hooks.replicated import completion, handler_groups, registrations, settings
 from hooks.replicated.trigger import trigger
 from hooks.webhooks import attempt_log, failure_state
 from hooks.webhooks import state as webhook_state
-from pubsub import events, groups, log, retention
+from pubsub import events, groups, history, log, retention
 from pubsub.apply import Apply
 from pubsub.consumer_groups import dead_letters, replays
 from pubsub.consumer_groups.failures import REPORTED_SINCE
@@ -38,6 +38,7 @@ class FakeCluster:
         self.connection = apsw.Connection(":memory:")
         for schema in (
             log.SCHEMA,
+            history.SCHEMA,
             groups.SCHEMA,
             retention.SCHEMA,
             registrations.SCHEMA,

@@ -61,6 +61,9 @@ class FakeLog:
     def first_revision(self) -> int:
         return log.first_revision(self.connection)
 
+    def count_after(self, revision: int) -> int:
+        return max(0, self.revision - revision)
+
     def columns(self, from_revision: int, events_max: int, bytes_max: int) -> Columns | None:
         return log.columns(self.connection, from_revision, events_max, bytes_max)
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pubsub import log
+from pubsub import history, log
 from pubsub.events import Event
 from pubsub.index import event_index, event_merge, event_query, event_terms
 from pubsub.index.event_merge import Merger
@@ -50,7 +50,7 @@ class IndexedLog:
 
     def __init__(self, first_revision: int = 1) -> None:
         self.state = apsw.Connection(":memory:")
-        self.state.execute(log.SCHEMA)
+        self.state.execute(log.SCHEMA + history.SCHEMA)
         self.following = first_revision
         self.log_index = 0
         self.everything: list[Event] = []
