@@ -42,6 +42,7 @@ IO_MODULES = {
     "cluster/server": "caller connection fetching handshake reads replies server streams",
     "cluster/space": "defrag scans",
     "cluster/storage": "datadir disk_space housekeeping indexing storage",
+    "cluster/support": "report",
     "cluster/tracing": "sdk",
     "cluster/transfer": "importer progress",
     "cluster/vetoes": "gate node_rules ordering rule_calls",

@@ -59,6 +59,7 @@ class _Commands(LazyGroup):
         "role": ("tokens", "Manage roles, which are named sets of grants."),
         "certs": ("certs", "Create, renew and revoke TLS certificates."),
         "doctor": ("doctor", "Diagnose problems with the installation and the cluster."),
+        "support-bundle": ("support_bundle", "Collect diagnostics of all nodes, without secrets."),
         "bench": ("bench", "Measure throughput and latency."),
     }
 

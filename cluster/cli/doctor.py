@@ -42,7 +42,7 @@ async def _doctor(
     nodes = await probe_all(cli)
     findings += cluster_findings(nodes, await request_all(cli, "doctor.node"))
     if find_lost_quorum(nodes) is None:
-        findings += await _handlers(cli)
+        findings += await check_handlers(cli)
     if deep:
         findings += [
             _scan(node["endpoint"], response)
@@ -74,7 +74,7 @@ def _certificate(cli: Cli) -> Iterator[Finding]:
         yield Finding("certificate", "problem", str(error))
 
 
-async def _handlers(cli: Cli) -> list[Finding]:
+async def check_handlers(cli: Cli) -> list[Finding]:
     """Check the handlers, as reported by the first node that responds."""
     try:
         async with cli.client(timeout_s=min(PROBE_TIMEOUT_S, cli.timeout_s)) as client:

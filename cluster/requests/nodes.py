@@ -120,6 +120,11 @@ def backup_resume() -> bool:
     """Resume a cluster that was restored paused. Return whether it was paused."""
 
 
+@Request("support.report", ACTION, "cluster.support.report:report", "admin", BOUNDED, is_local=True)
+def support_report() -> t.SupportReport:
+    """Return the configuration, findings and metrics of this node, without secrets."""
+
+
 @Request("clock.correct", INTERNAL, "pubsub.wall_clock:correct", "", BOUNDED, since=4)
 def clock_correct(offset_ms: int) -> Time:
     """Correct the cluster's wall clock, and return its previous time."""

@@ -1,6 +1,6 @@
 """Types of the requests for nodes and membership."""
 
-from typing import Annotated, Literal, NamedTuple, NotRequired
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired
 
 from typing_extensions import TypedDict
 
@@ -110,6 +110,15 @@ class DescribedFinding(Finding):
     """The result of one health check, with its runbook."""
 
     runbook: Annotated[str, Doc("The path of the manual's page about this check.")]
+
+
+class SupportReport(TypedDict):
+    """A node's part of a support bundle."""
+
+    config: Annotated[dict[str, Any], Doc("Its configuration in effect. The layout may change.")]
+    findings: list[Finding]
+    metrics: Annotated[str, Doc("In the text format of Prometheus.")]
+    system: dict[str, Any]
 
 
 class ScanResult(TypedDict):

@@ -20,6 +20,7 @@ AUDIT_EXCEPTIONS = {
     "webhook.resend": "audited by the events that it emits",
     "webhook.recover": "audited by the events that it emits",
     "hooks.test": "changes nothing; commands that it runs are counted",
+    "support.report": "changes nothing, and must work without a quorum; the node logs it",
     "doctor.scan": "changes nothing",
     "defrag.start": "reported by the node that it concerns",
     "hook.trigger": "audited by the event that it emits",
