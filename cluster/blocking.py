@@ -5,7 +5,8 @@ Production uses a worker thread. The simulator runs the work on the loop itself,
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Final, Protocol, TypeVar, TypeVarTuple, Unpack
 
 import trio
@@ -29,3 +30,26 @@ class Blocking(Protocol):
 async def in_thread(function: Callable[[Unpack[Arguments]], T], *arguments: *Arguments) -> T:
     """Run `function` in a worker thread. Wait for it even if the caller is cancelled."""
     return await trio.to_thread.run_sync(function, *arguments, limiter=_threads)
+
+
+@asynccontextmanager
+async def cancellation_check() -> AsyncIterator[Callable[[], None]]:
+    """Yield a function for blocking work to call. It raises InterruptedError once the block is
+    cancelled. Unlike trio's own check, it also works on the simulator's event loop."""
+    is_cancelled = False
+
+    async def watch() -> None:
+        nonlocal is_cancelled
+        try:
+            await trio.sleep_forever()
+        finally:
+            is_cancelled = True
+
+    def check() -> None:
+        if is_cancelled:
+            raise InterruptedError
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        yield check
+        nursery.cancel_scope.cancel()

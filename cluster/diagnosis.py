@@ -6,7 +6,7 @@ requests itself.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -18,7 +18,7 @@ from hooks.configuration.terms import Scope
 
 CLOCK_SKEW_MS_MAX = 2_000
 LAG_ENTRIES_MAX = 10_000
-LOCAL_CHECKS = ("descriptors", "gateway", "log", "node", "permissions", "quorum")
+LOCAL_CHECKS = ("certificate", "descriptors", "gateway", "log", "node", "permissions", "quorum")
 """The checks whose remedies work without a quorum."""
 _RECOVERY = (
     "Start or reconnect the missing voters. Only if their data is lost for good, stop all nodes "
@@ -26,8 +26,13 @@ _RECOVERY = (
 )
 
 
-def cluster_findings(nodes: list[dict[str, Any]], own: list[Any]) -> list[Finding]:
-    """Return the findings for the nodes' statuses and their responses to `doctor.node`."""
+def cluster_findings(
+    nodes: list[dict[str, Any]], own: list[Any], more: Iterable[Finding] = ()
+) -> list[Finding]:
+    """Return the findings for the nodes' statuses and their responses to `doctor.node`, and `more`.
+
+    Without a quorum, the remedies that need one are left out.
+    """
     lost = find_lost_quorum(nodes)
     if lost is not None:  # a node that is no member suggests adding it
         nodes = [
@@ -37,6 +42,7 @@ def cluster_findings(nodes: list[dict[str, Any]], own: list[Any]) -> list[Findin
     findings = [*agreement_findings(nodes)]
     for node, response in zip(nodes, own, strict=True):
         findings += own_findings(node, response)
+    findings += more
     if lost is None:
         return findings
     others = [f if f.check in LOCAL_CHECKS else replace(f, remedy="") for f in findings]

@@ -39,9 +39,11 @@ IO_MODULES = {
     "cluster/members": "peering",
     "cluster/raft": "dialer engine transport wal_tail",
     "cluster/schedules": "file_sync",
-    "cluster/server": "caller connection fetching handshake reads replies server streams",
+    "cluster/server": (
+        "caller connection fetching handshake membership reads replies server streams"
+    ),
     "cluster/space": "defrag scans",
-    "cluster/storage": "datadir disk_space housekeeping indexing storage",
+    "cluster/storage": "datadir disk_space housekeeping indexing large_files storage",
     "cluster/support": "report",
     "cluster/tracing": "sdk",
     "cluster/transfer": "importer progress",

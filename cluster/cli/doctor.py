@@ -26,6 +26,8 @@ from cluster.security.certs import read_info
 from cluster.security.credentials import expiry_finding
 from cluster.security.identity import CertificateError
 
+SCAN_TIMEOUT_MS = 3_600_000  # a scan takes seconds per gigabyte
+
 
 def register(app: typer.Typer) -> None:
     client_command(app, "doctor")(_doctor)
@@ -40,14 +42,13 @@ async def _doctor(
     """Diagnose problems with the installation and the cluster. Exits with 1 if any is found."""
     findings = [*check_installation(), *_certificate(cli), *permission_findings(cli.secret_files)]
     nodes = await probe_all(cli)
-    findings += cluster_findings(nodes, await request_all(cli, "doctor.node"))
-    if find_lost_quorum(nodes) is None:
-        findings += await check_handlers(cli)
+    own = await request_all(cli, "doctor.node")
+    more = [] if find_lost_quorum(nodes) else await check_handlers(cli)
     if deep:
-        findings += [
-            _scan(node["endpoint"], response)
-            for node, response in zip(nodes, await request_all(cli, "doctor.scan"), strict=True)
-        ]
+        with cli.out.progress("scanning"):
+            scans = await request_all(cli, "doctor.scan", timeout_ms=SCAN_TIMEOUT_MS)
+        more += [_scan(node["endpoint"], scan) for node, scan in zip(nodes, scans, strict=True)]
+    findings += cluster_findings(nodes, own, more)
     cli.out.show({"findings": [*map(describe_finding, findings)]}, lambda: _show(cli.out, findings))
     if any(finding.level == "problem" for finding in findings):
         raise typer.Exit(1)

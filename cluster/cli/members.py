@@ -55,8 +55,13 @@ def register(app: typer.Typer) -> None:
     app.add_typer(leader, name="leader")
 
 
-async def request_all(cli: Cli, request: str, args: Sequence[Any] = ()) -> list[Any]:
-    """Send a request to all endpoints at once. Return each response, or its TremulaError."""
+async def request_all(
+    cli: Cli, request: str, args: Sequence[Any] = (), *, timeout_ms: int | None = None
+) -> list[Any]:
+    """Send a request to all endpoints at once. Return each response, or its TremulaError.
+
+    `timeout_ms` is for a long request. A node must still respond to a ping promptly.
+    """
     found: dict[Endpoint, Any] = {}
 
     async def query(endpoint: Endpoint) -> None:
@@ -64,7 +69,9 @@ async def request_all(cli: Cli, request: str, args: Sequence[Any] = ()) -> list[
             async with cli.client(
                 [endpoint], timeout_s=min(PROBE_TIMEOUT_S, cli.timeout_s)
             ) as client:
-                found[endpoint] = await client.request(request, args)
+                if timeout_ms is not None:
+                    await client.request("ping")
+                found[endpoint] = await client.request(request, args, timeout_ms=timeout_ms)
         except TremulaError as error:
             found[endpoint] = error
 

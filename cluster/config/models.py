@@ -180,7 +180,12 @@ class RaftSection:
         50_000,
         "Compact the log above this many entries. A node that lags further receives a snapshot.",
     )
-    log_bytes_max: int = setting(integer(4 << 20, None), 32 << 20, "Compact the log above this.")
+    log_bytes_max: int = setting(
+        integer(4 << 20, None),
+        32 << 20,
+        "Compact the log above this. For a node that is catching up, the leader keeps up to 4 times"
+        " both limits in memory, or up to 32 times if that is less than an eighth of the state.",
+    )
     snapshot_chunk_bytes: int = setting(
         integer(16 << 10, 4 << 20), 256 << 10, "The chunk size for sending a snapshot."
     )

@@ -13,7 +13,7 @@ from cluster.raft.log import LOCKED, StorageFailed
 
 RECOVERY_ADVICE = (
     "Stop this node, move its data directory away, remove the node from the cluster and add it "
-    "again; it then gets the state from its peers."
+    "again with `cluster member replace`; it then gets the state from its peers."
 )
 
 

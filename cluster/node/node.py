@@ -334,6 +334,7 @@ class Node:
             log_bytes_max=raft.log_bytes_max,
             on_compacted=self._report_compaction,
             disk_bytes_max=self.disk_space.log_bytes_max,
+            state_bytes=lambda: self.disk_space.state_bytes,
         )
 
     def _make_reporting(self, core: Core, storage: Storage, index: EventIndex) -> NodeReporter:

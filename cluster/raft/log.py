@@ -39,7 +39,7 @@ class ForgottenEntries(Exception):
         super().__init__(
             f"the Raft log ends at index {last}, and this node had acknowledged {acknowledged}: an "
             "older copy was restored, or the disk lost what it had confirmed. Move the data "
-            "directory away, remove the node and add it again"
+            "directory away, remove the node and add it again with `cluster member replace`"
         )
         self.acknowledged = acknowledged
         self.last = last

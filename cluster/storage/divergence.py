@@ -24,8 +24,8 @@ class Diverged(Exception):
     def __init__(self, index: int, peers: Sequence[str]) -> None:
         super().__init__(
             f"the state of this node differs from that of {', '.join(peers)} at log index {index}: "
-            "stop it, move its data directory away, remove the node and add it again; please "
-            "report it, with the directory"
+            "stop it, move its data directory away, remove the node and add it again with "
+            "`cluster member replace`; please report it, with the directory"
         )
         self.index = index
         self.peers = tuple(peers)

@@ -16,6 +16,10 @@ from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.storage import Storage
 
 CHECKPOINT_EVERY_S = 1.0
+LARGE_STATE_SHARE, LARGE_STATE_TIMES_MAX = 8, 32
+"""Sending a large state takes long, so the log may meanwhile grow to this fraction (1/n) of it, but
+to at most this multiple of its limits. Otherwise the peer would need one snapshot after another."""
+SWEEP_BACKLOG_EVERY_S = 0.003  # no checkpoint runs during a sweep, so a long one has to hurry
 SWEEP_ROWS = 500
 SWEEP_EVERY_S = 0.03
 NEEDED_TIMES_MAX = 4
@@ -36,6 +40,7 @@ class Housekeeping:
         log_bytes_max: int,
         on_compacted: Callable[[int, int], None] = lambda index, term: None,
         disk_bytes_max: Callable[[], float] = lambda: inf,
+        state_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         """`on_compacted` receives the index and term up to which the log was compacted.
 
@@ -49,6 +54,7 @@ class Housekeeping:
         self._bytes_max = log_bytes_max
         self._on_compacted = on_compacted
         self._disk_bytes_max = disk_bytes_max
+        self._state_bytes = state_bytes
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -69,15 +75,17 @@ class Housekeeping:
         index = min(durable, log.persisted_index)
         # keep half of the limit, so that a peer needs no snapshot after a short absence
         index = min(index, log.index_before(self._entries_max // 2, bound_bytes // 2))
-        entries_max, bytes_max = (
-            NEEDED_TIMES_MAX * bound for bound in (self._entries_max, bound_bytes)
-        )
-        if len(log) <= entries_max and log.kept_bytes <= bytes_max:
+        times = max(len(log) / self._entries_max, log.kept_bytes / max(bound_bytes, 1))
+        for_state = self._state_bytes() / LARGE_STATE_SHARE / self._bytes_max
+        if times <= max(NEEDED_TIMES_MAX, min(for_state, LARGE_STATE_TIMES_MAX)):
             index = min(index, self._needed_index())
+        # Freeing the entries holds the event loop, so a very long log is cut in several rounds.
+        index = min(index, log.first.index + NEEDED_TIMES_MAX * self._entries_max)
+        pause_s = SWEEP_EVERY_S if times < 2 else SWEEP_BACKLOG_EVERY_S
         if index > log.first.index:
             log.compact(index)
             self._wake()
             self._on_compacted(index, log.first.term)
         while log.sweep(SWEEP_ROWS):
             self._wake()
-            await trio.sleep(SWEEP_EVERY_S)
+            await trio.sleep(pause_s)

@@ -20,7 +20,7 @@ import apsw
 import msgpack
 import trio
 
-from cluster.blocking import Blocking, in_thread
+from cluster.blocking import Blocking, cancellation_check, in_thread
 from cluster.errors import Overloaded
 from cluster.machine import state
 from cluster.machine.corruption import CorruptState, translate_errors
@@ -33,6 +33,7 @@ from cluster.raft.log import StorageFailed
 from cluster.raft.membership import Membership
 from cluster.raft.snapshot import SnapshotSink, SnapshotSource
 from cluster.storage.datadir import DataDir, replace_database
+from cluster.storage.large_files import freed_in_thread
 from pubsub.log import Tail
 
 VERIFIED_AT_START_BYTES_MAX = 1 << 30
@@ -45,6 +46,8 @@ CHECKPOINT_ROUNDS_MAX = 16
 """If writes outrun this many checkpoints in a thread, the event loop moves the rest all the same.
 That slows the writers down, and keeps the write-ahead file bounded."""
 NO_SPACE_BACKOFF_S = 1.0
+INCOMING_SYNC_BYTES = 8 << 20
+"""A snapshot is synced as it arrives, because one fsync of gigabytes would stall the node."""
 
 
 class Storage:
@@ -68,6 +71,7 @@ class Storage:
         self._on_applied = on_applied
         self._lock = threading.Lock()
         self._nursery: trio.Nursery | None = None
+        self._creating = trio.Lock()
         self._snapshot_count = 0
         self._recorded: deque[tuple[int, int, bytes]] | None = None
         self.recorded_bytes = 0  # of the entries in `recording`; its user subtracts what it takes
@@ -79,16 +83,16 @@ class Storage:
         self.machine = self._open(applied_index_min)
         self.tail = Tail()
 
-    def _open(self, applied_index_min: int) -> Machine:
+    def _open(self, applied_index_min: int, is_verified: bool = False) -> Machine:
         path = self._directory.state_path
         with translate_errors(path):
-            return self._open_at(path, applied_index_min)
+            return self._open_at(path, applied_index_min, is_verified)
 
-    def _open_at(self, path: Path, applied_index_min: int) -> Machine:
+    def _open_at(self, path: Path, applied_index_min: int, is_verified: bool) -> Machine:
         connection = state.open_state(path, applied_index_min=applied_index_min)
         # the write-ahead file has an intact copy of any page that a power cut tore
         state.checkpoint(connection)
-        if path.stat().st_size <= VERIFIED_AT_START_BYTES_MAX:
+        if not is_verified and path.stat().st_size <= VERIFIED_AT_START_BYTES_MAX:
             state.verify_pages(connection)
         meta = state.load(connection)
         if meta.cluster_id is None:
@@ -237,17 +241,15 @@ class Storage:
         self.start_task(self._create_snapshot, ready)
 
     async def _create_snapshot(self, ready: Callable[[SnapshotSource | None], None]) -> None:
-        if not self.has_space_for(state.copy_bytes(self.machine.connection)):
-            # then the peer's need for a snapshot is checked again
-            await trio.sleep(NO_SPACE_BACKOFF_S)
-            ready(None)
-            return
-        try:
-            source = await self.take_snapshot(self.snapshot_path())
-        except (StorageFailed, OSError, Overloaded):
-            # out of disk space or file descriptors: the peer waits, and the node continues
-            ready(None)
-            return
+        source = None
+        async with self._creating:  # one at a time, so that each sees the space that is left
+            if self.has_space_for(state.copy_bytes(self.machine.connection)):
+                async with cancellation_check() as check:  # a shutdown must not wait for the copy
+                    # out of disk space or file descriptors: the peer waits, and the node continues
+                    with suppress(StorageFailed, OSError, Overloaded):
+                        source = await self.take_snapshot(self.snapshot_path(), check)
+        if source is None:
+            await trio.sleep(NO_SPACE_BACKOFF_S)  # then the peer's need is checked again
         ready(source)
 
     def snapshot_path(self) -> Path:
@@ -280,10 +282,10 @@ class Storage:
         return _FileSink(self._directory.incoming_path, self._install_snapshot)
 
     def _install_snapshot(self) -> None:
-        with self._lock:
+        with self._lock, freed_in_thread(self._directory.state_path):
             self.machine.connection.close()
             replace_database(self._directory.incoming_path, self._directory.state_path)
-            self.machine = self._open(0)
+            self.machine = self._open(0, is_verified=True)  # by the sender, and by its digest
         self.tail.clear()
         self.on_installed()
 
@@ -306,17 +308,22 @@ class Snapshot:
         self.members = Membership.decode(meta.members)
         self._file = path.open("rb")
         self.size = os.fstat(self._file.fileno()).st_size
-        self.close = self._file.close
         weakref.finalize(self, self._file.close)  # a node can fail during the transfer
 
     def read(self, offset: int, size: int) -> bytes:
         return os.pread(self._file.fileno(), size, offset)
+
+    def close(self) -> None:
+        if not self._file.closed:
+            with freed_in_thread(self._file.fileno()):
+                self._file.close()
 
 
 class _FileSink:
     def __init__(self, path: Path, install: Callable[[], None]) -> None:
         self._path = path
         self.install = install
+        self._unsynced_bytes = 0
         with self._writing():
             self._file = open(path, "wb", opener=open_private)  # noqa: SIM115 - until sealed
         weakref.finalize(self, self._file.close)  # a node can fail during the transfer
@@ -331,6 +338,10 @@ class _FileSink:
     def write(self, data: bytes) -> None:
         with self._writing():
             self._file.write(data)
+            self._unsynced_bytes += len(data)
+            if self._unsynced_bytes >= INCOMING_SYNC_BYTES:
+                self._unsynced_bytes = 0
+                os.fdatasync(self._file.fileno())
 
     def seal(self) -> None:
         with self._writing():
@@ -340,4 +351,5 @@ class _FileSink:
 
     def discard(self) -> None:
         self._file.close()
-        self._path.unlink(missing_ok=True)
+        with freed_in_thread(self._path):
+            self._path.unlink(missing_ok=True)

@@ -34,7 +34,7 @@ class CheckpointedStorage:
 class GrowingLog:
     """A real log that grows, and its housekeeping."""
 
-    def __init__(self, path: Path, needed_index: Callable[[], int]) -> None:
+    def __init__(self, path: Path, needed_index: Callable[[], int], state_bytes: int = 0) -> None:
         SqliteLog.create(path)
         self.log = SqliteLog.open(path)
         self.storage = CheckpointedStorage()
@@ -45,6 +45,7 @@ class GrowingLog:
             needed_index=needed_index,
             log_entries_max=ENTRIES_MAX,
             log_bytes_max=1 << 30,
+            state_bytes=lambda: state_bytes,
         )
 
     async def grow(self, last: int, durable: int | None) -> None:
@@ -99,3 +100,14 @@ async def test_entries_that_a_connected_peer_needs_are_kept_up_to_a_limit(
     last = 700 + NEEDED_TIMES_MAX * ENTRIES_MAX + 1
     await growing.grow(last, last)
     assert growing.log.first.index == last - ENTRIES_MAX // 2
+
+
+async def test_a_large_state_keeps_a_longer_log_for_a_slow_transfer(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
+    """The state is 80 times the log's limit, so the log may reach ten times its limits."""
+    growing = GrowingLog(tmp_path / "raft.db", lambda: 100, state_bytes=80 << 30)
+    await growing.grow(9 * ENTRIES_MAX, 9 * ENTRIES_MAX)
+    assert growing.log.first.index == 100
+    await growing.grow(11 * ENTRIES_MAX, 11 * ENTRIES_MAX)
+    assert growing.log.first.index > 100

@@ -1,0 +1,146 @@
+"""While the data format is held back, the last release can take over every file of this one."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.client import Client
+from cluster.errors import Rejected, TremulaError
+from cluster.machine import state
+from cluster.machine.operations import VERSION
+from cluster.requests import REQUESTS, Kind
+from tests.fuzz.examples import prepare
+from tests.real.membership import add_learner, promote, remove
+from tests.real.ports import HOST, free_ports
+from tests.real.previous_release import ENTRY_VERSION, previous_release
+from tests.real.processes import RealCluster
+from tests.waiting import until
+
+HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(ENTRY_VERSION)}
+SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
+NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove")
+
+
+async def restart(cluster: RealCluster, label: str, environment: dict[str, str]) -> None:
+    await cluster.stop(label)
+    cluster.nodes[label].environment = environment
+    await cluster.start(label)
+
+
+async def send_every_request(client: Client) -> None:
+    """Send the example of each request. Those of the new format must be refused harmlessly."""
+
+    async def send(name: str, *arguments: Any) -> Any:
+        if REQUESTS[name].since > ENTRY_VERSION or name == "put":  # some puts have a lease
+            with suppress(Rejected):
+                await client.request(name, arguments)
+            return None
+        if name == "webhook.create":  # the last release cannot evaluate conditions here
+            arguments[0].pop("filter")
+        return await client.request(name, arguments)
+
+    examples = await prepare(send, f"{HOST}:{free_ports().http}")
+    for row in sorted(REQUESTS.values(), key=lambda row: row.name.endswith((".remove", ".delete"))):
+        if row.changes_state and row.kind is not Kind.INTERNAL and row.name not in NOT_SENT:
+            with suppress(TremulaError):
+                await client.request(row.name, examples.get(row.name, []), timeout_ms=5_000)
+            with suppress(TremulaError):
+                await client.request("veto.remove", ["size"])  # it has a condition
+
+
+def read_tables(data_dir: Path) -> dict[str, tuple[str, list[Any]]]:
+    """Return the definition and the rows of each table of a stopped node."""
+    with closing(state.connect(data_dir / "state.db")) as connection:
+        tables = connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")
+        return {
+            name: (
+                repr(connection.execute(f"PRAGMA table_xinfo({name})").fetchall()),
+                connection.execute(f"SELECT * FROM {name}").fetchall(),
+            )
+            for (name,) in tables.fetchall()
+        }
+
+
+@pytest.mark.slow
+async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path) -> None:
+    """Every request is sent to a new leader, and must leave an old follower with the same state.
+
+    New tables must stay as they were created, because the last release does not maintain them.
+    """
+    old = previous_release(tmp_path / "release")
+    async with RealCluster(tmp_path, tls=True, settings=SHORT_LOG, environment=old) as cluster:
+        nodes = cluster.nodes
+        for label in "ab":
+            await restart(cluster, label, HOLD)
+        async with cluster.client("a") as client:
+            await until(lambda: _lead(client, "a"))
+            with pytest.raises(Rejected) as refusal:
+                await client.request("upgrade.confirm")
+            assert refusal.value.code == "upgrade_incomplete"
+            await send_every_request(client)
+        await cluster.until_converged()
+        for label in "abc":
+            await cluster.stop(label)
+        new_tables, old_tables = read_tables(nodes["a"].data_dir), read_tables(nodes["c"].data_dir)
+        with closing(state.open_state(state.MEMORY)) as empty:
+            for name, (columns, rows) in new_tables.items():
+                if name in old_tables:
+                    assert columns == old_tables[name][0], name
+                else:
+                    assert rows == empty.execute(f"SELECT * FROM {name}").fetchall(), name
+
+        nodes["c"].environment = HOLD
+        await cluster.start(*"abc")
+        async with cluster.client("a") as client:
+            await until(lambda: _lead(client, "a"))
+            await _replace_from_snapshot(cluster, client, "b", old)
+        await cluster.kill("a", "c")
+        nodes["a"].environment = nodes["c"].environment = old
+        await cluster.start("a", "c")
+        async with cluster.client() as client:
+            await client.put("rolled/back", b"1")
+        await cluster.until_converged()
+
+        for label in "abc":
+            await restart(cluster, label, HOLD)
+        status = json.loads((await cluster.cli("upgrade", "status", "--json")).stdout)
+        assert (status["entry_version"], status["state"]) == (ENTRY_VERSION, "held")
+        confirmed = await cluster.cli("upgrade", "confirm", "--json")
+        assert json.loads(confirmed.stdout) == {"entry_version": VERSION}
+        async with cluster.client() as client:
+            await client.request("lease.grant", [60_000])
+        await cluster.until_converged()
+        await cluster.stop("c")
+        nodes["c"].environment = old
+        await nodes["c"].start()
+        assert await nodes["c"].wait_for_exit() != 0
+
+
+async def _lead(client: Client, name: str) -> bool:
+    with suppress(TremulaError):
+        await client.request("leader.transfer", [name])
+    return bool((await client.status())["role"] == "leader")
+
+
+async def _replace_from_snapshot(
+    cluster: RealCluster, client: Client, label: str, environment: dict[str, str]
+) -> None:
+    await cluster.kill(label)
+    shutil.rmtree(cluster.nodes[label].data_dir)
+    await remove(client, label)
+
+    async def is_compacted() -> bool:
+        await client.put("large", bytes(500_000))
+        return bool((await client.status())["log_first_index"] > 1)
+
+    await until(is_compacted)
+    cluster.nodes[label].environment = environment
+    await cluster.nodes[label].start()
+    await add_learner(cluster, client, label)
+    await promote(client, label)

@@ -1,0 +1,44 @@
+"""docs/runbooks/upgrade.md"""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.real.previous_release import previous_release
+from tests.runbooks.runbook import read_steps
+from tests.runbooks.site import Site
+
+
+@pytest.mark.full
+def test_an_upgrade_is_rolled_back_and_then_confirmed(site: Site, tmp_path: Path) -> None:
+    """`pip` only records the wheel's name, which decides the release that a node starts."""
+    old = " ".join(map("=".join, previous_release(tmp_path / "release").items()))
+    start = f'grep -qs 0.3 installed || export {old}\nexec {sys.executable} -m cluster.cli "$@"'
+    site.set_up(start=False)
+    for name in "abc":
+        site.programs[name] = ("sh", "-c", start, "cluster")
+        pip = site.path(name, "/opt/tremula/bin/pip")
+        pip.parent.mkdir(parents=True)
+        pip.write_text('#!/bin/sh\necho "$2" > installed\n')
+        pip.chmod(0o755)
+        config = site.path(name, "/etc/tremula/node.toml")
+        config.write_text(re.sub(r"\[initial\].*", "", config.read_text(), flags=re.DOTALL))
+    site.start("abc")
+    site.wait_until_ready("abc")
+    site.follow("upgrade", "Upgrade the nodes")
+    site.run("cluster kv put greeting hello")
+    site.run("cluster lease grant 1m", exit_code=1)
+    assert "cluster upgrade confirm" in site.run("cluster doctor || true")
+
+    site.follow("upgrade", "Roll back")
+    assert "hello" in site.run("cluster kv get greeting --endpoints 10.0.0.3:7470")
+    assert "another release: c" in site.run("cluster upgrade confirm", exit_code=1)
+
+    for step in read_steps("upgrade"):
+        if (step.section, step.machine) == ("Upgrade the nodes", "c"):
+            site.execute(step)
+    site.wait_until_ready("c")
+    site.follow("upgrade", "Confirm")
+    site.run("cluster lease grant 1m")
