@@ -99,6 +99,12 @@ USAGE_SCANS_MAX: Final = 8  # in progress on one node
 USAGE_TIMEOUT_MS: Final = 600_000  # for one scan
 DEFRAG_BACKLOG_BYTES_MAX: Final = 1 << 30  # of entries that wait for the copy of the state
 
+# Erasure. A slice is applied without yielding, and must not delay a heartbeat.
+ERASURES_RUNNING_MAX: Final = 100  # they run one after another
+ERASURES_KEPT_MAX: Final = 1_000  # records of erasures, including the running ones
+ERASURE_SLICE_COST_MAX: Final = 10_000  # estimated microseconds of one slice
+ERASURE_LEFTOVERS_MAX: Final = 20  # files that one node reports as not purged
+
 DIGESTS_MAX: Final = 4_096  # entry digests that a node keeps to compare with its peers
 INTEGER_MAX: Final = 2**63 - 1  # SQLite's maximum; msgpack allows one more bit
 CLOCK_MS_MAX: Final = 2**62  # for an entry's clocks, so that deadlines stay below INTEGER_MAX

@@ -20,6 +20,7 @@ _CHECKS: Final = {
     "clock-skew": "clock",
     "consumer-lag": "groups",
     "disk-full": "disk retention state",
+    "erase-secret": "erasure",
     "failing-handler": "handlers",
     "host-problems": "descriptors gateway log packages permissions software",
     "node-down": "cluster leader members node",

@@ -74,6 +74,8 @@ class Delivery(NamedTuple):
 
     def content(self) -> Any:
         """Return the user's own data; see `HookContext.content`."""
+        if self.event.is_erased:
+            return None
         if self.is_job:
             return publisher.job_content(self.event.payload, self.event.content_type)
         if not self.is_made_up:
@@ -112,6 +114,8 @@ class Delivery(NamedTuple):
         return document
 
     def _synthetic_payload(self, loads: Callable[[str], Any]) -> dict[str, Any]:
+        if self.event.is_erased:
+            return {"erased": True}
         loaded = loads(self.event.data[0].decode())
         return loaded if isinstance(loaded, dict) else {"payload": loaded}
 

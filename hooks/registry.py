@@ -227,7 +227,8 @@ class HookContext:
         """Return the data that was submitted, published or written to the key.
 
         JSON is parsed, text is a string, and anything else is bytes. The result is None for a
-        deleted or expired key, and the event's fields for any other system event.
+        deleted or expired key and for erased data (`event.is_erased`), and the event's fields for
+        any other system event.
         """
         return self.delivery.content()
 

@@ -98,7 +98,7 @@ class Apply:
         self.packed_events: list[bytes] = []  # in order; an item may hold several events
         self._shared_terms: Terms | tuple[()] = _MIXED
         self.copied_bytes = 0  # stored data that this entry writes again, as for dead letters
-        self.trimmed_to = 0  # the newest revision that retention removed in this entry
+        self.trimmed_to = 0  # the newest revision that this entry removed or rewrote
         self.meta = None
 
     def emit(self, topic: int | str, key: str | None, data: object, meta: Meta | None) -> int:
@@ -136,6 +136,11 @@ class Apply:
     def event_at(self, revision: int) -> Event | None:
         """Return an event of an earlier entry, or None if retention removed it."""
         return self._lookup.event_at(self.connection, revision)
+
+    def forget_cached(self, revision: int) -> None:
+        """Drop cached events, because one at or before this revision was rewritten."""
+        self.summaries, self._lookup = SummaryCache(), EventLookup()
+        self.trimmed_to = max(self.trimmed_to, revision)
 
     def atomically(self, steps: Callable[[], Any]) -> Any:
         """Run `steps`, and roll back the state and the events if they return a Rejection."""

@@ -41,7 +41,7 @@ _OWN_ATTRIBUTES: Final = frozenset(
     (
         "specversion", "id", "source", "type", "time", "sequence", "subject", "partitionkey",
         "actor", "correlationid", "causationid", "traceparent", "hops", "datacontenttype",
-        "schemaversion", "headers",
+        "schemaversion", "headers", "erased",
     )
 )  # fmt: skip
 _MAPPED_ATTRIBUTES: Final = _OWN_ATTRIBUTES - {"id", "source", "time", "sequence", "actor", "hops"}
@@ -102,6 +102,7 @@ def attributes(event: Event, cluster_id: str) -> dict[str, Attribute]:
         "causationid": _identifier(event.causation_id, cluster_id),
         "traceparent": event.traceparent,
         "hops": event.hops or None,
+        "erased": event.is_erased or None,
     }
     return {name: value for name, value in known.items() if value is not None}
 

@@ -146,6 +146,12 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     LOCK_LOST: "hooks.lock.lost",
 }
 
+# What erasure leaves (cluster/erasure/events.py). A key's write event has the capture mode ERASED,
+# a published event or a job has an empty payload of ERASED_TYPE, and an error becomes ERASED_TEXT.
+ERASED: Final = "erased"
+ERASED_TYPE: Final = "application/vnd.tremula.erased"
+ERASED_TEXT: Final = "[erased]"
+
 Identifier = int | str
 Meta = Sequence[Any]  # [actor, correlation_id, causation_id, hops, traceparent], may be shorter
 
@@ -201,6 +207,13 @@ class Event(NamedTuple):
         """The value written to the key, or None if there is none or it was not captured in full."""
         is_whole = self.topic == SYSTEM_TOPICS[KV_WRITE_COMMITTED] and not any(self.data[5:])
         return self.data[0] if is_whole else None
+
+    @property
+    def is_erased(self) -> bool:
+        """True if an administrator has erased the written value or the published payload."""
+        if self.topic == SYSTEM_TOPICS[KV_WRITE_COMMITTED]:
+            return any(captured and captured[0] == ERASED for captured in self.data[5:6])
+        return len(self.data) > 1 and self.data[1] == ERASED_TYPE and self.data[0] == b""
 
     def _published(self, position: int) -> Any:
         if self.is_system:

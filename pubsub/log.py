@@ -9,7 +9,7 @@ revision, and an empty read means that the reader is at the head.
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -339,6 +339,29 @@ def remove_events(connection: apsw.Connection, batch: Batch, kept: Sequence[Even
         "UPDATE event_batches SET events = ? WHERE first_revision = ?",
         (array_header(len(parts)) + b"".join(parts), batch.first_revision),
     )
+
+
+def replace_data(
+    connection: apsw.Connection, batch: Batch, data: Mapping[int, object]
+) -> list[tuple[int, str, int]]:
+    """Replace the data of some events of a batch, given by revision.
+
+    Return the revision, the topic and the growth in bytes of each.
+    """
+    blob, parts, copied_to = batch.blob, [], 0
+    resized: list[tuple[int, str, int]] = []
+    for revision, topic, start, end in event_locations(batch):
+        if revision in data:
+            code, key, _, meta = msgpack.unpackb(blob[start:end], strict_map_key=False)
+            packed = msgpack.packb((code, key, data[revision], meta))
+            parts += [blob[copied_to:start], packed]
+            copied_to = end
+            resized.append((revision, topic, len(packed) - (end - start)))
+    connection.execute(
+        "UPDATE event_batches SET events = ? WHERE first_revision = ?",
+        (b"".join((*parts, blob[copied_to:])), batch.first_revision),
+    )
+    return resized
 
 
 class Tail:

@@ -52,6 +52,7 @@ __all__ = [
     "held_back",
     "is_due",
     "listing",
+    "record_resized",
     "reported_lagging_groups",
     "set_cap",
     "set_rule",
@@ -129,6 +130,17 @@ def trim(apply: Apply, batches_max: Any) -> int | Rejection:
         losses.store()
     store(connection, [rule for rule, row in zip(rules, before, strict=True) if rule.row() != row])
     return removed
+
+
+def record_resized(connection: apsw.Connection, resized: Sequence[tuple[int, str, int]]) -> None:
+    """Correct the rules' byte counts, given the revision, topic and growth of rewritten events."""
+    rules = load(connection) if resized else []
+    matcher = _RuleMatcher(rules)
+    for revision, topic, growth in resized:
+        for rule in (matcher.rule_of(topic), matcher.cap):
+            if rule is not None and rule.is_counting and rule.gone_to < revision <= rule.counted_to:
+                rule.bytes += growth
+    store(connection, rules)
 
 
 class _Bounds(NamedTuple):

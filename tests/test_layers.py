@@ -33,6 +33,7 @@ IO_MODULES = {
     "cluster/access": "identity_provider jwt_keys",
     "cluster/backup": "archive atomic_file capture download schedule service throttle",
     "cluster/config": "validate",
+    "cluster/erasure": "purge",
     "cluster/forwarding": "handler",
     "cluster/jobs": "findings node_worker waiting",
     "cluster/locks": "waiting",

@@ -49,6 +49,7 @@ class _Commands(LazyGroup):
         "backup": ("backup", "Create, verify and restore backups."),
         "usage": ("space", "Show what takes the disk space."),
         "defrag": ("space", "Return free space to the file system."),
+        "erase": ("erasure", "Erase past values from all nodes."),
         "node": ("node", "Start, verify or recover a node."),
         "gateway": ("gateway", "Serve the HTTP API and the dashboard."),
         "config": ("configuration", "Validate configuration files."),

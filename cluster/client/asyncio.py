@@ -35,6 +35,7 @@ from cluster.client.client import Client
 from cluster.client.collection import Collection
 from cluster.client.consumer import Consumer
 from cluster.client.delivery import Delivery as TrioDelivery
+from cluster.client.erasure import Erasures
 from cluster.client.facade import (
     ClientFacade,
     CollectionFacade,
@@ -348,6 +349,15 @@ def _submit_method(
     return call
 
 
+class AsyncioErasures(Facade[Erasures]):
+    """The cluster's erasures; see `cluster.client.erasure.Erasures`."""
+
+    start = async_method(Erasures.start)
+    get = async_method(Erasures.get)
+    list = async_method(Erasures.list)
+    wait = async_method(Erasures.wait)
+
+
 class AsyncioClient(
     ClientFacade[
         AsyncioGroup,
@@ -412,6 +422,11 @@ class AsyncioClient(
     locks = async_method(Client.locks)
     contenders = async_method(Client.contenders)
     submit = _submit_method(Client.submit)
+
+    @property
+    def erasures(self) -> AsyncioErasures:
+        """Erase past values on all nodes."""
+        return AsyncioErasures(self._lifetime, lambda client: self._find(client).erasures)
 
     @property
     def leases(self) -> AsyncioLeases:

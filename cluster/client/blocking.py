@@ -27,6 +27,7 @@ from cluster.client.client import Client
 from cluster.client.collection import Collection
 from cluster.client.consumer import Consumer
 from cluster.client.delivery import Delivery as TrioDelivery
+from cluster.client.erasure import Erasures
 from cluster.client.facade import (
     ClientFacade,
     CollectionFacade,
@@ -368,6 +369,15 @@ def _submit_method(
     return call
 
 
+class BlockingErasures(Facade[Erasures]):
+    """The cluster's erasures; see `cluster.client.erasure.Erasures`."""
+
+    start = blocking(Erasures.start)
+    get = blocking(Erasures.get)
+    list = blocking(Erasures.list)
+    wait = blocking(Erasures.wait)
+
+
 class BlockingClient(
     ClientFacade[
         BlockingGroup,
@@ -432,6 +442,11 @@ class BlockingClient(
     locks = blocking(Client.locks)
     contenders = blocking(Client.contenders)
     submit = _submit_method(Client.submit)
+
+    @property
+    def erasures(self) -> BlockingErasures:
+        """Erase past values on all nodes."""
+        return BlockingErasures(self._lifetime, lambda client: self._find(client).erasures)
 
     @property
     def leases(self) -> BlockingLeases:

@@ -29,6 +29,7 @@ from cluster.client.connector import Connector, Endpoint, Endpoints
 from cluster.client.consumer import CLOSE_TIMEOUT_S, Consumer
 from cluster.client.dispatcher import Dispatcher
 from cluster.client.environment import DEFAULT_ENDPOINTS, resolve_settings
+from cluster.client.erasure import Erasures
 from cluster.client.event_store import EventStore
 from cluster.client.group import Group
 from cluster.client.hooks import Handled, Hooks
@@ -365,6 +366,11 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     def lease(self, ttl: str | None = None, *, ttl_ms: int | None = None) -> Lease:
         """Return a lease that is granted, renewed and revoked by `async with`; see `Lease`."""
         return Lease(self, ttl_of(ttl, ttl_ms))
+
+    @property
+    def erasures(self) -> Erasures:
+        """Erase past values on all nodes."""
+        return Erasures(self)
 
     @property
     def leases(self) -> Leases:

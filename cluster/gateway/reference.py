@@ -30,7 +30,7 @@ from cluster.requests.schema import REFERENCE, Schema, description_of, type_name
 REFERENCE_PATH: Final = f"{PREFIX}/docs"
 TITLES: Final = {
     "kv": "Keys", "txn": "Transactions", "topics": "Topics", "events": "Events",
-    "leases": "Leases", "locks": "Locks",
+    "erasures": "Erasure", "leases": "Leases", "locks": "Locks",
     "traces": "Traces", "requests": "Request and reply", "replays": "Replays",
     "groups": "Consumer groups", "queues": "Jobs", "schedules": "Schedules",
     "handlers": "Handlers", "tokens": "Tokens", "roles": "Roles", "health": "Health",

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.machine.sessions import Sessions
 from hooks.replicated import capture
 from hooks.vetoes import state as veto_state
 from pubsub.apply import Apply, Run
@@ -32,11 +33,12 @@ class Entry(Apply):
 
     __slots__ = (
         "capture", "changed_contenders", "execute", "is_result_needed", "own_leases_only", "rows",
-        "vetoes",
+        "sessions", "vetoes",
     )  # fmt: skip
 
-    def __init__(self, connection: apsw.Connection, run: Run) -> None:
+    def __init__(self, connection: apsw.Connection, run: Run, sessions: Sessions) -> None:
         super().__init__(connection, run)
+        self.sessions = sessions
         self.execute: Callable[..., Any] = connection.cursor().execute
         self.rows: dict[str, StoredRow] = {}
         # The tokens of lock contenders whose state has changed. Not replicated; the port drains it.

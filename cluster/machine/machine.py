@@ -101,7 +101,7 @@ class Machine:
         self._uncommitted_bytes = 0
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self._sessions = Sessions(connection, aliases=self._operators)
-        self._apply = Entry(connection, self._run_nested)
+        self._apply = Entry(connection, self._run_nested, self._sessions)
         self.changed_contenders = self._apply.changed_contenders
         self._apply.job_ended = schedule_state.job_ended
         self._apply.replaced_bytes = partial(replaced_bytes, connection)

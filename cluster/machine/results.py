@@ -20,7 +20,7 @@ class Applied:
     batch: log.Batch | None  # its events, if it made any
     shared_terms: Terms | None  # the search terms of the events, if they all have the same
     wall_ms: int  # the cluster's clock at this entry
-    trimmed_to: int  # the newest event that retention deleted in this entry, or 0
+    trimmed_to: int  # the newest event that this entry deleted or rewrote, or 0
 
 
 class Each(list[Any]):

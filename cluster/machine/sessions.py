@@ -71,9 +71,10 @@ NEW: Final = object()
 """The result of `lookup` for a request that must be applied."""
 
 _REJECTION: Final = 1  # msgpack extension type of a remembered Rejection
-_FORGOTTEN: Final = Rejection(
+FORGOTTEN: Final = Rejection(
     "result_forgotten", "the request was applied, but its result was too large to remember"
 )
+"""Stands for a result that is not stored. Its text is replicated, and cannot change."""
 
 
 def _pack_rejection(value: Any) -> msgpack.ExtType:
@@ -293,9 +294,23 @@ class Sessions:
             self.close(client_id)
         return len(idle)
 
+    def rewrite(self, client_id: int, log_index: int, edit: Callable[[Any], Any]) -> bool:
+        """Pass each result of a stored row through `edit`. Return whether one has changed."""
+        where, key = "WHERE client_id = ? AND log_index = ?", (client_id, log_index)
+        old = self._execute(f"SELECT results FROM session_results {where}", key).get
+        results, seqs = _unpack_row(old)
+        edited = [edit(result) for result in results]
+        if edited == results:
+            return False
+        new = self._pack([edited, seqs])
+        self._execute(f"UPDATE session_results SET results = ? {where}", (new, *key))
+        if window := self._touched.get(client_id) or self._windows.get(client_id):
+            window.size_bytes += len(new) - len(old)
+        return True
+
     def _bounded(self, result: Any) -> Any:
         """Return the result, or a placeholder if it is too large to store."""
-        return _FORGOTTEN if len(self._pack(result)) > SESSION_RESULT_BYTES_MAX else result
+        return FORGOTTEN if len(self._pack(result)) > SESSION_RESULT_BYTES_MAX else result
 
     def _touch(self, client_id: int) -> _Window | None:
         """Load the window of a session that the current entry uses for the first time."""

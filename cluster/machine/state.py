@@ -22,6 +22,7 @@ import msgpack
 
 from cluster.access import revocations, tickets
 from cluster.access import state as access_state
+from cluster.erasure import table as erasure_table
 from cluster.leases import table as lease_table
 from cluster.locks import queue as lock_queue
 from cluster.machine import kv, sessions
@@ -110,6 +111,7 @@ _SCHEMAS_ADDED: Final = (
     lease_table.SCHEMA,
     lock_queue.SCHEMA,
     history.SCHEMA,
+    erasure_table.SCHEMA,
 )
 """Tables that are created when a state without them is opened, because some were added later.
 
@@ -331,10 +333,10 @@ def backup(
 ) -> None:
     """Write a consistent copy to `path`, which must not exist.
 
-    Omits free pages if there are many. `on_step` is called every few milliseconds, and may sleep
-    or raise.
+    Omits unused space if there is much, or if it may hold erased values. `on_step` is called every
+    few milliseconds, and may sleep or raise.
     """
-    if not _is_sparse(*sizes(connection)):
+    if not (_is_sparse(*sizes(connection)) or erasure_table.is_purge_pending(connection)):
         _copy_pages(connection, path, on_step, syncs)
         return
     with translate_errors(path):

@@ -21,6 +21,7 @@ from cluster.backup.records import BackupRecords
 from cluster.backup.service import Backups
 from cluster.callback_result import Done, await_callback
 from cluster.config import NodeConfig
+from cluster.erasure.purge import Purger
 from cluster.errors import Stopping, TremulaError
 from cluster.jobs.findings import JobFindings
 from cluster.logs import NodeLog
@@ -233,11 +234,13 @@ class Node:
         self.reporting = self._make_reporting(engine.core, storage, index)
         self._publish_metrics(self.server)
         housekeeping = self._make_housekeeping(storage, raft_log, engine)
+        purger = self._make_purger(housekeeping)
         leader_timers = self._make_leader_timers(engine.core)
         async with trio.open_nursery() as nursery:
             storage.run_in(nursery)
             nursery.start_soon(engine.run)
             nursery.start_soon(housekeeping.run)
+            nursery.start_soon(purger.run)
             nursery.start_soon(leader_timers.run)
             nursery.start_soon(self.disk_space.run, storage.sizes, engine.core, self.transport)
             nursery.start_soon(index.run)
@@ -336,6 +339,13 @@ class Node:
             disk_bytes_max=self.disk_space.log_bytes_max,
             state_bytes=lambda: self.disk_space.state_bytes,
         )
+
+    def _make_purger(self, housekeeping: Housekeeping) -> Purger:
+        rewrite, on_erased = self.defragmenter.run, self.hooks.note_erasure
+        purger = Purger(self.replica, housekeeping, self.client, rewrite, on_erased)
+        self.on_applied.insert(0, purger.applied)  # before the hook service starts attempts
+        self.checks.append(purger.findings)
+        return purger
 
     def _make_reporting(self, core: Core, storage: Storage, index: EventIndex) -> NodeReporter:
         reporting = NodeReporter(

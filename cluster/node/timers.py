@@ -13,6 +13,7 @@ import apsw
 import trio
 
 from cluster.access import state as access_state
+from cluster.erasure import table as erasure_table
 from cluster.errors import TremulaError
 from cluster.leases import table as lease_table
 from cluster.machine import kv, sessions
@@ -59,6 +60,7 @@ TIMERS: Final = (
     Timer("group.rebalance", membership.next_rebalance, False),
     Timer("group.purge", purging.next_due, False),
     Timer("lease.expire", competing.next_due, False),
+    Timer("erasure.step", erasure_table.next_due, False),
 )
 
 

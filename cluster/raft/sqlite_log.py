@@ -161,6 +161,18 @@ class SqliteLog(LogStore):
         self._write("DELETE FROM entries WHERE idx < ?", (until,))
         return until < base
 
+    def scrub(self) -> None:
+        """Rewrite the file from its rows and empty the WAL, so that neither has deleted entries.
+
+        It blocks for as long as writing the whole log takes, so compact and sweep it first.
+        """
+        assert not self.dirty, "VACUUM cannot run inside a transaction"
+        self._write("PRAGMA temp_store = MEMORY; VACUUM", ())
+        try:
+            self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+        except apsw.Error as error:
+            raise StorageFailed(self._path, str(error)) from error
+
     def reset(self, base: Entry) -> None:
         if base.index < self.last.index:
             self.on_truncate(self.persisted_term, base.index)

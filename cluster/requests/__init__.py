@@ -21,6 +21,7 @@ from typing import Final
 from cluster.requests import (
     access,
     backups,
+    erasure,
     events,
     groups,
     handlers,
@@ -45,6 +46,7 @@ FEATURES: Final = {
         "Leases": leases,
         "Locks": locks,
         "Events": events,
+        "Erasure": erasure,
         "Consumer groups": groups,
         "Jobs": jobs,
         "Schedules": schedules,

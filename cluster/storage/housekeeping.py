@@ -24,6 +24,9 @@ SWEEP_ROWS = 500
 SWEEP_EVERY_S = 0.03
 NEEDED_TIMES_MAX = 4
 """The factor by which the log may exceed its limits while peers are catching up."""
+SCRUB_ENTRIES_MAX, SCRUB_BYTES_MAX = 10_000, 2 << 20  # rewriting such a log takes about 20 ms
+SCRUB_ROUNDS_MAX = 10  # if writes outrun this many cuts, a longer log is rewritten
+SCRUB_PEERS_TIMEOUT_S = 5.0
 
 
 class Housekeeping:
@@ -81,7 +84,39 @@ class Housekeeping:
             index = min(index, self._needed_index())
         # Freeing the entries holds the event loop, so a very long log is cut in several rounds.
         index = min(index, log.first.index + NEEDED_TIMES_MAX * self._entries_max)
-        pause_s = SWEEP_EVERY_S if times < 2 else SWEEP_BACKLOG_EVERY_S
+        await self._cut(index, SWEEP_EVERY_S if times < 2 else SWEEP_BACKLOG_EVERY_S)
+
+    async def scrub_log(self, index: int) -> None:
+        """Remove every byte of the entries before the applied `index` from `raft.db` and its WAL.
+
+        The file is rewritten in the event loop, so the log is first cut to a short tail. Peers that
+        need older entries get a moment to catch up, and otherwise a snapshot.
+        """
+        log = self._log
+        with trio.move_on_after(SCRUB_PEERS_TIMEOUT_S):
+            while self._needed_index() < index:  # noqa: ASYNC110
+                await trio.sleep(SWEEP_EVERY_S)
+        rounds = 0
+        while rounds < SCRUB_ROUNDS_MAX:
+            durable = await self._storage.checkpoint()
+            if durable is None or min(durable, log.persisted_index) < index:
+                await trio.sleep(CHECKPOINT_EVERY_S)
+                continue
+            tail = log.index_before(SCRUB_ENTRIES_MAX // 2, SCRUB_BYTES_MAX // 2)
+            target = max(index, min(tail, durable, log.persisted_index))
+            step = NEEDED_TIMES_MAX * self._entries_max
+            for each in (*range(log.first.index + step, target, step), target):
+                await self._cut(each, SWEEP_BACKLOG_EVERY_S)
+            is_short = len(log) <= SCRUB_ENTRIES_MAX and log.kept_bytes <= SCRUB_BYTES_MAX
+            rounds = SCRUB_ROUNDS_MAX if is_short else rounds + 1
+        while log.dirty:
+            self._wake()
+            await trio.sleep(SWEEP_BACKLOG_EVERY_S)
+        log.scrub()
+
+    async def _cut(self, index: int, pause_s: float) -> None:
+        """Compact the log up to a durable index, and delete the rows before it."""
+        log = self._log
         if index > log.first.index:
             log.compact(index)
             self._wake()

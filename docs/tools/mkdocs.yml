@@ -41,6 +41,7 @@ nav:
       - guides/request-reply.md
       - guides/veto.md
       - guides/forwarding.md
+      - guides/erasure.md
       - guides/import-export.md
       - guides/from-etcd-or-consul.md
       - guides/from-celery-or-cron.md

@@ -40,7 +40,7 @@ _KV: Final = (
             "value_encoding": Field(
                 "string|null", "How `value` encodes the bytes.", ("utf-8", "base64")
             ),
-            "value_size_bytes": Field("integer", "The size of the value that was written."),
+            "value_size_bytes": Field("integer", "The size of the written value; 0 if erased."),
             "is_create": Field("boolean", "Whether the key did not exist before."),
             "version": Field("integer", "The number of puts to this key; 1 if it is new."),
             "create_revision": Field("integer", "The revision at which the key was created."),
@@ -52,8 +52,8 @@ _KV: Final = (
             ),
             "value_capture": Field(
                 "string",
-                "How much of the value is kept, set by the capture rule for the key's prefix.",
-                ("full", "truncated", "hash", "none"),
+                "How much of the value is kept, by the key's capture rule or after an erasure.",
+                ("full", "truncated", "hash", "none", "erased"),
             ),
             "value_sha256": Field(
                 "string|null", "SHA-256 of the whole value in hex, for `hash` and `truncated`."

@@ -48,6 +48,8 @@ def text(event: Event) -> str | None:
 
 def content(event: Event) -> Any:
     """Return what the user published or wrote, decoded. See `HookContext.content`."""
+    if event.is_erased:
+        return None
     if not event.is_system:
         return decode_content(event.payload, event.content_type)
     if event.topic == _WRITTEN or event.topic in _REMOVED:
@@ -194,6 +196,8 @@ def _user_event(event: Event) -> Payload:
         "content_type": content_type,
         "headers": _plain(headers or {}),
     }
+    if event.is_erased:
+        found["erased"] = True
     return found if schema_version is None else {**found, "schema_version": schema_version}
 
 

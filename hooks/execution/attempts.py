@@ -1,12 +1,14 @@
 """Start, limit and stop the attempts that run on a node."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
 import trio
 
 from hooks.configuration.definition import HandlerType
+from hooks.delivery import to_delivery, to_redelivery
 from hooks.execution import spans
 from hooks.execution.attempt import (
     Attempt,
@@ -29,6 +31,7 @@ from hooks.tracing import Span
 from hooks.webhooks.failure_reports import FailureReporter
 from hooks.webhooks.stored_settings import StoredWebhookSettings
 from pubsub.consumer_groups.failures import Failure, with_failure
+from pubsub.events import ERASED_TEXT, Event
 
 _RECORD_OVERHEAD_BYTES: Final = 64  # the size allowed for a record's numeric fields
 _ERROR_BYTES: Final = 512  # the limit on an error in a webhook's delivery history
@@ -98,6 +101,8 @@ class Attempts:
     ) -> None:
         """Start an attempt. Hot path."""
         newest = items[-1]
+        if items[0].revision <= self._history.erased_to:
+            self._drop_erased_values(items)
         deliveries = tuple([item.delivery for item in items if item.delivery is not None])
         span = spans.start_attempt(work.definition, deliveries, newest.attempt)
         attempt = Attempt(
@@ -140,6 +145,8 @@ class Attempts:
         del self._newest[items[-1]]
         for item in items:
             item.stop = None
+        if items[0].revision <= self._history.erased_to and self._drop_erased_values(items):
+            outcome = _without_quotes(outcome)
         if span is not None:
             spans.end_attempt(span, outcome)
             if isinstance(outcome, Succeeded) and port.traces_effects:
@@ -170,6 +177,24 @@ class Attempts:
             )
         self._on_end()
 
+    def _drop_erased_values(self, items: Sequence[Item]) -> bool:
+        """Read events again, and return whether one was erased since it was read."""
+        is_any = False
+        for item in items:
+            event = self._read_event(item.revision)
+            if item.delivery is None or event is None:
+                continue
+            is_again = item.delivery.replayed
+            fresh = to_redelivery(event, self._read_event) if is_again else to_delivery(event)
+            if fresh is not None and fresh.event.data != item.delivery.event.data:
+                item.delivery, is_any = fresh, True
+                item.failures = tuple(f._replace(error=ERASED_TEXT, log="") for f in item.failures)
+        return is_any
+
+    def _read_event(self, revision: int) -> Event | None:
+        found = self._port.read_events(revision, 1, 1)
+        return found[0] if found and found[0].revision == revision else None
+
     def _record_failure(
         self,
         items: Sequence[Item],
@@ -186,6 +211,13 @@ class Attempts:
         )  # fmt: skip
         for item in items:
             item.failures = with_failure(item.failures, failure)
+
+
+def _without_quotes(outcome: Outcome | None) -> Outcome | None:
+    """Remove the texts of an outcome, which may quote a value that was erased meanwhile."""
+    if isinstance(outcome, Failed):
+        return replace(outcome, error=ERASED_TEXT, output="", quoted="", exchange=None)
+    return replace(outcome, output="", exchange=None) if isinstance(outcome, Succeeded) else outcome
 
 
 def _outside_pattern(attempt: Attempt) -> Failed | None:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from hooks.control.metrics import HandlerMetrics
 from hooks.execution.attempt import Attempt, Failed, Outcome, Postponed, keep_tail
 from hooks.limits import HookLimits
+from pubsub.events import ERASED_TEXT
 
 DONE: Final = "done"
 CANCELLED: Final = "cancelled"  # stopped because its partition or the session was lost
@@ -51,6 +52,7 @@ class History:
         self._past: dict[str, deque[PastAttempt]] = {}
         self._coalesced: dict[str, dict[int, int]] = {}  # handler -> revision -> newer revision
         self._metrics: dict[str, HandlerMetrics] = {}
+        self.erased_to = 0  # events up to this revision may have been erased since they were read
 
     def metrics_of(self, handler: str) -> HandlerMetrics:
         """Return a handler's counters since the node started."""
@@ -111,6 +113,14 @@ class History:
     def of(self, handler: str) -> list[PastAttempt]:
         """Return a handler's recorded attempts, newest first."""
         return list(reversed(self._past.get(handler, ())))
+
+    def note_erasure(self, revision: int) -> None:
+        """Drop all errors and output, which may quote a value that was erased up to `revision`."""
+        self.erased_to = revision
+        for past in self._past.values():
+            for index, each in enumerate(list(past)):
+                if each.output or each.error not in (None, ERASED_TEXT):
+                    past[index] = replace(each, error=each.error and ERASED_TEXT, output="")
 
     def forget_all_but(self, handlers: set[str]) -> None:
         """Drop the history of handlers that this node no longer has."""

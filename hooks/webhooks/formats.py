@@ -78,7 +78,8 @@ def _standard(
     if gateway:
         data = {"id": event["id"], "url": _event_url(delivery, gateway)}
     own_id = {"id": event["id"]} if is_batch else {}
-    return {**own_id, "type": delivery.topic, "timestamp": event["time"], "data": data}
+    mark = {"erased": True} if delivery.event.is_erased else {}
+    return {**own_id, "type": delivery.topic, "timestamp": event["time"], "data": data, **mark}
 
 
 def _cloud_event(

@@ -21,6 +21,7 @@ class Environment(Hosts):
     def __init__(self, random: Random, options: Options, founders: list[str], trace: Trace) -> None:
         super().__init__(random, options, founders, trace)
         self.trimmed_topics: list[str] = []  # topics whose events retention may remove
+        self.has_erasures = False  # events may lose their values
 
     @abstractmethod
     def add(self, name: str, *, joins: bool = False) -> Machine:

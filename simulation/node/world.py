@@ -16,6 +16,7 @@ from random import Random
 
 import trio
 
+from cluster.erasure.events import erased_data
 from cluster.machine.corruption import CorruptState
 from cluster.raft.log import CorruptLog, ForgottenEntries, StorageFailed
 from cluster.storage.datadir import DataDirError
@@ -33,6 +34,7 @@ from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload
 from simulation.node.workloads.consumer_clients import Competing, Partitioned
 from simulation.node.workloads.delayed import DelayedEvents
+from simulation.node.workloads.erasures import Erasures
 from simulation.node.workloads.event_jobs import EventJobs
 from simulation.node.workloads.forwards import Forwards
 from simulation.node.workloads.hooks import Handlers
@@ -80,6 +82,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "competing": Competing,
     "policies": Policies,  # the position decides which seeds get it
     "deliveries": IncomingWebhooks,
+    "erasures": Erasures,
     "event_jobs": EventJobs,
     "forwards": Forwards,
     "handlers": Handlers,
@@ -307,13 +310,21 @@ class World(Environment):
         """Check that a log has exactly the applied events, except those retention may remove."""
         kept = dict.fromkeys(event.revision for event in log)
         applied = self.archive.events
-        if [event for event in applied if event.revision in kept] != log:
+        expected = [event for event in applied if event.revision in kept]
+        if self.has_erasures:
+            expected, log = [*map(_as_erased, expected)], [*map(_as_erased, log)]
+        if expected != log:
             raise Violation(
                 f"the log of {name} has a duplicate, or differs from the applied events"
             )
         for event in applied:
             if event.revision not in kept and event.topic not in self.trimmed_topics:
                 raise Violation(f"the log of {name} has a gap: {event} is missing")
+
+
+def _as_erased(event: Event) -> Event:
+    """Return the part of an event that no erasure changes."""
+    return event._replace(data=erased_data(event.topic, event.data), size_bytes=0)
 
 
 def _draw_options(random: Random, seed: int, nodes: int) -> Options:

@@ -90,6 +90,9 @@ TABLES = (
     "leases",
     "lease_keys",
     "lease_totals",
+    "erasures",
+    "erasure_marks",
+    "erasure_purges",
 )
 
 CHANGED = "hooks.audit.changed"

@@ -27,7 +27,8 @@ TIMING = {"when": "0 3 * * *", "zone": "Europe/Paris", "jitter_ms": 5, "excluded
 GROUP_OPTIONS = {"mode": "competing", "lease_ms": HOUR_MS, "backoff_ms": [10], "ordered": False}
 RULE = {"name": "size", "keys": "app/", "require": "data.is_create || true", "mode": "enforce"}
 Id = Enum(
-    "Id", "DEAD EVENT JOB LEASE JOB_LEASE WAITING DELAYED REQUEST UNSENT HOOK TOKEN URL ADDRESS"
+    "Id",
+    "DEAD EVENT JOB LEASE JOB_LEASE WAITING DELAYED REQUEST UNSENT HOOK TOKEN URL ADDRESS ERASURE",
 )
 """Placeholders for values that are known only once the state exists."""
 WEBHOOK = {
@@ -106,6 +107,9 @@ EXAMPLES: dict[str, list[Any]] = {
     "dlq.show": ["shop", Id.DEAD],
     "dlq.edit": ["shop", Id.DEAD, b"{}", JSON, {"h": "v"}],
     "dlq.redrive": ["shop", [Id.EVENT]],
+    "erasure.start": ["app/erased", None, None],
+    "erasure.get": [Id.ERASURE],
+    "erasure.list": [10],
     "replay.start": ["shop", 1, Id.EVENT, {"pattern": "orders.>", "key": "k", "rate_per_s": 10}],
     "replay.cancel": [1],
     "replay.show": [1],
@@ -248,6 +252,7 @@ async def prepare(call: SendRequest, address: str) -> dict[str, list[Any]]:
         token,
         url,
         address,
+        await call("erasure.start", "app/erased"),
     )
     return _substitute_ids(EXAMPLES, dict(zip(Id, values, strict=True)))
 

@@ -78,6 +78,8 @@ class ExampleRunner:
             self.known["RECEIPT"] = events[0]["receipt"]
         if route.method == "POST" and route.path.endswith("/replays"):
             self.known["REPLAY"] = str(json.loads(response)["id"])
+        if route.method == "POST" and route.path == "/erasures":
+            self.known["ERASURE"] = str(json.loads(response)["id"])
         return status, response
 
     def _curl(self, words: str) -> tuple[int, str]:

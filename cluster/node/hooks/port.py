@@ -174,6 +174,11 @@ class HookPort:
         """The number of running attempts."""
         return 0 if self.runtime.service is None else self.runtime.service.in_flight
 
+    def note_erasure(self, revision: int) -> None:
+        """See `History.note_erasure`."""
+        if self.runtime.service is not None:
+            self.runtime.service.history.note_erasure(revision)
+
     def reload_soon(self, config: HooksConfig) -> None:
         """Start `replace` in a task, for programs whose hooks do not come from a file."""
         assert self._nursery is not None, "it must run"

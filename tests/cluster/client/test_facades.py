@@ -20,6 +20,7 @@ from cluster.client.collection import Collection
 from cluster.client.connector import Endpoint
 from cluster.client.delivery import Delivery
 from cluster.client.effects import put
+from cluster.client.erasure import Erasures
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
 from cluster.client.job_consumer import Jobs
@@ -71,6 +72,8 @@ def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
         (in_asyncio.AsyncioLock, Lock),
         (blocking.BlockingElection, Election),
         (in_asyncio.AsyncioElection, Election),
+        (blocking.BlockingErasures, Erasures),
+        (in_asyncio.AsyncioErasures, Erasures),
         (blocking.BlockingLeases, Leases),
         (in_asyncio.AsyncioLeases, Leases),
         (blocking.BlockingVetoes, Vetoes),

@@ -266,6 +266,7 @@ const writeCount = ({ version }) => (version === 1 ? "once" : `${number(version)
 function describeWrite({ topic, data }) {
   if (topic === "hooks.kv.delete_committed") return "deleted";
   if (topic === "hooks.kv.ttl_expired") return "expired";
+  if (data.value_capture === "erased") return "erased";
   if (data.value === null)
     return `${number(data.value_size_bytes)} bytes, which the log does not keep`;
   return data.value_encoding === "base64"

@@ -1,0 +1,111 @@
+"""Secrets in keys and events, which a client erases.
+
+Once an erasure is reported as done, no file of a member may contain its secrets. Values that were
+not erased must stay.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+from pubsub.events import Event
+from simulation.history import Outcome
+from simulation.node.workloads.clients import ClientsWorkload, RoundsClient
+from simulation.node.workloads.handler_checks import log_of
+from simulation.violation import Violation
+
+if TYPE_CHECKING:
+    from cluster.client import Client
+    from simulation.node.environment import Environment
+
+NUMBER = 2_900
+PREFIX = "erased/"
+TOPIC = "erased.payloads"
+REPEATS = (1, 1, 300)  # a long value spans several pages
+
+
+class Erasures(ClientsWorkload):
+    """One client that writes secrets, erases them, and searches the members' files."""
+
+    def __init__(self, world: Environment, random: Random) -> None:
+        self.pending: dict[int, list[bytes]] = {}  # the secrets of each unfinished erasure
+        self.erased: list[bytes] = []
+        self.kept: dict[int, bytes] = {}  # values that must stay, by revision
+        world.has_erasures = True
+        super().__init__(world, random, Eraser, [NUMBER])
+
+    def search(self, name: str, secrets: Sequence[bytes]) -> None:
+        """Check that no file in a node's data directory has one of the secrets."""
+        for path in sorted((self.world.site.folder / name).rglob("*")):
+            data = path.read_bytes() if path.is_file() else b""
+            for secret in secrets:
+                if secret in data:
+                    raise Violation(f"{path.name} of {name} still has the erased {secret!r}")
+
+    def check(self, events: Sequence[Event]) -> None:
+        """Check what every member's readers get, from its memory and from its disk."""
+        for machine in self.world.members():
+            assert machine.node is not None, "all members are up at the end"
+            node = machine.node
+            for event in log_of(node):
+                if event.topic != TOPIC and not (event.key or "").startswith(PREFIX):
+                    continue
+                (read,) = node.read_events(event.revision, 1, 1)
+                if any(repr(secret)[2:-1] in repr(read) for secret in self.erased):
+                    raise Violation(f"{machine.name} still serves the erased {read}")
+                if self.kept.get(event.revision, read.data[0]) != read.data[0]:
+                    raise Violation(f"{read} was erased without a request")
+
+
+class Eraser(RoundsClient[Erasures]):
+    """Each round writes secrets under a new key, and starts one erasure."""
+
+    ROUNDS = 3
+
+    async def play_round(self, client: Client) -> None:
+        key = f"{PREFIX}{self.random.getrandbits(32):x}"
+        written = [await self._write(client, "put", key) for _ in range(2)]
+        await self.send(client, "txn", [], [["get", key]], [])  # the session remembers the value
+        published = await self._write(client, "publish", TOPIC, key)
+        current = await self._write(client, "put", key)
+        if None in (*written, published, current):
+            return  # a write with an unknown outcome may still happen
+        by_key = self.random.random() < 0.7
+        erased: Any = written if by_key else [published]
+        kept: Any = [published, current] if by_key else [*written, current]
+        target = (key,) if by_key else (None, erased[0][0])
+        started = await self.send(client, "erasure.start", *target)
+        self.workload.kept |= {revision: value for revision, value, _ in kept}
+        if started.outcome is Outcome.OK:
+            self.workload.pending[started.result] = [secret for _, _, secret in erased]
+        await self.finish(client)
+
+    async def _write(
+        self, client: Client, name: str, *args: str
+    ) -> tuple[int, bytes, bytes] | None:
+        """Write a new secret. Return the revision, the value and the secret."""
+        secret = b"secret-%016x" % self.random.getrandbits(64)
+        value = secret * self.random.choice(REPEATS)
+        response = await self.call(
+            f"{name} {args} {secret!r}", client.request(name, [*args, value])
+        )
+        return (response.result, value, secret) if response.outcome is Outcome.OK else None
+
+    async def finish(self, client: Client) -> bool:
+        workload = self.workload
+        for erasure_id in list(workload.pending):
+            response = await self.send(client, "erasure.get", erasure_id)
+            if response.outcome is not Outcome.OK:
+                continue
+            for node in response.result["nodes"]:
+                if node["state"] == "blocked":
+                    for path in (self.world.site.folder / node["node"]).rglob("forgotten-*"):
+                        shutil.rmtree(path)
+                elif response.result["state"] == "done":
+                    workload.search(node["node"], workload.pending[erasure_id])
+            if response.result["state"] == "done":
+                workload.erased += workload.pending.pop(erasure_id)
+        return not workload.pending
