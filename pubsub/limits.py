@@ -100,6 +100,7 @@ PATTERNS_COMPILED_MAX: Final = 1_024  # cached per node: more than GROUPS_MAX
 # Stored values that one request overwrites, deletes or compares: 1.3 ms for each MiB.
 REPLACED_BYTES_MAX: Final = 32 * 1024 * 1024
 LOOKUP_BYTES_MAX: Final = REPLACED_BYTES_MAX // 2  # batches cached: all that one request may read
+LOOKUP_BATCHES_MAX: Final = 1_024  # a small batch takes several times its size in memory
 EVENT_SUMMARIES_MAX: Final = (
     16_384  # events whose topic and key are cached for fetches, about 3 MiB
 )

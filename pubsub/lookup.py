@@ -13,7 +13,7 @@ import apsw
 import msgpack
 
 from pubsub.events import Event, array_header, decode
-from pubsub.limits import LOOKUP_BYTES_MAX
+from pubsub.limits import LOOKUP_BATCHES_MAX, LOOKUP_BYTES_MAX
 
 _BATCH_OF: Final = (
     "SELECT first_revision, count, log_index, wall_ms, length(events) FROM event_batches"
@@ -63,7 +63,9 @@ class EventLookup:
         ).get
         cached = self._cache[first_revision, size_bytes] = _CachedBatch(blob, _offsets(blob))
         self._cached_bytes += size_bytes
-        while self._cached_bytes > LOOKUP_BYTES_MAX and len(self._cache) > 1:
+        while len(self._cache) > (
+            1 if self._cached_bytes > LOOKUP_BYTES_MAX else LOOKUP_BATCHES_MAX
+        ):
             oldest = next(iter(self._cache))
             del self._cache[oldest]
             self._cached_bytes -= oldest[1]
