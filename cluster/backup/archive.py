@@ -29,7 +29,7 @@ else:
 
 FORMAT: Final = 1
 CHUNK_BYTES: Final = 1 << 20
-HEADER_BYTES_MAX: Final = 1 << 16
+MANIFEST_BYTES_MAX: Final = 1 << 16
 PASSPHRASE_BYTES_MAX: Final = 4096
 _MAGIC: Final = b"tremula-backup "
 _DIGEST_BYTES: Final = 32
@@ -175,7 +175,7 @@ def read_header(stream: BinaryIO) -> tuple[bytes, Manifest]:
             f"has backup format {int(found[1])}, and this release reads format {FORMAT}: "
             "use a newer release, unless the file is corrupt"
         )
-    second = stream.readline(HEADER_BYTES_MAX)
+    second = stream.readline(MANIFEST_BYTES_MAX)
     try:
         return first + second, manifest_from(json.loads(second))
     except (ValueError, RecursionError):
@@ -188,6 +188,8 @@ def manifest_from(values: Any) -> Manifest:
         value = values.get(field.name) if isinstance(values, dict) else None
         if type(value).__name__ != field.type or (isinstance(value, int) and value < 0):
             raise ValueError(f"{field.name} is missing or invalid")
+    if values["created_ms"] >= 1 << 47:  # the year 6429
+        raise ValueError("created_ms is not a time")
     return Manifest(**{field.name: values[field.name] for field in fields(Manifest)})
 
 

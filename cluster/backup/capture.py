@@ -25,6 +25,7 @@ from cluster.machine.corruption import CorruptState
 from cluster.raft.log import StorageFailed
 from cluster.storage.storage import Snapshot
 from cluster.version import VERSION
+from pubsub.sizes import format_size
 
 WAL_BYTES_THROTTLED_MAX: Final = 256 << 20
 """The write-ahead file and the Raft log grow during the copy. From this size on, finishing the copy
@@ -74,6 +75,9 @@ class Capture:
                 problem = f"node {self._node.name}: {error}"
             except Stopped:
                 pass
+            except Exception as error:  # a backup must never stop its node
+                self._node.report_fault("a backup", error)
+                problem = f"node {self._node.name} had an internal error: see its log"
             finally:
                 self._running.remove(self)
                 nursery.cancel_scope.cancel()
@@ -111,8 +115,7 @@ class Capture:
                 chunk = await node.blocking(self._compress_next, snapshot)
                 await sink(manifest, chunk, self._compressed == snapshot.size)
         finally:
-            with trio.CancelScope(shield=True):
-                await node.blocking(snapshot.close)  # freeing a large file takes long
+            snapshot.close()
 
     def _after_copy_step(self, path: Path) -> None:
         with suppress(FileNotFoundError):
@@ -135,6 +138,6 @@ class Capture:
     def _no_space(self) -> Rejected:
         return Rejected(
             "backup_failed",
-            f"node {self._node.name} needs {self.total_bytes / (1 << 20):,.0f} MiB of free disk "
+            f"node {self._node.name} needs {format_size(self.total_bytes)} of free disk "
             "space above its reserve for a copy of the state: free some, or use another node",
         )

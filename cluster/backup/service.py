@@ -17,7 +17,7 @@ from cluster.findings import Finding
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.server.caller import Caller
 
-DOWNLOADS_MAX: Final = 2
+BACKUP_DOWNLOADS_MAX: Final = 2
 
 
 class Backups:
@@ -38,8 +38,8 @@ class Backups:
         """Start a backup in place of this connection's earlier one. Raises DefiniteError."""
         for earlier in self._downloads:
             earlier.is_dropped |= earlier.caller is caller
-        if len(self._downloads) >= DOWNLOADS_MAX:
-            raise Overloaded("the node's list of running backups", DOWNLOADS_MAX)
+        if len(self._downloads) >= BACKUP_DOWNLOADS_MAX:
+            raise Overloaded("the node's list of running backups", BACKUP_DOWNLOADS_MAX)
         download = Download(self._node, caller, Capture(self._node, self._running))
         self._downloads[download] = None
         self._nursery.start_soon(self._run_download, download)

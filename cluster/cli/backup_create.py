@@ -19,7 +19,6 @@ from cluster.cli.backup_files import (
     PassphraseFile,
     describe,
     load_passphrase,
-    show_mib,
     show_progress,
 )
 from cluster.cli.files import STDIN
@@ -27,6 +26,7 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
 from cluster.client.backups import download_backup
 from cluster.errors import OutcomeUnknown, Rejected, TremulaError
+from pubsub.sizes import format_size
 
 Destination = tuple[Callable[[bytes], object], Callable[[], None]]  # write, and commit
 
@@ -67,7 +67,7 @@ async def create(
                 raise Failure(message, hint=hint, code=Exit.UNAVAILABLE) from None
             with suppress(TremulaError):  # the backup is good even if the node never hears of it
                 await client.request("backup.finish", timeout_ms=2_000)
-    text = f"wrote {name} ({show_mib(writer.size)}): {describe(writer.manifest)}"
+    text = f"wrote {name} ({format_size(writer.size)}): {describe(writer.manifest)}"
     fields = {"file": str(file), "file_bytes": writer.size, **asdict(writer.manifest)}
     if not _is_standard_output(file):
         cli.out.print_result(text, fields)

@@ -18,6 +18,7 @@ from cluster.cli.files import STDIN, open_input
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.times import show_time
+from pubsub.sizes import format_size
 
 PASSPHRASE_VARIABLE: Final = "TREMULA_BACKUP_PASSPHRASE"
 PROGRESS_LINE_EVERY_S: Final = 5.0
@@ -70,7 +71,7 @@ def show_progress(out: Output, what: str) -> Iterator[Progress]:
 
         def advance(done: int, total: int) -> None:
             nonlocal printed_at
-            reached = f"{100 * done // max(total, 1)}% of {show_mib(total)}"
+            reached = f"{100 * done // max(total, 1)}% of {format_size(total)}"
             show(reached)
             if has_lines and time.monotonic() - printed_at >= PROGRESS_LINE_EVERY_S:
                 printed_at = time.monotonic()
@@ -84,13 +85,9 @@ def describe(manifest: Manifest) -> str:
     return (
         f"revision {manifest.revision} of cluster {manifest.cluster_name}, "
         f"taken {show_time(manifest.created_ms)} on node {manifest.node}, "
-        f"{show_mib(manifest.state_bytes)} of state{', encrypted' if manifest.encrypted else ''}"
+        f"{format_size(manifest.state_bytes)} of state{', encrypted' if manifest.encrypted else ''}"
     )
 
 
 def name_of(file: Path) -> str:
     return "standard input" if file == STDIN else str(file)
-
-
-def show_mib(size: int) -> str:
-    return f"{size / (1 << 20):,.1f} MiB"

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from cluster.backup.archive import read_passphrase
 from cluster.cli.outcome import Exit
 from cluster.cli.output import Output
 from cluster.cli.quantities import count_of
@@ -79,6 +80,11 @@ def missing_files(config: NodeConfig) -> Iterator[str]:
     for handler in (*config.hooks.handlers, *found):
         if reason := missing_requirement(handler, os.environ):
             yield f"handler {handler.name}: {reason}"
+    if config.backup and (file := config.backup.passphrase_file):
+        try:
+            read_passphrase(file)
+        except (OSError, ValueError) as error:
+            yield f"backup.passphrase_file: {error}"
     for incoming in config.webhooks.incoming:
         for file in (incoming.secret_file, incoming.token_file):
             if file is not None and not file.is_file():

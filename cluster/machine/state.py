@@ -339,9 +339,14 @@ def backup(
     if not (_is_sparse(*sizes(connection)) or erasure_table.is_purge_pending(connection)):
         _copy_pages(connection, path, on_step, syncs)
         return
-    with translate_errors(path):
+
+    def is_interrupted() -> bool:
+        on_step()
+        return False
+
+    with translate_errors(connection.filename):
         create_private_database(path)
-        connection.set_progress_handler(on_step, 5_000)  # type: ignore[arg-type]
+        connection.set_progress_handler(is_interrupted, 5_000)
         try:
             copy_rows(connection, path, syncs=syncs)
         finally:

@@ -48,6 +48,7 @@ nav:
   - Operations:
       - guides/tracing.md
       - guides/operations.md
+      - guides/backups.md
       - guides/restore.md
       - guides/access.md
       - guides/tls.md
@@ -67,6 +68,7 @@ nav:
       - reference/configuration.md
       - reference/conditions.md
       - reference/tuples.md
+      - reference/backup-format.md
       - reference/events.md
       - reference/errors.md
       - reference/metrics.md
