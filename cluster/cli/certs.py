@@ -14,7 +14,7 @@ from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, client_command, run_command
 from cluster.cli.times import show_time
 from cluster.config import parse_address
-from cluster.errors import TremulaError
+from cluster.errors import TremulaError, UnknownRequest
 from cluster.security import rotation
 from cluster.security.ca_directory import CaDirectory, CertificateFile, find_ca
 from cluster.security.certs import (
@@ -317,6 +317,8 @@ async def _query_members(cli: Cli) -> list[dict[str, Any]]:
                     response = await client.request("certificate.status")
                 if response["node"] == name:
                     found[name] = response
+        except UnknownRequest:
+            found[name]["problem"] = "it cannot reload certificates: upgrade it"
         except TremulaError as error:
             found[name]["problem"] = error.message()
     return [found[name] for name in sorted(members)]

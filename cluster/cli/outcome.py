@@ -127,7 +127,7 @@ def _hint(error: TremulaError) -> str:
     if isinstance(error, Unreachable):
         return (
             "Is a node running there? `cluster dev` starts a cluster on this machine. "
-            "If the node uses TLS, pass --ca (TREMULA_CA); see docs/guides/operations.md."
+            "If the node uses TLS, pass --ca (TREMULA_CA); see docs/guides/tls.md."
         )
     if isinstance(error, (NoLeader, NoMajority)):
         return "A majority of the voters must be running. `cluster doctor` says what to do."

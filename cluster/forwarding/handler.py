@@ -120,7 +120,9 @@ class TargetClients:
         async with self._lock:
             known = self._open.get(target)
             try:
-                tls = known.tls if known else target[2] and client_context(*target[2:])
+                tls = known.tls if known else None
+                if tls is None and target[2] is not None:
+                    tls = client_context(*target[2:])
                 credentials = _credentials(settings, tls)
                 if known is not None and known.credentials == credentials:
                     return known.client

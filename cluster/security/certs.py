@@ -353,15 +353,17 @@ def _write(
         if path.exists():
             detail = f"already exists and is never overwritten; `{replacing_command}` replaces it"
             raise CertificateError(path, detail)
-    _create(key_path, key_pem(key), mode=0o600)
-    _create(certificate_path, pem([certificate]), mode=0o644)
-    return IssuedCertificate(certificate=certificate_path, key=key_path)
-
-
-def _create(path: Path, data: bytes, mode: int) -> None:
+    created = []
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        for path, data, mode in (
+            (key_path, key_pem(key), 0o600),
+            (certificate_path, pem([certificate]), 0o644),
+        ):
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+                created.append(path)
+                file.write(data)
     except OSError as error:
+        for each in created:
+            each.unlink()
         raise CertificateError(path, f"cannot be created: {error.strerror}") from None
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(data)
+    return IssuedCertificate(certificate=certificate_path, key=key_path)

@@ -29,7 +29,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "the certificate of {{ $labels.instance }} ends in less than two weeks"
-          description: "Nobody talks to the node from then on. `cluster certs issue` makes a new one; then restart the node."
+          description: "Peers and clients will refuse the node. Renew it with `cluster certs renew`; no restart is needed."
       - alert: TremulaStatesDiffer
         # each node counts the others; the one that is wrong stops, and cannot speak for itself
         expr: sum by (peer) (tremula_digest_peer_mismatches_total) > 0

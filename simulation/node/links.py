@@ -55,6 +55,7 @@ class Links:
         self.cut: dict[tuple[str, str], float] = {}  # (from, to) -> since when
         self.delay_s: dict[tuple[str, str], float] = {}  # slow directions
         self.has_certificates = False  # whether sessions carry a certificate subject
+        self.key_ids: dict[str, str] = {}  # of the certificates that may be revoked, by host
         self.listening: dict[tuple[str, int], tuple[Handler, trio.Nursery]] = {}
         self.on_send: Callable[[str, str, bytes, float], None] | None = None
         """Called with the sender, the receiver, the bytes, and their arrival time if nothing is
@@ -115,7 +116,8 @@ class SimulatedSession:
     def __init__(self, links: Links, host: str, peer: str) -> None:
         self.host = host
         kind = Kind.CLIENT if peer.startswith("client-") else Kind.NODE
-        subject = Subject(name=peer, kind=kind) if links.has_certificates else None
+        key_id = links.key_ids.get(peer, "")
+        subject = Subject(name=peer, kind=kind, key_id=key_id) if links.has_certificates else None
         self.peer = PeerIdentity(f"{peer}:0", subject)
         self.close_reason: str | None = None
         self.other: SimulatedSession

@@ -52,6 +52,7 @@ from simulation.node.workloads.registers import Registers
 from simulation.node.workloads.replays import Replays
 from simulation.node.workloads.requests import Requests
 from simulation.node.workloads.retention import Retention
+from simulation.node.workloads.revocations import Revocations
 from simulation.node.workloads.ring import Ring
 from simulation.node.workloads.schedule_files import ScheduleFiles
 from simulation.node.workloads.schedules import Schedules
@@ -97,6 +98,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "redeliveries": Redeliveries,
     "requests": Requests,
     "retained": Retention,
+    "revocations": Revocations,
     "ring": Ring,
     "schedule_files": ScheduleFiles,
     "schedules": Schedules,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import cluster.server.admission
+from cluster.access import fingerprints
 from cluster.access import state as access_state
 from cluster.server.admission import Admission
 from cluster.server.authorizer import Authorizer
@@ -12,6 +13,7 @@ from tests.simulation.mutant import Mutant
 
 TOKENS = {"workloads": ("tokens",)}
 LAGGING = {**TOKENS, "faults": {"slow_link": 1.0}, "fault_rate": 1.0}
+REVOCATIONS = {"workloads": ("revocations",)}
 
 
 def a_new_secret_revives_a_token(patch: pytest.MonkeyPatch) -> None:
@@ -54,7 +56,20 @@ def writes_carry_no_fingerprint(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Authorizer, "meta_of", lambda self, trace: trace)
 
 
+def certificates_are_never_revoked(patch: pytest.MonkeyPatch) -> None:
+    """The client port ignores the list of revocations."""
+    patch.setattr(Admission, "is_revoked", lambda self, credentials: False)
+
+
+def revocations_keep_the_fingerprints(patch: pytest.MonkeyPatch) -> None:
+    """What a lagging node has admitted is served although the certificate is revoked by then."""
+    queries = [each for each in fingerprints._SHARED_QUERIES if "revocations" not in each]
+    patch.setattr(fingerprints, "_SHARED_QUERIES", queries)
+
+
 ACCESS_MUTANTS = [
+    Mutant(certificates_are_never_revoked, "revoked certificate", pinned=REVOCATIONS),
+    Mutant(revocations_keep_the_fingerprints, "revoked certificate", pinned=LAGGING | REVOCATIONS),
     Mutant(a_new_secret_revives_a_token, "revoked token of .* is valid", pinned=TOKENS),
     Mutant(connections_outlive_their_tokens, "outlives its token", pinned=TOKENS),
     Mutant(nodes_do_not_hear_of_changes, "outlives its token", pinned=TOKENS),

@@ -41,5 +41,7 @@ async def test_renewed_credentials_apply_immediately(
             await old.get("key")
         file.unlink()
         with pytest.raises(TryAgain, match=renewed):
-            await clients.get(settings)
+            await (clients if renewed == "token" else TargetClients(nursery)).get(settings)
+        if renewed != "token":
+            assert await clients.get(settings) is new, "the previous TLS files stay in use"
         nursery.cancel_scope.cancel()

@@ -1,0 +1,66 @@
+"""Certificates that are revoked and replaced while they are in use and nodes crash.
+
+Once a revocation is acknowledged, no later request with that key succeeds at any node, and the
+holder's new key works.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from cluster.errors import Unauthorized
+from pubsub.events import Event
+from simulation.history import Outcome
+from simulation.node.hosts import client_host
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.violation import Violation
+
+if TYPE_CHECKING:
+    from cluster.client import Client
+    from simulation.node.environment import Environment
+
+NUMBERS: Final = range(4_200, 4_206, 2)
+"""The hosts of the operators. Each one's holder has the next number."""
+
+
+class Revocations(ClientsWorkload):
+    """Runs operators, each with the holder of a certificate."""
+
+    def __init__(self, world: Environment, random: Random) -> None:
+        super().__init__(world, random, Revoker, NUMBERS)
+        self.misuses: list[str] = []
+
+    def begin(self, nursery: trio.Nursery) -> None:
+        self.world.site.links.has_certificates = True
+        super().begin(nursery)
+
+    def check(self, events: Sequence[Event]) -> None:
+        if self.misuses:
+            raise Violation("; ".join(self.misuses))
+
+
+class Revoker(LoopingClient[Revocations]):
+    """Gives the holder a new key, lets it connect, revokes the key, and tries it again."""
+
+    async def operate(self, client: Client) -> None:
+        random, name = self.random, client_host(self.number + 1)
+        key_id = self.world.site.links.key_ids[name] = random.randbytes(32).hex()
+        async with self.world.open_client(self.number + 1, random) as holder:
+            first = await self.call("use a new key", holder.put(name, b"", timeout_ms=1_000))
+            if first.error == Unauthorized.kind:
+                self.workload.misuses.append(f"the new key of {name} is refused")
+            revoke = client.tokens.revoke_certificate(name, key_id, timeout_ms=self.timeout_ms())
+            if (await self.call(f"revoke {name}", revoke)).outcome is not Outcome.OK:
+                return
+            verb = random.choice(("read", "wrote"))
+            if verb == "read":
+                late = await self.call("get", holder.get(name, timeout_ms=1_000))
+            else:
+                late = await self.call("put", holder.put(name, b"", timeout_ms=1_000))
+            if late.outcome is Outcome.OK:
+                self.workload.misuses.append(f"a revoked certificate {verb} {name}")
+        await trio.sleep(random.random())
