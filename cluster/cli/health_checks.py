@@ -18,7 +18,7 @@ from hooks.handlers.command import Command, describe_status
 Probe = Callable[[], Awaitable[str | None]]
 
 # The address guard protects a node from its clients. Here the user checks their own service.
-_ALL_NETWORKS: Final = (ip_network("0.0.0.0/0"), ip_network("::/0"))
+ALL_NETWORKS: Final = (ip_network("0.0.0.0/0"), ip_network("::/0"))
 _OUTPUT_BYTES_MAX: Final = 200  # of a failed command, for the message
 
 
@@ -97,7 +97,7 @@ async def _get(url: str) -> str | None:
     from hooks.webhooks.http_client import NotSent, Sender  # slow to load
 
     try:
-        async with aclosing(Sender(_ALL_NETWORKS)) as sender:
+        async with aclosing(Sender(ALL_NETWORKS)) as sender:
             response = await sender.get(url, {}, 0)
     except NotSent as error:
         return str(error)

@@ -13,6 +13,7 @@ import trio
 import typer
 
 from cluster.cli import restore
+from cluster.cli.node_health import health
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.restore import Config
@@ -50,6 +51,7 @@ _ENVIRONMENT_ERRNOS = frozenset(
 def register(app: typer.Typer) -> None:
     node = typer.Typer(no_args_is_help=True, help="Start, verify or recover a node.")
     node.command("start")(_start)
+    node.command("health")(health)
     node.command("verify")(_verify)
     node.command("recover")(restore.recover)
     app.add_typer(node, name="node")

@@ -17,8 +17,9 @@ from typing import Final
 from cluster.client import environment
 from cluster.config import load
 from cluster.deployment.layout import ADMIN, CA, NodeAddress, render_configuration
+from cluster.members.peering import own_address
 from cluster.private_files import make_private_directory, write_private
-from cluster.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue, read_info
+from cluster.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
 from cluster.security.identity import Kind
 
 CONFIGURATION: Final = "node.toml"
@@ -50,22 +51,15 @@ def add_nodes(
 
 
 def read_nodes(directory: Path) -> list[NodeAddress]:
-    """Return the nodes that have a configuration in `directory`. Raises ConfigError."""
-    nodes = {}
+    """Return the nodes in `directory` whose configuration has their address. Raises ConfigError."""
+    nodes = []
     for path in sorted(directory.glob(f"*/{CONFIGURATION}")):
         config = load(path, {})
-        name, address = config.node.name, config.listen.peer
-        if address.is_unspecified and config.tls.certificate:
-            # A certificate lists the node's name first, and then its host.
-            address = address._replace(
-                host=[*read_info(config.tls.certificate).hosts, name][:2][-1]
-            )
-        address = next(
-            (peer.address for peer in config.cluster.peers if peer.name == name), address
-        )
-        if path.parent.name == name:  # not a directory that was moved aside
-            nodes[name] = NodeAddress(name, address._replace(port=address.port - 1))
-    return [*nodes.values()]
+        peer = own_address(config)
+        # A directory with another name was moved aside.
+        if path.parent.name == config.node.name and not peer.is_unspecified:
+            nodes.append(NodeAddress(config.node.name, peer._replace(port=peer.port - 1)))
+    return nodes
 
 
 @contextmanager

@@ -16,10 +16,11 @@ import trio
 
 from cluster.blocking import Blocking, in_thread
 from cluster.config import NodeConfig
+from cluster.deployment.systemd import ServiceManager
 from cluster.logs import NodeLog
 from cluster.net import descriptors
 from cluster.net.network import Network, TcpNetwork
-from cluster.node import process
+from cluster.node import process, shutdown
 from cluster.node.children import ProcessSpawner
 from cluster.node.node import Node
 from cluster.node.nonblocking_output import NonBlockingStreams
@@ -93,7 +94,13 @@ async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: boo
             ports.spawn = strays.spawn
             nursery.start_soon(strays.run)
         ports.spawn = ProcessSpawner(ports.spawn, files_max, log).spawn
+        manager = ServiceManager.take_from(os.environ, os.getpid(), log)
         node = Node(config, ports, log)
+        if manager is not None:
+            stop_s = shutdown.seconds_max(config.limits.hooks, has_attempts=True)
+            nursery.start_soon(
+                manager.run, node.readiness_problem, lambda: node.hooks.is_loaded, stop, stop_s
+            )
         node.metrics.sample("tremula_handler_strays_total", lambda: {(): strays.killed})
         node.metrics.sample("tremula_log_lines_lost_total", lambda: {(): streams.lost})
         node.checks.append(streams.findings)

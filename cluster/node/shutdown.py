@@ -18,6 +18,12 @@ TRANSFER_TIMEOUT_S: Final = 3.0
 DRAIN_TIMEOUT_S: Final = 5.0
 
 
+def seconds_max(limits: HookLimits, has_attempts: bool) -> int:
+    """Return how long `shut_down` may take."""
+    bound_ms = limits.settle_ms_max + (limits.drain_ms_max if has_attempts else 0)
+    return round(TRANSFER_TIMEOUT_S + bound_ms / 1000 + DRAIN_TIMEOUT_S)
+
+
 async def shut_down(
     limits: HookLimits,
     hooks: HookPort,
@@ -28,9 +34,7 @@ async def shut_down(
 ) -> None:
     """Transfer the leadership, finish running attempts, and respond to pending requests."""
     attempts = hooks.in_flight
-    bound_ms = limits.settle_ms_max + (limits.drain_ms_max if attempts else 0)
-    seconds_max = round(TRANSFER_TIMEOUT_S + bound_ms / 1000 + DRAIN_TIMEOUT_S)
-    log.info("stopping", attempts=attempts, seconds_max=seconds_max)
+    log.info("stopping", attempts=attempts, seconds_max=seconds_max(limits, attempts > 0))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(hooks.stop)
         with trio.move_on_after(limits.drain_ms_max / 1000):

@@ -47,6 +47,7 @@ nav:
       - guides/from-celery-or-cron.md
   - Operations:
       - guides/tracing.md
+      - guides/deployment.md
       - guides/operations.md
       - guides/backups.md
       - guides/restore.md

@@ -1,0 +1,32 @@
+# A Tremula node. Build it in the root of the repository:
+#   docker build -f configs/deploy/Dockerfile -t tremula .
+# With podman or buildah, add `--format docker`, because the OCI format has no health check.
+
+ARG BASE=debian:bookworm-slim
+
+FROM ${BASE} AS python
+RUN apt-get update \
+    && apt-get install -y --no-install-recommends ca-certificates python3 \
+    && rm -rf /var/lib/apt/lists/*
+
+FROM python AS build
+RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
+COPY . /src
+RUN python3 -m venv /opt/tremula && /opt/tremula/bin/pip install --no-cache-dir /src
+
+FROM python
+RUN groupadd --gid 10001 tremula \
+    && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/tremula tremula \
+    && install -d -o tremula -g tremula -m 0700 /var/lib/tremula
+COPY --from=build /opt/tremula /opt/tremula
+ENV PATH=/opt/tremula/bin:$PATH
+# Numeric, so that Kubernetes can verify runAsNonRoot.
+USER 10001:10001
+WORKDIR /var/lib/tremula
+VOLUME /var/lib/tremula
+# Clients, peers, and the probes and metrics.
+EXPOSE 7470 7471 7472
+HEALTHCHECK --interval=15s --timeout=15s --start-period=60s \
+    CMD ["cluster", "node", "health", "--config", "/etc/tremula/node.toml"]
+ENTRYPOINT ["cluster"]
+CMD ["node", "start", "--config", "/etc/tremula/node.toml"]

@@ -1,0 +1,69 @@
+"""`cluster.initialize` changes only a new cluster, and only once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cluster.access import state as access
+from cluster.deployment.initial_settings import OPERATION
+from cluster.machine import operations
+from pubsub import retention
+from pubsub.events import SYSTEM_NODE_STARTED
+from pubsub.rejection import Rejection
+from tests.cluster.entries import Driver
+
+SETTINGS = (["admin"], "none", 1000, 4096)
+
+
+def test_settings_apply_once_and_invalidate_earlier_rights() -> None:
+    """Of two proposals in one entry, only the first has an effect."""
+    driver = Driver()
+    driver.no_op("a", ["a"], [])
+    fingerprints = driver.machine.fingerprints
+    packed = operations.pack(0, 0, OPERATION, SETTINGS)
+    assert driver.entry(packed, packed).results == [True, False]
+    assert driver.machine.fingerprints is not fingerprints
+    assert access.certificate_role(driver.connection) == "none"
+    (row,) = access.rows(driver.connection)
+    assert (row.name, row.roles, row.expires_ms) == ("admin", ("admin",), None)
+    rule, cap = retention.listing(driver.connection)
+    assert (rule["pattern"], rule["max_age_ms"], cap["max_bytes"]) == (">", 1000, 4096)
+    assert [action for _, action, _ in driver.audit_changes()] == [OPERATION]
+
+
+def test_a_late_proposal_does_not_undo_the_operators_changes() -> None:
+    """A deleted retention rule stays deleted."""
+    driver = Driver()
+    driver.do(OPERATION, *SETTINGS)
+    driver.do("retention.delete", ">")
+    before = driver.rows()
+    assert driver.do(OPERATION, *SETTINGS) is False
+    assert driver.rows() == before
+
+
+@pytest.mark.parametrize("is_trimmed", [False, True])
+def test_a_cluster_that_has_served_is_not_changed(is_trimmed: bool) -> None:
+    """This holds even after retention has removed the events that show it."""
+    driver = Driver()
+    driver.do("system.report", SYSTEM_NODE_STARTED, "a", 1, 1, ["0.3.0", "uid"])
+    if is_trimmed:
+        driver.do("retention.cap", 1)
+        driver.do("put", "k", b"v")
+        driver.do("retention.trim", 100)
+        assert len(driver.log()) == 1
+    assert driver.do(OPERATION, *SETTINGS) is False
+    assert access.certificate_role(driver.connection) == "admin"
+
+
+@pytest.mark.parametrize(
+    ("position", "value"),
+    [(0, "admin"), (0, [1]), (0, ["a"] * 65), (1, "x"), (1, []), (2, -1), (3, None)],
+)
+def test_invalid_settings_have_no_effect(position: int, value: Any) -> None:
+    """They do not prevent valid settings afterwards either."""
+    driver = Driver()
+    arguments = [value if n == position else each for n, each in enumerate(SETTINGS)]
+    assert isinstance(driver.do(OPERATION, *arguments), Rejection)
+    assert driver.do(OPERATION, *SETTINGS) is True

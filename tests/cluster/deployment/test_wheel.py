@@ -1,0 +1,78 @@
+"""From an installed wheel, an empty directory becomes a TLS cluster with a verified backup."""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import venv
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.test_layers import ROOT
+from tests.waiting import TIMEOUT_S
+
+NOBODY = 65534
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """Provide a directory that other users can read, unlike `tmp_path`."""
+    with tempfile.TemporaryDirectory() as name:
+        os.chmod(name, 0o755)
+        yield Path(name)
+
+
+def install_wheel(folder: Path) -> Path:
+    """Install the wheel in a new environment that borrows this one's dependencies."""
+    python = folder / "venv/bin/python"
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder]
+    subprocess.run(build, cwd=ROOT, check=True)
+    venv.create(folder / "venv", symlinks=True)
+    install = ["install", "--quiet", "--no-deps", "--no-index", *folder.glob("*.whl")]
+    subprocess.run([sys.executable, "-m", "pip", "--python", python, *install], check=True)
+    (packages,) = folder.glob("venv/lib/python*/site-packages")
+    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    return python.parent
+
+
+def unprivileged(python: Path) -> dict[str, Any]:
+    """Return the arguments of `Popen` that drop root, unless only root can read the libraries."""
+    user = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
+    try:
+        subprocess.run([python, "-c", "import trio"], cwd="/", check=True, **user)
+    except (PermissionError, subprocess.CalledProcessError):
+        return {}
+    return user
+
+
+@pytest.mark.slow
+def test_six_commands(folder: Path) -> None:
+    """The commands run as an unprivileged user, without waiting for each other."""
+    programs = install_wheel(folder)
+    empty = folder / "empty"
+    empty.mkdir()
+    empty.chmod(0o777)
+    network = f"127.{random.randrange(2, 255)}.{random.randrange(256)}"
+    commands = [
+        f"cluster init --nodes a={network}.1,b={network}.2,c={network}.3 prod",
+        *(f"cluster node start --config prod/{name}/node.toml &" for name in "abc"),
+        ". prod/admin/env && cluster backup create first.backup",
+        "cluster backup verify first.backup",
+    ]
+    assert len(commands) == 6
+    script = "\n".join(("trap 'kill $(jobs -p); wait' EXIT", *commands))
+    subprocess.run(
+        ["bash", "-exc", script],
+        cwd=empty,
+        env={"PATH": f"{programs}:{os.defpath}", "TREMULA_TIMEOUT": f"{TIMEOUT_S:g}s"},
+        check=True,
+        **unprivileged(programs / "python"),
+    )
+    assert len([*empty.glob("prod/*/data/state.db")]) == 3
