@@ -13,10 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
+from datetime import UTC, datetime
 from traceback import format_exception_only
 from typing import Any, ClassVar, cast
 
 from pubsub.rejection import Rejection, split_hint
+from pubsub.sizes import format_size
 
 DEFINITE = 0
 UNKNOWN = 1
@@ -132,6 +134,33 @@ class DiskFull(DefiniteError):
 
 
 @dataclass(eq=False)
+class QuotaExceeded(DefiniteError):
+    """The request does not fit in what is left of the caller's daily write quota."""
+
+    kind = "quota_exceeded"
+    principal: str
+    quota_bytes: int
+    used_bytes: int
+    request_bytes: int
+    reset_ms: int
+
+    def to_rejection(self) -> Rejection:
+        """Encode it as a result of the state machine. Sessions store this format."""
+        pairs = (f"{name}={getattr(self, name)}" for name in field_names(QuotaExceeded))
+        return Rejection(self.kind, " ".join(pairs))
+
+    def message(self) -> str:
+        quota, used, size = map(
+            format_size, (self.quota_bytes, self.used_bytes, self.request_bytes)
+        )
+        reset = datetime.fromtimestamp(min(self.reset_ms // 1000, 1 << 37), UTC)
+        return (
+            f"{self.principal} has used {used} of its daily quota of {quota}, and this request "
+            f"needs {size}; the quota resets at {reset:%Y-%m-%d %H:%M} UTC"
+        )
+
+
+@dataclass(eq=False)
 class Rejected(DefiniteError):
     """The state machine rejected the operation. `reason` is a stable code."""
 
@@ -147,6 +176,9 @@ class Rejected(DefiniteError):
             # The format is stored in sessions and dead letters. A rule's name has no colon.
             rule, _, reason = detail.partition(": ")
             return Vetoed(rule, reason)
+        if code == QuotaExceeded.kind:
+            principal, *numbers = (pair.partition("=")[2] for pair in detail.split(" "))
+            return QuotaExceeded(principal, *map(int, numbers))
         if code in VETO_REEVALUATE_CODES:
             # This node has just learned of new rules, and will evaluate them on a retry.
             return Overloaded("requests that wait for new veto rules")
@@ -510,7 +542,7 @@ REGISTRY: dict[str, type[TremulaError]] = {
         Malformed, UnknownRequest, Compacted, Unauthorized, Forbidden, Stopping, VersionMismatch,
         Unreachable, Closed, Fenced, JobFailed, LeaseLost, NodeFault, Timeout, LeaderChanged,
         ConnectionLost, RetryRefused, ActionFault, PartlyApplied, OtherDefinite, OtherUnknown,
-        LockLost, LockTimeout, HistoryChanged,
+        LockLost, LockTimeout, QuotaExceeded, HistoryChanged,
     )
 }  # fmt: skip
 

@@ -91,6 +91,7 @@ ROLES_MAX: Final = 100
 REVOCATIONS_MAX: Final = 100_000  # revoked certificates, which are looked up on disk
 GRANTS_MAX: Final = 100  # grants plus roles of one token, or grants of one role
 GRANTS_BYTES_MAX: Final = 8 * KIB
+QUOTA_OVERHEAD_BYTES: Final = 128  # charged for each write, for its rows and index entries
 
 # Disk space.
 USAGE_ROWS_MAX: Final = 1_000  # prefixes or topics in a result

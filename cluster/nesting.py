@@ -9,20 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from cluster.requests import REQUESTS, Request
+from cluster.requests import Request
 from pubsub.consumer_groups.effect_unit import operations_of
 
 Call = tuple[Any, Any]
 """The name and the arguments of an operation, as the client sent them."""
-
-
-def walk(name: Any, args: Any) -> Iterator[tuple[Request, list[Any]]]:
-    """Yield the row and the arguments of an operation, and of all that it contains."""
-    row = REQUESTS.get(name) if type(name) is str else None
-    if row is not None and type(args) is list:
-        yield row, args
-        for call in contents(row, args):
-            yield from walk(*call)
 
 
 def contents(row: Request, args: list[Any]) -> Iterable[Call]:

@@ -142,6 +142,10 @@ class Apply:
         self.summaries, self._lookup = SummaryCache(), EventLookup()
         self.trimmed_to = max(self.trimmed_to, revision)
 
+    def charge(self, actor: str | None, writes: int, size: int) -> bool:
+        """Count writes that the cluster makes for `actor` against its quota, if they fit."""
+        return True
+
     def atomically(self, steps: Callable[[], Any]) -> Any:
         """Run `steps`, and roll back the state and the events if they return a Rejection."""
         revision, events, meta = self.revision, len(self.packed_events), self.meta

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from cluster.access import secrets
+from cluster.access import quota_table, secrets
 from cluster.access import state as access_state
 from cluster.access.grants import parse
 from cluster.access.tickets import TICKET_MS_DEFAULT, TICKET_MS_MAX
@@ -36,6 +36,7 @@ async def create(
     roles: list[str] | None,
     lifetime_ms: int | None,
     is_certificate: bool | None,
+    quota_bytes: int | None,
 ) -> dict[str, Any]:
     """Serve `token.create`. Return the `token.show` map, plus `token` and `is_first`."""
     grants, roles = _validate_grants(grants or []), roles or []
@@ -44,7 +45,7 @@ async def create(
     text, credentials = (None, (None, None)) if is_certificate else _generate_token(node)
     if lifetime_ms is None:
         lifetime_ms = 0 if is_certificate else LIFETIME_MS
-    arguments = [name, *credentials, grants, roles, lifetime_ms]
+    arguments = [name, *credentials, grants, roles, lifetime_ms, *_optional(quota_bytes or None)]
     is_first = await node.client.submit_as(principal, "access.create", arguments)
     return {**_describe(node, name), "token": text, "is_first": is_first}
 
@@ -56,10 +57,13 @@ async def change(
     grants: list[str] | None,
     roles: list[str] | None,
     lifetime_ms: int | None,
+    quota_bytes: int | None,
 ) -> object:
     """Serve `token.change`. Nil arguments keep their current values."""
     arguments = [name, None if grants is None else _validate_grants(grants), roles, lifetime_ms]
-    return await node.client.submit_as(principal, "access.change", arguments)
+    return await node.client.submit_as(
+        principal, "access.change", arguments + _optional(quota_bytes)
+    )
 
 
 async def rotate(
@@ -115,7 +119,14 @@ def _expiry_ms(node: Node, rights: Rights) -> float:
 def _describe(node: Node, name: str) -> dict[str, Any]:
     """Return the result of `token.show`, which the caller may not be allowed to request."""
     found = access_state.show(node.machine.connection, name)
-    return {"name": name} if isinstance(found, Rejection) else found
+    if isinstance(found, Rejection):
+        return {"name": name}
+    return quota_table.with_quota(node.machine.connection, found, node.machine.wall_ms)
+
+
+def _optional(quota_bytes: int | None) -> list[Any]:
+    """Omit a quota that is not given, because older releases accept no such argument."""
+    return [] if quota_bytes is None else [quota_bytes]
 
 
 def _validate_grants(grants: list[str]) -> list[str]:

@@ -10,6 +10,7 @@ from enum import IntEnum
 from cluster.cli.output import Output
 from cluster.config import ConfigError
 from cluster.errors import (
+    DiskFull,
     Forbidden,
     LimitExceeded,
     Malformed,
@@ -18,6 +19,7 @@ from cluster.errors import (
     NotLeader,
     OutcomeUnknown,
     Overloaded,
+    QuotaExceeded,
     Rejected,
     Stopping,
     TremulaError,
@@ -142,6 +144,10 @@ def _hint(error: TremulaError) -> str:
             "of a token's grants, so repeat those in `cluster token show NAME`. "
             "See docs/guides/access.md."
         )
+    if isinstance(error, QuotaExceeded):
+        return "An administrator can raise it. See docs/runbooks/quota-exceeded.md."
+    if isinstance(error, DiskFull):
+        return "`cluster usage` shows what takes the space. See docs/runbooks/disk-full.md."
     if isinstance(error, OutcomeUnknown):
         return "The request may have been applied. Check before you retry it."
     if isinstance(error, LimitExceeded):

@@ -68,7 +68,7 @@ def with_units(words: Iterable[str]) -> Iterator[str]:
 
 def size_option(*names: str, help: str) -> Any:
     """Declare an option that parses a size such as `10MiB` to bytes."""
-    return typer.Option(*names, parser=_size_bytes, metavar="SIZE", help=help)
+    return typer.Option(*names, parser=parse_size, metavar="SIZE", help=help)
 
 
 def show_size(size: int | None) -> str | None:
@@ -99,7 +99,8 @@ def _in_ms(numbers: str) -> str:
     return ",".join(f"{number.strip()}ms" for number in numbers.split(","))
 
 
-def _size_bytes(text: str) -> int:
+def parse_size(text: str) -> int:
+    """Parse a size such as `10MiB` to bytes."""
     match = _SIZE.fullmatch(text)
     if match is None or match[2] not in _BYTES or not int(match[1]):
         raise ValueError(f"expected a size like 1000, 10MiB or 2GB, got {text!r}")

@@ -13,14 +13,16 @@ import typer
 
 from cluster.access.grants import parse
 from cluster.cli.output import Brief
-from cluster.cli.quantities import duration_option
+from cluster.cli.quantities import duration_option, parse_size
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.client import Client
 from cluster.client.tokens import NEVER
 from cluster.errors import Malformed, UnknownRequest
 from pubsub.durations import parse_duration
+from pubsub.sizes import format_size
 
-COLUMNS = ("name", "state", "expires", "may", "kind", "creator", "created")
+COLUMNS = ("name", "state", "expires", "may", "kind", "creator", "created", "quota", "used")
+NO_QUOTA = "none"
 
 
 def _grant(text: str) -> str:
@@ -61,6 +63,15 @@ Expires = Annotated[
         help=f"Lifetime from now, such as 7d, or {NEVER}.",
     ),
 ]
+Quota = Annotated[
+    int | None,
+    typer.Option(
+        "--quota",
+        parser=lambda text: 0 if text == NO_QUOTA else parse_size(text),
+        metavar="SIZE",
+        help=f"How much it may write per day (UTC), such as 1GiB, or {NO_QUOTA}.",
+    ),
+]
 
 
 def register(app: typer.Typer) -> None:
@@ -87,6 +98,7 @@ async def _create(
     grant: Grants = None,
     role: Roles = None,
     expires: Expires = None,
+    quota: Quota = None,
     for_certificate: Annotated[
         bool,
         typer.Option(
@@ -103,7 +115,12 @@ async def _create(
         raise typer.BadParameter("specify at least one --grant ACTION:SCOPE or --role ROLE")
     async with cli.client() as client:
         created = await client.tokens.create(
-            name, grant or [], roles=role or [], expires=expires, is_certificate=for_certificate
+            name,
+            grant or [],
+            roles=role or [],
+            expires=expires,
+            is_certificate=for_certificate,
+            quota_bytes=quota,
         )
     _print_secret(cli, created)
     if for_certificate:
@@ -155,6 +172,7 @@ async def _show(cli: Cli, name: NameArgument) -> None:
         ("expires", _format_minute(found["expires_ms"]) or NEVER),
         ("ended", _format_minute(found["ended_ms"])),
         ("old secret until", _format_minute(found["old_secret_until_ms"])),
+        ("quota", _format_quota(found)),
     ]
     cli.out.show(found, lambda: cli.out.print_fields(details))
 
@@ -165,16 +183,19 @@ async def _change(
     grant: Grants = None,
     role: Roles = None,
     expires: Expires = None,
+    quota: Quota = None,
 ) -> None:
-    """Change a token's grants, roles or expiry. Omitted options keep their values.
+    """Change a token's grants, roles, expiry or quota. Omitted options keep their values.
 
     --grant replaces all of the token's grants, and --role all of its roles, so repeat the ones to
     keep. `cluster token show` lists them.
     """
-    if not grant and not role and not expires:
-        raise typer.BadParameter("specify --grant, --role or --expires")
+    if not grant and not role and not expires and quota is None:
+        raise typer.BadParameter("specify --grant, --role, --expires or --quota")
     async with cli.client() as client:
-        await client.tokens.change(name, grant or None, roles=role or None, expires=expires)
+        await client.tokens.change(
+            name, grant or None, roles=role or None, expires=expires, quota_bytes=quota
+        )
     cli.out.print_result(f"changed: {name}", {"changed": name})
     _warn_of_prefixes(cli, grant)
 
@@ -267,7 +288,19 @@ def _row(found: dict[str, Any]) -> list[object]:
         found["kind"],
         found["creator"],
         _format_minute(found["created_ms"]),
+        *(_format_size(found.get(name)) for name in ("quota_bytes", "used_bytes")),
     ]
+
+
+def _format_size(size: int | None) -> str | None:
+    return None if size is None else format_size(size)
+
+
+def _format_quota(found: dict[str, Any]) -> str:
+    if not found.get("quota_bytes"):  # older nodes omit it
+        return NO_QUOTA
+    quota, used = format_size(found["quota_bytes"]), format_size(found["used_bytes"])
+    return f"{quota} per day, {used} used, resets {_format_minute(found['quota_reset_ms'])}"
 
 
 def _format_expiry(found: dict[str, Any]) -> str | None:

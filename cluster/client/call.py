@@ -18,6 +18,7 @@ from cluster.errors import (
     NotLeader,
     OutcomeUnknown,
     Overloaded,
+    QuotaExceeded,
     Rejected,
     RetryRefused,
     Stopping,
@@ -116,7 +117,7 @@ def after_error(call: Call, error: TremulaError) -> tuple[NextStep, TremulaError
         return NextStep.RETRY, error
     if call.kind is not MUTATION:
         return NextStep.FINISH, error
-    if isinstance(error, Vetoed) or (
+    if isinstance(error, (Vetoed, QuotaExceeded)) or (
         isinstance(error, Rejected) and error.reason not in RETRY_WINDOW_REASONS
     ):
         # The state machine's decision on (client_id, seq) holds for every attempt.

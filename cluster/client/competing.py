@@ -26,6 +26,7 @@ from cluster.errors import (
     ConnectionLost,
     Fenced,
     Forbidden,
+    QuotaExceeded,
     Rejected,
     TremulaError,
 )
@@ -330,7 +331,9 @@ class CompetingIntake:
         if is_forbidden and len(batch) == 1:
             await self._dead_letter_forbidden(batch[0], response, sent_at, is_certain=is_certain)
             return
-        if is_forbidden or (isinstance(response, TremulaError) and response.code == "too_costly"):
+        is_too_costly = isinstance(response, TremulaError) and response.code == "too_costly"
+        # Outcomes that write nothing must pass, also when they are sent with others.
+        if is_forbidden or is_too_costly or (isinstance(response, QuotaExceeded) and batch[1:]):
             for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
                 await self._send(half, sent_at, is_certain=is_certain)
             return

@@ -33,6 +33,7 @@ from cluster.errors import (
     Fenced,
     HistoryChanged,
     Malformed,
+    QuotaExceeded,
     Rejected,
     TremulaError,
     Unauthorized,
@@ -244,7 +245,7 @@ class _Worker(Consumer):
             if error.code == "fenced":
                 raise Fenced(self.group, job.id) from None
             raise
-        except DiskFull as error:  # no reason to fail the job
+        except (DiskFull, QuotaExceeded) as error:  # no reason to fail the job
             log.warning("the progress of %r was not recorded: %s", job, error)
             return not job.cancelling.is_set()
 

@@ -35,15 +35,18 @@ class Tokens:
         roles: Texts = (),
         expires: str | None = None,
         is_certificate: bool = False,
+        quota_bytes: int | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> Details:
         """Create a token. The result has the `token`, which cannot be shown again, and `is_first`.
 
         After the first token, clients without a token or certificate are rejected. `expires` is a
         duration such as "7d", or "never"; the default is 90 days. With `is_certificate`, the
-        certificate of that name gets exactly these permissions instead.
+        certificate of that name gets exactly these permissions instead. `quota_bytes` limits how
+        much it may write per day.
         """
         args = [name, [*grants], [*roles], _lifetime_ms(expires), is_certificate]
+        args += [quota_bytes] if quota_bytes else []  # older nodes accept no such argument
         return dict(await self._requesting.request("token.create", args, **wait))
 
     async def list(self, **wait: Unpack[TimeoutOptions]) -> Rows:
@@ -66,11 +69,18 @@ class Tokens:
         *,
         roles: Texts | None = None,
         expires: str | None = None,
+        quota_bytes: int | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> None:
-        """Replace a token's grants, roles or expiry. None keeps the current value."""
+        """Replace a token's grants, roles, expiry or daily quota. None keeps the current value,
+        and a quota of 0 removes it."""
         lists = [None if texts is None else [*texts] for texts in (grants, roles)]
-        args = [name, *lists, _lifetime_ms(expires)]
+        args = [
+            name,
+            *lists,
+            _lifetime_ms(expires),
+            *([] if quota_bytes is None else [quota_bytes]),
+        ]
         await self._requesting.request("token.change", args, **wait)
 
     async def rotate(

@@ -19,7 +19,7 @@ from starlette.responses import Response
 
 from cluster.client.asyncio import AsyncioClient
 from cluster.config.gateway import Incoming
-from cluster.errors import LimitExceeded, OutcomeUnknown, TremulaError, Unauthorized
+from cluster.errors import LimitExceeded, OutcomeUnknown, QuotaExceeded, TremulaError, Unauthorized
 from cluster.gateway import problems
 from cluster.gateway.call import decode_body, json_response
 from cluster.gateway.callers import ANONYMOUS
@@ -263,6 +263,9 @@ class Receiver:
 
 def _retry_response(error: TremulaError) -> Response:
     """Ask the sender to retry, without revealing the internal error."""
+    if isinstance(error, QuotaExceeded):
+        detail = "the daily quota is used up; retry later"
+        return problems.problem(HTTPStatus.TOO_MANY_REQUESTS, detail, problems.until_reset(error))
     is_unknown = isinstance(error, OutcomeUnknown)
     return problems.problem(
         HTTPStatus.SERVICE_UNAVAILABLE,

@@ -6,12 +6,13 @@ only if it did not.
 
 from __future__ import annotations
 
+import time
 from http import HTTPStatus
 from typing import Any, Final
 
 from starlette.responses import Response
 
-from cluster.errors import OutcomeUnknown, TremulaError, field_names
+from cluster.errors import OutcomeUnknown, QuotaExceeded, TremulaError, field_names
 from cluster.gateway.bodies import PROBLEM, dumps, plain
 
 RETRY_AFTER: Final = {"Retry-After": "1"}
@@ -36,6 +37,7 @@ _BY_KIND: Final = {
     "lock_timeout": HTTPStatus.CONFLICT,
     "job_failed": HTTPStatus.CONFLICT,
     "overloaded": HTTPStatus.TOO_MANY_REQUESTS,
+    "quota_exceeded": HTTPStatus.TOO_MANY_REQUESTS,
     "disk_full": HTTPStatus.INSUFFICIENT_STORAGE,
     "node_fault": HTTPStatus.INTERNAL_SERVER_ERROR,
     "action_fault": HTTPStatus.INTERNAL_SERVER_ERROR,
@@ -46,6 +48,7 @@ _BY_REASON: Final = {
     "revision_mismatch": HTTPStatus.PRECONDITION_FAILED,
     "reserved_topic": HTTPStatus.FORBIDDEN,
     "reserved_group": HTTPStatus.FORBIDDEN,
+    "quota_restricted": HTTPStatus.FORBIDDEN,
     "compacted": HTTPStatus.GONE,
 }
 
@@ -71,7 +74,13 @@ def error_response(error: TremulaError, **more: object) -> Response:
         **values, **more, "kind": error.kind, "code": error.code,
         "outcome": "unknown" if is_unknown else "did not happen",
     }  # fmt: skip
-    return problem(status, error.message(), _HEADERS.get(status), **fields)
+    headers = until_reset(error) if isinstance(error, QuotaExceeded) else _HEADERS.get(status)
+    return problem(status, error.message(), headers, **fields)
+
+
+def until_reset(error: QuotaExceeded) -> dict[str, str]:
+    """Return the header that tells a caller to wait for the next day's quota."""
+    return {"Retry-After": str(max(1, error.reset_ms // 1000 - int(time.time())))}
 
 
 def problem(

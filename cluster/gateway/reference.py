@@ -36,7 +36,7 @@ TITLES: Final = {
     "handlers": "Handlers", "tokens": "Tokens", "roles": "Roles", "health": "Health",
     "status": "Status", "members": "Members", "whoami": "Who am I",
     "webhooks": "Webhooks", "vetoes": "Veto rules", "certificates": "Certificates",
-    "tickets": "Stream tickets",
+    "tickets": "Stream tickets", "usage": "Disk usage", "defrag": "Defragmentation",
 }  # fmt: skip
 _CODE: Final = re.compile(r"`([^`]+)`")
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")

@@ -8,6 +8,8 @@ from typing import Any, Final
 
 import apsw
 
+from cluster.access import quota_table
+from cluster.limits import QUOTA_OVERHEAD_BYTES
 from cluster.machine.sessions import Sessions
 from hooks.replicated import capture
 from hooks.vetoes import state as veto_state
@@ -32,8 +34,8 @@ class Entry(Apply):
     """
 
     __slots__ = (
-        "capture", "changed_contenders", "execute", "is_result_needed", "own_leases_only", "rows",
-        "sessions", "vetoes",
+        "capture", "changed_contenders", "execute", "is_prepaid", "is_result_needed",
+        "own_leases_only", "payer", "quotas", "rows", "sessions", "vetoes",
     )  # fmt: skip
 
     def __init__(self, connection: apsw.Connection, run: Run, sessions: Sessions) -> None:
@@ -50,11 +52,29 @@ class Entry(Apply):
         self.capture: capture.Rules | None = capture.load(connection)
         # The veto rules that requests must have passed; None if there has never been a rule.
         self.vetoes: veto_state.ActiveRules | None = veto_state.load(connection)
+        self.quotas = quota_table.principals(connection)  # the principals that have one
+        self.payer: str | None = None  # pays for the operations inside the current one,
+        self.is_prepaid = False  # and has been charged for them
 
     @property
     def actor(self) -> str | None:
         """The principal of the current operation."""
         return self.meta[0] if self.meta else None
+
+    @property
+    def is_metered(self) -> bool:
+        """Whether a quota applies to the current operation."""
+        return self.payer is not None or self.actor in self.quotas
+
+    def charge(self, actor: str | None, writes: int, size: int) -> bool:
+        """See `Apply.charge`."""
+        account = quota_table.find(self.connection, actor or "", self.wall_ms)
+        if account is None:
+            return True
+        size += writes * QUOTA_OVERHEAD_BYTES
+        if fits := account.refusal(size) is None:
+            quota_table.charge(self.connection, account, size)
+        return fits
 
     def cache_row(self, key: str, row: StoredRow) -> None:
         """Cache the new row of `key`. Hot path."""

@@ -20,6 +20,7 @@ import apsw
 import msgpack
 
 from cluster.access.fingerprints import Fingerprints
+from cluster.access.quotas import run_metered
 from cluster.limits import DIGESTS_MAX, INTEGER_MAX, KEY_BYTES_MAX, SERIES_CALLS_MAX
 from cluster.machine import kv, state
 from cluster.machine.corruption import storage_error
@@ -391,6 +392,8 @@ class Machine:
         written = self.connection.total_changes() if audited_as else 0
         if not least <= len(args) <= most:
             result: Any = malformed(f"{name}: expected {least} to {most} arguments")
+        elif self._apply.quotas and self._apply.is_metered:
+            result = run_metered(self._apply, name, operation, args)
         elif revocable:
             result = self._apply.atomically(lambda: function(self._apply, *args))
         else:
@@ -399,8 +402,7 @@ class Machine:
             self._audit(audited_as, args[0] if args else None, result)
         if changes_access:
             self.fingerprints = Fingerprints(self.connection)
-        counts = self.operations[name]
-        counts[result.__class__ is Rejection] += 1
+        self.operations[name][result.__class__ is Rejection] += 1
         return result
 
     def _audit(self, request: str, name: Any, result: Any) -> None:

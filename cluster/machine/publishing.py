@@ -67,9 +67,10 @@ def publish(
 def publish_each(apply: Entry, items: list[Any]) -> list[int] | None:
     """Publish independent events and return their revisions.
 
-    Does nothing and returns None unless they all have the most common shape. Hot path.
+    Does nothing and returns None unless they all have the most common shape, and no quota
+    applies. Hot path.
     """
-    if not _are_plain(items):
+    if (apply.quotas and apply.is_metered) or not _are_plain(items):
         return None
     first, count = _publish_plain(apply, items)
     return list(range(first, first + count))

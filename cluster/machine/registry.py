@@ -19,6 +19,7 @@ MACHINE_PREFIX: Final = "cluster.machine.machine:Machine."
 """The prefix of functions that need more than the state, and are methods of the machine."""
 ACCESS_PREFIXES: Final = (
     "cluster.access.state:", "cluster.access.revocations:", "cluster.deployment.initial_settings:",
+    "cluster.access.quota_operations:",
 )  # fmt: skip
 
 

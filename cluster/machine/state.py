@@ -20,7 +20,7 @@ import apsw
 import apsw.sqlite_extra
 import msgpack
 
-from cluster.access import revocations, tickets
+from cluster.access import quota_table, revocations, tickets
 from cluster.access import state as access_state
 from cluster.erasure import table as erasure_table
 from cluster.leases import table as lease_table
@@ -102,6 +102,7 @@ _SCHEMAS_ADDED: Final = (
     schedule_state.SCHEMA,
     access_state.SCHEMA,
     tickets.SCHEMA,
+    quota_table.SCHEMA,
     revocations.SCHEMA,
     replies.SCHEMA,
     failure_state.SCHEMA,

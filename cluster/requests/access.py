@@ -44,6 +44,7 @@ def token_create(
     roles: list[str] | None = None,
     lifetime_ms: t.Lifetime | None = None,
     is_certificate: bool | None = None,
+    quota_bytes: t.Quota | None = None,
 ) -> t.CreatedToken:
     """Create a token, valid for 90 days by default, or give grants to a certificate name."""
 
@@ -54,6 +55,7 @@ def token_change(
     grants: t.Grants | None = None,
     roles: list[str] | None = None,
     lifetime_ms: t.Lifetime | None = None,
+    quota_bytes: t.Quota | None = None,
 ) -> Done:
     """Change a token. Null leaves a value unchanged."""
 
@@ -151,7 +153,7 @@ def certificate_status() -> t.CertificateStatus:
 @Request(
     "access.create",
     INTERNAL,
-    "cluster.access.state:create",
+    "cluster.access.quota_operations:create",
     "",
     BOUNDED,
     since=8,
@@ -164,6 +166,7 @@ def access_create(
     grants: t.Grants,
     roles: list[str],
     lifetime_ms: t.Lifetime,
+    quota_bytes: t.Quota | None = None,
 ) -> bool:
     """Store a token, or without id and hash a certificate name. Return whether it is the first."""
 
@@ -171,7 +174,7 @@ def access_create(
 @Request(
     "access.change",
     INTERNAL,
-    "cluster.access.state:change",
+    "cluster.access.quota_operations:change",
     "",
     BOUNDED,
     since=8,
@@ -182,6 +185,7 @@ def access_change(
     grants: t.Grants | None = None,
     roles: list[str] | None = None,
     lifetime_ms: t.Lifetime | None = None,
+    quota_bytes: t.Quota | None = None,
 ) -> Done:
     """Store the changes of a token."""
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import apsw
 
+from cluster.access import quota_table
 from cluster.access import state as access_state
 from cluster.errors import Rejected
 from cluster.server.context import ReadContext
@@ -149,7 +150,8 @@ def capture_rules(context: ReadContext) -> list[dict[str, Any]]:
 
 def tokens(context: ReadContext, after: str | None) -> object:
     """`token.list` -> maps, by name; never a secret, or the hash of one."""
-    return access_state.page(context.machine.connection, after or "")
+    found = access_state.page(context.machine.connection, after or "")
+    return [_with_quota(context, each) for each in found]
 
 
 def token(context: ReadContext, name: str) -> object:
@@ -157,7 +159,12 @@ def token(context: ReadContext, name: str) -> object:
     found = access_state.show(context.machine.connection, name)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
-    return found
+    return _with_quota(context, found)
+
+
+def _with_quota(context: ReadContext, found: dict[str, Any]) -> dict[str, Any]:
+    now_ms = max(context.machine.wall_ms, context.node.wall_ms())  # an idle cluster's clock stands
+    return quota_table.with_quota(context.machine.connection, found, now_ms)
 
 
 def roles(context: ReadContext) -> list[dict[str, Any]]:

@@ -14,20 +14,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
 from cluster.errors import DefiniteError, DiskFull, Overloaded
 from cluster.findings import Finding
+from cluster.growth import additions
 from cluster.logs import NodeLog
 from cluster.machine.operations import EACH, unpack, unwrapped
 from cluster.machine.state import SPARSE_SHARE
-from cluster.nesting import walk
 from cluster.raft.core import Core
 from cluster.raft.membership import Membership
 from cluster.raft.transport import Transport
-from cluster.requests import Growth
 from pubsub.rejection import Rejection
 from pubsub.sizes import format_size
 
@@ -47,8 +46,6 @@ While writes are refused, the log may grow by this fraction (1/n) of the reserve
 keeps twice that much.
 """
 SMALL_BYTES: Final = 128  # smaller operations, such as heartbeats and retention, are not throttled
-SMALL_RESULT_BYTES: Final = 256
-"""A job may still complete with a result of this size, which is about that of its own row."""
 
 
 class Disk(NamedTuple):
@@ -219,17 +216,4 @@ def grows(operation: bytes) -> bool:
     name, args = unwrapped(*unpacked[2:4])
     if name == EACH and args:
         name, args = args[0], []
-    return any(
-        row.growth is Growth.GROWS or (row.nests == "effects" and _has_large_result(arguments))
-        for row, arguments in walk(name, args)
-    )
-
-
-def _has_large_result(args: list[Any]) -> bool:
-    """Check the items of a `group.settle`: `[revision, token, verdict, result or error]`."""
-    items = args[2] if len(args) > 2 and isinstance(args[2], list) else []
-    for item in items:
-        match item:
-            case [_, _, "ack", str(result) | bytes(result)] if len(result) > SMALL_RESULT_BYTES:
-                return True
-    return False
+    return any(True for _ in additions(name, args))

@@ -49,6 +49,7 @@ nav:
       - guides/tracing.md
       - guides/deployment.md
       - guides/operations.md
+      - guides/retention.md
       - guides/backups.md
       - guides/restore.md
       - guides/access.md

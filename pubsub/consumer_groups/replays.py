@@ -164,6 +164,10 @@ def step(apply: Apply, replay_id: Any, events_max: Any) -> int | Rejection:
         wanted, next_revision = _select_events(apply, replay, own, allowed)
     else:
         wanted, next_revision = _select_events_legacy(apply.connection, replay, own, allowed)
+    key_bytes = sum(len(event.key or "") + len(group) for event in wanted)
+    if wanted and not apply.charge(replay.actor, len(wanted), key_bytes):
+        _store(apply.connection, replay._replace(state=CANCELLED))
+        return 0
     for event in wanted:
         meta = redelivery_meta(compress_meta(replay.actor, None, None, 0, None), event)
         apply.emit(GROUP_EVENT_REPLAYED, event.key, (group, event.revision), meta)

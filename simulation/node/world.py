@@ -33,6 +33,7 @@ from simulation.node.models import Replica
 from simulation.node.sqlite_disk import SimulatedDisks
 from simulation.node.workloads import Workload
 from simulation.node.workloads.consumer_clients import Competing, Partitioned
+from simulation.node.workloads.defrags import Defrags
 from simulation.node.workloads.delayed import DelayedEvents
 from simulation.node.workloads.erasures import Erasures
 from simulation.node.workloads.event_jobs import EventJobs
@@ -47,6 +48,7 @@ from simulation.node.workloads.operator import Operator
 from simulation.node.workloads.policies import Policies
 from simulation.node.workloads.publishers import Publishers
 from simulation.node.workloads.queues import Queues
+from simulation.node.workloads.quotas import Quotas
 from simulation.node.workloads.redeliveries import Redeliveries
 from simulation.node.workloads.registers import Registers
 from simulation.node.workloads.replays import Replays
@@ -84,6 +86,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "policies": Policies,  # the position decides which seeds get it
     "deliveries": IncomingWebhooks,
     "erasures": Erasures,
+    "defrags": Defrags,
     "event_jobs": EventJobs,
     "forwards": Forwards,
     "handlers": Handlers,
@@ -95,6 +98,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "partitioned": Partitioned,
     "publishers": Publishers,
     "queues": Queues,
+    "quotas": Quotas,
     "redeliveries": Redeliveries,
     "requests": Requests,
     "retained": Retention,

@@ -83,6 +83,7 @@ TABLES = (
     "access_certificate_role",
     "access_revocations",
     "access_tickets",
+    "access_quotas",
     "endpoints",
     "deliveries",
     "authors",

@@ -58,9 +58,11 @@ def test_tokens_are_created_changed_and_revoked(guarded: DashboardWithTokens) ->
     page.click("Change …")
     page.tick("developer")
     page.fill("Grants", "")
+    page.fill("Daily write quota", "2MiB")
     page.click("Change")
     page.wait_for("shop is changed.")
     assert guarded.api("GET", "/tokens/shop")["roles"] == ["developer"]
+    page.wait_for("0 B of 2.0 MiB used")
     page.click("Rotate …")
     page.fill("Keep the old secret valid for", "0s")
     page.click("Rotate")

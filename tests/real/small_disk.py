@@ -34,9 +34,10 @@ class SmallDisk:
         """Whether this is a separate file system, which reports its free space."""
         return self._mounted
 
-    def fill(self, node: RealNode, left_bytes: int = LEFT_BYTES) -> None:
+    def fill(self, node: RealNode | None, left_bytes: int = LEFT_BYTES) -> None:
         """Leave only `left_bytes` free."""
         if not self._mounted:
+            assert node is not None, "without a file system, the limit is set on its process"
             log = node.data_dir / "raft.db-wal"
             size = log.stat().st_size + left_bytes
             _, hard = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)

@@ -19,6 +19,7 @@ from tests.simulation.node_mutants import MUTANTS
 from tests.simulation.policy_mutants import POLICY_MUTANTS
 from tests.simulation.request_mutants import REQUEST_MUTANTS
 from tests.simulation.schedule_mutants import SCHEDULE_MUTANTS
+from tests.simulation.space_mutants import SPACE_MUTANTS
 from tests.simulation.veto_mutants import VETO_MUTANTS
 from tests.simulation.webhook_mutants import WEBHOOK_MUTANTS
 
@@ -28,7 +29,7 @@ SEEDS_MAX = 50
 """The intended check must catch each bug within this many seeds."""
 ALL = (
     *MUTANTS, *JOB_MUTANTS, *SCHEDULE_MUTANTS,
-    *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS,
+    *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS, *SPACE_MUTANTS,
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
 )  # fmt: skip
 BY_NAME = {str(mutant): mutant for mutant in ALL}

@@ -43,6 +43,23 @@ export function parseDuration(text) {
   );
 }
 
+const SIZE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
+
+/** `512 B`, `1.5 MiB`. */
+export function size(bytes) {
+  const exponent = Math.min(Math.floor(Math.log2(bytes || 1) / 10), SIZE_UNITS.length - 1);
+  return `${(bytes / 1024 ** exponent).toFixed(exponent ? 1 : 0)} ${SIZE_UNITS[exponent]}`;
+}
+
+/** Parse `10MiB` or `2GB` to bytes. `none` is 0, and an empty text is no value. */
+export function parseSize(text) {
+  if (!text) return undefined;
+  if (text === "none") return 0;
+  const [, count, unit, binary] = /^([1-9]\d*)(?:([KMGT])(i?)B|B?)$/.exec(text) ?? [];
+  if (!count) throw new Error(`Expected a size such as 500MiB or 2GB, got ${text}.`);
+  return Number(count) * (binary ? 1024 : 1000) ** ("KMGT".indexOf(unit) + 1);
+}
+
 /** `3 min ago`, `in 2 h`. */
 export function ago(ms, now = Date.now()) {
   if (!ms) return "–";

@@ -10,6 +10,7 @@ Grants = Annotated[list[str], Doc("Grants such as `observe` or `keys.read:orders
 KeyId = Annotated[str, Doc("The SHA-256 of a certificate's public key, in lower-case hexadecimal.")]
 AfterKeyId = Annotated[str, Doc("The last `key_id` of the previous page.")]
 Lifetime = Annotated[Count, Doc("The time from now until it expires, or 0 for never.")]
+Quota = Annotated[Count, Doc("The bytes that it may write per day, or 0 for no limit.")]
 Secret = Annotated[str | None, Doc("The token, shown only once. Null for a certificate.")]
 TicketLifetime = Annotated[Count, Doc("Ten minutes by default, and at most one hour.")]
 
@@ -34,6 +35,9 @@ class Token(TypedDict):
     expires_ms: Time | None
     ended_ms: Annotated[int | None, Doc("When it expired or was revoked.")]
     old_secret_until_ms: Annotated[int | None, Doc("When the previous secret expires.")]
+    quota_bytes: Annotated[int | None, Doc("The bytes that it may write per day, if limited.")]
+    used_bytes: Annotated[int | None, Doc("How much of the quota is used today.")]
+    quota_reset_ms: Annotated[int | None, Doc("When the next day of the quota begins.")]
 
 
 class RotatedToken(Token):

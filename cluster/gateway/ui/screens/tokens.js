@@ -13,7 +13,7 @@ import {
   table,
 } from "../components.js";
 import { roleDetail, roleList, setRole } from "../roles.js";
-import { ago, command, parseDuration, formatTime, truncate } from "../text.js";
+import { ago, command, parseDuration, parseSize, formatTime, size, truncate } from "../text.js";
 import { setToken } from "../token.js";
 import { grantList, grantField, parseGrants, effectiveGrants } from "../grants.js";
 
@@ -104,6 +104,7 @@ function list(view, rows, selected) {
         "breaks wide secondary",
       ],
       ["kind", (item) => item.kind, "tight wide secondary"],
+      ["quota", (item) => quotaUse(item) ?? "–", "tight wide secondary"],
       ["expires", expiry, "tight"],
     ],
     rows,
@@ -119,6 +120,10 @@ function list(view, rows, selected) {
 function expiry({ state, expires_ms: expires, ended_ms: ended }) {
   if (state !== "valid") return ago(ended);
   return expires ? ago(expires) : NEVER;
+}
+
+function quotaUse({ quota_bytes: quota, used_bytes: used }) {
+  return quota ? `${size(used)} of ${size(quota)}` : null;
 }
 
 function detail(view, token, roles, onChange) {
@@ -137,6 +142,10 @@ function detail(view, token, roles, onChange) {
       [
         "expires",
         token.expires_ms ? `${formatTime(token.expires_ms)}, ${ago(token.expires_ms)}` : NEVER,
+      ],
+      [
+        "daily quota",
+        token.quota_bytes ? `${quotaUse(token)} used, resets ${ago(token.quota_reset_ms)}` : "none",
       ],
       ["ended", token.ended_ms && formatTime(token.ended_ms)],
       ["old secret until", token.old_secret_until_ms && formatTime(token.old_secret_until_ms)],
@@ -163,11 +172,18 @@ const rolesField = (roles, value) => ({
   value,
 });
 
+const quotaField = (byDefault) => ({
+  name: "quota",
+  label: "Daily write quota",
+  hint: `A size such as 500MiB, or none. Default: ${byDefault}.`,
+});
+
 /** Convert a form to the equivalent command options. */
-const options = ({ roles, grants, expires }) => [
+const options = ({ roles, grants, expires, quota }) => [
   ...roles.flatMap((role) => ["--role", role]),
   ...parseGrants(grants).flatMap((grant) => ["--grant", grant]),
   ...(expires ? ["--expires", expires] : []),
+  ...(quota ? ["--quota", quota] : []),
 ];
 
 /** Describe the permissions that a form would grant. */
@@ -202,6 +218,7 @@ function create({ tokens: existing, roles }, onChange) {
         value: "90d",
         hint: "A duration such as 12h or 90d, or never",
       },
+      quotaField("none"),
       {
         name: "isCertificate",
         label: "No secret: grant these permissions to the certificate with this name",
@@ -218,7 +235,7 @@ function create({ tokens: existing, roles }, onChange) {
         ...options(values),
         ...(values.isCertificate ? ["--for-certificate"] : []),
       ),
-    run: async ({ name, roles: selected, grants, expires, isCertificate }) => {
+    run: async ({ name, roles: selected, grants, expires, quota, isCertificate }) => {
       const issued = await request("POST", "/tokens", {
         body: {
           name,
@@ -226,6 +243,7 @@ function create({ tokens: existing, roles }, onChange) {
           grants: parseGrants(grants),
           lifetime_ms: parseDuration(expires),
           is_certificate: isCertificate,
+          quota_bytes: parseSize(quota),
         },
       });
       if (issued.is_first && issued.token) setToken(issued.token); // a token is required from now on
@@ -251,13 +269,19 @@ function change({ name, roles: assigned, grants }, roles, onChange) {
         label: "Expires after",
         hint: "A duration from now such as 90d, or never. Default: unchanged.",
       },
+      quotaField("unchanged"),
     ],
     preview: (values) => previewGrants(values, roles),
     command: (values) => command("token", "change", name, ...options(values)),
     run: async (values) => {
       const lifetime_ms = values.expires ? parseDuration(values.expires) : undefined;
       await request("PUT", path`/tokens/${name}`, {
-        body: { roles: values.roles, grants: parseGrants(values.grants), lifetime_ms },
+        body: {
+          roles: values.roles,
+          grants: parseGrants(values.grants),
+          lifetime_ms,
+          quota_bytes: parseSize(values.quota),
+        },
       });
       onChange();
       return `${name} is changed.`;

@@ -1,0 +1,101 @@
+"""The daily write quotas of tokens and certificates, and how much of them is used.
+
+A row belongs to a principal, so a rotation does not affect it. It outlives its token for as long
+as a schedule writes in that name. A day ends at 00:00 UTC on the cluster's clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from cluster.errors import QuotaExceeded
+from pubsub.rejection import Rejection
+
+DAY_MS: Final = 86_400_000
+
+SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS access_quotas(
+    principal TEXT PRIMARY KEY,
+    quota_bytes INTEGER NOT NULL,    -- per day
+    day INTEGER NOT NULL,            -- since 1970, on which
+    used_bytes INTEGER NOT NULL      -- this much was written
+) STRICT, WITHOUT ROWID;
+"""
+
+
+class Account(NamedTuple):
+    """A principal's quota on one day."""
+
+    principal: str
+    quota_bytes: int
+    day: int
+    used_bytes: int
+
+    @property
+    def reset_ms(self) -> int:
+        """The time at which the next day begins."""
+        return (self.day + 1) * DAY_MS
+
+    def refusal(self, size: int) -> Rejection | None:
+        """Return the rejection for a write of this size, unless it fits."""
+        if self.used_bytes + size <= self.quota_bytes:
+            return None
+        fields = self.principal, self.quota_bytes, self.used_bytes, size, self.reset_ms
+        return QuotaExceeded(*fields).to_rejection()
+
+
+def principal_of(name: str, *, is_token: bool) -> str:
+    """Return the name under which a token or a certificate writes."""
+    return f"token:{name}" if is_token else name
+
+
+def principals(connection: apsw.Connection) -> frozenset[str]:
+    """Return all principals that have a quota."""
+    rows: Iterable[Any] = connection.execute("SELECT principal FROM access_quotas")
+    return frozenset(principal for (principal,) in rows)
+
+
+def find(connection: apsw.Connection, principal: str, wall_ms: int) -> Account | None:
+    """Return the account of a principal at a time, or None if it has no quota."""
+    row: Any = connection.execute(
+        "SELECT principal, quota_bytes, ?2, iif(day = ?2, used_bytes, 0) FROM access_quotas"
+        " WHERE principal = ?1",
+        (principal, wall_ms // DAY_MS),
+    ).get
+    return None if row is None else Account(*row)
+
+
+def charge(connection: apsw.Connection, account: Account, size: int) -> None:
+    """Add to the bytes that an account has used."""
+    connection.execute(
+        "UPDATE access_quotas SET used_bytes = iif(day = ?2, used_bytes, 0) + ?3, day = ?2"
+        " WHERE principal = ?1",
+        (account.principal, account.day, size),
+    )
+
+
+def store(connection: apsw.Connection, principal: str, quota_bytes: int) -> None:
+    """Set a quota without changing how much is used, or remove it with 0."""
+    if not quota_bytes:
+        connection.execute("DELETE FROM access_quotas WHERE principal = ?", (principal,))
+        return
+    connection.execute(
+        "DELETE FROM access_quotas WHERE principal NOT IN"
+        " (SELECT iif(identity IS NULL, name, 'token:' || name) FROM access_tokens"
+        " UNION SELECT actor FROM schedules WHERE actor IS NOT NULL)"
+    )
+    connection.execute(
+        "INSERT INTO access_quotas VALUES(?1, ?2, 0, 0) ON CONFLICT DO UPDATE SET quota_bytes = ?2",
+        (principal, quota_bytes),
+    )
+
+
+def with_quota(connection: apsw.Connection, token: dict[str, Any], wall_ms: int) -> dict[str, Any]:
+    """Add the quota to the description of a token."""
+    principal = principal_of(token["name"], is_token=token["kind"] == "token")
+    account = find(connection, principal, wall_ms)
+    values = (account.quota_bytes, account.used_bytes, account.reset_ms) if account else (None,) * 3
+    return token | dict(zip(("quota_bytes", "used_bytes", "quota_reset_ms"), values, strict=True))

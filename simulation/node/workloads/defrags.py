@@ -1,0 +1,36 @@
+"""An operator who defragments one node after another, amid the other workloads and the faults.
+
+It needs no checks of its own: the states of all nodes must stay equal, and nothing may be lost.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+
+if TYPE_CHECKING:
+    from cluster.client import Client
+    from simulation.node.environment import Environment
+
+NUMBER: Final = 1_710
+"""Chosen so that no other client has the same host."""
+
+
+class Defrags(ClientsWorkload):
+    """Runs one operator."""
+
+    def __init__(self, world: Environment, random: Random) -> None:
+        super().__init__(world, random, Defragmenting, [NUMBER])
+
+
+class Defragmenting(LoopingClient[Defrags]):
+    """Starts a defragmentation of the node that it is connected to."""
+
+    async def operate(self, client: Client) -> None:
+        await self.call("defrag", client.request("defrag.start", timeout_ms=self.timeout_ms()))
+        await trio.sleep(self.random.uniform(0.5, 3))
+        self.disconnect()

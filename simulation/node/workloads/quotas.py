@@ -1,0 +1,85 @@
+"""A token that keeps running into its quota, while an operator rotates it and raises the quota.
+
+`simulation/node/models/quotas.py` checks each of its operations.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from cluster.errors import TremulaError
+from simulation.history import Outcome
+from simulation.node.models.quotas import NAME, QuotaModel
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+
+if TYPE_CHECKING:
+    from cluster.client import Client
+    from simulation.node.environment import Environment
+
+NUMBER: Final = 1_700
+"""Chosen so that no other client has the same host."""
+STEP_BYTES: Final = 1_200
+KEY: Final = f"{NAME}/key"
+GRANTS: Final = (f"keys.write:{NAME}/", f"topics.publish:{NAME}.>", f"schedules.write:{NAME}")
+
+
+class Quotas(ClientsWorkload):
+    """Runs one operator, which also writes with the token."""
+
+    def __init__(self, world: Environment, random: Random) -> None:
+        super().__init__(world, random, MeteredClient, [NUMBER])
+        self.models = [QuotaModel()]
+
+    def begin(self, nursery: trio.Nursery) -> None:
+        self.world.site.links.has_certificates = True
+        super().begin(nursery)
+
+
+class MeteredClient(LoopingClient[Quotas]):
+    """Gets a new secret, raises the quota a little, and writes more than that."""
+
+    _quota_bytes = STEP_BYTES
+    _has_schedule = False
+
+    async def operate(self, client: Client) -> None:
+        tokens = client.tokens
+        response = await self.call("rotate", tokens.rotate(NAME, overlap="10s", expires="never"))
+        if response.error == "unknown_token":
+            await self.call("create", tokens.create(NAME, GRANTS, quota_bytes=STEP_BYTES))
+        if response.outcome is not Outcome.OK:
+            return
+        self._quota_bytes += STEP_BYTES
+        await self.call("raise", tokens.change(NAME, quota_bytes=self._quota_bytes))
+        token = response.result["token"]
+        async with self.world.open_client(NUMBER + 1, self.random, token=token) as metered:
+            with trio.move_on_after(3):
+                for _ in range(4):
+                    await self._write(metered)
+        await trio.sleep(self.random.random())
+
+    async def _write(self, client: Client) -> None:
+        payload, topic = bytes(self.random.randrange(1_000)), f"{NAME}.written"
+        options = {"message_id": f"m{self.random.randrange(10)}"}
+        requests: list[list[tuple[str, list[Any]]]] = [
+            [("put", [KEY, payload])],
+            [("delete", [KEY])],
+            [("batch", [[["put", KEY, payload], ["put", KEY, b""]]])],
+            [("publish", [topic, None, payload, None, None, options])],
+            [("publish", [topic, None, payload, None, None])] * 3,  # sent as a series
+        ]
+        if not self._has_schedule:
+            self._has_schedule = True
+            effects = [["put", [KEY, b"fired"]]]
+            requests = [[("schedule.add", [NAME, {"every_ms": 1_000}, effects, {"times": 3}])]]
+
+        async def send(name: str, arguments: list[Any]) -> None:
+            with suppress(TremulaError):  # the model sees each outcome
+                await client.request(name, arguments)
+
+        async with trio.open_nursery() as nursery:
+            for request in self.random.choice(requests):
+                nursery.start_soon(send, *request)
