@@ -55,6 +55,8 @@ DELIVERIES_AGE_MS_MAX: Final = 30 * 86_400_000  # their maximum age
 CHECKPOINT_DELIVERIES_BYTES_MAX: Final = 256 * KIB  # of attempts in one checkpoint
 DELIVERY_BYTES_MAX: Final = 8 * KIB  # one packed attempt: response headers and start of body
 
+ERASURE_PAUSE_MS: Final = 2_000  # an erasure waits for checkpoints that quote the erased events
+
 # Veto rules. Kubernetes allows an admission webhook 10 s, so several can outlast the request.
 VETOES_MAX: Final = 256  # rules per cluster: each write is matched against them
 VETO_BYTES_MAX: Final = 12 * KIB  # one replicated rule; a node declares all of its rules at once

@@ -2,7 +2,8 @@
 
 A round visits the places in order, with the log last. Copies move meanwhile: a redrive takes one
 from a dead letter to the log, and a failure brings it back. So rounds repeat until one finds
-nothing. The log and the jobs only grow at their end, and later rounds resume there.
+nothing. The log and the jobs only grow at their end, and later rounds resume there. A pause between
+two rounds lets handlers and consumers report the attempts that still had the value.
 
 Pure code. A new table that copies or quotes events needs a place in `_PLACES`.
 """
@@ -20,6 +21,7 @@ from cluster.limits import ERASURE_SLICE_COST_MAX
 from cluster.machine.entry import Entry
 from cluster.machine.sessions import FORGOTTEN
 from hooks.jobs.submission import EVENT_TYPE
+from hooks.limits import ERASURE_PAUSE_MS
 from hooks.replicated.registrations import record_change
 from hooks.vetoes.state import VETOED
 from pubsub import log, retention
@@ -57,6 +59,9 @@ class Slice:
             at.update(place=at["place"] + 1, after=None, log_end=None)
             if at["place"] == len(_PLACES) and at["repeat"]:
                 at.update(place=0, repeat=False)
+                if self._connection.execute("SELECT 1 FROM consumer_groups LIMIT 1").get:
+                    erasure.due_ms = self._apply.elapsed_ms + ERASURE_PAUSE_MS
+                break
         erasure.scan = msgpack.packb(at)
         if at["place"] < len(_PLACES):
             return False
@@ -215,13 +220,13 @@ class Slice:
 
     def _session_results(self) -> bool:
         """Erase the results that are kept for retries. Transactions return values."""
-        needles = [VETOED.encode()]
-        if self._erasure.subject is not None:
-            needles.append(msgpack.packb(self._erasure.subject))
+        erasure = self._erasure
+        in_row = erasure.subject if erasure.kind == KEY else erasure.last_revision
+        needles = VETOED.encode(), msgpack.packb(in_row)
         for key in self._rows("session_results", "client_id, log_index", "length(results)"):
             query = "SELECT results FROM session_results WHERE client_id = ? AND log_index = ?"
             packed = self._connection.execute(query, key).get
-            if key[1] <= self._erasure.log_index and any(needle in packed for needle in needles):
+            if key[1] <= erasure.log_index and any(needle in packed for needle in needles):
                 self._budget -= len(packed) // 10
                 if self._apply.sessions.rewrite(key[0], key[1], self._erased_result):
                     self._count_copy()

@@ -23,6 +23,7 @@ CREATE TABLE IF NOT EXISTS erasures(
     scan BLOB NOT NULL,              -- msgpack: the position of the scan
     events INTEGER NOT NULL,         -- erased in the log
     copies INTEGER NOT NULL,         -- erased elsewhere
+    due_ms INTEGER NOT NULL,         -- when the scan continues, on the elapsed clock
     done_index INTEGER               -- the log index from which the state has no copy
 ) STRICT;
 CREATE INDEX IF NOT EXISTS erasures_running ON erasures(id) WHERE done_index IS NULL;
@@ -57,6 +58,7 @@ class Erasure:
     scan: bytes = b""
     events: int = 0
     copies: int = 0
+    due_ms: int = 0
     done_index: int | None = None
 
 
@@ -70,7 +72,7 @@ class Purge(NamedTuple):
 
 def store(connection: apsw.Connection, erasure: Erasure) -> None:
     """Write a new or changed erasure."""
-    connection.execute(f"REPLACE INTO erasures VALUES(?{', ?' * 13})", astuple(erasure))
+    connection.execute(f"REPLACE INTO erasures VALUES(?{', ?' * 14})", astuple(erasure))
 
 
 def find(connection: apsw.Connection, erasure_id: int) -> Erasure | None:
@@ -94,8 +96,9 @@ def last_finished(connection: apsw.Connection) -> Erasure | None:
 
 
 def next_due(connection: apsw.Connection) -> int | None:
-    """Return 0, which means now, while an erasure is unfinished."""
-    return None if running(connection) is None else 0
+    """Return when the next slice is due, on the elapsed clock."""
+    erasure = running(connection)
+    return None if erasure is None else erasure.due_ms
 
 
 def purge_of(connection: apsw.Connection, uid: str) -> Purge:

@@ -38,7 +38,7 @@ from hooks.execution.session import MemberSession
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
 from hooks.jobs.workers import Workers
-from hooks.limits import DEFAULT_LIMITS, HookLimits
+from hooks.limits import DEFAULT_LIMITS, ERASURE_PAUSE_MS, HookLimits
 from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from hooks.routing import Decision, Verdict
@@ -79,6 +79,7 @@ class HookService:
         self.runners = runners  # `hooks.test` uses them for dry runs
         self.limits = limits
         self.history: History = History(limits) if predecessor is None else predecessor.history
+        self._flush_until_ms = 0
         problems = {**missing_types(self.handlers, runners), **(load_problems or {})}
         self.registrar = Registrar(
             port,
@@ -336,6 +337,13 @@ class HookService:
             if work.definition.after
         }
 
+    def note_erasure(self, revision: int) -> None:
+        """Stop using values that were erased up to `revision`. Checkpoint what may quote them at
+        once, because the erasure looks for that only once more."""
+        self.history.note_erasure(revision)
+        self._flush_until_ms = self.port.monotonic_ms() + ERASURE_PAUSE_MS // 2
+        self._wake()
+
     def _poll_soon(self) -> None:
         self._poll_due_ms = 0
         self._wake()
@@ -367,7 +375,8 @@ class HookService:
 
     def _send_checkpoints(self, nursery: trio.Nursery) -> int | None:
         """Send the checkpoints that are due. Return when the next one is due."""
-        due_ms = self._checkpoints.send(self.lanes, nursery, flush=self._flushing)
+        flush = self._flushing or self.port.monotonic_ms() < self._flush_until_ms
+        due_ms = self._checkpoints.send(self.lanes, nursery, flush=flush)
         if self._stopping and not any(
             lane.running() for lane in self.lanes if lane.definition.scope is Scope.LEADER
         ):

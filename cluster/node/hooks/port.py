@@ -175,9 +175,9 @@ class HookPort:
         return 0 if self.runtime.service is None else self.runtime.service.in_flight
 
     def note_erasure(self, revision: int) -> None:
-        """See `History.note_erasure`."""
+        """See `HookService.note_erasure`."""
         if self.runtime.service is not None:
-            self.runtime.service.history.note_erasure(revision)
+            self.runtime.service.note_erasure(revision)
 
     def reload_soon(self, config: HooksConfig) -> None:
         """Start `replace` in a task, for programs whose hooks do not come from a file."""

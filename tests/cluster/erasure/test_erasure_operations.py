@@ -15,6 +15,7 @@ from cluster.machine import kv, operations
 from hooks.delivery import Delivery, to_delivery, to_redelivery
 from hooks.events import publisher
 from hooks.jobs.submission import EVENT_TYPE, delivery_of
+from hooks.limits import ERASURE_PAUSE_MS
 from hooks.vetoes.config import parse_veto
 from pubsub import log, retention
 from pubsub.jobs import tables as job_tables
@@ -235,3 +236,16 @@ def test_a_bad_target_changes_nothing(target: list[Any], code: str) -> None:
 def test_a_cluster_with_an_old_member_refuses() -> None:
     """Entries before version 10 do not know the operation."""
     assert Driver(version=9).do("erasure.start", "k").code == "unknown_operation"
+
+
+def test_an_error_that_is_reported_during_the_pause_is_erased() -> None:
+    """An attempt that still had the value may be checkpointed after the event is rewritten."""
+    driver = with_handler("t")
+    revision = driver.do("publish", "t", None, VALUE)
+    driver.do("erasure.start", None, revision)
+    driver.do("erasure.step", 0)
+    assert table.next_due(driver.connection) == driver.elapsed_ms + ERASURE_PAUSE_MS
+    fail(driver, "hook.h", revision)
+    while table.running(driver.connection):
+        driver.do("erasure.step", 0)
+    assert not tables_with_secret(driver)
