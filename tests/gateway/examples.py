@@ -78,8 +78,6 @@ class ExampleRunner:
             self.known["RECEIPT"] = events[0]["receipt"]
         if route.method == "POST" and route.path.endswith("/replays"):
             self.known["REPLAY"] = str(json.loads(response)["id"])
-        if route.method == "POST" and route.path == "/erasures":
-            self.known["ERASURE"] = str(json.loads(response)["id"])
         return status, response
 
     def _curl(self, words: str) -> tuple[int, str]:
@@ -124,4 +122,5 @@ class ExampleRunner:
             "REVISION": str(event["revision"]), "LETTER": leased["receipt"].partition(".")[0],
             "JOB": str(job["id"]), "DELIVERY": self._delivery(),
             "LEASE": self._request("/leases", {"ttl": "1h"})["id"],
+            "ERASURE": str(self._request("/erasures", {"key": "old-password"})["id"]),
         }  # fmt: skip

@@ -15,6 +15,7 @@ from tests.cluster.entries import Driver
 AUDIT_EXCEPTIONS = {
     "hook.settings": "audited by the state machine, which separates files from operators",
     "hooks.trigger": "audited by the event that it emits",
+    "erasure.start": "emits its own audit event, whose revision is its id",
     "dlq.redrive": "audited by the events that it emits",
     "replay.start": "audited by the events that it emits",
     "webhook.resend": "audited by the events that it emits",
