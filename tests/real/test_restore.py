@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import trio
 
 from cluster.client import Client
 from cluster.errors import HistoryChanged
+from cluster.forwarding.plan import CLOSED, POSITION_PREFIX
 from tests.hooks.receiver import Receiver, running_receiver
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import RealCluster
@@ -82,6 +84,10 @@ def messages(receiver: Receiver) -> set[tuple[str, str]]:
     }
 
 
+async def have_joined(client: Client) -> bool:
+    return len(await client.groups()) == 2
+
+
 async def payloads(client: Client, pattern: str) -> list[bytes | None]:
     return [each.payload for each in (await client.read_events(1, pattern=pattern)).events]
 
@@ -105,10 +111,7 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
 
                 await until(check, f"bill {bill}")
 
-            async def have_joined() -> bool:
-                return len(await client.groups()) == 2
-
-            await until(have_joined, "the groups of the handlers")
+            await until(partial(have_joined, client), "the groups of the handlers")
             await client.group("hook.tell").pause()
             await client.group("hook.forward").pause()
             await send("kept")
@@ -163,6 +166,27 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
             assert len(messages(receiver)) == len(set(ids.values())) == 4
             shown = await cluster.cli("event", "query", "--pattern", "bills.*", "--json")
             assert all(ids[bill] in shown.stdout for bill in ("kept", "new"))
+
+
+@pytest.mark.full
+async def test_a_target_stays_closed_to_a_restored_cluster(tmp_path: Path) -> None:
+    """A site that has taken over is not written to when the old site returns from a backup."""
+    far, file = RealCluster(tmp_path / "far", "f"), tmp_path / "backup"
+    with running_receiver() as receiver:
+        settings = OUTSIDE.format(url=receiver.url, target=far.endpoint("f"))
+        cluster = RealCluster(tmp_path / "near", "a", settings=settings)
+        async with far, cluster, far.client() as there, cluster.client() as client:
+            await until(partial(have_joined, client), "the groups of the handlers")
+            await back_up(cluster, file)
+            await there.put(f"{POSITION_PREFIX}{client.cluster_id}/forward", CLOSED)
+            await restore(cluster, file)
+            await client.publish("bills.sent", "1")
+
+            async def is_refused() -> bool:
+                return CLOSED in (await cluster.cli("hook", "history", "forward", "--json")).stdout
+
+            await until(is_refused, "a refused attempt")
+            assert await payloads(there, "bills.*") == []
 
 
 def get(port: int, path: str, last_id: str | None = None) -> tuple[int, str]:

@@ -18,6 +18,7 @@ from cluster.protocol import REPLY_UNTIL
 from hooks.delivery import Delivery
 from hooks.effects import Effect
 from pubsub.events import Event
+from pubsub.history import ClusterId
 from tests.hooks.workbench import write_event
 
 NOW_MS = 1_700_000_000_000
@@ -257,3 +258,11 @@ def test_oversized_value_is_omitted_from_the_event() -> None:
     found = json.loads(body)
     assert (found["value"], found["value_capture"]) == (None, "none")
     assert found["value_size_bytes"] == PAYLOAD_BYTES_MAX
+
+
+def test_nothing_returns_to_a_restored_origin() -> None:
+    """The path names the target by the id that it had before its restore."""
+    delivery = user_event({plan.PATH: "old-west"}, plan.PATH)
+    west = ClusterId.of("west", [("old-west", 10, 20)])
+    assert plan.publish_item(delivery, "east", west, None).effect is None
+    assert plan.publish_item(delivery, "east", "west", None).effect is not None

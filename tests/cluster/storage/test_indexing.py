@@ -435,3 +435,17 @@ async def test_the_write_ahead_file_stays_small(
     await run_index(indexed)
     assert os.stat(tmp_path / "index.db-wal").st_size < 1_000_000
     indexed.index.close()
+
+
+@pytest.mark.parametrize("margin", [1, 100_000, 31 * 10**12])
+async def test_the_index_crosses_the_gap_of_a_restore(
+    tmp_path: Path, autojump_clock: MockClock, margin: int
+) -> None:
+    """Events on both sides are found, also when the gap spans multiples of 2**32."""
+    followed = FakeLog(300)
+    followed.append(300, first=301 + margin)
+    indexed = IndexedLog(tmp_path, followed)
+    await run_index(indexed)
+    assert indexed.covered() == followed.revision
+    for revision in (1, 300, 301 + margin, followed.revision):
+        assert indexed.find(f"key-{revision}") == [revision]
