@@ -28,7 +28,8 @@ _TEXT_KEYS: Final = frozenset(
 _PLAIN_CHECKS: Final = frozenset(
     (
         "access", "backup", "certificate", "clock", "descriptors", "disk", "gateway", "groups",
-        "jobs", "log", "members", "permissions", "retention", "state", "tokens", "tracing",
+        "jobs", "log", "members", "paused", "permissions", "retention", "state", "tokens",
+        "tracing",
     )
 )  # fmt: skip
 """Checks whose findings never quote a handler's error, a condition, a URL or stored data."""

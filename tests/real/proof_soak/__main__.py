@@ -57,7 +57,7 @@ class Soak:
         self._pids = {node.name: node.pid for node in self._nodes}
 
     async def run(self) -> None:
-        with trio.move_on_after(self.minutes * 60):
+        with trio.move_on_after(self.minutes * 60 + 1):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._monitor)
                 nursery.start_soon(self._administer)

@@ -50,7 +50,7 @@ async def _handled(client: Client, topic: str, traceparent: str | None = None) -
         await anext(changes)
 
 
-@feature(0.5)
+@feature(1)
 async def keys(site: Site, client: Client, number: int) -> None:
     key, value = f"kv/{number % 200}", os.urandom(200)
     await client.put(key, value)
@@ -60,7 +60,7 @@ async def keys(site: Site, client: Client, number: int) -> None:
         await client.delete(key)
 
 
-@feature(2)
+@feature(4)
 async def ttls_and_watches(site: Site, client: Client, number: int) -> None:
     key = f"ttl/{unique()}/"
     revision = await client.put(key, b"", ttl="1s")
@@ -69,7 +69,7 @@ async def ttls_and_watches(site: Site, client: Client, number: int) -> None:
     assert await client.get(key) is None
 
 
-@feature(2)
+@feature(4)
 async def transactions(site: Site, client: Client, number: int) -> None:
     revision = await client.put("txn", b"")
     unchanged = [compare("txn", "mod_revision", "=", revision)]
@@ -78,7 +78,7 @@ async def transactions(site: Site, client: Client, number: int) -> None:
     ).succeeded
 
 
-@feature(4)
+@feature(5)
 async def leases(site: Site, client: Client, number: int) -> None:
     key = f"leased/{unique()}"
     async with client.lease("30s") as lease:
@@ -105,7 +105,7 @@ async def publishes(site: Site, client: Client, number: int) -> None:
     await client.publish_batch(events)
 
 
-@feature(4)
+@feature(5)
 async def delayed_events(site: Site, client: Client, number: int) -> None:
     revision = await client.publish("delayed.before", b"")
     await client.publish_later("delayed.due", b"", delay="1s")
@@ -113,7 +113,7 @@ async def delayed_events(site: Site, client: Client, number: int) -> None:
         await anext(events)
 
 
-@feature(3)
+@feature(5)
 async def request_reply(site: Site, client: Client, number: int) -> None:
     assert (await client.emit_and_wait("ask.price", b"pears", timeout="30s")).payload == b"pears"
 
@@ -135,7 +135,7 @@ async def competing_groups(site: Site, client: Client, number: int) -> None:
     await _consume(client, "competing")
 
 
-@feature(1.5)
+@feature(2)
 async def python_handlers(site: Site, client: Client, number: int) -> None:
     await _handled(client, "python.sync" if number % 2 else "python.async")
 
@@ -163,7 +163,7 @@ async def dead_letters(site: Site, client: Client, number: int) -> None:
     await eventually(lambda: client.get(f"done/{name}"))
 
 
-@feature(3)
+@feature(4)
 async def node_jobs(site: Site, client: Client, number: int) -> None:
     if number % 2:
         await _handled(client, "python.job")
@@ -206,7 +206,7 @@ async def incoming_webhooks(site: Site, client: Client, number: int) -> None:
         (await http.post("/hooks/github", content=body, headers=headers)).raise_for_status()
 
 
-@feature(3)
+@feature(5)
 async def veto_rules(site: Site, client: Client, number: int) -> None:
     await client.put("orders/1", '{"total": 1}')
     try:
@@ -243,14 +243,14 @@ async def quotas(site: Site, client: Client, number: int) -> None:
         (await http.put("/api/v1/kv/metered", content=b"x")).raise_for_status()
 
 
-@feature(2)
+@feature(4)
 async def http_api(site: Site, client: Client, number: int) -> None:
     async with site.http(number) as http:
         (await http.put("/api/v1/kv/http", content=str(number))).raise_for_status()
         assert (await http.get("/api/v1/kv/http")).text == str(number)
 
 
-@feature(4)
+@feature(5)
 async def server_sent_events(site: Site, client: Client, number: int) -> None:
     """The client disconnects in the middle of the stream."""
     path = "/api/v1/events/stream?pattern=plain.0"
@@ -281,7 +281,7 @@ async def retention(site: Site, client: Client, number: int) -> None:
         await trio.sleep(5)
 
 
-@feature(2)
+@feature(5)
 async def tracing(site: Site, client: Client, number: int) -> None:
     trace_id = os.urandom(16).hex()
     site.collector.received.clear()

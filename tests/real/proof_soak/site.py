@@ -164,7 +164,9 @@ async def open_site(folder: Path, minutes: float) -> AsyncIterator[Site]:
             gateways=[f"https://{HOST}:{port}" for port in ports],
             gateway_tls=ssl.create_default_context(cafile=folder / "certificates/ca.crt"),
             token=token,
-            metered_token=(await clients[0].tokens.create("metered", ["keys.write:kv/"]))["token"],
+            metered_token=(await clients[0].tokens.create("metered", ["keys.write:metered"]))[
+                "token"
+            ],
             backup_interval_s=backup_interval_s,
             receiver=receiver,
             collector=collector,
