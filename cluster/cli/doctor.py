@@ -26,7 +26,7 @@ from cluster.security.certs import read_info
 from cluster.security.credentials import expiry_finding
 from cluster.security.identity import CertificateError
 
-SCAN_TIMEOUT_MS = 3_600_000  # a scan takes seconds per gigabyte
+SCAN_TIMEOUT_MS = 600_000  # a scan takes seconds per gigabyte, and nodes allow no more by default
 
 
 def register(app: typer.Typer) -> None:

@@ -82,6 +82,8 @@ class Joining:
     async def _step(self, health: dict[str, Any]) -> _Wait | None:
         name, members = self.name, {each["name"]: each for each in health["members"]}
         member, is_replaced = members.get(name), name in health["waiting"]
+        if member is None and self.replaces and not is_replaced:
+            return _Wait("it is not a member, and no node of this name has contacted the leader")
         if member is None:
             arguments: list[object] = [self.address or "", self.break_glass]
             return await self._change("member.add", arguments, f"{name} is a learner")

@@ -1,5 +1,6 @@
 """`cluster upgrade status | confirm`: the data format during a rolling upgrade."""
 
+import sys
 from typing import Annotated
 
 import typer
@@ -57,7 +58,7 @@ async def _confirm(
 
     Every member must run the new release and respond. Afterwards no node can be rolled back.
     """
-    if cli.out.is_interactive and not yes:
+    if cli.out.is_interactive and sys.stdin.isatty() and not yes:
         typer.confirm("No node can be rolled back afterwards. Confirm the upgrade?", abort=True)
     async with cli.client() as client:
         await request_health(client)  # explains an older release

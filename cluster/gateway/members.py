@@ -1,4 +1,4 @@
-"""The route that tells whether a member can be stopped."""
+"""Routes that tell whether members can be stopped."""
 
 from __future__ import annotations
 
@@ -6,6 +6,11 @@ from starlette.responses import Response
 
 from cluster.errors import Rejected
 from cluster.gateway.call import Call, json_response
+
+
+async def health(call: Call) -> Response:
+    """`GET /members/health`."""
+    return json_response(await call.send_request("member.health"))
 
 
 async def ok_to_stop(call: Call) -> Response:

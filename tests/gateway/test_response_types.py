@@ -29,7 +29,10 @@ def test_every_response_matches_its_schema(tmp_path: Path) -> None:
         walk = ExampleRunner(f"http://127.0.0.1:{live.api.port}{PREFIX}", token, Path("/dev/null"))
         walk.prepare()
         for route in sorted(ROUTES, key=lambda route: METHODS.index(route.method)):
+            if route.path.endswith("/ok-to-stop"):
+                continue  # a single node cannot be stopped; /members/health has the same type
             status, body = walk.run(route)
+            assert status < 400, (route.path, body)
             content = operation_of(route)["responses"][str(status)]["content"]
             if route.response_type is schemas.Key:
                 headers = {"Accept": JSON, "Authorization": f"Bearer {token}"}

@@ -83,12 +83,15 @@ def test_a_lost_chunk_or_reply_causes_a_resend(kind: str) -> None:
 
 
 def test_a_repeated_chunk_is_written_once() -> None:
-    """A duplicate chunk, such as a resend that crossed its reply, is written only once."""
+    """A duplicate chunk, such as a resend that crossed its reply, is written only once. Its reply
+    does not cause later chunks to be sent twice."""
     nodes = with_lagging_peer()
     nodes.until(lambda: len(nodes.sent("a", "snapshot_chunk")) > 0)
     again = [("a", sent.message) for sent in nodes.sent("a", "snapshot_chunk")]
     nodes.step("c", *again, *again)
     nodes.until(lambda: caught_up(nodes, "c"))
+    offsets = [sent.message["offset"] for sent in nodes.sent("a", "snapshot_chunk")]
+    assert len(offsets) == len(set(offsets))
     assert nodes.values("c") == nodes.values("a")
 
 

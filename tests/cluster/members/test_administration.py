@@ -9,6 +9,7 @@ import pytest
 
 from cluster.errors import DefiniteError, LeaderChanged, NoLeader, NotLeader, Rejected
 from cluster.members.administration import Administration
+from cluster.members.health import judge_stop
 from cluster.raft import messages
 from cluster.raft.consensus import Timing
 from cluster.raft.peers import GROUP, Hello
@@ -226,3 +227,19 @@ def test_invalid_address_is_rejected_before_it_is_proposed() -> None:
     assert isinstance(rejection, Rejected)
     assert rejection.code == "malformed"
     assert admins.nodes.core("a").members.get("d") is None
+
+
+def test_a_node_that_is_shutting_down_does_not_count_toward_the_quorum() -> None:
+    """It may drain for a minute while it still responds. After its restart it counts again."""
+    admins = AdminCluster()
+
+    def may_stop(name: str) -> bool:
+        responses: list[Any] = admins.request("c", "health", None)
+        admins.deliver()
+        return bool(judge_stop(responses[0], [name])["ok_to_stop"])
+
+    assert may_stop("c")
+    admins["b"].announce_stop()
+    assert (may_stop("b"), may_stop("c")) == (True, False)
+    admins["a"].link_down("b")
+    assert may_stop("c")
