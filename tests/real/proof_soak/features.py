@@ -50,7 +50,7 @@ async def _handled(client: Client, topic: str, traceparent: str | None = None) -
         await anext(changes)
 
 
-@feature(1)
+@feature(2)
 async def keys(site: Site, client: Client, number: int) -> None:
     key, value = f"kv/{number % 200}", os.urandom(200)
     await client.put(key, value)
@@ -60,7 +60,7 @@ async def keys(site: Site, client: Client, number: int) -> None:
         await client.delete(key)
 
 
-@feature(4)
+@feature(7)
 async def ttls_and_watches(site: Site, client: Client, number: int) -> None:
     key = f"ttl/{unique()}/"
     revision = await client.put(key, b"", ttl="1s")
@@ -69,7 +69,7 @@ async def ttls_and_watches(site: Site, client: Client, number: int) -> None:
     assert await client.get(key) is None
 
 
-@feature(4)
+@feature(7)
 async def transactions(site: Site, client: Client, number: int) -> None:
     revision = await client.put("txn", b"")
     unchanged = [compare("txn", "mod_revision", "=", revision)]
@@ -78,7 +78,7 @@ async def transactions(site: Site, client: Client, number: int) -> None:
     ).succeeded
 
 
-@feature(5)
+@feature(9)
 async def leases(site: Site, client: Client, number: int) -> None:
     key = f"leased/{unique()}"
     async with client.lease("30s") as lease:
@@ -87,7 +87,7 @@ async def leases(site: Site, client: Client, number: int) -> None:
     assert await client.get(key) is None
 
 
-@feature(5)
+@feature(9)
 async def locks(site: Site, client: Client, number: int) -> None:
     async def hold(each: Client) -> None:
         async with each.lock("soak"):
@@ -98,14 +98,14 @@ async def locks(site: Site, client: Client, number: int) -> None:
             nursery.start_soon(hold, each)
 
 
-@feature(1)
+@feature(2)
 async def publishes(site: Site, client: Client, number: int) -> None:
     """Publish enough events to fill the caches of recent events within the warm-up."""
-    events = [publish(f"plain.{n}", b"x" * 100, message_id=unique()) for n in range(20)]
+    events = [publish(f"plain.{n}", b"x" * 100, message_id=unique()) for n in range(40)]
     await client.publish_batch(events)
 
 
-@feature(5)
+@feature(9)
 async def delayed_events(site: Site, client: Client, number: int) -> None:
     revision = await client.publish("delayed.before", b"")
     await client.publish_later("delayed.due", b"", delay="1s")
@@ -113,7 +113,7 @@ async def delayed_events(site: Site, client: Client, number: int) -> None:
         await anext(events)
 
 
-@feature(5)
+@feature(9)
 async def request_reply(site: Site, client: Client, number: int) -> None:
     assert (await client.emit_and_wait("ask.price", b"pears", timeout="30s")).payload == b"pears"
 
@@ -125,22 +125,22 @@ async def _consume(client: Client, group: str) -> None:
             pass
 
 
-@feature(5)
+@feature(9)
 async def partitioned_groups(site: Site, client: Client, number: int) -> None:
     await _consume(client, "partitioned")
 
 
-@feature(5)
+@feature(9)
 async def competing_groups(site: Site, client: Client, number: int) -> None:
     await _consume(client, "competing")
 
 
-@feature(2)
+@feature(3)
 async def python_handlers(site: Site, client: Client, number: int) -> None:
     await _handled(client, "python.sync" if number % 2 else "python.async")
 
 
-@feature(5)
+@feature(9)
 async def shell_handlers(site: Site, client: Client, number: int) -> None:
     mark, output = f"run-{unique()}.", site.folder / "shell.out"
     await client.publish("shell.run", mark, content_type="text/plain")
@@ -163,7 +163,7 @@ async def dead_letters(site: Site, client: Client, number: int) -> None:
     await eventually(lambda: client.get(f"done/{name}"))
 
 
-@feature(4)
+@feature(7)
 async def node_jobs(site: Site, client: Client, number: int) -> None:
     if number % 2:
         await _handled(client, "python.job")
@@ -171,7 +171,7 @@ async def node_jobs(site: Site, client: Client, number: int) -> None:
         assert await (await client.submit("nodes", "echo", number)).wait() == number
 
 
-@feature(5)
+@feature(9)
 async def worker_jobs(site: Site, client: Client, number: int) -> None:
     submitted = await client.submit("workers", "send")
     async with client.jobs("workers") as jobs:
@@ -196,7 +196,7 @@ async def outgoing_webhooks(site: Site, client: Client, number: int) -> None:
     await eventually(lambda: site.receiver.received)
 
 
-@feature(5)
+@feature(9)
 async def incoming_webhooks(site: Site, client: Client, number: int) -> None:
     """A node remembers each delivery for days, so most of these are repetitions."""
     body = json.dumps({"push": number % 150}).encode()
@@ -206,7 +206,7 @@ async def incoming_webhooks(site: Site, client: Client, number: int) -> None:
         (await http.post("/hooks/github", content=body, headers=headers)).raise_for_status()
 
 
-@feature(5)
+@feature(9)
 async def veto_rules(site: Site, client: Client, number: int) -> None:
     await client.put("orders/1", '{"total": 1}')
     try:
@@ -216,7 +216,7 @@ async def veto_rules(site: Site, client: Client, number: int) -> None:
     raise AssertionError("the rule let an invalid write pass")
 
 
-@feature(5)
+@feature(9)
 async def forwarding(site: Site, client: Client, number: int) -> None:
     revision = await site.target_client.publish("before", b"")
     await client.publish("forwarded.order", b"")
@@ -243,14 +243,14 @@ async def quotas(site: Site, client: Client, number: int) -> None:
         (await http.put("/api/v1/kv/metered", content=b"x")).raise_for_status()
 
 
-@feature(4)
+@feature(7)
 async def http_api(site: Site, client: Client, number: int) -> None:
     async with site.http(number) as http:
         (await http.put("/api/v1/kv/http", content=str(number))).raise_for_status()
         assert (await http.get("/api/v1/kv/http")).text == str(number)
 
 
-@feature(5)
+@feature(9)
 async def server_sent_events(site: Site, client: Client, number: int) -> None:
     """The client disconnects in the middle of the stream."""
     path = "/api/v1/events/stream?pattern=plain.0"
@@ -260,7 +260,7 @@ async def server_sent_events(site: Site, client: Client, number: int) -> None:
             received += await response.extensions["network_stream"].read(4096)
 
 
-@feature(5)
+@feature(9)
 async def connections(site: Site, client: Client, number: int) -> None:
     async with site.cluster.client("abc"[number % 3]) as new:
         await new.put("connected", b"")
@@ -281,7 +281,7 @@ async def retention(site: Site, client: Client, number: int) -> None:
         await trio.sleep(5)
 
 
-@feature(5)
+@feature(9)
 async def tracing(site: Site, client: Client, number: int) -> None:
     trace_id = os.urandom(16).hex()
     site.collector.received.clear()
