@@ -227,7 +227,9 @@ def test_every_generated_section_is_on_a_page() -> None:
 def test_the_index_lists_every_page() -> None:
     """Readers of the repository have no site navigation, so the index must be complete."""
     pages = {
-        page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md") if page not in DECISIONS
+        page.relative_to(DOCS).as_posix()
+        for page in DOCS.rglob("*.md")
+        if page not in DECISIONS and page.parent.name != "runbooks"  # both have their own index
     }
     assert pages - set(_LINK.findall((DOCS / "README.md").read_text())) == {"README.md"}
 

@@ -31,19 +31,22 @@ def certificate_role_finding(machine: Machine) -> Finding:
 class TokenFindings:
     """A node check that reports expiring tokens, and authors that lost their rights."""
 
-    def __init__(self, machine: Callable[[], Machine], leads: Callable[[], bool]) -> None:
+    def __init__(
+        self, machine: Callable[[], Machine], stamps: Callable[[], tuple[int, int] | None]
+    ) -> None:
+        """`stamps` returns the leader's `(steady_ms, elapsed_ms)`, or None on a follower."""
         self._machine = machine
-        self._leads = leads
+        self._stamps = stamps
 
     def __call__(self) -> Iterator[Finding]:
-        if not self._leads():
+        if (clocks := self._stamps()) is None:
             return
         machine = self._machine()
         yield from orphan_findings(machine.connection)
         for row in access_state.rows(machine.connection):
             if row.over_ms is not None or row.expires_ms is None or row.lifetime_ms is None:
                 continue
-            left_ms = row.expires_ms - machine.steady_ms
+            left_ms = row.expires_ms - clocks[0]  # the machine's clock advances only with writes
             if left_ms <= min(SOON_MS, row.lifetime_ms // SOON_SHARE):
                 yield Finding(
                     "tokens",

@@ -15,6 +15,7 @@ from cluster.gateway.bodies import loads
 from cluster.gateway.content import json_text
 from cluster.gateway.headers import BODY_HEADERS, headers_of
 from cluster.gateway.routes import Route
+from cluster.requests import REQUESTS
 from cluster.requests.validation import Validator, check_names
 
 _PRECONDITIONS: Final = ("If-Match", "If-None-Match", "If-Unmodified-Since")
@@ -25,8 +26,6 @@ _SAFEGUARDS: Final = {
     "POST": _PRECONDITIONS,
 }
 """By method, the headers that a client relies on. A route that does not list one refuses it."""
-_NEW_LEASE: Final = ("lease.grant", "lock.acquire")
-"""These also refuse `Idempotency-Key`, because a retry would create a second lease."""
 
 
 class RouteValidator:
@@ -39,8 +38,9 @@ class RouteValidator:
         self.required_query = [name for name, each in self._query.items() if not each.is_optional]
         self.required_fields = [name for name, each in self._fields.items() if not each.is_optional]
         unsupported = {*_SAFEGUARDS[route.method]} - {*route.headers.split()}
-        if route.request_name in _NEW_LEASE:
-            unsupported.add("Idempotency-Key")
+        row = REQUESTS.get(route.request_name)
+        if row is not None and row.creates_lease:
+            unsupported.add("Idempotency-Key")  # a retry would create a second lease
         self._unsupported = frozenset(name.lower().encode() for name in unsupported)
         self._is_raw = route.body is bytes
 

@@ -375,8 +375,9 @@ class Node:
     def _make_leader_timers(self, core: Core) -> LeaderTimers:
         clocks = Clocks(core, lambda: self.machine, self.log)
         of_groups = partial(check_groups, self, clocks.stamps)
-        known = lambda: self.machine, lambda: clocks.stamps() is not None
-        self.checks += [clocks.findings, of_groups, JobFindings(*known), TokenFindings(*known)]
+        of_jobs = JobFindings(lambda: self.machine, lambda: clocks.stamps() is not None)
+        of_tokens = TokenFindings(lambda: self.machine, clocks.stamps)
+        self.checks += [clocks.findings, of_groups, of_jobs, of_tokens]
         return LeaderTimers(lambda: self.machine, clocks, self.client, self._log_lost_events)
 
     def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:

@@ -12,7 +12,15 @@ if TYPE_CHECKING:
     from cluster.requests.types.base import Count, LeaseId, Limit
 
 
-@Request("lease.grant", MUTATION, "cluster.leases.operations:grant", "leases.use", GROWS, since=10)
+@Request(
+    "lease.grant",
+    MUTATION,
+    "cluster.leases.operations:grant",
+    "leases.use",
+    GROWS,
+    since=10,
+    creates_lease=True,
+)
 def lease_grant(ttl_ms: t.LeaseTtl, id: LeaseId | None = None) -> LeaseId:
     """Create a lease, and return its id. By default the cluster generates the id."""
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     since=10,
     revocable=True,
     vetoed="put",
+    creates_lease=True,
 )
 def lock_acquire(
     key: t.LockKey,

@@ -46,7 +46,6 @@ nav:
       - guides/from-etcd-or-consul.md
       - guides/from-celery-or-cron.md
   - Operations:
-      - guides/tracing.md
       - guides/deployment.md
       - guides/operations.md
       - guides/retention.md
@@ -57,9 +56,38 @@ nav:
       - guides/identity-providers.md
       - guides/browsers.md
       - guides/http-proxy.md
-      - guides/troubleshooting.md
+      - guides/tracing.md
       - guides/upgrading.md
       - guides/benchmarking.md
+  - Runbooks:
+      - guides/troubleshooting.md
+      - runbooks/set-up.md
+      - runbooks/upgrade.md
+      - runbooks/back-up.md
+      - runbooks/restore.md
+      - runbooks/rehearse-restore.md
+      - runbooks/restart-node.md
+      - runbooks/add-node.md
+      - runbooks/remove-node.md
+      - runbooks/renew-certificates.md
+      - runbooks/revoke-certificate.md
+      - runbooks/rotate-ca.md
+      - runbooks/erase-secret.md
+      - runbooks/node-down.md
+      - runbooks/quorum-lost.md
+      - runbooks/replace-node.md
+      - runbooks/slow-node.md
+      - runbooks/disk-full.md
+      - runbooks/quota-exceeded.md
+      - runbooks/failing-handler.md
+      - runbooks/consumer-lag.md
+      - runbooks/waiting-jobs.md
+      - runbooks/clock-skew.md
+      - runbooks/host-problems.md
+      - runbooks/access-warnings.md
+      - runbooks/review-definitions.md
+      - runbooks/tracing-fails.md
+      - runbooks/support-bundle.md
   - Concepts:
       - concepts/overview.md
       - concepts/guarantees.md

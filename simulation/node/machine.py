@@ -67,10 +67,7 @@ class SimulatedPorts:
         self._scheduler = site.scheduler
 
     def wall_ms(self) -> int:
-        machine, now = self._machine, trio.current_time()
-        drifted_ms = int(machine.clock_drift_ms_per_s * now)
-        off_ms = machine.clock_off_ms + drifted_ms + machine.true_time.off_ms
-        return EPOCH_MS + int(now * 1000) + machine.true_time.slept_ms + off_ms
+        return self._machine.wall_ms()
 
     def asleep_ms(self) -> float:
         return self._machine.true_time.slept_ms
@@ -192,6 +189,12 @@ class Machine:
     def is_connected(self) -> bool:
         """Whether it is alive and not crashing, so that its actions have external effects."""
         return self.is_alive and not self._is_dying
+
+    def wall_ms(self) -> int:
+        """Read this machine's wall clock, which may be wrong."""
+        now = trio.current_time()
+        off_ms = self.clock_off_ms + int(self.clock_drift_ms_per_s * now) + self.true_time.off_ms
+        return EPOCH_MS + int(now * 1000) + self.true_time.slept_ms + off_ms
 
     @property
     def is_up(self) -> bool:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 import cluster.server.admission
-from cluster.access import fingerprints
+from cluster.access import fingerprints, tickets
 from cluster.access import state as access_state
 from cluster.server.admission import Admission
 from cluster.server.authorizer import Authorizer
-from tests.simulation.mutant import Mutant
+from tests.simulation.mutant import Mutant, edit
 
 TOKENS = {"workloads": ("tokens",)}
-LAGGING = {**TOKENS, "faults": {"slow_link": 1.0}, "fault_rate": 1.0}
+LAGGING = {"faults": {"slow_link": 1.0}, "fault_rate": 1.0}
 REVOCATIONS = {"workloads": ("revocations",)}
 
 
@@ -67,13 +67,42 @@ def revocations_keep_the_fingerprints(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(fingerprints, "_SHARED_QUERIES", queries)
 
 
+def a_ticket_never_expires(patch: pytest.MonkeyPatch) -> None:
+    """A ticket is valid for as long as its token."""
+    find = tickets.find
+    patch.setattr(
+        tickets, "find", lambda *args: (found := find(*args)) and found._replace(expires_ms=2**62)
+    )
+
+
 ACCESS_MUTANTS = [
     Mutant(certificates_are_never_revoked, "revoked certificate", pinned=REVOCATIONS),
     Mutant(revocations_keep_the_fingerprints, "revoked certificate", pinned=LAGGING | REVOCATIONS),
     Mutant(a_new_secret_revives_a_token, "revoked token of .* is valid", pinned=TOKENS),
-    Mutant(connections_outlive_their_tokens, "outlives its token", pinned=TOKENS),
+    Mutant(connections_outlive_their_tokens, "outlives its token", pinned=TOKENS, begin=1),
     Mutant(nodes_do_not_hear_of_changes, "outlives its token", pinned=TOKENS),
-    Mutant(a_role_or_grant_is_not_looked_at, "token:.* wrote", pinned=TOKENS),
-    Mutant(reads_keep_the_rights_that_they_arrived_with, "revoked token read", pinned=TOKENS),
-    Mutant(writes_carry_no_fingerprint, "revoked token wrote", pinned=LAGGING, begin=5),
+    Mutant(a_role_or_grant_is_not_looked_at, "token:.* wrote", pinned=TOKENS, begin=3),
+    Mutant(
+        reads_keep_the_rights_that_they_arrived_with, "revoked token read", pinned=TOKENS, begin=4
+    ),
+    Mutant(writes_carry_no_fingerprint, "revoked token wrote", pinned=TOKENS, begin=1),
+    Mutant(a_ticket_never_expires, "ticket outlives its lifetime", pinned=TOKENS, begin=1),
+    Mutant(
+        edit(
+            "a_ticket_ignores_its_token",
+            Admission._rights_of_ticket,
+            "self.rights(Credentials.unpack(ticket.requester))",
+            "Rights('ticket', None)",
+        ),
+        "ticket outlives its token",
+        begin=1,
+        pinned=TOKENS,
+    ),
+    Mutant(
+        edit(
+            "a_ticket_allows_any_pattern", tickets.missing, "pattern_covers(pattern, wanted)", "1"
+        ),
+        "ticket allows another pattern",
+        pinned=TOKENS,
+    ),
 ]

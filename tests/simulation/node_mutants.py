@@ -25,7 +25,7 @@ import pubsub.consumer_groups.consumption
 import pubsub.consumer_groups.group_tables
 import pubsub.consumer_groups.membership
 import pubsub.retention
-from cluster.machine import kv
+from cluster.machine import kv, transactions
 from cluster.machine.registry import OPERATIONS
 from cluster.members.address_book import AddressBook
 from cluster.raft.clock import ClusterClock
@@ -49,7 +49,7 @@ from pubsub.subscription import Subscription
 from pubsub.wall_clock import Correction
 from simulation.node.sqlite_disk import NodeDisk
 from tests.simulation import core_mutants
-from tests.simulation.mutant import Mutant, Plant
+from tests.simulation.mutant import Mutant, Plant, edit
 
 
 def core(mutant: type[Core]) -> Plant:
@@ -543,6 +543,15 @@ MUTANTS = [
     Mutant(effects_leave_the_cursor_behind, "effects more than once|are done", pinned=HANDLERS),
     Mutant(a_reload_forgets_what_was_done, "handled again though", pinned=RELOADS),
     Mutant(the_newest_event_is_coalesced, "never handled", pinned=POLICIES),
+    # batches
+    Mutant(
+        edit(
+            "a_refused_batch_keeps_its_events", transactions.batch, "_may_be_rejected(items)", "0"
+        ),
+        "was refused and is in the log",
+        pinned={"workloads": ("publishers",)},
+        begin=1,
+    ),
     # consumer groups
     Mutant(a_partition_has_two_owners, "under the token of", pinned=PARTITIONED),
     Mutant(acks_are_lost, "which is done or must wait", pinned=COMPETING),

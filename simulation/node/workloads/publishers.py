@@ -1,4 +1,4 @@
-"""Publishers of single events, batches of events, and batches of key changes.
+"""Publishers of single events, batches of events, and batches that also change keys.
 
 Each acknowledged submission is in the log once, at the reported revision, after everything that was
 acknowledged before it. A batch is complete and contiguous, and a rejected one leaves no trace.
@@ -43,7 +43,7 @@ class Publishers(ClientsWorkload):
 
 
 class Publisher(LoopingClient[Publishers]):
-    """Publishes one event or a batch, or changes keys in a batch."""
+    """Publishes one event or a batch, or mixes changes of keys and events in a batch."""
 
     async def operate(self, client: Client) -> None:
         verb = self.random.choice(["publish", "publish_batch", "batch"])
@@ -73,5 +73,7 @@ class Publisher(LoopingClient[Publishers]):
         return self.random.choice(TOPICS), self.random.choice(EVENT_KEYS), payload
 
     def _draw_change(self, value: bytes) -> Planned:
-        key = self.random.choice(KEYS)
-        return (DELETE, key, None) if self.random.random() < 0.3 else (WRITE, key, value)
+        key, chance = self.random.choice(KEYS), self.random.random()
+        if chance > 0.8:
+            return self._draw_event(value)
+        return (DELETE, key, None) if chance < 0.3 else (WRITE, key, value)

@@ -8,6 +8,7 @@ Once a revocation is acknowledged, no later request with the token succeeds at a
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -19,6 +20,7 @@ from cluster.errors import TremulaError
 from pubsub.events import Event
 from simulation.history import Outcome
 from simulation.node.machine import Machine
+from simulation.node.workloads import tickets
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient, RequestResult
 from simulation.violation import Violation
 
@@ -33,6 +35,7 @@ OPERATORS, HOLDERS = 2, 3
 NAMES: Final = ("red", "green", "blue")
 LIFETIMES: Final = ("2s", "10s", "never")
 CHECK_EVERY_S: Final = 0.05
+LAG_S: Final = 0.1
 LEAVES_S: Final = 0.5
 """How long a connection may stay open after its token became invalid, to finish its requests."""
 
@@ -46,6 +49,7 @@ class Tokens(ClientsWorkload):
         self.issued: list[str] = []  # every issued token
         self.by_name: dict[str, list[str]] = {name: [] for name in NAMES}
         self.revoked: set[str] = set()  # those whose revocation was acknowledged
+        self.next_revocation = trio.Event()
         self.misuses: list[str] = []
         self.writes = 0  # made with tokens
         self._revoked: dict[str, int] = {}  # token id -> first index seen as revoked
@@ -55,12 +59,16 @@ class Tokens(ClientsWorkload):
             TokenHolder(world, first + number, Random(random.getrandbits(64)), self)
             for number in range(HOLDERS)
         ]
+        self._ticket_holder = tickets.TicketHolder(
+            world, first + HOLDERS, Random(random.getrandbits(64)), self.issued, self.revoked
+        )
 
     def begin(self, nursery: trio.Nursery) -> None:
         self.world.site.links.has_certificates = True
         super().begin(nursery)
         for holder in self._holders:
             nursery.start_soon(holder.run)
+        nursery.start_soon(self._ticket_holder.run)
         nursery.start_soon(self._watch)
 
     def stop(self) -> None:
@@ -68,11 +76,12 @@ class Tokens(ClientsWorkload):
         super().stop()
         for holder in self._holders:
             holder.stopping = True
+        self._ticket_holder.stopping = True
 
     def check(self, events: Sequence[Event]) -> None:
         """Check that each token wrote only under its own prefix, and never after its revocation."""
-        if self.misuses:
-            raise Violation("; ".join(self.misuses))
+        if misuses := self.misuses + self._ticket_holder.misuses:
+            raise Violation("; ".join(misuses))
         for event in events:
             actor = event.actor or ""
             if actor.startswith("token:") and event.topic == "hooks.kv.write_committed":
@@ -126,7 +135,7 @@ class Operator(LoopingClient[Tokens]):
         timeout_ms = self.timeout_ms()
         if chance < 0.4:
             grants, lifetime = (
-                [f"keys.write:{name}/", f"keys.read:{name}/"],
+                [f"keys.write:{name}/", f"keys.read:{name}/", tickets.GRANT],
                 random.choice(LIFETIMES),
             )
             request = tokens.create(name, grants, expires=lifetime, timeout_ms=timeout_ms)
@@ -139,11 +148,22 @@ class Operator(LoopingClient[Tokens]):
             change = tokens.change(name, expires=random.choice(LIFETIMES), timeout_ms=timeout_ms)
             await self.call(f"change {name}", change)
         else:
+            self.world.faults.later(0.0, self._slow_down_a_node)
             issued = list(self.workload.by_name[name])
             response = await self.call(f"revoke {name}", tokens.revoke(name, timeout_ms=timeout_ms))
             if response.outcome is Outcome.OK:
                 self.workload.revoked.update(issued)
+                self.workload.next_revocation.set()
+                self.workload.next_revocation = trio.Event()
         await trio.sleep(random.random())
+
+    def _slow_down_a_node(self) -> None:
+        """Let one node learn of the revocation later than the operator does."""
+        stage = self.world.stage
+        slow = self.random.choice(stage.names)
+        for other in (name for name in stage.names if name != slow):
+            stage.delay(other, slow, LAG_S)
+            stage.after(4 * LAG_S, partial(stage.delay, other, slow, 0.0))
 
     def _record_token(self, response: RequestResult) -> None:
         if response.outcome is Outcome.OK:
@@ -178,7 +198,9 @@ class TokenHolder:
             async with trio.open_nursery() as nursery:
                 for name in NAMES:
                     nursery.start_soon(self._request, client, token, f"{name}/{self._number}")
-            await trio.sleep(self._random.random() * 0.2)
+            # Right after a revocation, a request is most likely to meet a node that lags.
+            with trio.move_on_after(self._random.random() * 0.2):
+                await self._workload.next_revocation.wait()
 
     async def _request(self, client: Client, token: str, key: str) -> None:
         is_read, is_revoked = self._random.random() < 0.5, token in self._workload.revoked

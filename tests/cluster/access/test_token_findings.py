@@ -10,7 +10,7 @@ DAY_MS = 86_400_000
 
 def finding_details(driver: Driver, *, leads: bool = True) -> list[str]:
     """Return the details of the current findings."""
-    check = TokenFindings(lambda: driver.machine, lambda: leads)
+    check = TokenFindings(lambda: driver.machine, lambda: (driver.wall_ms, 0) if leads else None)
     return [finding.detail for finding in check()]
 
 
@@ -21,7 +21,6 @@ def test_token_is_reported_before_it_expires() -> None:
         driver.do("access.create", name, name, b"h" * 32, ["observe"], [], days * DAY_MS)
     assert finding_details(driver) == []
     driver.wall_ms += int(1.9 * DAY_MS)
-    driver.do("put", "k", b"")
     assert finding_details(driver) == ["short expires in 2 h"]
     driver.wall_ms += 83 * DAY_MS
     driver.do("access.expire", driver.wall_ms)

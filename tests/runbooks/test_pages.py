@@ -1,0 +1,58 @@
+"""Every check of `cluster doctor` has a runbook, and every runbook has a test."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from cluster import runbooks
+from cluster.findings import Finding
+from tests.runbooks.runbook import RUNBOOKS, matches, read_steps
+
+ROOT = Path(__file__).parents[2]
+PAGES = sorted(page.stem for page in RUNBOOKS.glob("*.md"))
+
+
+def test_every_check_has_a_runbook() -> None:
+    source = "".join(path.read_text() for path in (ROOT / "cluster").rglob("*.py"))
+    checks = set(re.findall(r'(?:Finding|_agreement_on)\(\s*"([^"]+)"', source))
+    assert len(checks) > 20
+    assert checks - runbooks.RUNBOOKS.keys() == set()
+    paths = {*runbooks.RUNBOOKS.values(), runbooks.INDEX}
+    assert [path for path in paths if not (ROOT / path).is_file()] == []
+
+
+def test_a_check_of_a_newer_node_refers_to_the_index() -> None:
+    described = runbooks.describe_finding(Finding("unheard of", "warning", "detail"))
+    assert described["runbook"] == runbooks.INDEX
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_a_runbook_is_listed_and_followed_by_a_test(page: str) -> None:
+    """A call of `follow` without sections runs the whole page."""
+    assert f"/runbooks/{page}.md)" in (ROOT / runbooks.INDEX).read_text()
+    assert "\n## Next step\n" in (RUNBOOKS / f"{page}.md").read_text()
+    sections = {step.section for step in read_steps(page)}
+    followed: set[str] = set()
+    for test in Path(__file__).parent.glob("test_*.py"):
+        for arguments in re.findall(rf'\.follow\(\s*"{page}"([^)]*)\)', test.read_text()):
+            followed.update(ast.literal_eval(f"[None{arguments}]")[1:] or sections)
+    assert sections
+    assert followed == sections
+
+
+@pytest.mark.parametrize(
+    ("expected", "is_match"),
+    [
+        (["a  12 s", "c"], True),
+        (["a ... s"], True),
+        (["c", "a"], False),
+        (["a ... c"], False),
+        (["a 12 ms"], False),
+    ],
+)
+def test_output_is_matched_in_order(expected: list[str], is_match: bool) -> None:
+    assert matches(expected, "a 3.5 s\nb\nc\n") == is_match
