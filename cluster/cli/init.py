@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from cluster.cli.outcome import Exit, Failure
+from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, run_command
 from cluster.config.address import check_host
@@ -79,6 +79,10 @@ def _init(
                 hint="Choose another directory, or add a node to a cluster with --add NAME=HOST.",
                 code=Exit.USAGE,
             ) from None
+        except OSError as error:
+            if error.errno not in DISK_FULL_ERRNOS:
+                raise
+            raise Failure(f"cannot write to {directory}: {error.strerror}") from None
         steps = "\n".join(_next_steps(directory, new, existing))
         out.show(_describe(directory, new), lambda: out.line(steps))
         if nodes and len(new) < 3:

@@ -35,8 +35,8 @@ async def initialize_cluster(
         elif trio.current_time() >= warn_at:
             warn_at = float("inf")
             log.warning(
-                "serving no clients until [initial] is applied: this node must be a member, and all"
-                " initial members must run this release without holding back its data format",
+                "the client port stays closed until this node has the cluster's initial settings:"
+                " it must be a member, and reach a leader",
                 reason=str(result),
             )
         await trio.sleep(BACKOFF_S)
