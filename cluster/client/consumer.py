@@ -21,10 +21,8 @@ from typing import Any, Final, TypedDict
 import trio
 
 from cluster.client.call import RETRY_WINDOW_REASONS, is_permanent
-from cluster.client.competing import CompetingIntake, leased_events
 from cluster.client.delivery import Delivery
 from cluster.client.intake import Intake
-from cluster.client.partitioned import PartitionedIntake
 from cluster.client.requesting import Requesting, in_ms
 from cluster.errors import (
     Closed,
@@ -266,6 +264,10 @@ class Consumer:
             await trio.sleep(BACKOFF_S)
 
     def _make_intake(self, settings: dict[str, Any]) -> Intake:
+        # Imported here, because commands that consume nothing should not pay for them.
+        from cluster.client.competing import CompetingIntake, leased_events
+        from cluster.client.partitioned import PartitionedIntake
+
         if settings.get("mode") == COMPETING:
             leased = leased_events(self._prefetch, settings["settings"])
             return CompetingIntake(self._requesting, self, leased)
