@@ -29,6 +29,7 @@ from hooks.execution.filters import Filters, Router
 from hooks.execution.history import History
 from hooks.execution.lane import Lane
 from hooks.execution.lanes import Lanes
+from hooks.execution.partition import Item
 from hooks.execution.predecessors import Predecessors
 from hooks.execution.reader import EventReader
 from hooks.execution.registration import Registrar
@@ -330,9 +331,13 @@ class HookService:
         works = self._lanes.works
         self._reader.route_to(works, active.publish_topics)
         self._after_rules.update(active, works)
-        is_blocked = self._after_rules.is_blocked
+
+        def is_blocked(definition: HandlerDefinition, item: Item) -> bool:
+            # A snapshot or a defragmentation replaces the connection.
+            return self._after_rules.is_blocked(port.connection, definition, item)
+
         self._blocked = {
-            work.definition.name: partial(is_blocked, port.connection, work.definition)
+            work.definition.name: partial(is_blocked, work.definition)
             for work in works
             if work.definition.after
         }

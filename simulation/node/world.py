@@ -347,4 +347,8 @@ def _choose_workloads(seed: int, nodes: int) -> tuple[str, ...]:
     """
     round_number, position = divmod(seed, ROUND_SEEDS)
     shuffled = Random(f"{round_number}/{nodes}").sample(list(WORKLOADS), len(WORKLOADS))
+    at = shuffled.index("erasures")
+    if (at - shuffled.index("event_jobs")) % ROUND_SEEDS == 0:  # whose model expects intact jobs
+        other = at - 1 if at else 1
+        shuffled[at], shuffled[other] = shuffled[other], shuffled[at]
     return tuple(sorted(shuffled[position::ROUND_SEEDS]))
