@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from cluster.client.blocking import BlockingJob as Job
     from cluster.client.blocking import BlockingLease as Lease
     from cluster.client.blocking import open_client
-    from cluster.client.held_lock import HeldLock as TrioHeldLock
     from cluster.client.indexes import Index, Record, UniqueViolation
-    from cluster.client.job_handle import Job as TrioJob
-    from cluster.client.lease import Lease as TrioLease
-    from cluster.client.lock_facade import BlockingHeldLock as HeldLock
+    from cluster.client.jobs.handle import Job as TrioJob
+    from cluster.client.leases.lease import Lease as TrioLease
+    from cluster.client.locks.facade import BlockingHeldLock as HeldLock
+    from cluster.client.locks.held_lock import HeldLock as TrioHeldLock
     from cluster.client.tuples import Subspace, pack, unpack
     from cluster.errors import (
         ActionFault,
@@ -177,7 +177,7 @@ _HOMES = {name: f"cluster.errors:{name}" for name in __all__} | {  # errors, unl
     "Entry": "cluster.client:Entry",
     "Event": "cluster.client:Event",
     "GiveUp": "hooks.registry:GiveUp",
-    "HeldLock": "cluster.client.lock_facade:BlockingHeldLock",
+    "HeldLock": "cluster.client.locks.facade:BlockingHeldLock",
     "HookContext": "hooks.registry:HookContext",
     "Index": "cluster.client.indexes:Index",
     "Job": "cluster.client.blocking:BlockingJob",
@@ -188,9 +188,9 @@ _HOMES = {name: f"cluster.errors:{name}" for name in __all__} | {  # errors, unl
     "TrioClient": "cluster.client:Client",
     "UniqueViolation": "cluster.client.indexes:UniqueViolation",
     "Veto": "hooks.registry:Veto",
-    "TrioHeldLock": "cluster.client.held_lock:HeldLock",
-    "TrioJob": "cluster.client.job_handle:Job",
-    "TrioLease": "cluster.client.lease:Lease",
+    "TrioHeldLock": "cluster.client.locks.held_lock:HeldLock",
+    "TrioJob": "cluster.client.jobs.handle:Job",
+    "TrioLease": "cluster.client.leases.lease:Lease",
     "__version__": "cluster.version:VERSION",
     "client_context": "cluster.security.tls:client_context",
     "compare": "hooks.effects:compare",

@@ -36,7 +36,7 @@ class _Commands(LazyGroup):
         "request": ("replies", "Send requests and reply to them."),
         "delayed": ("delayed", "List and cancel delayed events."),
         "job": ("jobs", "Submit, inspect and run jobs."),
-        "queue": ("queues", "Manage job queues."),
+        "queue": ("jobs.queues", "Manage job queues."),
         "schedule": ("schedules", "Manage schedules, which fire once per cluster."),
         "hook": ("hooks", "Inspect and control event handlers."),
         "template": ("templates", "Render files from keys and members."),

@@ -15,8 +15,8 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief, cell, value_fields
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, client_command
-from cluster.client.held_lock import HeldLock
 from cluster.client.locks import Contender, Lock
+from cluster.client.locks.held_lock import HeldLock
 from cluster.errors import LockLost, TremulaError
 from pubsub.lease_ids import format_lease_id
 

@@ -12,11 +12,11 @@ from typing import Annotated
 import trio
 import typer
 
-from cluster.cli import restore
+from cluster.cli.backup import restore
+from cluster.cli.backup.restore import Config
 from cluster.cli.node_health import health
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Output
-from cluster.cli.restore import Config
 from cluster.cli.session import AsJson, run_command, unwrap_error
 from cluster.config import NodeConfig, load, located
 from cluster.machine.corruption import CorruptState, UnsupportedState

@@ -7,10 +7,10 @@ from typing import Annotated, Final
 import trio
 import typer
 
+from cluster.cli.backup.restore import Config
 from cluster.cli.health_checks import ALL_NETWORKS
 from cluster.cli.outcome import Failure
 from cluster.cli.output import Output
-from cluster.cli.restore import Config
 from cluster.cli.session import AsJson, run_command
 from cluster.config import NodeConfig, load
 from cluster.security.tls import client_context

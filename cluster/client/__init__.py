@@ -7,8 +7,8 @@ from cluster.client.delivery import Delivery
 from cluster.client.event_store import EventFilter
 from cluster.client.group import Group
 from cluster.client.hooks import Handled, Hooks
-from cluster.client.lease import Lease
-from cluster.client.leases import Leases
+from cluster.client.leases.lease import Lease
+from cluster.client.leases.requests import Leases
 from cluster.client.options import ClientOptions
 from cluster.client.results import DelayedEvent, Entry, Event, EventPage, Page
 from cluster.client.schedules import Schedules

@@ -51,11 +51,11 @@ from cluster.client.facade import (
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
 from cluster.client.indexes import Codec, Index, Layout
-from cluster.client.job_consumer import Jobs
-from cluster.client.job_facade import JobFacade
-from cluster.client.job_handle import Job
 from cluster.client.jobs import JobHandle, Queue
-from cluster.client.lock_facade import LockingFacade
+from cluster.client.jobs.consumer import Jobs
+from cluster.client.jobs.facade import JobFacade
+from cluster.client.jobs.handle import Job
+from cluster.client.locks.facade import LockingFacade
 from cluster.client.requesting import TimeoutOptions
 from cluster.client.results import Event
 from cluster.client.schedules import Schedules
@@ -261,7 +261,7 @@ class AsyncioTokens(Facade[Tokens]):
 
 
 class AsyncioJob(JobFacade):
-    """A job leased to this worker; see `cluster.client.job_handle.Job`."""
+    """A job leased to this worker; see `cluster.client.jobs.handle.Job`."""
 
     complete = async_method(Job.complete)
     fail = async_method(Job.fail)
@@ -282,7 +282,7 @@ class AsyncioJob(JobFacade):
 
 
 class AsyncioJobs(JobsFacade[AsyncioJob]):
-    """An iterator of jobs; see `cluster.client.job_consumer.Jobs`."""
+    """An iterator of jobs; see `cluster.client.jobs.consumer.Jobs`."""
 
     _job = AsyncioJob
 
@@ -455,7 +455,7 @@ class AsyncioClient(
 
         Async functions run in this event loop, and others in threads.
         """
-        from cluster.client import job_worker
+        from cluster.client.jobs import worker as job_worker
 
         portal, client = self._resolve()
         stop, loop = trio.Event(), asyncio.get_running_loop()

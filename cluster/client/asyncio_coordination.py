@@ -11,16 +11,16 @@ from cluster.client.facade import (
     Facade,
     LeaseFacade,
 )
-from cluster.client.held_lock import HeldLock
-from cluster.client.lease import Lease
-from cluster.client.leases import LeaseOrId, Leases
-from cluster.client.lock_facade import ElectionFacade, HeldLockFacade, LockFacade
+from cluster.client.leases.lease import Lease
+from cluster.client.leases.requests import LeaseOrId, Leases
 from cluster.client.locks import Election
+from cluster.client.locks.facade import ElectionFacade, HeldLockFacade, LockFacade
+from cluster.client.locks.held_lock import HeldLock
 from cluster.errors import LockTimeout
 
 
 class AsyncioLease(LeaseFacade):
-    """A lease that is renewed during `async with`; see `cluster.client.lease.Lease`."""
+    """A lease that is renewed during `async with`; see `cluster.client.leases.lease.Lease`."""
 
     wait_lost = async_method(Lease.wait_lost)
 
@@ -37,7 +37,7 @@ class AsyncioLease(LeaseFacade):
 
 
 class AsyncioLeases(Facade[Leases]):
-    """The cluster's leases; see `cluster.client.leases.Leases`."""
+    """The cluster's leases; see `cluster.client.leases.requests.Leases`."""
 
     grant = async_method(Leases.grant)
     renew = async_method(Leases.renew)

@@ -44,13 +44,13 @@ from cluster.client.facade import (
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
 from cluster.client.indexes import Codec, Index, Layout
-from cluster.client.job_consumer import Jobs
-from cluster.client.job_facade import BlockingJob as BlockingJob
 from cluster.client.jobs import JobHandle, Queue
-from cluster.client.lease import Lease
-from cluster.client.leases import LeaseOrId, Leases
-from cluster.client.lock_facade import BlockingLock, ElectionFacade, LockingFacade
+from cluster.client.jobs.consumer import Jobs
+from cluster.client.jobs.facade import BlockingJob as BlockingJob
+from cluster.client.leases.lease import Lease
+from cluster.client.leases.requests import LeaseOrId, Leases
 from cluster.client.locks import Election
+from cluster.client.locks.facade import BlockingLock, ElectionFacade, LockingFacade
 from cluster.client.proxy import blocking, wait_for_result
 from cluster.client.requesting import TimeoutOptions
 from cluster.client.results import Event
@@ -242,7 +242,7 @@ class BlockingVetoes(Facade[Vetoes]):
 
 
 class BlockingLease(LeaseFacade):
-    """A lease that is renewed during `with`; see `cluster.client.lease.Lease`."""
+    """A lease that is renewed during `with`; see `cluster.client.leases.lease.Lease`."""
 
     wait_lost = blocking(Lease.wait_lost)
 
@@ -259,7 +259,7 @@ class BlockingLease(LeaseFacade):
 
 
 class BlockingLeases(Facade[Leases]):
-    """The cluster's leases; see `cluster.client.leases.Leases`."""
+    """The cluster's leases; see `cluster.client.leases.requests.Leases`."""
 
     grant = blocking(Leases.grant)
     renew = blocking(Leases.renew)
@@ -302,7 +302,7 @@ class BlockingTokens(Facade[Tokens]):
 
 
 class BlockingJobs(JobsFacade[BlockingJob]):
-    """An iterator of jobs; see `cluster.client.job_consumer.Jobs`."""
+    """An iterator of jobs; see `cluster.client.jobs.consumer.Jobs`."""
 
     _job = BlockingJob
 
@@ -475,7 +475,7 @@ class BlockingClient(
 
         Async functions run under trio, and others in threads.
         """
-        from cluster.client import job_worker
+        from cluster.client.jobs import worker as job_worker
 
         portal, client = self._resolve()
         stop = trio.Event()

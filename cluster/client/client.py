@@ -34,12 +34,12 @@ from cluster.client.event_store import EventStore
 from cluster.client.group import Group
 from cluster.client.hooks import Handled, Hooks
 from cluster.client.jobs import Queueing
-from cluster.client.lease import Lease
-from cluster.client.leases import LeaseOrId, Leases, ttl_of
+from cluster.client.leases.lease import Lease
+from cluster.client.leases.renewer import Renewer
+from cluster.client.leases.requests import LeaseOrId, Leases, ttl_of
 from cluster.client.locks import Locking
 from cluster.client.options import ClientOptions
 from cluster.client.publishing import Meta, Publishing, trace_of, with_defaults
-from cluster.client.renewer import Renewer
 from cluster.client.request_reply import RequestReply
 from cluster.client.requesting import TimeoutOptions, in_ms, with_veto_override
 from cluster.client.results import (

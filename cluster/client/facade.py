@@ -19,11 +19,11 @@ from cluster.client.delivery import Delivery, Effect
 from cluster.client.environment import DEFAULT_ENDPOINTS, resolve_settings
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
-from cluster.client.job_consumer import Jobs
-from cluster.client.job_facade import JobFacade
-from cluster.client.job_handle import Job
 from cluster.client.jobs import JobHandle, Queue
-from cluster.client.lease import Lease
+from cluster.client.jobs.consumer import Jobs
+from cluster.client.jobs.facade import JobFacade
+from cluster.client.jobs.handle import Job
+from cluster.client.leases.lease import Lease
 from cluster.client.lifetime import Lifetime
 from cluster.client.options import ClientOptions
 from cluster.client.portal import CrossThreadBuffer, Portal
@@ -196,7 +196,7 @@ J = TypeVar("J", bound=JobFacade)
 
 
 class JobsFacade(ProcessBoundFacade[Jobs], Generic[J]):
-    """An iterator over the jobs of a queue; see `cluster.client.job_consumer.Jobs`."""
+    """An iterator over the jobs of a queue; see `cluster.client.jobs.consumer.Jobs`."""
 
     _job: type[J]
 
@@ -248,7 +248,7 @@ class QueueFacade(Facade[Queue]):
 
 
 class LeaseFacade(ProcessBoundFacade[Lease]):
-    """A lease that the client's thread renews; see `cluster.client.lease.Lease`."""
+    """A lease that the client's thread renews; see `cluster.client.leases.lease.Lease`."""
 
     def __index__(self) -> int:
         return self._target.id

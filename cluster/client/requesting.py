@@ -13,7 +13,7 @@ import trio
 
 from cluster.client.call import Done
 from cluster.client.dispatcher import Dispatcher
-from cluster.client.renewer import Renewer
+from cluster.client.leases.renewer import Renewer
 from cluster.errors import Malformed, Timeout
 from cluster.requests import REQUESTS
 from pubsub import durations

@@ -8,8 +8,8 @@ from typing import Any
 from starlette.responses import Response
 
 from cluster.client.effects import lease_id
-from cluster.client.lease import unknown_lease
-from cluster.client.leases import ttl_of
+from cluster.client.leases.lease import unknown_lease
+from cluster.client.leases.requests import ttl_of
 from cluster.gateway.call import PREFIX, Call, json_response
 from pubsub.lease_ids import format_lease_id
 

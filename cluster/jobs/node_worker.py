@@ -14,8 +14,8 @@ from typing import Any, Final
 import trio
 
 from cluster.callback_result import await_callback
-from cluster.client.job_consumer import Jobs
-from cluster.client.job_handle import Job
+from cluster.client.jobs.consumer import Jobs
+from cluster.client.jobs.handle import Job
 from cluster.client.requesting import Requesting
 from cluster.errors import LimitExceeded, Malformed, Rejected, Timeout, TremulaError
 from cluster.node.local_client import TIMEOUT_S, LocalClient

@@ -45,7 +45,7 @@ DEFINED_ELSEWHERE = (
     "cluster.backup.service:BACKUP_DOWNLOADS_MAX",
     "cluster.backup.archive:MANIFEST_BYTES_MAX",
     "cluster.backup.archive:PASSPHRASE_BYTES_MAX",
-    "cluster.cli.crontab:FILE_BYTES_MAX",
+    "cluster.cli.schedules.crontab:FILE_BYTES_MAX",
     "hooks.schedules.crontab:LINE_CHARS_MAX",
     "hooks.schedules.crontab:ENVIRONMENT_CHARS_MAX",
     "hooks.webhooks.templating:TEMPLATE_CHARS_MAX",

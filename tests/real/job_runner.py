@@ -8,7 +8,7 @@ import sys
 from hashlib import sha256
 from pathlib import Path
 
-from cluster.client.job_worker import Stopped
+from cluster.client.jobs.worker import Stopped
 from cluster.errors import Fenced, TremulaError
 from tremula import Job, open_client, publish
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import cluster.storage.storage
-from cluster.client.job_worker import Work
 from cluster.client.jobs import JobHandle
+from cluster.client.jobs.worker import Work
 from cluster.jobs import waiting
 from hooks.execution import roster
 from hooks.execution.checkpoints import Checkpoints

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from cluster.client.held_lock import HeldLock
-from cluster.client.lease import Lease
+from cluster.client.leases.lease import Lease
+from cluster.client.leases.renewer import Renewer
 from cluster.client.locks import Election
-from cluster.client.renewer import Renewer
+from cluster.client.locks.held_lock import HeldLock
 from cluster.leases import operations, table
 from cluster.locks import queue
 from cluster.machine import kv

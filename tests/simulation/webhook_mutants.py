@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from cluster.client import Client
-from cluster.gateway import incoming_events, incoming_webhooks
-from cluster.gateway.incoming_events import Published
+from cluster.gateway.webhooks import incoming as incoming_webhooks
+from cluster.gateway.webhooks import incoming_events
+from cluster.gateway.webhooks.incoming_events import Published
 from cluster.webhooks import admin as webhook_admin
 from hooks.effects import Effect, put
 from hooks.execution.shaping import Shaping

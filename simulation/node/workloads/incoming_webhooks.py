@@ -24,7 +24,7 @@ from starlette.responses import Response
 
 from cluster.config.gateway import Incoming, Settings
 from cluster.gateway.headers import COMPLETE
-from cluster.gateway.incoming_webhooks import Receiver
+from cluster.gateway.webhooks.incoming import Receiver
 from hooks.effects import Effect, respond
 from hooks.registry import HookContext, Registry, hook
 from pubsub.events import Event

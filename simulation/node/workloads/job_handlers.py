@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from cluster.client import job_worker
+from cluster.client.jobs import worker as job_worker
 from hooks import effects
 from hooks.registry import GiveUp, HookContext, Registry, Snooze, job
 from pubsub.events import Event
@@ -29,7 +29,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from cluster.client.job_handle import Job
+    from cluster.client.jobs.handle import Job
     from simulation.node.environment import Environment
 
 PRODUCER, WORKERS = 930, (931, 932)

@@ -26,7 +26,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from cluster.client.job_handle import Job
+    from cluster.client.jobs.handle import Job
     from simulation.node.environment import Environment
 
 NUMBER_FROM = 900

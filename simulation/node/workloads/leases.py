@@ -24,7 +24,7 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from cluster.client.lease import Lease
+    from cluster.client.leases.lease import Lease
     from simulation.node.environment import Environment
 
 CLIENTS = 3

@@ -28,8 +28,8 @@ from simulation.violation import Violation
 
 if TYPE_CHECKING:
     from cluster.client import Client
-    from cluster.client.held_lock import HeldLock
     from cluster.client.locks import Lock
+    from cluster.client.locks.held_lock import HeldLock
     from simulation.node.environment import Environment
 
 CLIENTS = 3

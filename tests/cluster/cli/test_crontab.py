@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.crontab import FILE_BYTES_MAX
+from cluster.cli.schedules.crontab import FILE_BYTES_MAX
 from cluster.client.blocking import BlockingClient, open_client
 from hooks.schedules.crontab import read_crontab
 from hooks.schedules.crontab_handlers import handlers_text

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cluster.cli.doctor import _show
-from cluster.cli.hook_explain import _show_explanation
+from cluster.cli.hooks.explain import _show_explanation
 from cluster.cli.output import Output
 from cluster.cli.session import Cli
 from cluster.client import blocking

@@ -224,7 +224,7 @@ def test_only_listed_modules_bypass_the_filter() -> None:
     assert {path.relative_to(ROOT).as_posix() for path in sources} == {
         "cluster/terminal.py",
         "cluster/cli/output.py",
-        "cluster/cli/backup_create.py",  # writes a backup, and refuses a terminal
+        "cluster/cli/backup/create.py",  # writes a backup, and refuses a terminal
         "cluster/cli/foreground.py",  # hands the terminal to a command, and prints nothing to it
         "cluster/node/nonblocking_output.py",  # replaces the streams, and puts the filter back
         "cluster/gateway/__main__.py",  # writes to a pipe of its node

@@ -23,12 +23,12 @@ from cluster.client.effects import put
 from cluster.client.erasure import Erasures
 from cluster.client.group import Group
 from cluster.client.hooks import Hooks
-from cluster.client.job_consumer import Jobs
-from cluster.client.job_handle import Job
 from cluster.client.jobs import JobHandle, Queue
-from cluster.client.leases import Leases
-from cluster.client.lock_facade import BlockingLock
+from cluster.client.jobs.consumer import Jobs
+from cluster.client.jobs.handle import Job
+from cluster.client.leases.requests import Leases
 from cluster.client.locks import Election, Lock
+from cluster.client.locks.facade import BlockingLock
 from cluster.client.options import ClientOptions
 from cluster.client.schedules import Schedules
 from cluster.client.tokens import Tokens

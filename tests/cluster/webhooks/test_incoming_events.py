@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from cluster.client import Client, open_client
-from cluster.gateway.incoming_events import Published, publish_once, remember_reply
+from cluster.gateway.webhooks.incoming_events import Published, publish_once, remember_reply
 from hooks.effects import publish, put
 from tests.cluster.client_cluster import QUICK, client_of, cluster_of
 

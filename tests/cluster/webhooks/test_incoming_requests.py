@@ -23,7 +23,7 @@ from cluster.client import Client
 from cluster.config.gateway import Incoming, Settings
 from cluster.errors import NoLeader
 from cluster.gateway.headers import COMPLETE
-from cluster.gateway.incoming_webhooks import Receiver
+from cluster.gateway.webhooks.incoming import Receiver
 from hooks.webhooks.incoming_bodies import FORM, FORM_FIELDS_MAX, JSON, form_as_json
 from pubsub.events import Event
 from simulation.node.workloads.webhook_senders import draw_secret, headers_of, line_of
@@ -142,7 +142,7 @@ def test_a_large_body_is_parsed_off_the_event_loop(
     incoming = Incoming(path="/in", sender=kind, secret_file=secret, topic=f"{kind}.>")
     encode = urlencode if kind == "github" else json.dumps
     publish = Mock(side_effect=NoLeader())
-    monkeypatch.setattr("cluster.gateway.incoming_webhooks.publish_once", publish)
+    monkeypatch.setattr("cluster.gateway.webhooks.incoming.publish_once", publish)
     sender = Sender(Mock(), incoming)
     with ThreadPoolExecutor(1) as pool:
         sender.service.decoder = Mock(wraps=pool)

@@ -16,8 +16,8 @@ from cluster.cli.quantities import seconds_option
 from cluster.cli.session import Cli, client_command
 from cluster.client import Client
 from cluster.client.call import is_permanent
-from cluster.client.lease import UNKNOWN_LEASE, revoke_or_abandon
-from cluster.client.leases import ttl_of
+from cluster.client.leases.lease import UNKNOWN_LEASE, revoke_or_abandon
+from cluster.client.leases.requests import ttl_of
 from cluster.errors import TremulaError
 from pubsub.lease_ids import format_lease_id
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.hook_attempts import (
+from cluster.cli.hooks.attempts import (
     ATTEMPT_COLUMNS,
     attempt_row,
     warn_of_missing_nodes,

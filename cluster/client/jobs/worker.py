@@ -26,9 +26,9 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 import trio
 
-from cluster.client.job_consumer import Jobs
-from cluster.client.job_facade import BlockingJob
-from cluster.client.job_handle import Job, log
+from cluster.client.jobs.consumer import Jobs
+from cluster.client.jobs.facade import BlockingJob
+from cluster.client.jobs.handle import Job, log
 from cluster.client.requesting import Requesting, in_ms
 from cluster.client.stop_signals import on_stop_signal
 from cluster.client.worker_options import Function, Working

@@ -18,7 +18,7 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli, client_command
-from cluster.client.job_handle import Job
+from cluster.client.jobs.handle import Job
 from cluster.errors import Rejected, TremulaError
 from cluster.tracing.export import exporting
 from hooks import tracing

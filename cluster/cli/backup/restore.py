@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from cluster.backup import archive
-from cluster.cli.backup_files import (
+from cluster.cli.backup.files import (
     BackupFile,
     PassphraseFile,
     describe,

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 import trio
 
-from cluster.client.job_handle import log
+from cluster.client.jobs.handle import log
 from cluster.client.requesting import Requesting
 from cluster.errors import TremulaError
 from pubsub.durations import format_duration

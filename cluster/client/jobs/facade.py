@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from cluster.client.job_handle import Job
+from cluster.client.jobs.handle import Job
 from cluster.client.proxy import Caller, Proxy, blocking, wait_for_result
 
 P = ParamSpec("P")
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class JobFacade(Proxy[Job]):
-    """A job leased to this worker; see `cluster.client.job_handle.Job`."""
+    """A job leased to this worker; see `cluster.client.jobs.handle.Job`."""
 
     def __init__(self, lifetime: object, portal: Caller, target: Job) -> None:
         self._lifetime = lifetime  # keeps the client open
@@ -90,7 +90,7 @@ class JobFacade(Proxy[Job]):
 
 
 class BlockingJob(JobFacade):
-    """A job leased to this worker; see `cluster.client.job_handle.Job`."""
+    """A job leased to this worker; see `cluster.client.jobs.handle.Job`."""
 
     complete = blocking(Job.complete)
     fail = blocking(Job.fail)

@@ -23,9 +23,9 @@ from cluster.errors import LimitExceeded, OutcomeUnknown, QuotaExceeded, Tremula
 from cluster.gateway import problems
 from cluster.gateway.call import decode_body, json_response
 from cluster.gateway.callers import ANONYMOUS
-from cluster.gateway.incoming_events import Published, publish_once, remember_reply
 from cluster.gateway.request import IncomingRequest
 from cluster.gateway.service import Service
+from cluster.gateway.webhooks.incoming_events import Published, publish_once, remember_reply
 from cluster.limits import CONTENT_TYPE_BYTES_MAX, PAYLOAD_BYTES_MAX
 from cluster.node.counters import RateLimitedCounters
 from hooks.effects import Effect, emit, publish

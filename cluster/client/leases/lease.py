@@ -14,7 +14,7 @@ from typing import Final, Self
 import trio
 
 from cluster.client.connector import log
-from cluster.client.renewer import Term
+from cluster.client.leases.renewer import Term
 from cluster.client.requesting import Requesting
 from cluster.errors import LeaseLost, Rejected, TremulaError
 from pubsub.durations import format_duration

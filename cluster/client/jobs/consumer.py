@@ -23,8 +23,8 @@ from cluster.client.competing import FETCH_BYTES_MAX, CompetingIntake
 from cluster.client.consumer import MEMBER_TTL_MS, Consumer
 from cluster.client.delivery import Delivery, Waiter
 from cluster.client.intake import Intake
-from cluster.client.job_handle import Job, log
-from cluster.client.job_lease_keeper import JobLeaseKeeper
+from cluster.client.jobs.handle import Job, log
+from cluster.client.jobs.lease_keeper import JobLeaseKeeper
 from cluster.client.requesting import Requesting
 from cluster.client.subscription import Subscription
 from cluster.errors import (

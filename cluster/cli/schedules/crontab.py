@@ -17,8 +17,8 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
 from cluster.cli.own_grants import OBSERVE, has_grant
 from cluster.cli.quantities import count_of, duration_option
+from cluster.cli.schedules.zones import check_zone, local_zone
 from cluster.cli.session import Cli
-from cluster.cli.zones import check_zone, local_zone
 from cluster.client import Client
 from cluster.config import load
 from cluster.errors import Forbidden, Rejected

@@ -15,7 +15,7 @@ import typer
 
 from cluster.backup.atomic_file import AtomicFile
 from cluster.blocking import in_thread
-from cluster.cli.backup_files import (
+from cluster.cli.backup.files import (
     PassphraseFile,
     describe,
     load_passphrase,

@@ -15,7 +15,7 @@ from typing import Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack, cast
 import trio
 
 from cluster.client import effects
-from cluster.client.held_lock import HeldLock, LockSettings
+from cluster.client.locks.held_lock import HeldLock, LockSettings
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from cluster.client.subscription import Subscription
 from cluster.errors import LockTimeout, Malformed

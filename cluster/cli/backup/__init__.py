@@ -7,9 +7,9 @@ from dataclasses import asdict
 import typer
 
 from cluster.backup import archive
-from cluster.cli import restore
-from cluster.cli.backup_create import create
-from cluster.cli.backup_files import (
+from cluster.cli.backup import restore
+from cluster.cli.backup.create import create
+from cluster.cli.backup.files import (
     BackupFile,
     PassphraseFile,
     describe,

@@ -10,7 +10,7 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from cluster.access.grants import Need
-from cluster.cli import job_worker
+from cluster.cli.jobs import worker as job_worker
 from cluster.cli.kv import value_bytes
 from cluster.cli.outcome import Exit, Failure, failure_of
 from cluster.cli.output import Brief, Output

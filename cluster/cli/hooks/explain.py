@@ -8,7 +8,7 @@ import typer
 
 from cluster.cli.event_store import parse_identifier
 from cluster.cli.events import cluster_id_of
-from cluster.cli.hook_attempts import ATTEMPT_COLUMNS, attempt_row, warn_of_missing_nodes
+from cluster.cli.hooks.attempts import ATTEMPT_COLUMNS, attempt_row, warn_of_missing_nodes
 from cluster.cli.members import request_all
 from cluster.cli.publish import json_value
 from cluster.cli.session import Cli, client_command

@@ -3,7 +3,7 @@
     job = await client.submit("mail", "send", {"to": "ann@example.org"}, delay="10m")
     result = await job.wait(timeout="1h")
 
-docs/guides/jobs.md describes the options. job_consumer.py iterates over jobs, and job_worker.py
+docs/guides/jobs.md describes the options. consumer.py iterates over jobs, and worker.py
 runs functions for them.
 """
 
@@ -24,7 +24,7 @@ from hooks.effects import Effect, items
 from pubsub.consumer_groups.steps import REQUEST_STEPS_MAX, operation_steps
 
 if TYPE_CHECKING:  # most programs and commands do not use jobs
-    from cluster.client.job_consumer import Jobs
+    from cluster.client.jobs.consumer import Jobs
     from hooks.jobs.options import JobOptions, QueueOptions
 
 COMPLETED: Final = "completed"
@@ -268,7 +268,7 @@ class Queueing(Requesting):
         With a `concurrency` above 1, that many jobs may be in flight, and each must be settled
         explicitly. `worker` names this process.
         """
-        from cluster.client.job_consumer import Jobs
+        from cluster.client.jobs.consumer import Jobs
 
         return Jobs(self, queue, worker, concurrency=concurrency)
 
@@ -284,7 +284,7 @@ class Queueing(Requesting):
         job. Async functions run under trio, and others in threads. docs/guides/jobs.md describes
         how their results and exceptions are treated.
         """
-        from cluster.client import job_worker
+        from cluster.client.jobs import worker as job_worker
 
         stop, token = trio.Event(), trio.lowlevel.current_trio_token()
         with job_worker.on_stop_signal(lambda: token.run_sync_soon(stop.set)):

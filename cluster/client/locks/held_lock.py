@@ -17,7 +17,7 @@ import trio
 from cluster.callback_result import CallbackResult
 from cluster.client import effects
 from cluster.client.call import is_permanent
-from cluster.client.lease import Lease, revoke_or_abandon
+from cluster.client.leases.lease import Lease, revoke_or_abandon
 from cluster.client.requesting import WAIT_ROUND_MS, Requesting, TimeoutOptions
 from cluster.errors import (
     Closed,

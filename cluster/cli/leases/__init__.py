@@ -11,8 +11,8 @@ from cluster.cli.quantities import count_of, duration_option
 from cluster.cli.session import BreakGlass, Cli, client_command
 from cluster.client import Client
 from cluster.client.call import is_permanent
-from cluster.client.lease import UNKNOWN_LEASE, unknown_lease
-from cluster.client.leases import TTL_MS_DEFAULT, ttl_of
+from cluster.client.leases.lease import UNKNOWN_LEASE, unknown_lease
+from cluster.client.leases.requests import TTL_MS_DEFAULT, ttl_of
 from cluster.errors import LeaseLost, TremulaError
 from pubsub.durations import format_duration, parse_duration
 from pubsub.lease_ids import format_lease_id, parse_lease_id
@@ -36,7 +36,7 @@ LeaseId = Annotated[
 
 class _Commands(LazyGroup):
     lazy_commands: ClassVar = {
-        "run": ("lease_run", "Register a key while a command runs and is healthy."),
+        "run": ("leases.run", "Register a key while a command runs and is healthy."),
     }
 
 

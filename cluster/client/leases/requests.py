@@ -1,11 +1,11 @@
-"""The plain requests for leases. `lease.py` has the lease that renews itself."""
+"""The plain requests for leases. lease.py has the lease that renews itself."""
 
 from __future__ import annotations
 
 from typing import Any, Final, SupportsIndex, Unpack
 
 from cluster.client import effects
-from cluster.client.lease import Lease, unknown_lease
+from cluster.client.leases.lease import Lease, unknown_lease
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 
 TTL_MS_DEFAULT: Final = 10_000

@@ -9,15 +9,15 @@ from typing import Any, Generic, Self, TypeVar, Unpack
 
 from cluster.client.client import Client
 from cluster.client.facade import Facade, ProcessBoundFacade
-from cluster.client.held_lock import HeldLock
 from cluster.client.lifetime import Lifetime
 from cluster.client.locks import Election, Lock, LockOptions, OpenBlocks
+from cluster.client.locks.held_lock import HeldLock
 from cluster.client.proxy import blocking, wait_for_result
 from cluster.errors import LockTimeout
 
 
 class HeldLockFacade(ProcessBoundFacade[HeldLock]):
-    """An acquired lock; see `cluster.client.held_lock.HeldLock`."""
+    """An acquired lock; see `cluster.client.locks.held_lock.HeldLock`."""
 
     @property
     def name(self) -> str:

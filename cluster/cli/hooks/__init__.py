@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
-from cluster.cli.hook_attempts import warn_of_missing_nodes
+from cluster.cli.hooks.attempts import warn_of_missing_nodes
 from cluster.cli.kv import value_bytes
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.members import request_all
@@ -54,17 +54,20 @@ ALWAYS_SHOWN = ("partitions", "concurrency", "timeout_ms", "retry_count", "on_fa
 
 class _Commands(LazyGroup):
     lazy_commands: ClassVar = {
-        "enable": ("hook_switches", "Enable a disabled handler on every node."),
-        "disable": ("hook_switches", "Disable a handler on every node."),
-        "forget": ("hook_switches", "Delete the state of a handler that no node defines."),
-        "settings": ("hook_switches", "Show or set which system events are published."),
-        "explain": ("hook_explain", "Show how each handler treats an event."),
-        "test": ("hook_history", "Test a handler on past events."),
-        "history": ("hook_history", "List the recent attempts of a handler."),
-        "replay": ("hook_history", "Deliver past events to a handler again."),
-        "validate": ("hook_files", "Validate handler definitions without a cluster."),
-        "events": ("hook_files", "List the system event types."),
-        "capture": ("hook_capture", "Control how much of each written value the event log stores."),
+        "enable": ("hooks.switches", "Enable a disabled handler on every node."),
+        "disable": ("hooks.switches", "Disable a handler on every node."),
+        "forget": ("hooks.switches", "Delete the state of a handler that no node defines."),
+        "settings": ("hooks.switches", "Show or set which system events are published."),
+        "explain": ("hooks.explain", "Show how each handler treats an event."),
+        "test": ("hooks.history", "Test a handler on past events."),
+        "history": ("hooks.history", "List the recent attempts of a handler."),
+        "replay": ("hooks.history", "Deliver past events to a handler again."),
+        "validate": ("hooks.files", "Validate handler definitions without a cluster."),
+        "events": ("hooks.files", "List the system event types."),
+        "capture": (
+            "hooks.capture",
+            "Control how much of each value the event log stores.",
+        ),
     }
 
 

@@ -8,15 +8,15 @@ from typing import Annotated, Any
 
 import typer
 
-from cluster.cli.crontab import import_crontab
 from cluster.cli.kv import value_bytes
 from cluster.cli.members import request_all
 from cluster.cli.own_grants import OBSERVE, has_grant
 from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option
+from cluster.cli.schedules.crontab import import_crontab
+from cluster.cli.schedules.zones import check_zone
 from cluster.cli.session import Cli, client_command
 from cluster.cli.times import parse_time
-from cluster.cli.zones import check_zone
 from cluster.client import Client
 from cluster.errors import Rejected, TremulaError
 from hooks import effects
