@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
 from cluster import growth
 from cluster.access import quotas
 from cluster.machine import publishing
@@ -11,7 +15,19 @@ from tests.simulation.mutant import Mutant, edit
 
 QUOTAS = {"workloads": ("quotas",)}
 DEFRAGS = {"workloads": ("defrags",)}
-MISCHARGED = "are charged|beyond the quota|although it fits"
+MISCHARGED = "are charged|beyond the quota|although it fits|were charged"
+
+
+def a_restart_forgets_quotas(patch: pytest.MonkeyPatch) -> None:
+    """A node knows only the quotas that were set since it opened its state."""
+    initialize = Entry.__init__
+
+    def forgetful(self: Entry, *arguments: Any) -> None:
+        initialize(self, *arguments)
+        self.quotas = frozenset()
+
+    patch.setattr(Entry, "__init__", forgetful)
+
 
 SPACE_MUTANTS = [
     Mutant(
@@ -19,31 +35,28 @@ SPACE_MUTANTS = [
             "small_writes_are_free",
             growth.added_bytes, " + QUOTA_OVERHEAD_BYTES * len(found)", "",
         ),
-        MISCHARGED, pinned=QUOTAS,
+        MISCHARGED, pinned=QUOTAS, begin=1,
     ),
     Mutant(
         edit(
             "a_series_is_not_charged",
             publishing.publish_each, "(apply.quotas and apply.is_metered) or ", "",
         ),
-        MISCHARGED, pinned=QUOTAS,
+        MISCHARGED, pinned=QUOTAS, begin=1,
     ),
     Mutant(
         edit("a_duplicate_is_charged", quotas._run_and_charge, " or not has_written", ""),
-        MISCHARGED, pinned=QUOTAS,
+        MISCHARGED, pinned=QUOTAS, begin=1,
     ),
     Mutant(
-        edit(
-            "a_restart_forgets_quotas",
-            Entry.__init__, "quota_table.principals(connection)", "frozenset()",
-        ),
-        "differ", pinned={**QUOTAS, "faults": {"crash": 1.0}},
+        a_restart_forgets_quotas,
+        "differ", pinned={**QUOTAS, "faults": {"crash": 1.0}, "fault_rate": 1.0}, begin=1,
     ),
     Mutant(
         edit(
             "a_copy_is_not_committed", defrag._Follower.finish, "self._copy.commit()",
             "self._copy._roll_back()",
         ),
-        "entry .* after", pinned=DEFRAGS,
+        "entry .* after", pinned=DEFRAGS, begin=1,
     ),
 ]  # fmt: skip

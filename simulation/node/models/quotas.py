@@ -22,6 +22,7 @@ class QuotaModel:
 
     def __init__(self) -> None:
         self._quota = self._day = self._least = self._most = 0
+        self.published = 0  # the events that were charged
         self._message_ids: set[str] = set()
 
     def apply(self, step: Step, connection: apsw.Connection) -> None:
@@ -47,6 +48,7 @@ class QuotaModel:
             raise Violation(f"{step.name} was refused although it fits the quota")
         if step.code is None and sizes:
             self._least, self._most = self._least + least, self._most + most
+            self.published += step.name == "publish"
             if self._least > self._quota:
                 raise Violation(f"{step.name} was accepted beyond the quota")
 
@@ -61,7 +63,7 @@ class QuotaModel:
         if step.name != "publish":
             return []
         message_id = (step.args[5] or {}).get("message_id") if len(step.args) > 5 else None
-        if message_id in self._message_ids:
+        if message_id in self._message_ids and not step.events:
             return []
         if message_id is not None and step.code is None:
             self._message_ids.add(message_id)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -12,7 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from cluster.errors import TremulaError
+from pubsub.events import Event
 from simulation.history import Outcome
+from simulation.node.models import expect
 from simulation.node.models.quotas import NAME, QuotaModel
 from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
 
@@ -22,8 +25,9 @@ if TYPE_CHECKING:
 
 NUMBER: Final = 1_700
 """Chosen so that no other client has the same host."""
-STEP_BYTES: Final = 1_200
+STEP_BYTES: Final = 1_500
 KEY: Final = f"{NAME}/key"
+TOPIC: Final = f"{NAME}.written"
 GRANTS: Final = (f"keys.write:{NAME}/", f"topics.publish:{NAME}.>", f"schedules.write:{NAME}")
 
 
@@ -32,11 +36,17 @@ class Quotas(ClientsWorkload):
 
     def __init__(self, world: Environment, random: Random) -> None:
         super().__init__(world, random, MeteredClient, [NUMBER])
-        self.models = [QuotaModel()]
+        self._model = QuotaModel()
+        self.models = [self._model]
 
     def begin(self, nursery: trio.Nursery) -> None:
         self.world.site.links.has_certificates = True
         super().begin(nursery)
+
+    def check(self, events: Sequence[Event]) -> None:
+        """Check that no event got past the model, as those of a series could."""
+        published = sum(event.topic == TOPIC for event in events)
+        expect("events that were charged", self._model.published, published)
 
 
 class MeteredClient(LoopingClient[Quotas]):
@@ -62,14 +72,14 @@ class MeteredClient(LoopingClient[Quotas]):
         await trio.sleep(self.random.random())
 
     async def _write(self, client: Client) -> None:
-        payload, topic = bytes(self.random.randrange(1_000)), f"{NAME}.written"
-        options = {"message_id": f"m{self.random.randrange(10)}"}
+        payload = bytes(self.random.randrange(600))
+        options = {"message_id": f"m{self.random.randrange(2)}"}
         requests: list[list[tuple[str, list[Any]]]] = [
             [("put", [KEY, payload])],
             [("delete", [KEY])],
             [("batch", [[["put", KEY, payload], ["put", KEY, b""]]])],
-            [("publish", [topic, None, payload, None, None, options])],
-            [("publish", [topic, None, payload, None, None])] * 3,  # sent as a series
+            [("publish", [TOPIC, None, payload, None, None, options])],
+            [("publish", [TOPIC, None, payload, None, None])] * 3,  # sent as a series
         ]
         if not self._has_schedule:
             self._has_schedule = True

@@ -190,3 +190,19 @@ def test_http_says_when_to_retry(tmp_path: Path) -> None:
         http.close()
         shown = run("token", "show", "ci", "-e", endpoint, environment={"TREMULA_TOKEN": token})
         assert "1.0 KiB per day, 0 B used" in shown.out
+
+
+def test_a_worker_completes_jobs_until_a_result_does_not_fit(tmp_path: Path) -> None:
+    """It gets the error, and the job is neither completed nor dead."""
+    with running_node(tmp_path) as endpoint:
+        with open_client(endpoint) as admin:
+            for _ in range(2):
+                admin.request("job.submit", ["mail", "send", b""])
+            token = admin.tokens.create("ci", roles=["developer"], quota_bytes=1)["token"]
+        with open_client(endpoint, options=ClientOptions(token=token)) as client:
+            jobs = iter(client.jobs("mail"))
+            next(jobs).complete("sent")
+            job = next(jobs)
+            with pytest.raises(QuotaExceeded):
+                job.complete(PAYLOAD)
+            assert client.request("job.show", ["mail", job.id])["state"] in ("ready", "running")
