@@ -7,7 +7,6 @@ from typing import Annotated, ClassVar
 
 import typer
 
-from cluster.cli.bulk import write_all
 from cluster.cli.files import standard_input
 from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Exit, Failure
@@ -168,6 +167,8 @@ async def _delete_all(cli: Cli, client: Client, prefix: str, *, yes: bool) -> No
         if not cli.out.is_interactive:
             raise Failure(f"{keys} with {prefix!r}; use --yes to delete them", code=Exit.USAGE)
         typer.confirm(f"Delete {keys} with {prefix!r}?", abort=True)
+    from cluster.cli.bulk import write_all
+
     deleted, after, more = 0, None, count > 0
     while more:
         page = await client.range(prefix=prefix, after=after, keys_only=True)

@@ -55,6 +55,7 @@ from cluster.client.jobs import JobHandle, Queue
 from cluster.client.jobs.consumer import Jobs
 from cluster.client.jobs.facade import JobFacade
 from cluster.client.jobs.handle import Job
+from cluster.client.jobs.options import Function, Working
 from cluster.client.locks.facade import LockingFacade
 from cluster.client.requesting import TimeoutOptions
 from cluster.client.results import Event
@@ -64,7 +65,6 @@ from cluster.client.tokens import Tokens
 from cluster.client.tuples import Key, Subspace
 from cluster.client.vetoes import Vetoes
 from cluster.client.webhooks import Webhooks
-from cluster.client.worker_options import Function, Working
 from hooks.callables import await_future
 from hooks.effects import Effect
 

@@ -47,6 +47,7 @@ from cluster.client.indexes import Codec, Index, Layout
 from cluster.client.jobs import JobHandle, Queue
 from cluster.client.jobs.consumer import Jobs
 from cluster.client.jobs.facade import BlockingJob as BlockingJob
+from cluster.client.jobs.options import Function, Working
 from cluster.client.leases.lease import Lease
 from cluster.client.leases.requests import LeaseOrId, Leases
 from cluster.client.locks import Election
@@ -60,7 +61,6 @@ from cluster.client.tokens import Tokens
 from cluster.client.tuples import Key, Subspace
 from cluster.client.vetoes import Vetoes
 from cluster.client.webhooks import Webhooks
-from cluster.client.worker_options import Function, Working
 from hooks.effects import Effect
 
 P = ParamSpec("P")

@@ -29,7 +29,6 @@ from cluster.client.connector import Connector, Endpoint, Endpoints
 from cluster.client.consumer import CLOSE_TIMEOUT_S, Consumer
 from cluster.client.dispatcher import Dispatcher
 from cluster.client.environment import DEFAULT_ENDPOINTS, resolve_settings
-from cluster.client.erasure import Erasures
 from cluster.client.event_store import EventStore
 from cluster.client.group import Group
 from cluster.client.hooks import Handled, Hooks
@@ -68,6 +67,7 @@ from hooks.effects import Effect, items
 
 if TYPE_CHECKING:  # most programs never need them
     from cluster.client.collection import Collection
+    from cluster.client.erasure import Erasures
     from cluster.client.indexes import Codec, Index
     from cluster.client.tuples import Key, Subspace
 
@@ -370,6 +370,8 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
     @property
     def erasures(self) -> Erasures:
         """Erase past values on all nodes."""
+        from cluster.client.erasure import Erasures
+
         return Erasures(self)
 
     @property

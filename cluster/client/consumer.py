@@ -16,13 +16,12 @@ again.
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 import trio
 
 from cluster.client.call import RETRY_WINDOW_REASONS, is_permanent
 from cluster.client.delivery import Delivery
-from cluster.client.intake import Intake
 from cluster.client.requesting import Requesting, in_ms
 from cluster.errors import (
     Closed,
@@ -33,6 +32,9 @@ from cluster.errors import (
     TremulaError,
 )
 from pubsub.consumer_groups.lease import Lease
+
+if TYPE_CHECKING:
+    from cluster.client.intake import Intake
 
 MEMBER_TTL_MS: Final = 10_000
 """After this long without a keepalive, the cluster reassigns a member's work."""

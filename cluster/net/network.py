@@ -15,13 +15,15 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import trio
 
 from cluster.net import connecting, descriptors
 from cluster.net.byte_session import PeerIdentity, TcpSession, TlsFailure, TlsSession
-from cluster.net.listener import TcpListener
+
+if TYPE_CHECKING:
+    from cluster.net.listener import TcpListener
 
 __all__ = ["Handler", "Listener", "Network", "PeerIdentity", "Session", "TcpNetwork", "TlsFailure"]
 
@@ -180,6 +182,8 @@ class TcpNetwork:
         kept_files: int = descriptors.RESERVED_FROM_OTHERS,
         turn_away: Handler | None = None,
     ) -> Listener:
+        from cluster.net.listener import TcpListener  # clients do not need it
+
         listener = TcpListener(await listen(host, port), connections_max, kept_files)
         serve = partial(self._serve, tls=tls, handler=handler, listener=listener)
         reject = turn_away and partial(self._serve, tls=tls, handler=turn_away, listener=listener)

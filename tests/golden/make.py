@@ -14,7 +14,8 @@ Later formats add:
 - 8: tokens and audit events
 - 9: requests that await a reply, a failing receiver, and a webhook stored in the cluster
 - 10: a default role for certificates, the authors of schedules and webhooks, a stream ticket,
-  a lease with a key, and a lock with a holder and a waiter
+  a lease with a key, a lock with a holder and a waiter, erased events, a quota, and a revoked
+  certificate
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from cluster.storage.datadir import LOCK
 from tests.real.processes import RealCluster
 from tests.waiting import until
 
-LATE_S, LATE_FOR_S = 3600.0, 10.0  # how far and how long the node's clock lags
+LATE_S = 3600.0  # how far the node's clock lags at first
 DECADE_MS = 10 * 365 * 86_400_000
 NAMED_MS = 2_082_758_400_000  # 2036
 HANDLER = """
@@ -68,7 +69,8 @@ async def make(target: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
         cluster = RealCluster(Path(folder), names=("a",), settings=HANDLER)
         node = cluster.nodes["a"]
-        node.program = ("tests.real.wrong_clock", f"{-LATE_S}/{LATE_FOR_S}")
+        clock_is_right = node.file.with_suffix(".clock")
+        node.program = ("tests.real.wrong_clock", f"{-LATE_S}/{clock_is_right}")
         async with cluster:
             async with cluster.client("a") as client:
                 await make_losses(client)
@@ -78,10 +80,12 @@ async def make(target: Path) -> None:
                     await client.put(f"key/{number:02}", b"second")
                 for number in range(5):
                     await client.delete(f"key/{number:02}")
+                await client.erasures.wait(await client.erasures.start(key="key/00"))
                 await client.put("with/ttl", b"for long", ttl_ms=DECADE_MS)
                 await client.publish("orders.created", b"{}", key="order-1")
                 await make_groups(client)
                 await make_switches(client)
+                clock_is_right.touch()
                 await make_time(client)
                 await make_schedules(client)
                 await make_jobs(client)
@@ -247,7 +251,8 @@ async def make_tokens(client: Client) -> None:
     """Format 8: create tokens in every state, and a certificate with its own grants."""
     await client.tokens.set_certificate_role("reader")  # format 10
     await client.tokens.create_ticket("orders.>")  # format 10
-    await client.tokens.create("ci", ["observe"], roles=["deploys"])
+    await client.tokens.revoke_certificate("stolen", "ab" * 32)  # format 10
+    await client.tokens.create("ci", ["observe"], roles=["deploys"], quota_bytes=1_000)
     await client.tokens.rotate("ci", overlap="30d")
     await client.tokens.create("old", ["observe"])
     await client.tokens.revoke("old")

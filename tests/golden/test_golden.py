@@ -21,6 +21,7 @@ from hooks.webhooks import attempt_log, failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import groups, log, retention
 from pubsub.consumer_groups import dead_letters
+from pubsub.events import Event
 from pubsub.jobs import listing
 from pubsub.publishing import delayed, replies
 from pubsub.rejection import Rejection
@@ -35,7 +36,7 @@ CLUSTER_IDS = {
     "format-7": "252c26d948ce7ae9bf951d7521429d2c",
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
-    "format-10": "5e0f5853e75fc643a1fb9cf928accb18",
+    "format-10": "6f52641263be2d27d7ad916a4589e99b",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())
@@ -95,6 +96,7 @@ def test_a_golden_directory_opens_with_everything_in_it(golden: Path, tmp_path: 
         assert [rule.name for rule in machine.vetoes.rules] == ["totals"]
     check_authors_and_certificates(machine)
     check_leases(machine)
+    check_erasures_and_limits(machine, events)
     storage.close()
     raft_log.close()
     directory.close()
@@ -194,6 +196,18 @@ def check_leases(machine: Machine) -> None:
     else:
         assert keys == [("with/lease", 0xA), ("backup/b", 0xB), ("backup/c", 0xC)]
         assert queue == [("backup/b", 0), ("backup/c", 1)]
+
+
+def check_erasures_and_limits(machine: Machine, events: list[Event]) -> None:
+    """Before format 10 there were no erased events, quotas or revoked certificates."""
+    execute = machine.connection.execute
+    found = (
+        [event.key for event in events if event.is_erased and "write" in event.topic],
+        execute("SELECT principal, quota_bytes FROM access_quotas").fetchall(),
+        execute("SELECT name FROM access_revocations").fetchall(),
+    )
+    expected = (["key/00", "key/00"], [("token:ci", 1_000)], [("stolen",)])
+    assert found == (expected if machine.entry_version >= 10 else ([], [], []))
 
 
 def check_requests(machine: Machine) -> None:

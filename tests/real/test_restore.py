@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.client import Client
+from cluster.client import Client, Group
 from cluster.errors import HistoryChanged
 from cluster.forwarding.plan import CLOSED, POSITION_PREFIX
 from tests.hooks.receiver import Receiver, running_receiver
@@ -84,6 +85,11 @@ def messages(receiver: Receiver) -> set[tuple[str, str]]:
     }
 
 
+async def each_group(client: Client, action: Callable[[Group], Awaitable[object]]) -> None:
+    for name in ("hook.tell", "hook.forward"):
+        await action(client.group(name))
+
+
 async def have_joined(client: Client) -> bool:
     return len(await client.groups()) == 2
 
@@ -112,13 +118,11 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
                 await until(check, f"bill {bill}")
 
             await until(partial(have_joined, client), "the groups of the handlers")
-            await client.group("hook.tell").pause()
-            await client.group("hook.forward").pause()
+            await each_group(client, Group.pause)
             await send("kept")
             await back_up(cluster, file)
             for bill in ("lost", "lost again"):
-                await client.group("hook.tell").resume()
-                await client.group("hook.forward").resume()
+                await each_group(client, Group.resume)
                 await send(bill)
                 await arrives(bill)
                 if bill == "lost again":
@@ -129,8 +133,7 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
                 await restore(cluster, file, "--revision-margin", "1", *paused)
 
             requests = len(receiver.received)
-            await client.group("hook.tell").resume()
-            await client.group("hook.forward").resume()
+            await each_group(client, Group.resume)
             await send("new")
             await client.submit("nightly", "work", b"")
             vetoed = await cluster.cli("kv", "put", "guarded/1", "v")

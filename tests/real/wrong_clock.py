@@ -27,7 +27,7 @@ def move_clock(seconds: float, for_s: float = inf, until_file: str = "") -> None
 
 if __name__ == "__main__":
     ahead, _, end = sys.argv.pop(1).partition("/")
-    if end[:1].isalpha():
+    if end and not end[0].isdigit():
         move_clock(float(ahead), until_file=end)
     else:
         move_clock(float(ahead), float(end or inf))

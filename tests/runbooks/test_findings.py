@@ -25,6 +25,7 @@ start = "earliest"
 
 
 def test_a_killed_node_returns(site: Site) -> None:
+    """It serves reads again."""
     site.set_up()
     site.stop("c", signal.SIGKILL)
     site.follow("node-down")
@@ -32,6 +33,7 @@ def test_a_killed_node_returns(site: Site) -> None:
 
 
 def test_the_leadership_leaves_a_slow_node(site: Site) -> None:
+    """The named node leads afterwards."""
     site.set_up()
     site.run("cluster leader transfer b")
     site.follow("slow-node")
@@ -39,6 +41,7 @@ def test_the_leadership_leaves_a_slow_node(site: Site) -> None:
 
 
 def test_a_clock_is_corrected(site: Site) -> None:
+    """The warning ends without a restart."""
     site.programs["b"] = (sys.executable, "-m", "tests.real.wrong_clock", "3600/ntp-is-on")
     site.install_command("timedatectl", "touch ntp-is-on")
     site.set_up()
@@ -46,6 +49,7 @@ def test_a_clock_is_corrected(site: Site) -> None:
 
 
 def test_a_dead_letter_is_delivered(site: Site) -> None:
+    """A redrive succeeds once the cause is gone."""
     site.set_up("a", extra_config=SHIP)
     site.run("cluster pub orders.new 1")
     site.follow("failing-handler", "Symptom", "Read the error")
@@ -55,6 +59,7 @@ def test_a_dead_letter_is_delivered(site: Site) -> None:
 
 
 def test_an_abandoned_group_is_deleted(site: Site) -> None:
+    """It no longer holds back retention."""
     site.set_up("a")
     site.run("cluster group create billing 'orders.>'")
     site.run("cluster retention set 'orders.>' --max-age 1s")
@@ -64,6 +69,7 @@ def test_an_abandoned_group_is_deleted(site: Site) -> None:
 
 
 def test_a_worker_runs_the_waiting_job(site: Site) -> None:
+    """The job completes with the output of the command."""
     site.set_up("a")
     site.run("mkdir -p /opt/mail; ln -s /bin/cat /opt/mail/send")
     job = json.loads(site.run("cluster job submit mail welcome hello --json"))["id"]
@@ -76,12 +82,14 @@ def test_a_worker_runs_the_waiting_job(site: Site) -> None:
 
 
 def test_the_data_directory_becomes_private(site: Site) -> None:
+    """The finding shows the command that fixes it."""
     site.set_up("b")
     site.path("b", "/var/lib/tremula").chmod(0o755)
     assert "chmod" in site.follow("host-problems")
 
 
 def test_access_is_tightened(site: Site) -> None:
+    """Certificates without an entry lose their rights."""
     site.set_up("a")
     site.run("cluster certs default-role admin; cluster token create ci --role reader --expires 1d")
     site.follow("access-warnings")
@@ -89,6 +97,7 @@ def test_access_is_tightened(site: Site) -> None:
 
 
 def test_the_schedule_of_a_revoked_token_is_removed(site: Site) -> None:
+    """The warning ends with the schedule."""
     site.set_up("a")
     site.run("cluster token create ci --role admin > ci.token")
     site.run("cluster schedule add nightly '0 2 * * *' --put report --token-file ci.token")

@@ -17,6 +17,7 @@ PAGES = sorted(page.stem for page in RUNBOOKS.glob("*.md"))
 
 
 def test_every_check_has_a_runbook() -> None:
+    """The names of the checks are read from the source."""
     source = "".join(path.read_text() for path in (ROOT / "cluster").rglob("*.py"))
     checks = set(re.findall(r'(?:Finding|_agreement_on)\(\s*"([^"]+)"', source))
     assert len(checks) > 20
@@ -26,19 +27,22 @@ def test_every_check_has_a_runbook() -> None:
 
 
 def test_a_check_of_a_newer_node_refers_to_the_index() -> None:
+    """An older command still shows where to look."""
     described = runbooks.describe_finding(Finding("unheard of", "warning", "detail"))
     assert described["runbook"] == runbooks.INDEX
 
 
 @pytest.mark.parametrize("page", PAGES)
 def test_a_runbook_is_listed_and_followed_by_a_test(page: str) -> None:
-    """A call of `follow` without sections runs the whole page."""
+    """A call of `follow` or `read_steps` without sections runs the whole page."""
     assert f"/runbooks/{page}.md)" in (ROOT / runbooks.INDEX).read_text()
     assert "\n## Next step\n" in (RUNBOOKS / f"{page}.md").read_text()
     sections = {step.section for step in read_steps(page)}
     followed: set[str] = set()
     for test in Path(__file__).parent.glob("test_*.py"):
-        for arguments in re.findall(rf'\.follow\(\s*"{page}"([^)]*)\)', test.read_text()):
+        for arguments in re.findall(
+            rf'(?:follow|read_steps)\(\s*"{page}"([^)]*)\)', test.read_text()
+        ):
             followed.update(ast.literal_eval(f"[None{arguments}]")[1:] or sections)
     assert sections
     assert followed == sections
@@ -55,4 +59,5 @@ def test_a_runbook_is_listed_and_followed_by_a_test(page: str) -> None:
     ],
 )
 def test_output_is_matched_in_order(expected: list[str], is_match: bool) -> None:
+    """Numbers and spacing may differ, but words may not."""
     assert matches(expected, "a 3.5 s\nb\nc\n") == is_match

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 import trio
 
 from cluster.client import effects
+from cluster.client.jobs.options import Function, Working
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms, raises_malformed, wait_for
-from cluster.client.worker_options import Function, Working
 from cluster.errors import JobFailed, Malformed
 from cluster.protocol import LINEARIZABLE
 from hooks.effects import Effect, items

@@ -29,9 +29,9 @@ import trio
 from cluster.client.jobs.consumer import Jobs
 from cluster.client.jobs.facade import BlockingJob
 from cluster.client.jobs.handle import Job, log
+from cluster.client.jobs.options import Function, Working
 from cluster.client.requesting import Requesting, in_ms
 from cluster.client.stop_signals import on_stop_signal
-from cluster.client.worker_options import Function, Working
 from cluster.errors import Fenced, Malformed, TremulaError, unwrap_single
 from hooks.callables import NotRun, call_blocking, is_async, leaves, resolve, validate_callable
 from hooks.effects import Effect
