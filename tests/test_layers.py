@@ -45,7 +45,7 @@ IO_MODULES = {
         "caller connection fetching handshake membership reads replies server streams"
     ),
     "cluster/space": "defrag scans",
-    "cluster/storage": "datadir disk_space housekeeping indexing large_files storage",
+    "cluster/storage": "datadir disk_space housekeeping indexing large_files stamp storage",
     "cluster/support": "report",
     "cluster/tracing": "sdk",
     "cluster/transfer": "importer progress",

@@ -22,6 +22,7 @@ from cluster.net import descriptors
 from cluster.net.network import Network, TcpNetwork
 from cluster.node import process, shutdown
 from cluster.node.children import ProcessSpawner
+from cluster.node.copied_directory import open_directory
 from cluster.node.node import Node
 from cluster.node.nonblocking_output import NonBlockingStreams
 from cluster.storage.disk_space import Disk
@@ -95,7 +96,8 @@ async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: boo
             nursery.start_soon(strays.run)
         ports.spawn = ProcessSpawner(ports.spawn, files_max, log).spawn
         manager = ServiceManager.take_from(os.environ, os.getpid(), log)
-        node = Node(config, ports, log)
+        directory = await open_directory(config, log, lambda: os.urandom(8).hex(), ports.wall_ms())
+        node = Node(config, ports, log, directory)
         if manager is not None:
             stop_s = shutdown.seconds_max(config.limits.hooks, has_attempts=True)
             nursery.start_soon(

@@ -90,7 +90,9 @@ class Ports(Host, Protocol):
 class Node:
     """A node of the cluster. `run` starts it, serves, and stops it."""
 
-    def __init__(self, config: NodeConfig, ports: Ports, log: NodeLog) -> None:
+    def __init__(
+        self, config: NodeConfig, ports: Ports, log: NodeLog, directory: DataDir | None = None
+    ) -> None:
         self.config = config
         self.name: str = config.node.name
         self.log = log
@@ -104,7 +106,7 @@ class Node:
         self.wall_ms = ports.wall_ms
         self.resolve = ports.resolve
         self._stopping = False
-        self.directory = DataDir.open(
+        self.directory = directory or DataDir.open(
             config.node.data_dir, self.name, lambda: f"{ports.random.getrandbits(64):016x}"
         )
         self.disk_space = DiskSpace(

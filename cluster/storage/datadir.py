@@ -3,6 +3,7 @@
     identity.json   node, uid, cluster id, initial members
     raft.db         the Raft log and the vote
     raft.mark       the highest position that the log has reached (written lazily)
+    stamp           tells a copy from the original; see cluster/storage/stamp.py
     state.db        the replicated state
     index.db        the event index
     operator-token  see cluster/access/operator_token.py
@@ -35,6 +36,7 @@ from cluster.machine.corruption import RECOVERY_ADVICE, CorruptState
 from cluster.private_files import make_private_directory, open_private
 from cluster.raft.log import CorruptLog
 from cluster.raft.sqlite_log import SqliteLog
+from cluster.storage import stamp
 
 FORMAT = 1
 IDENTITY, MARK, LOCK = "identity.json", "raft.mark", "lock"
@@ -128,11 +130,6 @@ class DataDir:
                 if not was_interrupted:
                     marker.unlink(missing_ok=True)
                 raise
-            if os.geteuid() == 0:  # the node runs as the owner of its directory
-                owner = path.stat()
-                for name in (*_FILES, IDENTITY, LOCK):
-                    with suppress(FileNotFoundError):
-                        os.chown(path / name, owner.st_uid, owner.st_gid, follow_symlinks=False)
             marker.unlink()
             sync_directory(path)
         except BaseException:
@@ -158,7 +155,7 @@ class DataDir:
         if identity is not None:
             _check_owner(path, identity, node)
         if identity is not None and identity.cluster_id is not None:
-            lost_data = _describe_lost_data(path)
+            lost_data = _describe_lost_data(path, identity.cluster_id)
         elif identity is not None:
             _remove(path)  # forming a cluster was interrupted, and nothing was acknowledged yet
         if lost_data is not None:
@@ -181,6 +178,13 @@ class DataDir:
         ((node, uid, _, _),) = founders
         self.identity = Identity(node, uid, cluster_id, founders)
         _write_identity(self.path, self.identity)
+        stamp.renew(self.path)
+        owner = self.path.stat()
+        if os.geteuid() == 0 and owner.st_uid != 0:  # the node runs as the owner of its directory
+            for name in (*_FILES, IDENTITY, LOCK, stamp.STAMP):
+                with suppress(FileNotFoundError):
+                    os.chown(self.path / name, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        sync_directory(self.path)
 
     def marker(self) -> Marker:
         return Marker(self.path / MARK)
@@ -289,7 +293,7 @@ def _check_owner(path: Path, identity: Identity, node: str) -> None:
         )
 
 
-def _describe_lost_data(path: Path) -> str | None:
+def _describe_lost_data(path: Path, cluster_id: str) -> str | None:
     """Describe the data that this directory has lost, or return None."""
     if not (path / LOG).exists():
         return f"{LOG} is missing"
@@ -307,7 +311,7 @@ def _describe_lost_data(path: Path) -> str | None:
         if log.get_meta("installing") is not None and (path / INCOMING).exists():
             return None  # a complete snapshot is about to replace the state
         if (path / STATE).exists():
-            applied = _applied_index(path / STATE)
+            applied = _applied_index(path / STATE, cluster_id)
             if applied > log.last.index:
                 return f"{LOG} ends at index {log.last.index}, and {STATE} had applied {applied}"
         elif log.first.index > 1 or index > 1:
@@ -317,12 +321,14 @@ def _describe_lost_data(path: Path) -> str | None:
     return None
 
 
-def _applied_index(path: Path) -> int:
-    """Return the applied index, or 0 if the state is unreadable: opening it will report why."""
+def _applied_index(path: Path, cluster_id: str) -> int:
+    """Return the applied index, or 0 if the state is unreadable or of another cluster, as after an
+    interrupted recovery. Opening it will report that."""
     try:
         connection = state.connect(path)
         try:
-            return state.load(connection).applied_index
+            meta = state.load(connection)
+            return meta.applied_index if meta.cluster_id == cluster_id else 0
         finally:
             connection.close()
     except (apsw.Error, CorruptState):
@@ -365,7 +371,8 @@ def _remove(path: Path) -> None:
 
 
 def _remove_restored(path: Path) -> None:
-    (path / IDENTITY).unlink(missing_ok=True)
+    for name in (IDENTITY, stamp.STAMP):
+        (path / name).unlink(missing_ok=True)
     _remove(path)
     sync_directory(path)
 

@@ -34,6 +34,7 @@ MARGIN_MIN: Final = 1_000_000
 REVISIONS_PER_MS: Final = 1_000  # far more than any cluster writes
 EPOCH_MS: Final = 1_767_225_600_000  # 2026-01-01
 
+_MEMBERSHIP: Final = bytes([operations.MEMBERSHIP])
 _COUNTERS: Final = (
     ("consumer_groups", "token"),
     ("group_partitions", "token"),  # this also fences the members of the old cluster
@@ -90,6 +91,32 @@ def preview(directory: DataDir) -> Source:
     with state.connected(directory.state_path) as connection:
         state.refuse_unsupported(connection)
         return _describe(directory, connection)
+
+
+def is_only_voter(directory: DataDir) -> bool:
+    """Return whether the node alone decides its cluster's history. Raises like `recover`."""
+    own = directory.identity
+    if own.cluster_id is None or not directory.state_path.exists():
+        return False
+    with closing(SqliteLog.open(directory.log_path)) as log, translate_errors(directory.state_path):
+        directory.finish_installation(log)
+        with closing(state.open_state(directory.state_path)) as connection:
+            meta, ancestors = state.load(connection), history.load(connection)
+        if meta.cluster_id != own.cluster_id:  # as it is after an interrupted recovery
+            return own.cluster_id in [each.cluster_id for each in ancestors]
+        rows = meta.members
+        for index in range(meta.applied_index + 1, log.last.index + 1):
+            if (entry := log.get(index)) and entry.command[:1] == _MEMBERSHIP:
+                rows = msgpack.unpackb(entry.command[1:])[6]
+    members = Membership.decode(rows)
+    return members.voters == (own.node,) and members.has(own.node, own.uid)
+
+
+def would_end_hold(directory: DataDir, held_version: int) -> bool:
+    """Return whether a recovery would prevent the rollback that the configuration provides for."""
+    with state.connected(directory.state_path) as connection:
+        is_upgraded = state.entry_version(connection) >= operations.VERSION
+    return 0 < held_version < operations.VERSION and not is_upgraded
 
 
 def recover(directory: DataDir, plan: Plan) -> Recovered:
@@ -195,7 +222,7 @@ def _remove_other_members(machine: Machine, term: int, founders: list[list[str]]
     def change(kind: str, node: str, at: str, members: list[list[str]]) -> None:
         header = (operations.VERSION, machine.steady_ms, machine.elapsed_ms)
         body = msgpack.packb((*header, kind, node, at, members))
-        machine.apply(machine.applied_index + 1, term, bytes([operations.MEMBERSHIP]) + body)
+        machine.apply(machine.applied_index + 1, term, _MEMBERSHIP + body)
 
     # Retention must keep waiting for the removed nodes' handlers, which are expected back.
     protected = [(group,) for group, _, _ in protected_floors(machine.connection)]

@@ -38,6 +38,7 @@ from hooks.webhooks.address_guard import destination_problem, networks
 from hooks.webhooks.state import StoredWebhook
 from hooks.webhooks.stored_handlers import build_handler
 from hooks.webhooks.stored_settings import StoredWebhookSettings, content_keys
+from pubsub import history
 from pubsub.consumer_groups import dead_letters
 from pubsub.consumer_groups.group_tables import load_group
 from pubsub.rejection import Rejection
@@ -380,6 +381,8 @@ async def _attempt_once(
 ) -> tuple[Any, int]:
     """Run one attempt without recording it. Return the outcome and its duration."""
     service = require_hook_service(node)
+    if history.is_paused(node.machine.connection):
+        raise Rejected.of(backtest.PAUSED)
     runner = service.runners.get(HandlerType.WEBHOOK)
     if runner is None:
         raise Rejected("no_code", f"node {node.name} runs no webhooks: its file switches hooks off")

@@ -30,6 +30,7 @@ from hooks.execution.runner import Runner
 from hooks.execution.service import HookService
 from hooks.limits import HookLimits
 from hooks.routing import Verdict
+from pubsub import history
 from pubsub.consumer_groups.addressing import recipient
 from pubsub.events import Event
 from pubsub.rejection import Rejection
@@ -38,6 +39,9 @@ from pubsub.topics import Pattern, validate_pattern
 OPTIONS: Final = ("run", "policy", "limit")
 READ_EVENTS: Final = 64  # per read, with READ_BYTES, because reading counts toward the time slice
 READ_BYTES: Final = 256 * 1024
+PAUSED: Final = Rejection(
+    "cluster_paused", "a cluster restored with --paused runs nothing until `cluster backup resume`"
+)
 
 
 async def run_backtest(
@@ -70,6 +74,8 @@ async def run_backtest(
         return Rejection("malformed", f"policy: it does not belong to handler {name}")
     runner: Runner | None = None
     if options.get("run"):
+        if history.is_paused(service.port.connection):
+            return PAUSED
         found = _runner(service, definition, None if known is None else known.local)
         if isinstance(found, Rejection):
             return found

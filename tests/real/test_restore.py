@@ -14,13 +14,14 @@ import pytest
 import trio
 
 from cluster.client import Client, Group
-from cluster.errors import HistoryChanged
+from cluster.errors import HistoryChanged, Rejected
 from cluster.forwarding.plan import CLOSED, POSITION_PREFIX
 from tests.hooks.receiver import Receiver, running_receiver
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import RealCluster
 from tests.waiting import TIMEOUT_S, until
 
+JSON = "application/json"
 OUTSIDE = """
 [hooks.webhooks]
 open_networks = ["127.0.0.1/32"]
@@ -38,6 +39,9 @@ pattern = "bills.*"
 target_cluster = "{target}"
 """
 ONLY_IN_FILES = """
+[backup]
+directory = "{folder}/scheduled"
+
 [[hooks.handlers]]
 name = "render"
 type = "file"
@@ -107,8 +111,8 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
         cluster = RealCluster(tmp_path / "near", "a", settings=settings)
         async with far, cluster, far.client() as there, cluster.client() as client:
 
-            async def send(bill: str) -> None:
-                await client.publish("bills.sent", f'"{bill}"', content_type="application/json")
+            async def send(bill: str) -> int:
+                return await client.publish("bills.sent", f'"{bill}"', content_type=JSON)
 
             async def arrives(bill: str) -> None:
                 async def check() -> bool:
@@ -119,7 +123,7 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
 
             await until(partial(have_joined, client), "the groups of the handlers")
             await each_group(client, Group.pause)
-            await send("kept")
+            kept = await send("kept")
             await back_up(cluster, file)
             for bill in ("lost", "lost again"):
                 await each_group(client, Group.resume)
@@ -149,7 +153,15 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
             assert {row["state"] for row in await client.hooks.list()} == {"paused"}
             assert "--paused" in (await cluster.cli("status")).stderr
             assert "rehearse-restore" in (await cluster.cli("doctor")).stdout
-            touched = [tmp_path / "rendered", tmp_path / "worked"]
+            with pytest.raises(Rejected, match="cluster_paused"):
+                await client.request("webhook.test", ["tell"])
+            with pytest.raises(Rejected, match="cluster_paused"):
+                await client.request("hooks.test", ["tell", 1, None, {"run": True}])
+            other = {"url": receiver.url, "pattern": "none"}
+            made = await client.request("webhook.create", [other, {"verify": True}])
+            assert "backup resume" in made["problem"]
+            await client.request("webhook.resend", ["tell", kept])
+            touched = [tmp_path / name for name in ("rendered", "worked", "scheduled")]
             assert len(receiver.received) == requests
             assert b'"new"' not in await payloads(there, "bills.*")
             assert not any(map(Path.exists, touched))
@@ -161,7 +173,7 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
             async def all_ran() -> bool:
                 return all(map(Path.exists, touched)) and bool(await payloads(client, "ticks.due"))
 
-            await until(all_ran, "the file, the job and the schedule")
+            await until(all_ran, "the file, the job, the backup and the schedule")
             assert await payloads(there, "bills.*") == [
                 b'"kept"', b'"lost"', b'"lost again"', b'"new"',
             ]  # fmt: skip
@@ -169,6 +181,31 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
             assert len(messages(receiver)) == len(set(ids.values())) == 4
             shown = await cluster.cli("event", "query", "--pattern", "bills.*", "--json")
             assert all(ids[bill] in shown.stdout for bill in ("kept", "new"))
+
+
+@pytest.mark.slow
+async def test_a_single_node_notices_an_old_copy_of_its_directory(tmp_path: Path) -> None:
+    """A plain restart keeps the history. On the copy, a new event gets a new id."""
+    with running_receiver() as receiver:
+        settings = OUTSIDE.format(url=receiver.url, target="").rpartition("[[")[0]
+        cluster, old = RealCluster(tmp_path, "a", settings=settings), tmp_path / "old"
+        async with cluster, cluster.client() as client:
+            node, revisions = cluster.nodes["a"], []
+            await until(client.groups, "the group of the handler")
+            for bill in ("lost", "new"):
+                await cluster.stop("a")
+                source, target = (node.data_dir, old) if bill == "lost" else (old, node.data_dir)
+                shutil.copytree(source, target, dirs_exist_ok=True)
+                await cluster.start("a")
+                assert ("is a copy" in node.log()) == (bill == "new")
+                revisions.append(await client.publish("bills.sent", f'"{bill}"', content_type=JSON))
+
+                async def has_arrived() -> bool:
+                    return len(messages(receiver)) == len(revisions)
+
+                await until(has_arrived, f"bill {bill}")
+            assert len({name for name, _ in messages(receiver)}) == 2
+            assert revisions[1] > revisions[0] + 1_000_000
 
 
 @pytest.mark.full
