@@ -11,6 +11,7 @@ Pure code. A new table that copies or quotes events needs a place in `_PLACES`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from typing import Any, Final
 
 import msgpack
@@ -178,9 +179,15 @@ class Slice:
         return ERASED_TEXT if self._tracer.is_marked(revision) else error
 
     def _erased_failures(self, packed: bytes, group_id: int, revision: int) -> bytes:
+        failures, own = msgpack.unpackb(packed), []
         if not self._tracer.is_marked(revision):
-            return packed
-        return bytes(msgpack.packb([(*f[:3], ERASED_TEXT, "") for f in msgpack.unpackb(packed)]))
+            # A failed batch is not counted, so its number repeats. It may quote any of its events,
+            # and does not name them.
+            has_batch = any(earlier[0] >= later[0] for earlier, later in pairwise(failures))
+            if not (has_batch and self._tracer.is_after_mark(self._erasure.id)):
+                return packed
+            own = [failures.pop()]
+        return bytes(msgpack.packb([(*f[:3], ERASED_TEXT, "") for f in failures] + own))
 
     def _webhook_attempts(self) -> bool:
         """Erase responses and errors, because a receiver may echo the request."""

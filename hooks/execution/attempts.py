@@ -186,8 +186,10 @@ class Attempts:
                 continue
             is_again = item.delivery.replayed
             fresh = to_redelivery(event, self._read_event) if is_again else to_delivery(event)
+            may_quote = item.alone  # its failed batch had other events
             if fresh is not None and fresh.event.data != item.delivery.event.data:
-                item.delivery, is_any = fresh, True
+                item.delivery, is_any, may_quote = fresh, True, True
+            if may_quote:
                 item.failures = tuple(f._replace(error=ERASED_TEXT, log="") for f in item.failures)
         return is_any
 

@@ -249,3 +249,21 @@ def test_an_error_that_is_reported_during_the_pause_is_erased() -> None:
     while table.running(driver.connection):
         driver.do("erasure.step", 0)
     assert not tables_with_secret(driver)
+
+
+def test_the_error_of_a_batch_is_erased_from_the_dead_letters_of_its_other_events() -> None:
+    """The erased event has no dead letter itself, and the others keep their own errors."""
+    driver = with_handler("t")
+    revision, batched, single = (driver.do("publish", "t", None, v) for v in (VALUE, b"", b""))
+    dead = [
+        [batched, 1, "own", [[1, 1, 0, SECRET, SECRET], [1, 1, 0, "own", ""]]],
+        [single, 2, "own", [[1, 1, 0, "first", ""], [2, 1, 0, "own", ""]]],
+    ]
+    token = driver.connection.execute("SELECT token FROM group_partitions").get
+    row = [0, token, 0, [revision, batched, single], False, 1, dead, [], []]
+    assert driver.do("group.checkpoint", "hook.h", "a/1", [row], []) == []
+    erase(driver, None, revision)
+    assert not tables_with_secret(driver)
+    rows = driver.connection.execute("SELECT failures FROM dead_letter_failures ORDER BY revision")
+    errors = [[each[3] for each in msgpack.unpackb(packed)] for (packed,) in rows]
+    assert errors == [["[erased]", "own"], ["first", "own"]]

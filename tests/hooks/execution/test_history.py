@@ -100,3 +100,24 @@ def test_the_history_of_coalesced_events_is_bounded() -> None:
     assert [history.replaced_by("h", revision) for revision in (10, 20, 30)] == [None, 21, 31]
     history.forget_all_but(set())
     assert history.replaced_by("h", 30) is None
+
+
+async def test_an_erasure_clears_the_error_of_a_batch_that_is_not_stored_yet(
+    clock: MockClock,
+) -> None:
+    """It may quote any event of the batch, and would reach the dead letters after the erasure."""
+
+    async def fails(context: HookContext) -> None:
+        raise ValueError("all payloads" if len(context.deliveries) > 1 else "its own")
+
+    async with running_fleet() as fleet:
+        settings = {"batch_max": 2, "batch_wait_ms": 5_000, "partitions": 1, "retry_count": 0}
+        fleet.add_handler("h", fails, pattern="orders.*", **settings)
+        (node,) = await fleet.start("a")
+        node.service.note_erasure(2)
+        for key in ("x", "y"):
+            order(fleet, key)
+        await until(lambda: len(fleet.cluster.dead_letters("h")) == 2)
+        query = "SELECT failures FROM dead_letter_failures"
+        stored = repr(node.port.connection.execute(query).fetchall())
+        assert (stored.count("all payloads"), "its own" in stored) == (0, True)
