@@ -1,5 +1,6 @@
 """`cluster certs ...`: create and rotate a CA, and issue, renew and revoke its certificates."""
 
+import os
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
@@ -142,6 +143,12 @@ def _renew(
             raise Failure(f"{directory} has no certificates to renew", code=Exit.USAGE)
         if host and (len(files) > 1 or files[0].info.kind != Kind.NODE):
             raise typer.BadParameter("--host needs exactly one certificate, that of a node")
+        if not new_key and (broken := next((f for f in files if f.has_wrong_key()), None)):
+            raise Failure(
+                f"{broken.path} does not match its key, as after an interrupted --new-key",
+                hint=f"Run: cluster certs renew {broken.info.name} --new-key --dir {directory}",
+                code=Exit.USAGE,
+            )
         not_after, hosts = now + timedelta(days=days), tuple(_hosts(host or ()))
         renewed = [
             ca.renew(each, now=now, not_after=not_after, hosts=hosts, new_key=new_key)
@@ -206,7 +213,8 @@ async def _revoke(
         str,
         typer.Argument(
             metavar="NAME|FILE",
-            help="A certificate file, or a name to revoke all that the CA in --dir issued to it.",
+            help="A certificate file, or a name to revoke all its certificates that are in --dir"
+            " or connected to a node.",
         ),
     ],
     directory: Directory = Path(),
@@ -215,12 +223,21 @@ async def _revoke(
     ] = False,
 ) -> None:
     """Revoke a certificate and its renewals on all nodes, permanently."""
-    files = _find_certificates(holder, directory)
-    names = {each.info.key_id: each.info.name for each in files}
+    names = {each.info.key_id: each.info.name for each in _find_certificates(holder, directory)}
+    nodes = [each for each in await _query_members(cli) if each.get("certificate")]
+    if not os.path.isfile(holder):  # noqa: ASYNC240 - nothing else is running
+        # Earlier releases kept no copy of what they issued.
+        in_use = (each for node in nodes for each in (node["certificate"], *node["clients"]))
+        names |= {each["key_id"]: holder for each in in_use if each["name"] == holder}
+    if not names:
+        raise Failure(
+            f"{holder!r} is neither a file nor the name of a certificate in {directory} or in use",
+            hint="Give the certificate's file, or run this while it is connected to a node."
+            " Otherwise only `cluster certs rotate-ca` locks it out.",
+            code=Exit.USAGE,
+        )
     users = {read_info(cli.certificate).key_id: "this command"} if cli.certificate else {}
-    if not force and any(each.info.kind == Kind.NODE for each in files):
-        loaded = (each for each in await _query_members(cli) if each.get("certificate"))
-        users |= {each["certificate"]["key_id"]: f"node {each['node']}" for each in loaded}
+    users |= {each["certificate"]["key_id"]: f"node {each['node']}" for each in nodes}
     if not force and (used := names.keys() & users.keys()):
         raise Failure(
             f"{users[used.pop()]} uses this certificate, and would be locked out",
@@ -243,9 +260,6 @@ def _find_certificates(holder: str, directory: Path) -> list[CertificateFile]:
         files = [CertificateFile.read(Path(holder))]
     else:
         files = [each for each in CaDirectory(directory).history() if each.info.name == holder]
-    if not files:
-        detail = f"{holder!r} is neither a file nor the name of a certificate in {directory}"
-        raise Failure(detail, code=Exit.USAGE)
     if any(each.certificate.issuer == each.certificate.subject for each in files):
         hint = "Replace it with `cluster certs rotate-ca`."
         raise Failure(f"{holder} is a CA, which cannot be revoked", hint=hint, code=Exit.USAGE)
@@ -280,7 +294,7 @@ async def _rotate_ca(
 ) -> None:
     """Replace the CA of a running cluster. Copy the changed files after each of the three steps."""
     ca, now = CaDirectory(directory), datetime.now(UTC)
-    is_checked = step != Step.START and step == rotation.next_step(ca) and not force
+    is_checked = not force and rotation.needs_ready_nodes(ca, step)
     if is_checked and (problems := _problems(await _query_members(cli), ca)):
         raise Failure(
             f"the cluster is not ready for this step: {'; '.join(problems)}",

@@ -52,7 +52,8 @@ class Joining:
                 elif trio.current_time() > deadline:
                     raise Failure(
                         f"gave up on {self.name}: {wait.text}",
-                        hint="Check the node's log. Run the same command again to continue.",
+                        hint="Check the node's log, and that its cluster.peers or cluster.join"
+                        " names another member. Run the same command again to continue.",
                         code=Exit.UNKNOWN_OUTCOME if self.steps else Exit.DEFINITE_ERROR,
                         happened=bool(self.steps),
                     )
@@ -99,7 +100,7 @@ class Joining:
                 error_code="member_exists",
             )
         if member["role"] == "voter":
-            return _Wait("waiting for it to start with an empty data directory")
+            return _Wait("waiting for it to start with an empty data directory, and make contact")
         return _Wait("waiting for the learner to respond")
 
     async def _promote(self, member: dict[str, Any], is_replaced: bool) -> _Wait | None:

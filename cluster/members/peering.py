@@ -6,6 +6,7 @@ afterwards it follows the Raft configuration.
 
 from __future__ import annotations
 
+import json
 import random
 import ssl
 from collections.abc import Callable, Iterator, Sequence
@@ -98,15 +99,16 @@ class Peering:
 
     def check_can_recover_from_peers(self) -> None:
         """Raise if the node needs its state from peers but is the only node of its cluster."""
-        cluster = self._config.cluster
-        alone = not cluster.join and all(peer.name == self._name for peer in cluster.peers)
-        if self._directory.identity.applicant and alone:
+        if self._directory.identity.applicant and self._is_configured_alone():
             raise DataDirError(
                 f"{self._directory.path} lost what the only node of its cluster had acknowledged; "
                 "the remaining files are in its forgotten-* folders. Restore a backup, or start "
                 "over "
                 "with an empty directory"
             )
+
+    def _is_configured_alone(self) -> bool:
+        return not (self._config.cluster.join or self._configured_peers())
 
     async def find_cluster(self) -> None:
         """Wait until the node's cluster is known and recorded in the data directory."""
@@ -230,9 +232,21 @@ class Peering:
 
     def findings(self) -> Iterator[Finding]:
         """Yield each member's address and reachability for `cluster doctor`."""
+        others = [member.address for member in self._members.members if member.name != self._name]
+        if others and self._is_configured_alone():
+            yield Finding(
+                "members", "warning",
+                "it is configured alone, so it would form a new cluster if it lost its data",
+                f"Replace cluster.peers with: join = {json.dumps(others)}",
+            )  # fmt: skip
         for member in self._members.members:
             if member.name == self._name:
                 continue
+            versions = self.core and self.core.versions
+            if versions and (its := versions.find(member.name)) and its.newest < versions.agreed:
+                text = f"{member.name} does not support entry version {versions.agreed}"
+                remedy = "It stops at the first such entry. Install this release on it."
+                yield Finding("version", "problem", text, remedy)
             at = self.transport.dialer.address_of(member.name)
             if not self.transport.is_up(member.name):
                 error_text = self.transport.connection_error(member.name)

@@ -115,7 +115,7 @@ class Node:
         self.checks.append(self.disk_space.findings)
         self.disk_refusal = self.disk_space.growth_refusal
         self.replica = replica = Replica(
-            self.name, self.directory, self.disk_space, ports.blocking, log, self.metrics
+            config, self.directory, self.disk_space, ports.blocking, log, self.metrics
         )
         self.on_applied, self.on_flush = replica.on_applied, replica.on_flush
         self.open_reader, self.open_index = replica.open_reader, replica.open_index

@@ -13,8 +13,10 @@ import trio
 
 from cluster.blocking import Blocking
 from cluster.callback_result import Done
+from cluster.config import NodeConfig
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
+from cluster.machine.operations import VERSION, VERSION_MIN
 from cluster.machine.results import Applied, Each
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.raft.core import Core
@@ -39,14 +41,14 @@ class Replica:
 
     def __init__(
         self,
-        name: str,
+        config: NodeConfig,
         directory: DataDir,
         disk_space: DiskSpace,
         blocking: Blocking,
         log: NodeLog,
         metrics: NodeMetrics,
     ) -> None:
-        self.name = name
+        self.name: str = config.node.name
         self.directory = directory
         self.storage: Storage | None = None
         self.engine: Engine | None = None
@@ -61,6 +63,9 @@ class Replica:
         self._blocking = blocking
         self._log = log
         self._metrics = metrics
+        # A new cluster begins at a held version, unless it has `[initial]`, which needs the newest.
+        held = config.cluster.hold_entry_version if config.initial is None else 0
+        self._founding_version = min(max(held, VERSION_MIN), VERSION) if held else VERSION
         self._write_marker: Callable[[int, int], None]  # set by `open`
         self._last_leader: str | None = None
         self._persisted_index = 0  # of the Raft log, at the end of the last tick
@@ -72,7 +77,14 @@ class Replica:
         raft_log = SqliteLog.open(self.directory.log_path)
         self.directory.finish_installation(raft_log)
         first, has_space_for = raft_log.first.index, self._disk_space.has_space_for
-        self.storage = Storage(self.directory, self._applied, first, self._blocking, has_space_for)
+        self.storage = Storage(
+            self.directory,
+            self._applied,
+            first,
+            self._blocking,
+            has_space_for,
+            self._founding_version,
+        )
         marker = self.directory.marker()
         raft_log.on_truncate = marker.lower
         self._write_marker = marker.write

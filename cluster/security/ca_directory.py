@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from cluster.security import certs
 from cluster.security.certs import BUNDLE, CA_KEY, ISSUED, PREVIOUS_KEY, Authority, CertificateInfo
@@ -29,6 +31,14 @@ class CertificateFile(NamedTuple):
     path: Path
     certificate: x509.Certificate
     info: CertificateInfo
+
+    def has_wrong_key(self) -> bool:
+        """Return whether the key file next to it is readable, and holds another key."""
+        try:
+            key = load_pem_private_key(self.path.with_suffix(".key").read_bytes(), password=None)
+        except (OSError, ValueError, TypeError, UnsupportedAlgorithm):
+            return False
+        return key.public_key() != self.certificate.public_key()
 
     @classmethod
     def read(cls, path: Path) -> CertificateFile:

@@ -271,7 +271,7 @@ def _attribute(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
 
 
 def load_ca(directory: Path, key_file: str = CA_KEY) -> Authority:
-    """Load a CA's key, and its certificate from the bundle or, if it was retired, the records."""
+    """Load a CA's key, and its certificate from the bundle or, in a rotation, the records."""
     path = directory / key_file
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
@@ -284,7 +284,7 @@ def load_ca(directory: Path, key_file: str = CA_KEY) -> Authority:
         raise CertificateError(path, f"is not an unencrypted private key in PEM: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise CertificateError(path, "is not a key created by `cluster certs init`")
-    records = (directory / ISSUED).glob("*.crt") if key_file == PREVIOUS_KEY else ()
+    records = (directory / ISSUED).glob("*.crt") if key_file != CA_KEY else ()
     for file in chain([directory / BUNDLE], records):
         for certificate in load_certificates(file):
             if certificate.public_key() == key.public_key():

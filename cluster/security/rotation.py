@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from cryptography import x509
 
 from cluster.security import certs
-from cluster.security.ca_directory import CaDirectory
+from cluster.security.ca_directory import CaDirectory, CertificateFile
 from cluster.security.certs import BUNDLE, CA_KEY, NEXT_KEY, PREVIOUS_KEY, Authority
 from cluster.security.identity import CertificateError
 
@@ -24,23 +24,29 @@ Bundle = list[x509.Certificate]
 
 
 def next_step(ca: CaDirectory) -> str:
-    """Return the step of `cluster certs rotate-ca` that comes next."""
-    if (ca.path / NEXT_KEY).exists():
-        return "switch"
-    return "finish" if (ca.path / PREVIOUS_KEY).exists() else "start"
+    """Return the step of `cluster certs rotate-ca` that comes next, or that was interrupted."""
+    if (new := ca.authority(NEXT_KEY)) is not None:
+        bundles = (certs.load_certificates(folder / BUNDLE) for folder in ca.folders())
+        return "switch" if all(new.certificate in bundle for bundle in bundles) else "start"
+    if not (ca.path / PREVIOUS_KEY).exists():
+        return "start"
+    return "switch" if _unswitched(ca, datetime.now(UTC)) else "finish"
+
+
+def needs_ready_nodes(ca: CaDirectory, step: str) -> bool:
+    """Return whether the step is about to begin, and relies on the files of the previous one."""
+    has_switched = step == "switch" and not (ca.path / NEXT_KEY).exists()
+    return step != "start" and step == next_step(ca) and not has_switched
 
 
 def start(ca: CaDirectory, now: datetime) -> list[Path]:
     """Create the next CA and add it to every bundle. Return the bundles."""
-    _require_step(ca, "start", "switch")
     if not (ca.path / NEXT_KEY).exists():
+        _require_step(ca, "start")
         name = certs.describe(ca.signer.certificate).name
         created = certs.new_ca(name, now, is_successor=True)
-        bundle = certs.pem([*certs.load_certificates(ca.path / BUNDLE), created.certificate])
-        # The certificate comes first: without its key it is harmless, but a key alone is useless.
-        certs.replace_files(
-            {ca.path / BUNDLE: bundle, ca.path / NEXT_KEY: certs.key_pem(created.key)}
-        )
+        certs.record(ca.path, created.certificate)  # no bundle has it until its key is stored
+        certs.replace_files({ca.path / NEXT_KEY: certs.key_pem(created.key)})
     new = certs.load_ca(ca.path, NEXT_KEY).certificate
     return _edit_bundles(ca, lambda bundle: [*dict.fromkeys([*bundle, new])])
 
@@ -55,11 +61,14 @@ def switch(ca: CaDirectory, now: datetime) -> list[Path]:
         certs.replace_files({ca.path / PREVIOUS_KEY: certs.key_pem(ca.signer.key)})
         os.replace(ca.path / NEXT_KEY, ca.path / CA_KEY)
         ca.signer = certs.load_ca(ca.path)
-    valid = [file for file in ca.current() if file.info.not_after > now]
-    for file in valid:
-        if not certs.is_issued_by(file.certificate, ca.signer.certificate):
-            ca.renew(file, now=now, not_after=file.info.not_after)
-    return [file.path for file in valid]
+    for file in _unswitched(ca, now):
+        ca.renew(file, now=now, not_after=file.info.not_after)
+    return [file.path for file in ca.current() if file.info.not_after > now]
+
+
+def _unswitched(ca: CaDirectory, now: datetime) -> list[CertificateFile]:
+    valid = (file for file in ca.current() if file.info.not_after > now)
+    return [f for f in valid if not certs.is_issued_by(f.certificate, ca.signer.certificate)]
 
 
 def finish(ca: CaDirectory) -> list[Path]:
@@ -81,6 +90,9 @@ def node_problem(ca: CaDirectory, status: Mapping[str, Any]) -> str | None:
     trusted = {each["key_id"] for each in status["authorities"]}
     wanted = {certs.describe(each).key_id for each in certs.load_certificates(ca.path / BUNDLE)}
     retired = {each.info.key_id for each in ca.history()} - wanted
+    if (previous := ca.authority(PREVIOUS_KEY)) and not (ca.path / NEXT_KEY).exists():
+        # An interrupted `finish` has removed it from some bundles only.
+        wanted, retired = wanted - {_key_id(previous)}, retired - {_key_id(previous)}
     if wanted - trusted or trusted & retired:
         return f"it has not loaded the new {BUNDLE}"
     files = [each for each in ca.current() if each.info.name == status["node"]]

@@ -63,9 +63,12 @@ class Storage:
         applied_index_min: int,
         blocking: Blocking = in_thread,
         has_space_for: Callable[[int], bool] = lambda size: True,
+        founding_version: int = VERSION,
     ) -> None:
         """`has_space_for` checks whether a file of some size may be created: a snapshot must not
-        use the space that the node itself needs."""
+        use the space that the node itself needs. A new cluster begins at the entry version
+        `founding_version`."""
+        self._founding_version = founding_version
         self._directory = directory
         self._blocking = blocking
         self._on_applied = on_applied
@@ -104,7 +107,7 @@ class Storage:
                 )
                 # All members of a new cluster know this version; an existing cluster's may not.
                 if any(row[:2] == [identity.node, identity.uid] for row in identity.founders):
-                    state.store_entry_version(connection, VERSION)
+                    state.store_entry_version(connection, self._founding_version)
         elif meta.cluster_id != self._directory.identity.cluster_id:
             raise CorruptState(str(path), f"it belongs to cluster {meta.cluster_id}")
         return Machine(connection)

@@ -46,17 +46,21 @@ async def test_a_revocation_reaches_every_port(tmp_path: Path) -> None:
     cluster.nodes["b"].environment = {"TREMULA__LISTEN__HTTP": f"0.0.0.0:{port}"}
     run("certs", "issue", "ann", "--client", "--dir", str(at))
     ann = client_context(at / "ca.crt", at / "ann.crt", at / "ann.key")
+    for record in [at / "ann.crt", *(at / "issued").iterdir()]:
+        record.unlink()  # as if an earlier release had issued it, and ann had taken her files
+    revoke_ann = partial(cli, cluster, "certs", "revoke", "ann", "--dir", str(at))
     cluster.initial_members = ("a", "c")  # the harness cannot probe b over TLS
     await cluster.nodes["b"].start()
     async with cluster, cluster.client("a") as admin:
         await cluster.until_logged("b", "serving")
+        assert "while it is connected" in (await revoke_ann()).err
         options = ClientOptions(token=(await admin.tokens.create("t", roles=["admin"]))["token"])
         async with (
             open_client([cluster.endpoint("b")], tls=ann, options=options) as client,
             client.subscribe("orders.>") as events,
         ):
             assert (await get(port, "/metrics", ann))[0] == 200
-            assert (await cli(cluster, "certs", "revoke", str(at / "ann.crt"))).code == 0
+            assert (await revoke_ann()).code == 0
             with pytest.raises(Unauthorized, match="is revoked"):
                 await anext(events)
         assert await get(port, "/metrics", ann) == (403, "the certificate 'ann' is revoked\n")

@@ -58,6 +58,17 @@ async def test_replace_continues_from_every_step(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+async def test_doctor_warns_of_a_founder_that_would_form_a_second_cluster(tmp_path: Path) -> None:
+    """The remedy is a configuration with which the node can be replaced."""
+    async with RealCluster(tmp_path, "a") as cluster, cluster.client("a") as client:
+        assert "join = " not in str(await client.request("doctor.node"))
+        node = cluster.add("b", joins=True)
+        await node.start()
+        await add_learner(cluster, client, "b")
+        assert f'join = ["{HOST}:{node.ports.peer}"]' in str(await client.request("doctor.node"))
+
+
+@pytest.mark.slow
 async def test_a_suspended_node_does_not_count_and_a_lost_quorum_is_named(tmp_path: Path) -> None:
     """With the quorum lost, no finding suggests a command that needs one."""
     async with RealCluster(tmp_path) as cluster:

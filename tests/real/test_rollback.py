@@ -23,6 +23,10 @@ from tests.real.processes import RealCluster
 from tests.waiting import until
 
 HOLD = {"TREMULA__CLUSTER__HOLD_ENTRY_VERSION": str(ENTRY_VERSION)}
+NEVER_LEADS = {
+    "TREMULA__RAFT__ELECTION_TIMEOUT_MIN_MS": "60000",
+    "TREMULA__RAFT__ELECTION_TIMEOUT_MAX_MS": "120000",
+}
 SHORT_LOG = "[raft]\nlog_bytes_max = 4194304\n"
 NOT_SENT = ("upgrade.confirm", "leader.transfer", "member.remove")
 
@@ -120,6 +124,29 @@ async def test_rollback_works_until_the_upgrade_is_confirmed(tmp_path: Path) -> 
         nodes["c"].environment = old
         await nodes["c"].start()
         assert await nodes["c"].wait_for_exit() != 0
+
+
+@pytest.mark.slow
+async def test_a_new_cluster_with_a_hold_can_include_the_last_release(tmp_path: Path) -> None:
+    """Without the hold, its initial members would begin with the newest format."""
+    cluster = RealCluster(tmp_path, environment=HOLD)
+    cluster.nodes["c"].environment = previous_release(tmp_path / "release")
+    async with cluster, cluster.client("a") as client:
+        await until(lambda: _lead(client, "a"))
+        await client.put("k", b"1")
+        assert (await client.status())["entry_version"] == ENTRY_VERSION
+        await cluster.until_converged()
+
+
+@pytest.mark.slow
+async def test_doctor_names_an_initial_member_that_is_too_old(tmp_path: Path) -> None:
+    """The new node never stands for election, so the old one keeps running."""
+    cluster = RealCluster(tmp_path, "ab")
+    cluster.nodes["a"].environment = NEVER_LEADS
+    cluster.nodes["b"].environment = previous_release(tmp_path / "release")
+    async with cluster, cluster.client("a") as client:
+        findings = str(await client.request("doctor.node"))
+        assert f"b does not support entry version {VERSION}" in findings
 
 
 async def _lead(client: Client, name: str) -> bool:

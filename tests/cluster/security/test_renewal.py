@@ -1,14 +1,20 @@
 """`cluster certs renew` and the file changes of `rotate-ca`, on both directory layouts."""
 
+import os
 import shutil
+from collections.abc import Callable
 from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
 from hashlib import sha256
+from itertools import count
 from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from cluster.security import certs
+from cluster.security import certs, rotation
+from cluster.security.ca_directory import CaDirectory
 from cluster.security.self_check import certificate_problems
 from tests.cluster.cli_node import run
 
@@ -95,3 +101,55 @@ def test_each_step_of_a_rotation_leaves_usable_files(node: Path, tmp_path: Path)
     assert replace(certs.read_info(node), serial=before.serial) == before
     assert run("certs", "renew", str(missed), *at).code == 0
     assert certs.is_issued_by(certs.load_certificates(missed)[0], new)
+
+
+def is_interrupted(action: Callable[[], object], renames: int) -> bool:
+    """Run `action` as if it were killed after that many renames. Return False if it finished."""
+    rename, done = os.replace, count()
+
+    def rename_or_die(source: Path, target: Path) -> None:
+        if next(done) == renames:
+            raise SystemExit
+        rename(source, target)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "replace", rename_or_die)
+        try:
+            action()
+        except SystemExit:
+            return True
+    return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["start", "switch", "finish"])
+def test_an_interrupted_step_stays_the_next_one(
+    step: str, node: Path, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """Wherever it stops, the files work, and repeating it gives the usual result."""
+    steps, now = ["start", "switch", "finish", "start"], datetime.now(UTC)
+    for earlier in steps[: steps.index(step)]:
+        run("certs", "rotate-ca", earlier, "--force", "--dir", str(tmp_path))
+    for renames in count():
+        copy = shutil.copytree(tmp_path, tmp_path_factory.mktemp("copy") / "prod")
+        action = partial(getattr(rotation, step), CaDirectory(copy), *[now][: step != "finish"])
+        if not is_interrupted(action, renames):
+            break
+        assert problems_of(copy / node.relative_to(tmp_path)) == []
+        assert rotation.next_step(CaDirectory(copy)) == step, renames
+        assert run("certs", "rotate-ca", step, "--force", "--dir", str(copy)).code == 0
+        ca = CaDirectory(copy)
+        assert rotation.next_step(ca) == steps[steps.index(step) + 1]
+        (bundle,) = {(folder / certs.BUNDLE).read_text() for folder in ca.folders()}
+        assert bundle.count("BEGIN") == (1 if step == "finish" else 2)
+    assert renames > 0
+
+
+def test_a_renewal_refuses_the_pair_of_an_interrupted_new_key(node: Path, tmp_path: Path) -> None:
+    """It must not report success for files that no holder can load."""
+    at = ("--dir", str(tmp_path))
+    node.with_suffix(".key").write_bytes(certs.key_pem(certs.new_key()))
+    refused = run("certs", "renew", *at)
+    assert (refused.code, "cluster certs renew a --new-key" in refused.err) == (2, True)
+    assert run("certs", "renew", "a", "--new-key", *at).code == 0
+    assert problems_of(node) == []
