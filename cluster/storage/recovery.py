@@ -24,6 +24,8 @@ from cluster.raft.log import Entry
 from cluster.raft.membership import Membership, cluster_id
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir, DataDirError
+from hooks.configuration.definition import group_name
+from hooks.replicated import handler_groups
 from pubsub import history
 from pubsub import log as event_log
 from pubsub.consumer_groups.group_settings import protected_floors
@@ -164,6 +166,7 @@ def _start_cluster(
             margin = default_margin(source, plan.now_ms) if plan.margin is None else plan.margin
             with connection:
                 _begin_history(connection, source, margin, plan.paused, action)
+                _inherit(connection, source.node)
                 connection.execute("UPDATE meta SET cluster_id = ?", (new_id,))
             machine = Machine(connection)
             term = max(log.term, directory.marker().read()[0], machine.applied_term) + 1
@@ -212,6 +215,22 @@ def _begin_history(
     connection.execute("INSERT OR IGNORE INTO replay_state VALUES(0, 1)")
     for table, column in _COUNTERS:
         connection.execute(f"UPDATE {table} SET {column} = max({column} + ?, ?)", (margin, first))
+
+
+def _inherit(connection: apsw.Connection, node: str) -> None:
+    """Give a node with a new name what would otherwise be deleted with the old members.
+
+    It takes over the veto rules of their files, so that a disabled one stays disabled, until it
+    declares its own. If it replaces a single node, it also continues that node's own groups.
+    """
+    names = [row[0] for row in state.load(connection).members]
+    if node in names:
+        return
+    connection.execute("UPDATE OR IGNORE veto_sources SET node = ? WHERE node != ''", (node,))
+    for handler, own in handler_groups.by_handler(connection).items():
+        if len(names) == 1 and (old := group_name(handler, names[0])) in own:
+            rename = "UPDATE OR IGNORE consumer_groups SET name = ? WHERE name = ?"
+            connection.execute(rename, (group_name(handler, node), old))
 
 
 def _remove_other_members(machine: Machine, term: int, founders: list[list[str]]) -> None:

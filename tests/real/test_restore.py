@@ -102,6 +102,18 @@ async def payloads(client: Client, pattern: str) -> list[bytes | None]:
     return [each.payload for each in (await client.read_events(1, pattern=pattern)).events]
 
 
+async def try_to_send_by_hand(client: Client, url: str, revision: int) -> None:
+    """A paused cluster refuses tests and challenges, and a resend waits."""
+    with pytest.raises(Rejected, match="cluster_paused"):
+        await client.request("webhook.test", ["tell"])
+    with pytest.raises(Rejected, match="cluster_paused"):
+        await client.request("hooks.test", ["tell", 1, None, {"run": True}])
+    other = {"url": url, "pattern": "none"}
+    made = await client.request("webhook.create", [other, {"verify": True}])
+    assert "backup resume" in made["problem"]
+    await client.request("webhook.resend", ["tell", revision])
+
+
 @pytest.mark.slow
 async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path) -> None:
     """The same backup is restored twice with too small a margin, so revisions are used again."""
@@ -153,14 +165,7 @@ async def test_outsiders_see_no_id_twice_and_nothing_while_paused(tmp_path: Path
             assert {row["state"] for row in await client.hooks.list()} == {"paused"}
             assert "--paused" in (await cluster.cli("status")).stderr
             assert "rehearse-restore" in (await cluster.cli("doctor")).stdout
-            with pytest.raises(Rejected, match="cluster_paused"):
-                await client.request("webhook.test", ["tell"])
-            with pytest.raises(Rejected, match="cluster_paused"):
-                await client.request("hooks.test", ["tell", 1, None, {"run": True}])
-            other = {"url": receiver.url, "pattern": "none"}
-            made = await client.request("webhook.create", [other, {"verify": True}])
-            assert "backup resume" in made["problem"]
-            await client.request("webhook.resend", ["tell", kept])
+            await try_to_send_by_hand(client, receiver.url, kept)
             touched = [tmp_path / name for name in ("rendered", "worked", "scheduled")]
             assert len(receiver.received) == requests
             assert b'"new"' not in await payloads(there, "bills.*")

@@ -15,6 +15,7 @@ from cluster.machine import operations, state
 from cluster.storage import recovery
 from cluster.storage.datadir import RESTORING, DataDir, DataDirError
 from cluster.storage.recovery import EPOCH_MS, Plan
+from hooks.vetoes import state as veto_state
 from pubsub import groups, history
 from pubsub.consumer_groups.group_settings import protected_floors
 from pubsub.index.backlog import backlog
@@ -127,6 +128,20 @@ def test_retention_waits_for_the_handlers_of_removed_nodes(source: Driver, tmp_p
     source.do("group.define", "hook.h", "t", 1, "earliest", 0)
     driver = restored(snapshot(source, tmp_path / "s.db"), tmp_path / "data")
     assert [row[0] for row in protected_floors(driver.connection)] == ["early", "hook.h"]
+
+
+def test_a_new_name_inherits_from_a_single_node(source: Driver, tmp_path: Path) -> None:
+    """The group of a handler with node scope keeps its position, and a rule stays disabled."""
+    rule = {"name": "totals", "operations": ["put"], "require": "json.total > 0"}
+    source.do("veto.declare", "a", [rule])
+    source.do("veto.disable", "totals")
+    source.do("group.define", "hook.h@a", "t", 1, "latest", 0)
+    driver = restored(snapshot(source, tmp_path / "s.db"), tmp_path / "data")
+    assert groups.names(driver.connection) == ["early", "hook.h@z"]
+    driver.do("veto.declare", "z", [rule])
+    assert [shown.enabled for shown in veto_state.listing(driver.connection)] == [False]
+    driver.do("veto.declare", "z", [])
+    assert veto_state.listing(driver.connection) == []
 
 
 def test_a_pause_lasts_until_it_is_resumed(source: Driver, tmp_path: Path) -> None:
