@@ -197,16 +197,23 @@ async def _mirror(
     wall_ms: Callable[[], int],
     page_keys: int,
 ) -> None:
-    """Forward key changes. On the first run and on a manual trigger, copy all keys first."""
-    new = plan.unforwarded(context.deliveries, target.position)
-    is_first = target.position.revision == 0
-    if is_first or target.position.copied is not None or any(each.triggered for each in new):
+    """Forward key changes. Copy all keys on the first run, and at each manual trigger."""
+    if target.position.revision == 0 or target.position.copied is not None:
         await _copy(context, prefix, target, wall_ms, page_keys)
-        new = plan.unforwarded(new, target.position)
-    items = []
-    for each in new:
+    items: list[Item] = []
+    for each in plan.unforwarded(context.deliveries, target.position):
+        if each.triggered:
+            await target.apply_items(items)
+            items = []
+            # The position passes the trigger, so that a retry resumes this copy, whereas another
+            # trigger starts at the first key again.
+            await target.commit_step(
+                Step([], "", each.revision), ForwardPosition(each.revision, "")
+            )
+            await _copy(context, prefix, target, wall_ms, page_keys)
+            continue
         path = plan.path_of_change(each)
-        if each.triggered or plan.has_passed(path, target_id) or not plan.is_mirrored(each, prefix):
+        if plan.has_passed(path, target_id) or not plan.is_mirrored(each, prefix):
             continue
         key = str(each.event.key)
         read = {} if plan.has_new_state(each) else {key: await context.client.get(key)}

@@ -52,6 +52,7 @@ MEMORY: Final = ":memory:"
 # a quarter to a half. 1024 gains nothing more, and splits values of 1000 bytes.
 PAGE_BYTES: Final = 2048
 CACHE_BYTES: Final = 32 * 1024 * 1024
+READER_CACHE_BYTES: Final = 2 * 1024 * 1024  # a scan or a copy reads most pages only once
 WAL_FILE_BYTES_MAX: Final = 64 * 1024 * 1024  # a larger one is truncated after a checkpoint
 SPARSE_SHARE: Final = 4  # if more than 1/n of the pages are free, a copy omits them
 _COPY_STEP_PAGES: Final = 1024  # about 5 ms
@@ -172,7 +173,7 @@ def connect(path: str | Path, *, vfs: str | None = None) -> apsw.Connection:
     connection.pragma("synchronous", "NORMAL")
     connection.pragma("wal_autocheckpoint", 0)
     connection.pragma("journal_size_limit", WAL_FILE_BYTES_MAX)
-    connection.pragma("cache_size", -CACHE_BYTES // 1024)
+    connection.pragma("cache_size", -READER_CACHE_BYTES // 1024)
     connection.pragma("temp_store", "MEMORY")
     # One plan per statement, whatever its bindings. Otherwise SQLite plans many statements again on
     # each run, at ten times the cost of running them.
@@ -205,6 +206,7 @@ def open_state(
     except apsw.Error as error:
         raise storage_error(name, error) from error
     try:
+        connection.pragma("cache_size", -CACHE_BYTES // 1024)
         _initialise(connection, name)
         _check(connection, name, applied_index_min)
     except apsw.Error as error:

@@ -20,8 +20,10 @@ Scheduling = Literal["batch", "normal"]
 COLLECTOR_THRESHOLDS: Final = (100_000, 50, 100)
 KEPT_FREE_BYTES: Final = 64 << 20
 MAPPED_FROM_BYTES: Final = 32 << 20  # the maximum that glibc accepts
+ARENAS_MAX: Final = 2  # each keeps its own free memory; the default is eight per processor
 _M_TRIM_THRESHOLD: Final = -1  # from glibc's malloc.h
 _M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
 _MADV_HUGEPAGE: Final = 14  # from Linux's mman.h
 _MADV_COLLAPSE: Final = 25  # since Linux 6.1
 _HUGE_PAGES: Final = Path("/sys/kernel/mm/transparent_hugepage")
@@ -89,6 +91,7 @@ def _keep_free_memory() -> None:
         library = ctypes.CDLL(None)
         library.mallopt(_M_TRIM_THRESHOLD, KEPT_FREE_BYTES)
         library.mallopt(_M_MMAP_THRESHOLD, MAPPED_FROM_BYTES)
+        library.mallopt(_M_ARENA_MAX, ARENAS_MAX)
     except (AttributeError, OSError):
         pass  # the C library is not glibc
 

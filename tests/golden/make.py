@@ -99,7 +99,9 @@ async def make(target: Path) -> None:
             async with open_client([cluster.endpoint("a")], options=options) as client:
                 await make_tokens(client)
             await cluster.stop("a")
-            shutil.copytree(node.data_dir, target, ignore=shutil.ignore_patterns("operator-token"))
+            shutil.copytree(
+                node.data_dir, target, ignore=shutil.ignore_patterns("operator-token", "stamp")
+            )
     (target / LOCK).unlink()
 
 

@@ -253,3 +253,18 @@ async def payloads(client: Client) -> list[str]:
         if page.next_revision > page.newest_revision:
             return found
         after = page.next_revision
+
+
+@pytest.mark.slow
+async def test_a_trigger_during_an_interrupted_copy_compares_all_keys(tmp_path: Path) -> None:
+    """Resuming the copy is not enough: a key before its position may differ by now."""
+    target, source = RealCluster(tmp_path / "target", "a"), RealCluster(tmp_path / "source", "b")
+    source.nodes["b"].settings = MIRROR.format(name="mirror", target=target.endpoint("a"))
+    async with target, source, target.client() as there, source.client() as here:
+        await here.put("shop/a", "1")
+        await same(here, there, 1)
+        (position,) = (await there.range(prefix="tremula/forwarded/")).entries
+        await there.put("shop/a", "changed in the target")
+        await there.put(position.key, b"%s shop/m" % (position.value or b"").split()[0])
+        await source.cli("hook", "trigger", "hooks.kv.write_committed", "--key", "shop/")
+        await same(here, there, 1)

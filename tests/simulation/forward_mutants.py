@@ -34,7 +34,7 @@ FORWARD_MUTANTS = [
     Mutant(a_forward_doubles_after_a_crash, "forwarded twice", pinned=FORWARDS),
     Mutant(a_late_request_still_counts, "forwarded twice", pinned=FORWARDS, begin=1),
     Mutant(
-        edit("an_event_goes_in_a_circle", plan.publish_item, "target in path or ", ""),
+        edit("an_event_goes_in_a_circle", plan.publish_item, "has_passed(path, target) or ", ""),
         "forwarded twice or needlessly",
         pinned=FORWARDS,
     ),
@@ -50,7 +50,7 @@ FORWARD_MUTANTS = [
         begin=2,
     ),
     Mutant(
-        edit("a_change_is_sent_back", handler._mirror, " or target_id in path", ""),
+        edit("a_change_is_sent_back", handler._mirror, "plan.has_passed(path, target_id) or ", ""),
         "mirror forwarded twice or needlessly",
         pinned=FORWARDS,
     ),
@@ -78,8 +78,8 @@ FORWARD_MUTANTS = [
         edit(
             "a_trigger_copies_nothing",
             handler._mirror,
-            " or any(each.triggered for each in new)",
-            "",
+            'ForwardPosition(each.revision, "")',
+            'ForwardPosition(each.revision, "~")',
         ),
         "Forwards are done",
         pinned=FORWARDS,

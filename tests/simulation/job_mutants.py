@@ -270,7 +270,7 @@ JOB_MUTANTS = [
         "outlived its queue", pinned={**QUEUES, "faults": {}},
     ),
     Mutant(
-        edit("any_node_runs_a_job", roster.placement_of, "runs_jobs=fits and ", "runs_jobs="),
+        edit("any_node_runs_a_job", roster.placement_of, "runs_jobs=fits", "runs_jobs=True"),
         "the selector excludes it", pinned=HANDLERS,
     ),
     Mutant(
