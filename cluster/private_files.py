@@ -22,15 +22,15 @@ def open_private(path: str | Path, flags: int) -> int:
 
 def write_private(path: Path, text: str) -> None:
     """Write a text file, which gets mode 0600 if it is new."""
-    with open(path, "w", opener=open_private) as file:
+    with open(path, "w", encoding="utf-8", opener=open_private) as file:
         file.write(text)
 
 
-def make_private_directory(path: Path) -> None:
-    """Create a directory and its missing parents with mode 0700, unless it exists."""
+def make_private_directory(path: Path, *, exist_ok: bool = True) -> None:
+    """Create a directory and its missing parents with mode 0700."""
     if not path.parent.exists():
         make_private_directory(path.parent)
-    path.mkdir(0o700, exist_ok=True)
+    path.mkdir(0o700, exist_ok=exist_ok)
 
 
 def create_private_database(path: str | Path) -> None:

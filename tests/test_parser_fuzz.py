@@ -103,7 +103,7 @@ def test_a_quantity_fits_the_protocol_or_is_refused(text: str) -> None:
     with suppress(ValueError):
         assert is_count(parse_duration(text))
     with suppress(ValueError):
-        assert is_count(quantities._size_bytes(text))
+        assert is_count(quantities.parse_size(text))
     with suppress(ValueError):
         assert is_count(int(parse_seconds(text) * 1000))
     with suppress(ValueError):
@@ -117,7 +117,7 @@ def test_a_quantity_fits_the_protocol_or_is_refused(text: str) -> None:
 def test_a_shown_quantity_parses_back(number: int) -> None:
     """A displayed quantity parses back to the same value."""
     assert parse_duration(format_duration(number)) == number
-    assert quantities._size_bytes(str(quantities.show_size(number))) == number
+    assert quantities.parse_size(str(quantities.show_size(number))) == number
 
 
 @fuzz(

@@ -14,7 +14,6 @@ from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.outcome import Exit, Failure, report
 from cluster.cli.output import Output
 from cluster.cli.quantities import with_units
-from cluster.cli.version import version_line
 from cluster.terminal import protect_streams
 
 
@@ -98,6 +97,8 @@ app = typer.Typer(
 
 def _version(is_requested: bool) -> None:
     if is_requested:
+        from cluster.cli.version import version_line
+
         typer.echo(version_line())
         raise typer.Exit
 

@@ -69,7 +69,7 @@ def _new_directories(parent: Path, names: Sequence[str]) -> Iterator[None]:
     created = []
     try:
         for name in names:
-            (parent / name).mkdir(0o700)
+            make_private_directory(parent / name, exist_ok=False)
             created.append(parent / name)
         yield
     except BaseException:
@@ -80,8 +80,9 @@ def _new_directories(parent: Path, names: Sequence[str]) -> Iterator[None]:
 
 def _write_node(directory: Path, node: NodeAddress, text: str, hosts: Sequence[str]) -> None:
     _issue(directory, node.name, Kind.NODE, (node.client.host, *hosts))
-    (directory / node.name / CONFIGURATION).write_text(text, encoding="utf-8")
-    (directory / node.name / UNIT).write_bytes(files(__package__).joinpath(UNIT).read_bytes())
+    write_private(directory / node.name / CONFIGURATION, text)
+    write_private(directory / node.name / UNIT, files(__package__).joinpath(UNIT).read_text())
+    (directory / node.name / UNIT).chmod(0o644)  # systemd warns about a private unit
 
 
 def _issue(directory: Path, name: str, kind: Kind, hosts: tuple[str, ...]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple
 from typing import Final
 
 import trio
@@ -29,7 +28,9 @@ async def initialize_cluster(
             return False
         result: object = "no leader"
         if replica.core is not None and replica.core.leader is not None:
-            result = await client.propose(OPERATION, astuple(config.initial))
+            limits = config.initial.retention_max_age_ms, config.initial.retention_max_bytes
+            access = config.initial.admins, config.initial.certificate_role
+            result = await client.propose(OPERATION, (*access, *limits))
         if result is True:
             log.info("applied the [initial] settings")
         elif trio.current_time() >= warn_at:

@@ -324,7 +324,7 @@ def replace_files(contents: Mapping[Path, bytes]) -> None:
             make_private_directory(target.parent)
             descriptor, name = tempfile.mkstemp(".tmp", f".{target.name}.", target.parent)
             staged[Path(name)] = target
-            with open(descriptor, "wb") as file:
+            with os.fdopen(descriptor, "wb") as file:
                 with suppress(FileNotFoundError):
                     old = target.stat()
                     os.fchmod(descriptor, old.st_mode & 0o777)
@@ -359,7 +359,8 @@ def _write(
             (key_path, key_pem(key), 0o600),
             (certificate_path, pem([certificate]), 0o644),
         ):
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+            with os.fdopen(descriptor, "wb") as file:
                 created.append(path)
                 file.write(data)
     except OSError as error:

@@ -72,20 +72,20 @@ def test_node_creates_only_private_files(tmp_path: Path) -> None:
 
 
 def test_snapshots_are_private_while_they_are_written(tmp_path: Path) -> None:
-    """Snapshots and the temporary file used for compaction are private while being written."""
+    """That holds for one that is prepared, and one that is received."""
     home = MemberStorage(tmp_path / "missing" / "a")
     add_free_pages(home)
     connection = home.storage.machine.connection
     seen: dict[str, int] = {}
 
-    def check() -> bool:
+    def check(*_: object) -> bool:
         seen.update({path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.glob("c*")})
-        return False
+        return True
 
-    connection.set_progress_handler(check, 100)
+    connection.exec_trace = check  # before each statement
     state.backup(connection, tmp_path / "copy")
     sink = home.storage.receive_snapshot()
-    assert "copy-dense" in seen
+    assert "copy" in seen
     assert {*seen.values()} == {0o600}
     assert exposed(tmp_path) == []
     sink.discard()

@@ -75,7 +75,10 @@ class Reader:
 
     def _websocket(self) -> Iterator[Message]:
         address = f"ws://127.0.0.1:{self._port}{PREFIX}/events/stream"
-        with connect(address, max_size=None, max_queue=1, close_timeout=0.1) as page:
+        # A reader that stalls would not see the replies to its own pings.
+        with connect(
+            address, max_size=None, max_queue=1, ping_interval=None, close_timeout=0.1
+        ) as page:
             subscription = {"id": 1, "pattern": self._pattern, "after": self.position}
             page.send(json.dumps({"subscribe": subscription}))
             for text in page:

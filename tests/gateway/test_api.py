@@ -264,9 +264,8 @@ def test_diagnostics_are_available_over_http(api: Api) -> None:
     """The API shows the nodes, the findings of `cluster doctor`, and an event's handlers."""
     health = api("GET", "/health").json
     assert [node["role"] for node in health["nodes"]] == ["leader"]
-    assert {"check": "node", "level": "ok", "detail": "solo: leader", "remedy": ""} in (
-        health["findings"]
-    )
+    finding = {"check": "node", "level": "ok", "detail": "solo: leader", "remedy": ""}
+    assert {**finding, "runbook": "docs/runbooks/node-down.md"} in health["findings"]
     revision = api("POST", "/topics/lost", b"").json["revision"]
     found = api("GET", f"/events/{revision}/handlers").json
     assert found == {"handlers": [], "nodes_asked": 1, "nodes_answered": 1}

@@ -36,7 +36,7 @@ CLUSTER_IDS = {
     "format-7": "252c26d948ce7ae9bf951d7521429d2c",
     "format-8": "727a374028bd29e2c2b098b7ac78ceb2",
     "format-9": "656eaf1bdb848e798bdb41b468c1af27",
-    "format-10": "6f52641263be2d27d7ad916a4589e99b",
+    "format-10": "8933c9fc3c0b0ed304114d8bdfc7357a",
 }
 LOST_EVENTS = 2  # trimmed by retention
 FORMATS = sorted(path for path in Path(__file__).parent.glob("format-*") if path.is_dir())

@@ -80,7 +80,7 @@ async def test_a_backup_under_load_is_a_state_that_existed(tmp_path: Path) -> No
         while not is_done:
             key, value = f"k/{rng.randrange(500)}", rng.randbytes(50)
             writes[await client.put(key, value)] = key, value
-            await trio.sleep(rng.random() / 50)
+            await trio.sleep(rng.random() / 50)  # sleep: the pace of the writes
 
     async with RealCluster(tmp_path, tls=True) as cluster:
         leader = await cluster.leader()

@@ -30,7 +30,7 @@ async def test_no_write_fails_and_the_old_ca_ends(site: Site) -> None:
     async def write(client: Client) -> None:
         while True:
             written.append(await client.put("k", b"v"))
-            await trio.sleep(0.02)
+            await trio.sleep(0.02)  # sleep: the pace of the writes
 
     def follow() -> None:
         for step in read_steps("rotate-ca"):

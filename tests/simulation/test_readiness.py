@@ -67,7 +67,7 @@ def test_partitioned_node_reports_unreachable_peers() -> None:
         for other in "bc":
             world.stage.cut("a", other)
             world.stage.cut(other, "a")
-        await until(lambda: "no answer" in str(problem(world, "a")))
+        await until(lambda: str(problem(world, "a")).count("no answer") == 2)
         reason = str(problem(world, "a"))
         assert reason.startswith("no majority: b cannot be reached (")
         assert "; c cannot be reached (" in reason

@@ -26,6 +26,7 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
 from cluster.client.backups import download_backup
 from cluster.errors import OutcomeUnknown, Rejected, TremulaError
+from cluster.private_files import open_private
 from pubsub.sizes import format_size
 
 Destination = tuple[Callable[[bytes], object], Callable[[], None]]  # write, and commit
@@ -83,9 +84,9 @@ def _open_destination(file: Path, name: str) -> Iterator[Destination]:
     opened: BinaryIO | AtomicFile
     try:
         if _is_standard_output(file):
-            opened = open(sys.stdout.fileno(), "wb", closefd=False)  # noqa: SIM115 - below
+            opened = os.fdopen(sys.stdout.fileno(), "wb", closefd=False)
         elif file.exists() and not file.is_file():
-            opened = open(file, "wb")  # noqa: SIM115 - below
+            opened = open(file, "wb", opener=open_private)  # noqa: SIM115 - below
         else:
             opened = AtomicFile(Path(os.path.realpath(file)))
     except OSError as error:

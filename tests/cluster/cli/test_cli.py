@@ -63,7 +63,7 @@ def test_usage_errors_are_exit_code_2(arguments: tuple[str, ...], reason: str) -
 
 def _sample(error: type[TremulaError]) -> TremulaError:
     """Build an error with a value in every field."""
-    return error(*["1" for _ in field_names(error)])
+    return error(*[1 if name.endswith(("_bytes", "_ms")) else "1" for name in field_names(error)])
 
 
 def test_exit_codes_reflect_the_outcome() -> None:

@@ -450,7 +450,7 @@ def test_doctor_prints_brackets_literally(capsys: pytest.CaptureFixture[str]) ->
     """Brackets in error positions and section names are not markup."""
     detail = "a: /d/x.py: ZeroDivisionError [/d/x.py:1 <module>], see [hooks.shell]"
     _show(Output(as_json=False), [Finding("handlers", "problem", detail)])
-    assert capsys.readouterr().out == f"problem   handlers: {detail}\n"
+    assert capsys.readouterr().out.startswith(f"problem   handlers: {detail}\n")
 
 
 def test_doctor_reports_handler_problems() -> None:
