@@ -41,7 +41,7 @@ NOT_OFFERED = {
     "request_nowait", "dispatcher", "nursery", "random", "consumers",
     "cancelling", "delivery", "end_nowait", "is_settled", "started_at", "timeout_ms",
     "complete_nowait", "until", "rest", "take", "open_another", "renewer", "open_leases",
-    "traces_outcomes", "start_span",
+    "traces_outcomes", "start_span", "verdict_name",
 }  # fmt: skip
 
 
