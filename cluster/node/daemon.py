@@ -85,6 +85,7 @@ async def run(config: NodeConfig, streams: NonBlockingStreams, *, until_eof: boo
         for warning in config.warnings:
             log.warning("configuration", problem=warning)
         nursery.start_soon(streams.run, partial(_log_lost_lines, log))
+        nursery.start_soon(process.collect_garbage)
         stop = trio.Event()
         on_hangup: list[Callable[[], None]] = []
         await nursery.start(_handle_signals, stop, on_hangup)

@@ -13,11 +13,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, Literal
 
+import trio
+
 from cluster.net import descriptors
 
 Scheduling = Literal["batch", "normal"]
 
 COLLECTOR_THRESHOLDS: Final = (100_000, 50, 100)
+COLLECT_EVERY_S: Final = 60.0
 KEPT_FREE_BYTES: Final = 64 << 20
 MAPPED_FROM_BYTES: Final = 32 << 20  # the maximum that glibc accepts
 ARENAS_MAX: Final = 2  # each keeps its own free memory; the default is eight per processor
@@ -45,6 +48,17 @@ def settle(scheduling: Scheduling) -> dict[str, str]:
     if scheduling == "batch" and hasattr(os, "SCHED_BATCH"):
         settings["batch_scheduling"] = _schedule_as_batch
     return {name: reason for name, setting in settings.items() if (reason := _try_setting(setting))}
+
+
+async def collect_garbage() -> None:
+    """Collect young cycles now and then, until cancelled.
+
+    A quiet node takes hours to reach the threshold, which counts objects. A few of those can hold
+    large buffers, such as the TLS session of a failed connection.
+    """
+    while True:
+        await trio.sleep(COLLECT_EVERY_S)
+        gc.collect(0)
 
 
 def _try_setting(setting: Callable[[], None]) -> str | None:

@@ -63,8 +63,10 @@ class Connection:
             try:
                 authorizer = await handshake.greet(caller, reader)
             except Exception as raised:
-                refusal = self._contain_fault("greeting", raised)
-                await send_and_linger(caller.session, protocol.server_refusal(refusal))
+                # A variable for the error would form a cycle with its traceback, and keep the
+                # session's buffers until the next garbage collection.
+                refusal = protocol.server_refusal(self._contain_fault("greeting", raised))
+                await send_and_linger(caller.session, refusal)
                 return
             caller.admit(authorizer)
             valid_s = authorizer.admitted.until_s - self._node.wall_ms() / 1000

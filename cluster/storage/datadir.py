@@ -328,7 +328,7 @@ def _applied_index(path: Path, cluster_id: str) -> int:
         connection = state.connect(path)
         try:
             meta = state.load(connection)
-            return meta.applied_index if meta.cluster_id == cluster_id else 0
+            return meta.applied_index if meta.cluster_id in (cluster_id, None) else 0
         finally:
             connection.close()
     except (apsw.Error, CorruptState):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from typing import Any
 
 import pytest
@@ -24,6 +25,7 @@ from cluster.errors import (
 from cluster.machine.operations import pack
 from cluster.requests import REQUESTS, Kind
 from cluster.server.admission import Credentials, Rights
+from cluster.server.connection import Connection
 from tests.cluster.client_cluster import QUICK, Cluster, cluster_of
 from tests.cluster.entries import Driver
 from tests.waiting import until
@@ -244,3 +246,22 @@ async def test_every_request_declares_a_permission() -> None:
             assert need.action in ACTIONS, name
             unscoped = "observe", "handlers", "vetoes.write", "admin", "leases.use", "leases.read"
             assert need.action in unscoped, f"{name} declares no scope"
+
+
+async def test_a_refused_connection_is_freed_without_the_garbage_collector() -> None:
+    """Otherwise a client that retries with an old token would fill the node's memory."""
+
+    def connections() -> list[Connection]:
+        return [each for each in gc.get_objects(0) if isinstance(each, Connection)]
+
+    async with cluster_of(1) as cluster:
+        await token_with(cluster, "observe")
+        gc.collect(0)
+        gc.disable()
+        try:
+            async with client_with(cluster, "wrong") as client:
+                with pytest.raises(Unauthorized):
+                    await client.get("k")
+            await until(lambda: not connections(), timeout_s=10)
+        finally:
+            gc.enable()
