@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -17,6 +18,7 @@ import trio
 from cluster.config import load
 from cluster.logs import NodeLog
 from cluster.machine import operations
+from cluster.machine.machine import Machine
 from cluster.net.network import TcpNetwork
 from cluster.node.daemon import RealPorts
 from cluster.node.node import Node
@@ -77,8 +79,6 @@ class Session:
         self._clients: dict[str, RawClient] = {}
         self._last_id = 0
         self._actors: set[str] = set()  # of the operations applied since the last request
-        self._apply = node.machine.apply
-        node.machine.apply = self._record_actors
 
     async def fill(self, has_rules: bool) -> dict[str, list[Any]]:
         """Create the state, and return valid arguments for each request."""
@@ -139,6 +139,8 @@ class Session:
         """Send a request, and add to the report what is wrong with its outcome."""
         before, logged = self._state(), self._log.tell()
         self._actors.clear()
+        machine = self.node.machine  # an erasure or a defragmentation replaces it
+        machine.apply = partial(self._record_actors, machine)
         self.timer.longest_s = 0.0
         status, result = await self.send(caller, name, args)
         report.steps.append((self.timer.longest_s, label))
@@ -153,7 +155,8 @@ class Session:
             if len(result[2]) > 20_000:
                 report.problems.append(f"{label}: an error of {len(result[2])} characters")
             # A veto is an event, and timers and handlers change the state by themselves.
-            is_quiet = result[1] != "vetoed" and self._actors <= {caller}
+            is_observed = self.node.machine is machine
+            is_quiet = is_observed and result[1] != "vetoed" and self._actors <= {caller}
             if is_quiet and (changed := {key for key, _ in before.items() ^ self._state().items()}):
                 report.problems.append(f"{label}: {result[2][:200]}, but changed {changed}")
 
@@ -181,15 +184,16 @@ class Session:
             if name not in BOOKKEEPING
         }
 
-    def _record_actors(self, index: int, term: int, command: bytes) -> Any:
+    def _record_actors(self, machine: Machine, index: int, term: int, command: bytes) -> Any:
         for operation in operations.unseal(command[1:])[3] if command[0] == 0 else ():
             reader = msgpack.Unpacker()
             reader.feed(operation)
             reader.read_array_header()
             for _ in range(4):
                 reader.skip()
-            self._actors.add(reader.unpack())
-        return self._apply(index, term, command)
+            # The node writes the audit event of an earlier action in the background.
+            self._actors.add("node" if b"system.report" in operation[:20] else reader.unpack())
+        return Machine.apply(machine, index, term, command)
 
 
 @asynccontextmanager

@@ -201,6 +201,7 @@ async def test_every_screen_works_and_survives_a_leader_failure(
 ) -> None:
     """There are no errors, policy violations or unnamed controls, and markup in data is escaped."""
     async with RealCluster(tmp_path / "nodes", settings=HANDLERS) as cluster:
+        await cluster.cli("backup", "create", str(tmp_path / "backup"))  # or it is not healthy
         endpoints = ",".join(str(cluster.endpoint(label)) for label in cluster.nodes)
         with ExitStack() as stack:
             port = await in_thread(stack.enter_context, running_gateway(endpoints))

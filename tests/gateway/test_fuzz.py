@@ -153,7 +153,10 @@ def check(live: LiveGateway, sent: bytes) -> HttpResponse:
     assert response.status < 500, summary
     # A precondition may be checked by a transaction, which is committed even if its compares fail.
     is_refused = response.status >= 400 and response.status != HTTPStatus.PRECONDITION_FAILED
-    assert not is_refused or live.commits() == before, summary
+    after = live.commits()
+    if response.status == HTTPStatus.NOT_FOUND:  # only a committed renewal finds its lease gone
+        before["lease.renew"] = after["lease.renew"] = 0
+    assert not is_refused or after == before, summary
     if "json" in response.headers.get("content-type", "") and response.body:
         exact_json.loads(response.body.decode())
     return response
