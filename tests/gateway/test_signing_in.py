@@ -61,7 +61,7 @@ def test_few_grants_show_what_they_allow(guarded: DashboardWithTokens) -> None:
     page.wait_for("token:few lacks the grant schedules.read.")
     page.click("Overview")
     guarded.api("PUT", "/tokens/few", {"grants": [*grants, "observe"]})
-    page.wait_for("The cluster works, and one finding needs attention.")
+    page.wait_for("The cluster works, and 2 findings need attention.")  # no worker, no backup
     assert all("403" in each for each in page.failed_requests[1:]), page.failed_requests
 
 
