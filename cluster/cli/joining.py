@@ -40,15 +40,15 @@ class Joining:
     steps: list[str] = field(default_factory=list)
     _has_waited: bool = False
 
-    async def run(self, patience_s: float) -> None:
-        """Return once the node is a voter. Raises Failure after `patience_s` without progress."""
-        deadline = trio.current_time() + patience_s
+    async def run(self, wait_s: float) -> None:
+        """Return once the node is a voter. Raises Failure after `wait_s` without progress."""
+        deadline = trio.current_time() + wait_s
         with self.out.progress(self.name) as show:
             while (wait := await self._try_step()) is not None:
                 self._has_waited = True
                 show(wait.text)
                 if wait.is_progress:
-                    deadline = trio.current_time() + patience_s
+                    deadline = trio.current_time() + wait_s
                 elif trio.current_time() > deadline:
                     raise Failure(
                         f"gave up on {self.name}: {wait.text}",

@@ -29,7 +29,7 @@ COLUMNS = {
 }
 
 Name = Annotated[str, typer.Argument(help="The node's name.")]
-Patience = Annotated[
+WaitOption = Annotated[
     float,
     seconds_option(
         "--wait",
@@ -37,7 +37,7 @@ Patience = Annotated[
         help="Give up if the node or the leader is unreachable for this long.",
     ),
 ]
-PATIENCE_S = 30.0
+WAIT_S = 30.0
 
 
 def register(app: typer.Typer) -> None:
@@ -158,7 +158,7 @@ async def _add(
     promote: Annotated[
         bool, typer.Option("--promote", help="Wait until it has caught up, and make it a voter.")
     ] = False,
-    patience_s: Patience = PATIENCE_S,
+    wait_s: WaitOption = WAIT_S,
     break_glass: BreakGlass = None,
 ) -> None:
     """Add a node as a learner, or with --promote as a voter.
@@ -168,7 +168,7 @@ async def _add(
     """
     address = _check_address(address)
     if promote:
-        await _join(cli, name, address, patience_s, break_glass, replaces=False)
+        await _join(cli, name, address, wait_s, break_glass, replaces=False)
         return
     await _change(cli, "member.add", [name, address, break_glass], f"{name} is a learner")
     cli.out.note(f"next, once it has caught up: cluster member promote {name}")
@@ -180,7 +180,7 @@ async def _replace(
     address: Annotated[
         str | None, typer.Argument(help="Its new peer address, as HOST:PORT. Default: the old one.")
     ] = None,
-    patience_s: Patience = PATIENCE_S,
+    wait_s: WaitOption = WAIT_S,
     break_glass: BreakGlass = None,
 ) -> None:
     """Replace a lost member with a node of the same name and an empty data directory.
@@ -190,14 +190,14 @@ async def _replace(
     interrupted, run it again.
     """
     checked = None if address is None else _check_address(address)
-    await _join(cli, name, checked, patience_s, break_glass, replaces=True)
+    await _join(cli, name, checked, wait_s, break_glass, replaces=True)
 
 
 async def _join(
     cli: Cli,
     name: str,
     address: str | None,
-    patience_s: float,
+    wait_s: float,
     break_glass: str | None,
     *,
     replaces: bool,
@@ -207,7 +207,7 @@ async def _join(
             client=client, out=cli.out, name=name, address=address, replaces=replaces,
             break_glass=break_glass,
         )  # fmt: skip
-        await joining.run(patience_s)
+        await joining.run(wait_s)
     sentence = f"{name} is a voter" if joining.steps else f"{name} is already a voter"
     cli.out.print_result(sentence, {"name": name, "role": "voter", "steps": joining.steps})
 
