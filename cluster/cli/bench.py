@@ -32,6 +32,7 @@ from cluster.cli.members import probe_all
 from cluster.cli.outcome import Failure
 from cluster.cli.output import Output
 from cluster.cli.session import Cli, client_command
+from cluster.cli.stop_signals import until_signal
 from cluster.client import Client
 from cluster.client.connector import Endpoint
 from cluster.config import parse_address
@@ -125,9 +126,14 @@ async def _bench(
         sends = any(plan.workload == SEND for plan in plans)
         await _require_handler(open_numbered, WEBHOOK if sends else HANDLER)
     results: list[Result] = []
-    for plan in plans:
-        cli.out.note(f"{plan.name} ...")
-        results.append(await _measure(plan, open_numbered))
+
+    async def measure_all() -> None:
+        for plan in plans:
+            cli.out.note(f"{plan.name} ...")
+            results.append(await _measure(plan, open_numbered))
+
+    if number := await until_signal(measure_all):  # the workload has deleted its group or queue
+        raise typer.Exit(128 + number)
     _show(cli.out, results)
 
 

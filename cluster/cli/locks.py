@@ -1,11 +1,9 @@
 """`cluster lock`, `cluster elect` and `cluster locks`."""
 
 import os
-import signal
 import socket
-from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated
 
 import trio
 import typer
@@ -15,12 +13,11 @@ from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief, cell, value_fields
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, client_command
+from cluster.cli.stop_signals import until_signal
 from cluster.client.locks import Contender, Lock
 from cluster.client.locks.held_lock import HeldLock
 from cluster.errors import LockLost, TremulaError
 from pubsub.lease_ids import format_lease_id
-
-_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 Name = Annotated[str, typer.Argument(help="The name. Its keys are NAME/LEASE.")]
 Command = Annotated[
@@ -147,34 +144,17 @@ async def _hold(cli: Cli, lock: Lock, command: list[str] | None) -> None:
         cli.out.print_result(f"acquired {held.key} with token {held.token}", fields)
         await held.wait_lost()
 
-    number = await _until_signal(acquire)
+    number = await until_signal(acquire)
     status = 0 if number is None else 128 + number
     for held in acquired:
         try:
             if command and number is None:
                 status = await _run(held, command)
             elif number is None:
-                await _until_signal(announce_and_wait)
+                await until_signal(announce_and_wait)
         finally:
             await _release(cli, held)
     raise typer.Exit(status)
-
-
-async def _until_signal(function: Callable[[], Awaitable[None]]) -> int | None:
-    """Run a function. If a stop signal arrives first, cancel it and return the signal."""
-    number: int | None = None
-    handled = [each for each in _STOP_SIGNALS if signal.getsignal(each) != signal.SIG_IGN]
-
-    async def run() -> None:
-        await function()
-        nursery.cancel_scope.cancel()
-
-    with trio.open_signal_receiver(signal.SIGTERM, *handled) as signals:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(run)
-            number = await anext(signals)
-            nursery.cancel_scope.cancel()
-    return number
 
 
 async def _run(held: HeldLock, arguments: list[str]) -> int:

@@ -11,6 +11,7 @@ from http.client import HTTPConnection
 from typing import IO, Final
 
 from cluster.gateway.call import PREFIX
+from tests.cleanup import kill_at_exit
 from tests.real.ports import free_port_numbers
 
 TIMEOUT_S: Final = 30
@@ -43,7 +44,10 @@ def gateway_process(
         sys.executable, "-m", *program, "gateway", "--listen", listen,
         "--endpoints", endpoints, "--json", *options,
     ]  # fmt: skip
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=stderr) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=stderr, start_new_session=True
+    ) as process:
+        kill_at_exit(process.pid)
         try:
             assert process.stdout is not None
             assert json.loads(process.stdout.readline())["url"].endswith(PREFIX)

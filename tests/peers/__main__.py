@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import argparse
 import json
-import signal
 import sys
-import tempfile
 from dataclasses import asdict
 from pathlib import Path
 
+from tests.cleanup import scratch_folder
 from tests.peers.etcd_bench import EtcdBench
 from tests.peers.etcd_cluster import EtcdCluster, find_etcd
 from tests.peers.etcd_workloads import PUTS_PER_TRANSACTION
@@ -50,17 +49,16 @@ def main() -> int:
     options = parser.parse_args()
     if options.keys < PUTS_PER_TRANSACTION or options.keys % PUTS_PER_TRANSACTION:
         parser.error(f"--keys must be a multiple of {PUTS_PER_TRANSACTION}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit cleanly to stop the servers
     try:
-        with tempfile.TemporaryDirectory(dir=options.folder, prefix="peer-bench-") as folder:
+        with scratch_folder("peer-bench-", options.folder) as folder:
             cluster, bench = prepare(
-                options.peer, options.binary, Path(folder), options.seconds, options.keys
+                options.peer, options.binary, folder, options.seconds, options.keys
             )
             names = options.workload or list(bench.workloads)
             for name in names:
                 if name not in bench.workloads:
                     parser.error(f"no workload {name!r}; there are {', '.join(bench.workloads)}")
-            print(describe_fsync_cost(Path(folder)), file=sys.stderr)
+            print(describe_fsync_cost(folder), file=sys.stderr)
             with cluster:
                 bench.fill()
                 report(cluster, bench, names, options.rounds)

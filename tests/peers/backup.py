@@ -7,10 +7,8 @@ import json
 import os
 import random
 import shutil
-import signal
 import statistics
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
@@ -20,6 +18,7 @@ from pathlib import Path
 import trio
 
 from cluster.client import Client
+from tests.cleanup import scratch_folder
 from tests.peers import etcd_messages
 from tests.peers.etcd_cluster import EtcdCluster, find_etcd
 from tests.peers.peer_cluster import HOST, PeerNotInstalled
@@ -164,23 +163,6 @@ async def measure(options: argparse.Namespace, folder: Path, samples: Samples) -
                         samples[f"{name}/{side}"].append(value)
 
 
-async def measure_until_signal(options: argparse.Namespace, folder: Path) -> Samples | None:
-    """Return None after SIGTERM or SIGINT, once all servers have stopped."""
-    samples: Samples = defaultdict(list)
-
-    async def cancel_on_signal() -> None:
-        async for _ in signals:
-            nursery.cancel_scope.cancel()
-
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cancel_on_signal)
-            await measure(options, folder, samples)
-            nursery.cancel_scope.cancel()
-            return samples
-    return None
-
-
 def report(samples: Samples) -> int:
     """Print the medians. Return 1 if a figure misses its bound."""
     missed = 0
@@ -207,13 +189,14 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=10.0, help="of writes without a backup")
     options = parser.parse_args()
+    samples: Samples = defaultdict(list)
     try:
-        with tempfile.TemporaryDirectory(prefix="backup-") as folder:
-            samples = trio.run(measure_until_signal, options, Path(folder))
+        with scratch_folder("backup-") as folder:
+            trio.run(measure, options, folder, samples)
     except PeerNotInstalled as error:
         print(error, file=sys.stderr)
         return 2
-    return 130 if samples is None else report(samples)
+    return report(samples)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,6 @@ import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
@@ -26,6 +25,7 @@ from pathlib import Path
 import trio
 
 from cluster.client import ClientOptions, open_client
+from tests.cleanup import run_program, scratch_folder
 from tests.peers.__main__ import PEERS, Bench, prepare
 from tests.peers.nats_wire import NatsFailed
 from tests.peers.peer_cluster import PeerCluster, PeerNotInstalled
@@ -128,17 +128,17 @@ def ours(cluster: RealCluster, arguments: tuple[str, ...], seconds: float) -> di
     CPU time per operation ("us").
     """
     before = server_cpu_seconds(cluster)
-    finished = subprocess.run(
+    finished = run_program(
         [
             sys.executable, "-m", "cluster.cli", "bench", *arguments, "--json",
             "--seconds", str(seconds), "--warm-up", str(WARM_UP_S),
             "--keys", str(KEYS), "--in-turn",
         ],
         env={**os.environ, **cluster.cli_environment()},
-        capture_output=True,
-        check=True,
-        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
     )  # fmt: skip
+    finished.check_returncode()
     (result,) = json.loads(finished.stdout)["results"]
     if result["errors"]:
         raise RuntimeError(f"{arguments}: {result['errors']}")
@@ -329,10 +329,10 @@ def main() -> int:
     if options.only and not any(part in name for part in options.only for name in available):
         parser.error(f"--only: there are {'; '.join(available)}")
     try:
-        with tempfile.TemporaryDirectory(prefix="compare-") as folder:
+        with scratch_folder("compare-") as folder:
             if queues:
-                return compare_queues(queues, options, Path(folder))
-            return trio.run(compare, options, Path(folder))
+                return compare_queues(queues, options, folder)
+            return trio.run(compare, options, folder)
     except (PeerNotInstalled, NatsFailed, QueueFailed) as error:
         print(error, file=sys.stderr)
         return 2

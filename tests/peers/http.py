@@ -10,7 +10,6 @@ import json
 import os
 import statistics
 import sys
-import tempfile
 import threading
 import time
 from base64 import b64encode
@@ -25,6 +24,7 @@ import trio
 from websockets.sync.client import connect
 
 from cluster.gateway.call import PREFIX
+from tests.cleanup import scratch_folder
 from tests.gateway.gateways import gateway_process
 from tests.peers.compare import WARM_UP_S, our_processes, ours, paused, server_cpu_seconds
 from tests.peers.etcd_cluster import EtcdCluster, find_etcd
@@ -276,8 +276,8 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     try:
-        with tempfile.TemporaryDirectory(prefix="http-") as folder:
-            trio.run(compare, options, Path(folder))
+        with scratch_folder("http-") as folder:
+            trio.run(compare, options, folder)
     except PeerNotInstalled as error:
         print(error, file=sys.stderr)
         return 2

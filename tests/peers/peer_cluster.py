@@ -12,6 +12,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from tests.cleanup import kill_at_exit
+
 READY_S = 20.0
 HOST = "127.0.0.1"
 
@@ -74,12 +76,13 @@ class PeerCluster(ABC):
 
     def start(self, member: int) -> None:
         with (self._folder / f"m{member}.log").open("ab") as log:
-            self._processes[member] = subprocess.Popen(
+            process = self._processes[member] = subprocess.Popen(
                 self.command(member),
                 stdout=log,
                 stderr=log,
                 start_new_session=True,  # Ctrl-C reaches only us, and we stop the servers
             )
+        kill_at_exit(process.pid)
 
     def kill(self, member: int) -> None:
         """Send SIGKILL to a member and wait for it to exit."""

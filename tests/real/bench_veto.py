@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import os
 import sys
-import tempfile
 from pathlib import Path
 from statistics import median
 
 import trio
 
 from cluster.client import Client
+from tests.cleanup import scratch_folder
 from tests.real.processes import RealCluster
 from tests.real.test_veto_real import hosts_of
 
@@ -70,8 +70,8 @@ async def load(client: Client, seconds: float, clients: int) -> int:
 async def measure(seconds: float, rounds: int, clients: int) -> None:
     """Alternate between the rules, so that background load affects all of them equally."""
     found: dict[str, list[tuple[float, float]]] = {name: [] for name in VARIANTS}
-    with tempfile.TemporaryDirectory() as folder:
-        cluster = RealCluster(Path(folder), settings=RULES)
+    with scratch_folder("bench-") as folder:
+        cluster = RealCluster(folder, settings=RULES)
         async with cluster, cluster.client("a") as client:
             await client.request("veto.set", [CONDITION])
             for _ in range(rounds):

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import trio
 
 from cluster.config import Address
+from tests.cleanup import kill_at_exit
 from tests.real.job_runner import BEGUN
 from tests.real.ports import HOST
 from tests.real.processes import ROOT
@@ -49,8 +50,9 @@ class Workers:
         with (self.folder / "workers.log").open("ab") as log:
             process = await trio.lowlevel.open_process(
                 [sys.executable, "-m", "tests.real.job_runner", str(self._file)],
-                env={**self._environment, **own}, cwd=ROOT, stderr=log,
+                env={**self._environment, **own}, cwd=ROOT, stderr=log, start_new_session=True,
             )  # fmt: skip
+        kill_at_exit(process.pid)
         self.alive.append(process)
         return process
 

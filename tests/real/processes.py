@@ -31,6 +31,7 @@ from cluster.errors import TremulaError
 from cluster.security.certs import create_ca, issue
 from cluster.security.identity import Kind
 from cluster.security.tls import client_context
+from tests.cleanup import kill_at_exit
 from tests.real.ports import HOST, Ports, free_ports
 from tests.waiting import TIMEOUT_S, until
 
@@ -102,6 +103,7 @@ class RealNode:
                 env={**environment, "PYTHONPATH": str(ROOT), **self.environment},
                 start_new_session=True,  # Ctrl-C goes to the tests, which then stop their nodes
             )
+        kill_at_exit(self.process.pid)
 
     async def wait_for_exit(self, timeout_s: float = TIMEOUT_S) -> int:
         """Wait for the process to exit, and return its exit code."""

@@ -29,6 +29,7 @@ import trio
 import typer
 
 from cluster.errors import TremulaError
+from tests.cleanup import kill_at_exit
 from tests.real.ports import HOST, free_port_numbers
 from tests.real.processes import ROOT, RealCluster
 from tests.real.proof.bars import Bars
@@ -278,6 +279,7 @@ class _Proof:
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self._folder,
                 env=environment, start_new_session=True,
             )  # fmt: skip
+        kill_at_exit(process.pid)
         self._processes.append(process)
         return process
 

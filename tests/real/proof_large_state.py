@@ -13,7 +13,6 @@ import argparse
 import os
 import shutil
 import sys
-import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from itertools import count
@@ -25,6 +24,7 @@ import trio
 from cluster.bench.latency import Latencies
 from cluster.client import Client
 from cluster.errors import Overloaded, TremulaError
+from tests.cleanup import scratch_folder
 from tests.real.ports import HOST
 from tests.real.processes import RealCluster
 
@@ -189,8 +189,8 @@ def main() -> None:
     parser.add_argument("--value-bytes", type=int, default=4096)
     parser.add_argument("--folder", type=Path, help="where to create the temporary directory")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=arguments.folder) as folder:
-        trio.run(prove, Path(folder), arguments.size, arguments.value_bytes)
+    with scratch_folder("tremula-proof-", arguments.folder) as folder:
+        trio.run(prove, folder, arguments.size, arguments.value_bytes)
 
 
 if __name__ == "__main__":

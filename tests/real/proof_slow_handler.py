@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import tempfile
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Final, NamedTuple
 import trio
 
 from cluster.client import Client
+from tests.cleanup import scratch_folder
 from tests.real.processes import RealCluster
 from tests.waiting import until
 
@@ -128,8 +128,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60.0)
     seconds = parser.parse_args().seconds
-    with tempfile.TemporaryDirectory() as folder:
-        found = trio.run(prove, Path(folder), seconds)
+    with scratch_folder("tremula-proof-") as folder:
+        found = trio.run(prove, folder, seconds)
     handled = {revision for revision, _ in found.handled}
     print(f"acknowledged per second before: {found.before_per_s:,.0f}")
     print(f"acknowledged per second during: {found.during_per_s:,.0f}")

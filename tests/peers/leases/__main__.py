@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from tests.cleanup import scratch_folder
 from tests.peers.etcd_cluster import find_etcd
 from tests.peers.leases.etcd import start_etcd
 from tests.peers.leases.measurements import PARTS, Figure, Sizes
@@ -75,8 +76,8 @@ def main() -> int:
     if not 2 < options.connections <= options.leases:
         parser.error("--connections must be at least 3, and at most --leases")
     try:
-        with tempfile.TemporaryDirectory(prefix="leases-") as folder:
-            return report(trio.run(compare, options, Path(folder)))
+        with scratch_folder("leases-") as folder:
+            return report(trio.run(compare, options, folder))
     except PeerNotInstalled as error:
         print(error, file=sys.stderr)
         return 2

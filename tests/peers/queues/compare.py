@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import signal
 import statistics
 import sys
 import textwrap
@@ -81,7 +80,6 @@ LINES = (
 
 def compare_queues(names: Sequence[str], options: argparse.Namespace, folder: Path) -> int:
     """Run all rounds and print the table."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit cleanly to stop the servers
     systems = [SYSTEMS[name] for name in names]
     python, versions = find_python(options.binary, systems)
     folder.chmod(0o711)  # PostgreSQL may run as another user

@@ -16,6 +16,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from tests.cleanup import run_program
 from tests.peers.peer_cluster import machine_busy_seconds
 from tests.peers.queues.processes import QueueFailed
 from tests.peers.queues.servers import tree_cpu_seconds
@@ -30,12 +31,11 @@ def measure_tremula(folder: Path, seconds: float, connections: int) -> QueueMeas
     """Measure a new cluster with `connections` connections that each submit and work."""
     with tempfile.TemporaryDirectory(dir=folder) as data:
         program = [sys.executable, "-m", "tests.peers.queues.ours", str(connections), str(seconds)]
-        done = subprocess.run(
+        done = run_program(
             [*CLUSTER, "dev", "--data", data, "--", *program],
             env={**os.environ, "PYTHONPATH": str(ROOT)},
-            capture_output=True,
-            text=True,
-            check=False,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
         )
     if done.returncode:
         raise QueueFailed(f"Tremula could not be measured:\n{done.stderr}")

@@ -14,6 +14,7 @@ from struct import Struct
 from types import TracebackType
 from typing import Any, Self
 
+from tests.cleanup import kill_at_exit
 from tests.peers.queues.servers import QueueServer, tree_cpu_seconds
 from tests.peers.queues.systems import System
 
@@ -152,7 +153,7 @@ class Programs:
 
     def _start(self, part: str, *options: str) -> subprocess.Popen[str]:
         with self._log.open("ab") as log:
-            return subprocess.Popen(
+            process = subprocess.Popen(
                 [*self._command, part, self._server.address, *options],
                 stdin=subprocess.PIPE,
                 stdout=log if part == "work" else subprocess.PIPE,
@@ -161,6 +162,8 @@ class Programs:
                 env={**os.environ, "BENCH_STARTS": self._starts.path},
                 start_new_session=True,
             )
+        kill_at_exit(process.pid)
+        return process
 
     def _send_command(self, submitter: subprocess.Popen[str], command: str) -> None:
         assert submitter.stdin

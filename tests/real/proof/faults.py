@@ -14,6 +14,7 @@ import trio
 
 from cluster.client import Client
 from cluster.errors import TremulaError
+from tests.cleanup import kill_at_exit
 from tests.real.processes import RealCluster
 from tests.waiting import POLL_S_MAX, until
 
@@ -79,7 +80,9 @@ class Import:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
+                start_new_session=True,
             )
+        kill_at_exit(self._process.pid)
         try:
             with trio.move_on_after(timeout_s):
                 await self._process.wait()

@@ -13,6 +13,7 @@ from typing import Any
 
 import trio
 
+from tests.cleanup import kill_at_exit
 from tests.real.processes import CLIENT, ROOT, RealCluster
 from tests.waiting import TIMEOUT_S
 
@@ -51,6 +52,7 @@ class Program:
                 env={**os.environ, "PYTHONPATH": str(ROOT)},
                 start_new_session=True,
             )
+        kill_at_exit(self.process.pid)
         self.pids.append(self.process.pid)
 
     def send_signal(self, number: signal.Signals) -> None:

@@ -14,7 +14,6 @@ import argparse
 import os
 import signal
 import sys
-import tempfile
 from collections import defaultdict
 from dataclasses import dataclass
 from itertools import count
@@ -24,6 +23,7 @@ from typing import Final
 import trio
 
 from cluster.errors import unwrap_single
+from tests.cleanup import scratch_folder
 from tests.real.proof_soak import resources
 from tests.real.proof_soak.features import FEATURES
 from tests.real.proof_soak.resources import Sample
@@ -175,7 +175,7 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help="keep the data and logs in this new folder")
     arguments = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
-    with tempfile.TemporaryDirectory(prefix="tremula-soak-") as temporary:
+    with scratch_folder("tremula-soak-") as temporary:
         problems = trio.run(soak, Path(arguments.folder or temporary).absolute(), arguments.minutes)
     print("\n".join(f"FAILED: {each}" for each in problems) or "passed")
     sys.exit(bool(problems))
