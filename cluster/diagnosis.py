@@ -203,6 +203,11 @@ def _backup_findings(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
         yield Finding("backup", "warning", "no backup was taken through these nodes", remedy)
 
 
+def handler_list_arguments(settings: dict[str, Any]) -> list[object]:
+    """Return the arguments of `hooks.list` for `handler_findings`. Older nodes accept none."""
+    return [True] if settings.get("webhooks_on_demand") else []
+
+
 def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> Iterator[Finding]:
     """Report handlers and settings that differ from the configuration or need an operator."""
     for item in settings["load_problems"]:
@@ -222,7 +227,7 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
         elif row["state"] == "removed":
             remedy = f"Let a node have it again, or: cluster hook forget {name}"
             yield Finding("handlers", "warning", f"{name}: no node has it any more", remedy)
-        elif row["state"] == "enabled" and not row["members"]:
+        elif row["state"] == "enabled" and not row["members"] and not row.get("on_demand"):
             yield Finding("handlers", "warning", f"{name}: no node runs it", "cluster hook list")
         if row["dead_letters_held"]:
             count = row["dead_letters_held"]
@@ -231,8 +236,9 @@ def handler_findings(rows: list[dict[str, Any]], settings: dict[str, Any]) -> It
             if row["scope"] == Scope.NODE:  # it has one group per node; `info` lists them
                 remedy = f"cluster hook info {name}"
             yield Finding("handlers", "warning", text, remedy)
-    if rows and not settings["load_problems"] and not any(row["problem"] for row in rows):
-        yield Finding("handlers", "ok", f"{count_of(len(rows), 'handler')}, none with a problem")
+    count = sum(not row.get("on_demand") for row in rows) + settings.get("webhooks_on_demand", 0)
+    if count and not settings["load_problems"] and not any(row["problem"] for row in rows):
+        yield Finding("handlers", "ok", f"{count_of(count, 'handler')}, none with a problem")
 
 
 def format_load_problem(item: dict[str, Any]) -> str:

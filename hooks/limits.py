@@ -22,7 +22,7 @@ MIB = 1024 * 1024
 
 # Replicated state: the same on all nodes of one entry version. A policy is usually a few hundred
 # bytes; only a condition or the names of other handlers make it long.
-HOOKS_MAX: Final = 1_000  # per cluster, including removed ones: each has a group
+HOOKS_MAX: Final = 1_000  # resident ones, including removed ones: each has a group
 POLICY_BYTES_MAX: Final = 32 * KIB
 POLICY_DEPTH_MAX: Final = 4  # nesting of maps and lists
 PROBLEM_BYTES_MAX: Final = 2 * KIB  # the stored reason why a node cannot run a handler
@@ -44,7 +44,8 @@ FIRED_DEFINITIONS_BYTES_MAX: Final = 32 * KIB  # of those schedules: 3,000 minim
 FIRED_BYTES_MAX: Final = 4 * MIB  # of their events; after that no further slot fires
 
 # Webhooks created through the API, and their attempt history
-WEBHOOKS_MAX: Final = 500  # each is a handler on every node
+WEBHOOKS_MAX: Final = 20_000  # one entry may wake all of them, at 3 us each
+RESIDENT_WEBHOOKS_MAX: Final = 500  # those that cannot sleep: each is a handler on every node
 WEBHOOK_BYTES_MAX: Final = 16 * KIB  # one definition: URL, headers and template
 WEBHOOK_SECRETS_MAX: Final = 4  # of one kind at a time, during rotations
 WEBHOOK_SECRETS_BYTES_MAX: Final = 8 * KIB  # all secrets of one webhook
@@ -80,16 +81,16 @@ CONDITION_COST_MAX: Final = 32 * MIB  # per condition and event, in units of at 
 CONDITION_JSON_BYTES_MAX: Final = 64 * KIB  # of a value that a schema validates
 CONDITION_VALUE_DEPTH_MAX: Final = 64  # nesting of the values that a condition reads
 CONDITION_ERROR_BYTES_MAX: Final = 512  # the error message of a failed condition
-CONDITIONS_CACHED_MAX: Final = 1_024  # compiled conditions per process: more than HOOKS_MAX
+CONDITIONS_CACHED_MAX: Final = 32_768  # compiled conditions per process: one for each handler
 
 # Schemas of veto rules. A payload has at most CONDITION_JSON_BYTES_MAX, which takes about 1.4 ms.
 SCHEMA_BYTES_MAX: Final = 8 * KIB  # as JSON without spaces
 SUBSCHEMAS_MAX: Final = 256  # subschemas, counted once for each reference
 SCHEMAS_CACHED_MAX: Final = VETOES_MAX  # compiled schemas per process
 
-assert WEBHOOKS_MAX <= HOOKS_MAX, "each webhook is a handler"
+assert RESIDENT_WEBHOOKS_MAX <= HOOKS_MAX, "each webhook is a handler"
 assert HOOKS_MAX <= GROUPS_MAX, "each handler needs at least one group"
-assert HOOKS_MAX <= CONDITIONS_CACHED_MAX, "conditions would be recompiled for each event"
+assert HOOKS_MAX + WEBHOOKS_MAX <= CONDITIONS_CACHED_MAX, "each event would recompile conditions"
 assert VETO_TIMEOUT_MS_DEFAULT < VETO_BUDGET_MS, "one rule could use the whole time budget"
 assert CONDITION_BYTES_MAX < VETO_BYTES_MAX, "no rule with a condition could be registered"
 assert SCHEMA_BYTES_MAX < VETO_BYTES_MAX, "no rule with a schema could be registered"
@@ -156,6 +157,10 @@ class HookLimits:
     unsettled_events_max: int = limit(512, "Uncommitted completions before attempts stop.")
     checkpoint_bytes_max: int = limit(1 * MIB, "Size of the effects in one checkpoint.")
     floor_checkpoint_ms: int = limit(5_000, "Checkpoint interval without matching events.")
+    webhook_idle_ms: int = limit(5_000, "Time without events after which a webhook sleeps.")
+    disabled_retention_ms: int = limit(
+        7 * 86_400_000, "How long a disabled webhook holds back retention."
+    )
 
     # The node's session as a group member. Kafka's defaults, 45 s and 3 s, make a takeover slow.
     member_ttl_ms: int = limit(10_000, "Time after which a silent node's session expires.")

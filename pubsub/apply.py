@@ -19,6 +19,7 @@ import msgpack
 from pubsub.consumer_groups.event_summaries import SummaryCache
 from pubsub.events import Event, Meta, array_header
 from pubsub.lookup import EventLookup
+from pubsub.pattern_index import PatternIndex
 from pubsub.rejection import Rejection
 from pubsub.wall_clock import NO_CORRECTION, Correction
 
@@ -52,11 +53,13 @@ class Apply:
         "replaced_bytes",
         "revision",
         "run",
+        "sleeper_patterns",
         "steady_ms",
         "summaries",
         "trimmed_to",
         "version",
         "wall_ms",
+        "withdrawn_patterns",
     )
 
     def __init__(self, connection: apsw.Connection, run: Run | None = None) -> None:
@@ -85,6 +88,9 @@ class Apply:
         # enclosing operations.
         self.published: dict[str, int] = {}
         self.published_before: list[dict[str, int]] = []
+        # The patterns of all groups that may sleep, and perhaps others. The state decides.
+        self.sleeper_patterns: PatternIndex[str] = PatternIndex()
+        self.withdrawn_patterns: list[str] = []  # to be removed from them
         self._pack: Callable[[object], bytes] = msgpack.Packer().pack
         self.begin(0, 0, 0, 0)
 

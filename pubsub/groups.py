@@ -23,6 +23,7 @@ from pubsub.consumer_groups import (
     membership,
     purging,
     replays,
+    sleeping,
 )
 from pubsub.consumer_groups import group_tables as tables
 from pubsub.consumer_groups.assignment import Partition
@@ -57,6 +58,7 @@ __all__ = [
     "Assignment",
     "assignments",
     "assignments_version",
+    "changed_between",
     "checkpoint",
     "completions",
     "dead_letters",
@@ -65,6 +67,7 @@ __all__ = [
     "discard",
     "expire",
     "floor_min",
+    "has_session",
     "hold",
     "is_completed",
     "join",
@@ -96,6 +99,7 @@ SCHEMA: Final = (
     + purging.SCHEMA
     + replays.SCHEMA
     + losses.SCHEMA
+    + sleeping.SCHEMA
     + job_tables.SCHEMA
 )
 _TABLES_BY_GROUP: Final = (
@@ -129,13 +133,16 @@ def define(
     start: Any,
     version: Any,
     options: Any = None,
+    *,
+    may_sleep: bool = False,
 ) -> int | Rejection:
     """Create a group, or confirm or update its definition. Return its lowest floor.
 
     `start` ("latest", "earliest", a first revision or `["time", wall_ms]`) applies only to a new
     group. The mode and the number of partitions (1 for a competing group) never change. The pattern
     and the other options (`group_settings`) change with a higher `version`. Given options replace
-    all earlier ones; nil keeps them.
+    all earlier ones; nil keeps them. With `may_sleep`, the caller enrols the group (`sleeping`),
+    and it does not count against `GROUPS_MAX`.
     """
     problem = validate_name(group, "group") or validate_pattern(pattern)
     if problem:
@@ -152,7 +159,7 @@ def define(
         if settings.is_competing and partitions != 1:
             return malformed("partitions: must be 1 for a competing group")
         named = None if options is None else settings
-        return create(apply, group, pattern, partitions, start, version, named)
+        return create(apply, group, pattern, partitions, start, version, named, may_sleep=may_sleep)
     if refused := group_settings.refuse_queue(apply.connection, row.id):
         return refused
     known = group_settings.load(apply.connection, row.id)
@@ -189,6 +196,9 @@ def remove(apply: Apply, group: Any) -> bool | Rejection:
         return unknown_group(group)
     if refused := group_settings.refuse_queue(apply.connection, row.id):
         return refused
+    if sleeping.status(apply.connection, row.name) is not None:
+        detail = f'group "{row.name}" belongs to a webhook: use `cluster webhook delete`'
+        return Rejection("handler_in_use", detail)
     forget(apply, row)
     return True
 
@@ -199,7 +209,7 @@ def forget(apply: Apply, row: Group) -> None:
         apply.connection.execute(f"DELETE FROM {table} WHERE group_id = ?", (row.id,))
     purging.start(apply, row.id)
     apply.connection.execute("DELETE FROM consumer_groups WHERE id = ?", (row.id,))
-    tables.record_change(apply.connection)
+    tables.record_change(apply, row.name)
 
 
 def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
@@ -217,11 +227,12 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
     floor = _start_floor(apply, row.pattern, start)
     if isinstance(floor, Rejection):
         return floor
+    sleeping.activate(apply, row)
     apply.connection.execute("DELETE FROM group_completions WHERE group_id = ?", (row.id,))
     if group_settings.load(apply.connection, row.id).is_competing:
         competing_tables.reset(apply.connection, row.id, floor)
         tables.store_partitions(apply.connection, row.id, [Partition(0, None, 0, None, floor)])
-        tables.record_change(apply.connection)
+        tables.record_change(apply, row.name)
         return floor
     token = row.token
     moved: list[Partition] = []
@@ -230,7 +241,7 @@ def seek(apply: Apply, group: Any, start: Any) -> int | Rejection:
         moved.append(partition._replace(floor=floor, token=token))
     tables.store_partitions(apply.connection, row.id, moved)
     tables.store_token(apply.connection, row.id, token)
-    tables.record_change(apply.connection)
+    tables.record_change(apply, row.name)
     return floor
 
 
@@ -259,15 +270,18 @@ def discard(apply: Apply, group: Any, revisions: Any) -> int | Rejection:
     return discarded
 
 
-def names(connection: apsw.Connection) -> list[str]:
-    """Return the names of all groups, in order."""
-    rows = connection.execute("SELECT name FROM consumer_groups ORDER BY name")
-    return [str(name) for (name,) in rows]
+def names(connection: apsw.Connection, after: str = "", limit: int = -1) -> list[str]:
+    """Return the names of the groups, in order."""
+    query = "SELECT name FROM consumer_groups WHERE name > ? ORDER BY name LIMIT ?"
+    return [str(name) for (name,) in connection.execute(query, (after, limit))]
 
 
 def patterns(connection: apsw.Connection) -> dict[str, str]:
-    """Return the pattern of each group, by name."""
-    rows = connection.execute("SELECT name, pattern FROM consumer_groups ORDER BY name")
+    """Return the pattern of each group that never sleeps, by name."""
+    rows = connection.execute(
+        "SELECT name, pattern FROM consumer_groups"
+        " WHERE id NOT IN (SELECT group_id FROM group_sleepers) ORDER BY +name"
+    )
     return {str(name): str(pattern) for name, pattern in rows}
 
 
@@ -326,15 +340,28 @@ def assignments_version(connection: apsw.Connection) -> int:
     return int(connection.execute("SELECT changes FROM group_state").get)
 
 
-def assignments(connection: apsw.Connection, member: str) -> list[Assignment]:
-    """Return the partitions that `member` owns, ordered by group and partition."""
+def changed_between(connection: apsw.Connection, old: int, new: int) -> list[str] | None:
+    """Return the groups that changed between two `assignments_version`s, or None if not known."""
+    rows = connection.execute("SELECT name FROM group_changes WHERE number > ?", (old,))
+    changed = [name for (name,) in rows] if 0 <= old <= new else None
+    return changed if changed is not None and len(changed) == new - old else None
+
+
+def has_session(connection: apsw.Connection, prefix: str) -> bool:
+    """Return whether any member whose name starts with `prefix` has a session."""
+    query = "SELECT min(member) FROM group_sessions WHERE member >= ?"
+    return str(connection.execute(query, (prefix,)).get or "").startswith(prefix)
+
+
+def assignments(connection: apsw.Connection, member: str, group: str = "") -> list[Assignment]:
+    """Return the partitions that `member` owns in one group or all, by group and partition."""
     rows = connection.execute(
         "SELECT name, partition, p.token, floor, next_owner IS NOT NULL,"
         f" {group_settings.is_stopped_sql('m.group_id')}"
         " FROM group_members AS m JOIN consumer_groups AS g ON g.id = m.group_id"
         " JOIN group_partitions AS p ON p.group_id = m.group_id AND p.owner = m.member"
-        " WHERE m.member = ? ORDER BY name, partition",
-        (member,),
+        f" WHERE m.member = ? {'AND name = ?' if group else ''} ORDER BY name, partition",
+        (member, group) if group else (member,),
     )
     return [
         Assignment(group, partition, token, floor, bool(releasing), bool(paused))
@@ -367,23 +394,14 @@ def completions(connection: apsw.Connection, group: str, partition: int) -> list
 
 def progress(connection: apsw.Connection, group: str, partition: int) -> tuple[int, list[int]]:
     """Return the floor of a partition and the completed revisions above it."""
-    floor = connection.execute(
-        "SELECT floor FROM consumer_groups AS g JOIN group_partitions AS p ON p.group_id = g.id"
-        " WHERE name = ? AND partition = ?",
-        (group, partition),
-    ).get
-    return floor or 0, completions(connection, group, partition)
+    return _floor(connection, group, partition) or 0, completions(connection, group, partition)
 
 
 def is_completed(
     connection: apsw.Connection, group: str, partition: int, revision: int
 ) -> bool | None:
     """Return whether a group has finished an event in any way; None if the partition is unknown."""
-    floor = connection.execute(
-        "SELECT floor FROM consumer_groups AS g JOIN group_partitions AS p ON p.group_id = g.id"
-        " WHERE name = ? AND partition = ?",
-        (group, partition),
-    ).get
+    floor = _floor(connection, group, partition)
     if floor is None:
         return None
     if revision <= floor:
@@ -412,7 +430,7 @@ def dead_letters(
 
 def floor_min(connection: apsw.Connection) -> int | None:
     """Return the lowest floor of all protected groups, which retention may not pass, or None."""
-    floors = [floor for _, _, floor in protected_floors(connection)]
+    floors = [floor for _, _, floor in protected_floors(connection, awake_only=True)]
     return min(floors, default=None)
 
 
@@ -424,10 +442,13 @@ def create(
     start: Any,
     version: int,
     settings: Settings | None,
+    *,
+    may_sleep: bool = False,
 ) -> int | Rejection:
     """Insert a new group from validated arguments, and return its floor."""
     execute = apply.connection.execute
-    if int(execute("SELECT count(*) FROM consumer_groups").get) >= GROUPS_MAX:
+    total = 0 if may_sleep else int(execute("SELECT count(*) FROM consumer_groups").get)
+    if total >= GROUPS_MAX and total - sleeping.count(apply.connection) >= GROUPS_MAX:
         return Rejection("limit_exceeded", f"a cluster has at most {GROUPS_MAX} consumer groups")
     floor = _start_floor(apply, pattern, start)
     if isinstance(floor, Rejection):
@@ -485,6 +506,18 @@ def _is_time(start: Any) -> bool:
         and start[0] == "time"
         and is_count(start[1])
     )
+
+
+def _floor(connection: apsw.Connection, group: str, partition: int) -> int | None:
+    floor: int | None = connection.execute(
+        "SELECT floor FROM consumer_groups AS g JOIN group_partitions AS p ON p.group_id = g.id"
+        " WHERE name = ? AND partition = ?",
+        (group, partition),
+    ).get
+    if floor is None and (row := tables.load_group(connection, group)) is not None:
+        unstored = tables.unstored_partitions(connection, row.id)
+        return unstored[partition].floor if partition < len(unstored) else None
+    return floor
 
 
 def _floor_of(connection: apsw.Connection, row: Group) -> int:

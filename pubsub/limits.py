@@ -69,7 +69,8 @@ REPORT_TEXT_BYTES_MAX: Final = 1024
 REPORT_TEXTS_MAX: Final = 64  # changes or problems in one report
 
 # Consumer groups. Kafka and JetStream leave these to the operator and pay with slow controllers.
-GROUPS_MAX: Final = 1_000
+GROUPS_MAX: Final = 1_000  # without those that may sleep, which their owner limits
+GROUP_CHANGES_MAX: Final = 32_768  # recent changes whose group is remembered
 MEMBERS_MAX: Final = 100  # members of one group: assignment is recomputed as a whole in apply
 PARTITIONS_MAX: Final = 256  # a power of two, fixed for the life of a group
 PARTITIONS_DEFAULT: Final = 16

@@ -7,6 +7,7 @@ from collections.abc import Hashable, Iterator
 from typing import Generic, TypeVar
 
 from pubsub.limits import TOPIC_MATCHES_CACHED_MAX
+from pubsub.pattern_index import PatternIndex
 from pubsub.topics import Pattern
 
 R = TypeVar("R", bound=Hashable)
@@ -27,6 +28,7 @@ class ReaderIndex(Generic[R]):
 
     def __init__(self) -> None:
         self._by_pattern: dict[Pattern, _Readers[R]] = {}
+        self._patterns: PatternIndex[_Readers[R]] = PatternIndex()
         self._by_topic: dict[str, list[_Readers[R]]] = {}  # cache for recently seen topics
 
     def add(self, reader: R, pattern: Pattern, key_prefix: str = "") -> None:
@@ -34,6 +36,7 @@ class ReaderIndex(Generic[R]):
         readers = self._by_pattern.get(pattern)
         if readers is None:
             readers = self._by_pattern[pattern] = _Readers()
+            self._patterns.add(pattern.text, readers)
             self._by_topic.clear()
         readers.by_prefix.setdefault(key_prefix, {})[reader] = None
         readers.lengths = _lengths(readers)
@@ -48,6 +51,7 @@ class ReaderIndex(Generic[R]):
             readers.lengths = _lengths(readers)
         if not readers.by_prefix:
             del self._by_pattern[pattern]
+            self._patterns.discard(pattern.text, readers)
             self._by_topic.clear()
 
     def readers_for(self, topic: str, key: str | None) -> Iterator[R]:
@@ -63,8 +67,7 @@ class ReaderIndex(Generic[R]):
     def _match(self, topic: str) -> list[_Readers[R]]:
         if len(self._by_topic) >= TOPIC_MATCHES_CACHED_MAX:
             self._by_topic.clear()
-        found = [each for pattern, each in self._by_pattern.items() if pattern.matches(topic)]
-        self._by_topic[topic] = found
+        found = self._by_topic[topic] = self._patterns.matching(topic)
         return found
 
 

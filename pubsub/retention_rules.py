@@ -195,7 +195,7 @@ def trimmed_to(connection: apsw.Connection) -> int:
 
 def protected_groups(connection: apsw.Connection) -> list[ProtectedGroup]:
     """Return the groups that retention waits for, slowest first."""
-    found = protected_floors(connection)
+    found = protected_floors(connection, awake_only=True)
     return sorted(ProtectedGroup(floor, name, pattern) for name, pattern, floor in found)
 
 

@@ -21,7 +21,7 @@ FUNCTION_LINES_MAX = 70
 IO_MODULES = {
     "hooks": "callables ports registry system_ports",
     "hooks/conditions": "evaluator worker_main",
-    "hooks/control": "backtest waiters waiting",
+    "hooks/control": "backtest explain waiters waiting",
     "hooks/execution": "attempts checkpoints file_watch filters generation lanes registration"
     " runner runtime service session",
     "hooks/handlers": "cancellation command file_runner file_updater host host_main host_process"

@@ -144,7 +144,7 @@ def needs_for_checkpoint(name: str, revisions: list[Any], connection: apsw.Conne
 
 def needs_for_handler(handler: str, connection: apsw.Connection) -> Needs:
     """Yield the needs for reading the contents of all groups of a handler."""
-    for name in handler_groups.by_handler(connection).get(handler, ()):
+    for name in handler_groups.of_handler(connection, handler):
         yield from needs_for_contents(name, connection)
 
 

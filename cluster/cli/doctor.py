@@ -16,7 +16,12 @@ import typer
 from cluster.cli.members import PROBE_TIMEOUT_S, probe_all, request_all
 from cluster.cli.output import Output
 from cluster.cli.session import Cli, client_command
-from cluster.diagnosis import cluster_findings, find_lost_quorum, handler_findings
+from cluster.diagnosis import (
+    cluster_findings,
+    find_lost_quorum,
+    handler_findings,
+    handler_list_arguments,
+)
 from cluster.errors import TremulaError, UnknownRequest
 from cluster.findings import Finding
 from cluster.node.installation import conflicts
@@ -79,8 +84,8 @@ async def check_handlers(cli: Cli) -> list[Finding]:
     """Check the handlers, as reported by the first node that responds."""
     try:
         async with cli.client(timeout_s=min(PROBE_TIMEOUT_S, cli.timeout_s)) as client:
-            rows = await client.hooks.list()
             settings = await client.hooks.settings()
+            rows = await client.request("hooks.list", handler_list_arguments(settings))
     except TremulaError:
         return []  # the node is too old or unreachable, which the `node` check reports
     return list(handler_findings(rows, settings))

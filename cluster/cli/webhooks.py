@@ -126,6 +126,11 @@ async def _show(cli: Cli, webhook: Webhook) -> None:
         ("created", show_time(found["created_ms"])),
         ("by", found["actor"]),
     ]
+    if found.get("abandoned"):
+        details.append(("retention", "does not wait for it until it is enabled"))
+    if gap := found.get("gap"):
+        lost = f"events deleted in revisions {gap['from_revision']} to {gap['to_revision']}"
+        details.append(("gap", lost))
     cli.out.show(found, lambda: cli.out.print_fields(details))
 
 

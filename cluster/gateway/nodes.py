@@ -19,7 +19,12 @@ from cluster.client.asyncio import AsyncioClient
 from cluster.client.lifetime import Lifetime
 from cluster.client.portal import Host, Portal, own_thread
 from cluster.config.address import Address, parse_address
-from cluster.diagnosis import cluster_findings, find_lost_quorum, handler_findings
+from cluster.diagnosis import (
+    cluster_findings,
+    find_lost_quorum,
+    handler_findings,
+    handler_list_arguments,
+)
 from cluster.errors import Rejected, TremulaError
 from cluster.findings import Finding
 from cluster.gateway.call import Call, json_response
@@ -208,10 +213,8 @@ def _row(endpoint: Endpoint, status: Any) -> dict[str, Any]:
 
 async def _handlers(call: Call) -> list[Finding]:
     try:
-        return list(
-            handler_findings(
-                await call.send_request("hooks.list"), await call.send_request("hooks.settings")
-            )
-        )
+        settings = await call.send_request("hooks.settings")
+        rows = await call.send_request("hooks.list", *handler_list_arguments(settings))
+        return list(handler_findings(rows, settings))
     except TremulaError:
         return []  # the findings about the nodes say why

@@ -31,7 +31,7 @@ class JobFindings:
         found: list[Finding] = []
         if not self._leads():
             return found
-        handlers = registrations.load(self._machine().connection).values()
+        handlers = registrations.load_resident(self._machine().connection).values()
         patterns: dict[str, list[str]] = {}
         for handler in handlers:
             queue = handler.policy.get("queue")

@@ -14,6 +14,7 @@ from cluster.machine.sessions import Sessions
 from hooks.replicated import capture
 from hooks.vetoes import state as veto_state
 from pubsub.apply import Apply, Run
+from pubsub.consumer_groups import sleeping
 from pubsub.rejection import Rejection
 from pubsub.wall_clock import correction_at
 
@@ -55,6 +56,8 @@ class Entry(Apply):
         self.quotas = quota_table.principals(connection)  # the principals that have one
         self.payer: str | None = None  # pays for the operations inside the current one,
         self.is_prepaid = False  # and has been charged for them
+        for pattern in sleeping.patterns(connection):
+            self.sleeper_patterns.add(pattern, pattern)
 
     @property
     def actor(self) -> str | None:

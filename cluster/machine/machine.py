@@ -46,12 +46,13 @@ from cluster.machine.sessions import NEW, OPERATORS_SHARE_SINCE, OWNED_SINCE, Se
 from cluster.requests import REQUESTS
 from cluster.vetoes import operations as veto_operations
 from hooks import routing
-from hooks.replicated import registrations, reports, settings
+from hooks.replicated import registrations, reports, settings, waking
 from hooks.replicated.reports import AUDITED_SINCE
 from hooks.schedules import file_state
 from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_rules
 from hooks.vetoes.rule import NO_REASON
+from hooks.webhooks import state as webhook_state
 from pubsub import history, log
 from pubsub.arguments import is_count, malformed
 from pubsub.events import (
@@ -238,6 +239,8 @@ class Machine:
                 self.revision + 1, index, apply.wall_ms, apply.packed_events, count
             )
             log.append(self.connection, batch)
+            if apply.sleeper_patterns:
+                waking.wake_for(apply, batch)
         self.applied_index = index
         self.applied_term = term
         self.revision = apply.revision
@@ -283,6 +286,7 @@ class Machine:
         apply.begin(index, steady_ms, elapsed_ms, self.revision)
         version = apply.version = items[0]
         if version > self.entry_version:
+            webhook_state.migrate(apply, self.entry_version)
             self.entry_version = version
             state.store_entry_version(self.connection, version)
         if kind == REGULAR:

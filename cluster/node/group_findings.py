@@ -16,7 +16,9 @@ from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
 from cluster.storage.backlogs import CountBacklog, OpenIndex, backlog_counter, group_backlog
 from hooks.configuration.definition import handler_of
+from hooks.webhooks import abandoned
 from pubsub import groups, retention
+from pubsub.consumer_groups import losses, sleeping
 
 STALLED_AFTER_S = 30
 """Warn if an event waits longer than this although the group has members."""
@@ -43,21 +45,29 @@ async def check_groups(
 def group_findings(
     open_index: OpenIndex, steady_ms: int, now_ms: int, connection: apsw.Connection
 ) -> list[Finding]:
-    """Check the groups that hold back retention, and the first `GROUPS_SHOWN_MAX` by name."""
+    """Check the groups that hold back retention or lost events, and the first awake ones."""
     patterns_by_group: dict[str, list[str]] = {}
     for pattern, group in retention.held_back(connection, steady_ms):
         patterns_by_group.setdefault(group, []).append(pattern)
     found: list[Finding] = []
+    names = sorted([*groups.patterns(connection), *sleeping.awake(connection)])
+    losers = losses.losers(connection, steady_ms - LOSS_REPORTED_MS, GROUPS_SHOWN_MAX)
     with backlog_counter(connection, open_index) as count_backlog:
-        for name in dict.fromkeys(
-            [*patterns_by_group, *groups.names(connection)[:GROUPS_SHOWN_MAX]]
-        ):
+        for name in dict.fromkeys([*patterns_by_group, *names[:GROUPS_SHOWN_MAX], *losers]):
             described = groups.describe(connection, name, slowest_only=True)
             if described is not None:
                 found += _group_findings(
                     connection, described, patterns_by_group.get(name, []), count_backlog, now_ms
                 )
                 found += _lost_event_findings(described, steady_ms)
+    if gaps := abandoned.with_gaps(connection):
+        more = f" and {len(gaps) - 1} more" if len(gaps) > 1 else ""
+        text = (
+            f"retention has deleted events of long-disabled webhooks: {handler_of(gaps[0])}{more}"
+        )
+        found.append(
+            Finding("groups", "warning", text, "Enable or delete them: cluster webhook list")
+        )
     return found
 
 
@@ -78,7 +88,8 @@ def _group_findings(
     now_ms: int,
 ) -> Iterator[Finding]:
     is_paused = group["paused"] or group["held"]
-    if not retained_patterns and (is_paused or not group["members"]):
+    is_attended = group["members"] or sleeping.status(connection, group["name"]) is not None
+    if not retained_patterns and (is_paused or not is_attended):
         return  # paused on purpose, or its members may return
     waiting = group_backlog(count_backlog, group)
     age = age_s(connection, waiting.oldest, now_ms)

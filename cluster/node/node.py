@@ -380,7 +380,13 @@ class Node:
         of_jobs = JobFindings(lambda: self.machine, lambda: clocks.stamps() is not None)
         of_tokens = TokenFindings(lambda: self.machine, clocks.stamps)
         self.checks += [clocks.findings, of_groups, of_jobs, of_tokens]
-        return LeaderTimers(lambda: self.machine, clocks, self.client, self._log_lost_events)
+        return LeaderTimers(
+            lambda: self.machine,
+            clocks,
+            self.client,
+            self._log_lost_events,
+            self.config.limits.hooks,
+        )
 
     def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:
         raft = self.config.raft

@@ -21,8 +21,10 @@ from cluster.machine.machine import Machine
 from cluster.node.clocks import Clocks
 from cluster.node.local_client import LocalClient
 from cluster.schedules.slot_refresh import SlotRefresh
+from hooks.limits import DEFAULT_LIMITS, HookLimits
 from hooks.schedules import firing
 from hooks.schedules import state as schedule_state
+from hooks.webhooks import abandoned
 from pubsub import retention
 from pubsub.consumer_groups import competing, membership, purging, replays
 from pubsub.jobs import changes
@@ -32,6 +34,8 @@ from pubsub.publishing import delayed, message_ids, replies
 POLL_INTERVAL_S: Final = 0.05  # unless something is known to be due sooner
 POLL_INTERVAL_MIN_S: Final = 0.01  # batches timers that expire close together
 PAUSE_MIN_S: Final = 0.001  # between two rounds of overdue work
+RETENTION_PAUSE_FACTOR: Final = 100  # so that checks in vain take a hundredth of the time
+ABANDON_INTERVAL_MS: Final = 5_000
 SLICE: Final = 500  # keys or events: about 3 ms on each node
 
 
@@ -77,6 +81,7 @@ class LeaderTimers:
         clocks: Clocks,
         client: LocalClient,
         report_lost: Callable[[list[str]], None] = lambda groups: None,
+        limits: HookLimits = DEFAULT_LIMITS,
     ) -> None:
         """`report_lost` is called with the groups that lost unread events to the log's size cap."""
         self._machine = machine
@@ -85,6 +90,9 @@ class LeaderTimers:
         self._report_lost = report_lost
         self._lost: list[str] = []
         self._slots = SlotRefresh()
+        self._disabled_retention_ms = limits.disabled_retention_ms
+        self._abandon_due_ms = 0  # on the steady clock
+        self._retention_due = 0.0  # on trio's clock
 
     async def run(self) -> None:
         """Propose due operations until cancelled."""
@@ -146,9 +154,26 @@ class LeaderTimers:
             due.append(("kv.expire_leases", [elapsed_ms, 1]))  # any entry records the clock
         for replay_id in replays.due(connection, elapsed_ms):
             due.append(("replay.step", [replay_id, REPLAY_STEP_EVENTS_MAX]))
-        if retention.is_due(connection, steady_ms, revision):
-            due.append(("retention.trim", [RETENTION_SLICE_BATCHES_MAX]))
+        if (disabled_ms := self._abandons_since(steady_ms)) is not None:
+            due.append(("webhook.abandon", [disabled_ms]))
+        if (began := trio.current_time()) >= self._retention_due:
+            if retention.is_due(connection, steady_ms, revision):
+                due.append(("retention.trim", [RETENTION_SLICE_BATCHES_MAX]))
+            else:  # with thousands of groups, finding the one that holds it back takes a while
+                took_s = trio.current_time() - began
+                self._retention_due = began + min(took_s * RETENTION_PAUSE_FACTOR, 1.0)
         return due
+
+    def _abandons_since(self, steady_ms: int) -> int | None:
+        """Return the argument of `webhook.abandon` if that is due."""
+        machine, limit_ms = self._machine(), self._disabled_retention_ms
+        if steady_ms < self._abandon_due_ms or machine.entry_version < abandoned.SINCE:
+            return None
+        wall_ms = max(0, machine.to_wall_ms(steady_ms) - limit_ms)
+        if abandoned.overdue(machine.connection, wall_ms):
+            return wall_ms
+        self._abandon_due_ms = steady_ms + min(limit_ms, ABANDON_INTERVAL_MS)
+        return None
 
     def _idle_s(self) -> float:
         """Return the time until the next poll, which is shorter if something is known to be due."""

@@ -103,8 +103,8 @@ def hook_trigger(
     BOUNDED,
     redact="[handler]",
 )
-def hooks_list() -> list[t.Handler]:
-    """List the handlers."""
+def hooks_list(omit_quiet: bool | None = None) -> list[t.Handler]:
+    """List the handlers. `omit_quiet` omits the on-demand webhooks without dead letters."""
 
 
 @Request(

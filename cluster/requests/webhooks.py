@@ -13,6 +13,7 @@ from cluster.requests.row import (
     MUTATION,
     PAGE,
     READ,
+    SEARCH,
     Request,
 )
 
@@ -84,7 +85,7 @@ def webhook_delete(webhook: str) -> Done:
 
 
 @Request(
-    "webhook.list", PAGE, "cluster.webhooks.queries:list_", "observe", BOUNDED, redact="[webhook]"
+    "webhook.list", SEARCH, "cluster.webhooks.queries:list_", "observe", BOUNDED, redact="[webhook]"
 )
 def webhook_list() -> list[t.Webhook]:
     """List the webhooks."""
@@ -219,3 +220,8 @@ def webhook_rekey(
 )
 def webhook_verified(webhook: str, version: Count) -> bool:
     """Record that the receiver has proved that it knows the secret."""
+
+
+@Request("webhook.abandon", INTERNAL, "hooks.webhooks.abandoned:abandon", "", BOUNDED, since=10)
+def webhook_abandon(wall_ms: Count) -> int:
+    """Stop retention from waiting for some webhooks that have been disabled since a time."""

@@ -116,8 +116,8 @@ def list_groups(
 ) -> object:
     """`group.list`: a page of the groups, by name. Reading and encoding a thousand groups takes
     longer than a heartbeat, so both happen in a thread."""
-    names = [name for name in groups.names(connection) if name > (after or "")]
-    described = [groups.describe(connection, name) for name in names[: page_size(limit)]]
+    names = groups.names(connection, after or "", page_size(limit))
+    described = [groups.describe(connection, name) for name in names]
     return EncodedList(map(encode, with_lag(connection, context.node.open_index, described)))
 
 

@@ -19,7 +19,7 @@ from pubsub import groups, retention
 from pubsub.consumer_groups import dead_letters, replays
 from pubsub.jobs import listing
 from pubsub.jobs import queues as job_queues
-from pubsub.limits import READ_ROWS_MAX
+from pubsub.limits import GROUPS_MAX, READ_ROWS_MAX
 from pubsub.publishing import delayed
 from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean
@@ -37,7 +37,7 @@ def delayed_events(context: ReadContext, after_id: int | None, limit: int | None
 
 def unknown_group_error(connection: apsw.Connection, name: str) -> Rejected:
     """Return the error for a request about a group that does not exist."""
-    hint = did_you_mean(name, groups.names(connection))
+    hint = did_you_mean(name, groups.names(connection, limit=GROUPS_MAX))
     return Rejected("unknown_group", f'there is no consumer group "{name}"{hint}')
 
 

@@ -146,7 +146,7 @@ async def enable(node: Node, principal: str, webhook: str, start: object) -> dic
         if problem := await _challenge(node, known):
             raise Rejected("webhook_unverified", problem)
         if start is not None:  # verifying enables it, and `hook.enable` would then not seek
-            groups = handler_groups.by_handler(node.machine.connection).get(webhook, [])
+            groups = handler_groups.of_handler(node.machine.connection, webhook)
             steps += [("group.seek", [group, start]) for group in groups]
         steps.append(("webhook.verified", [webhook, known.version]))
     steps.append(("hook.enable", [webhook, start]))

@@ -10,7 +10,7 @@ from cluster.errors import Rejected
 from cluster.server.context import ReadContext
 from hooks.configuration.definition import group_name
 from hooks.replicated import registrations
-from hooks.webhooks import attempt_log
+from hooks.webhooks import abandoned, attempt_log
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import StoredWebhook
 from pubsub.consumer_groups.group_tables import load_group
@@ -18,9 +18,8 @@ from pubsub.consumer_groups.group_tables import load_group
 DELIVERIES_PAGE_MAX: Final = 100
 
 
-def list_(context: ReadContext) -> list[dict[str, Any]]:
+def list_(context: ReadContext, connection: apsw.Connection) -> list[dict[str, Any]]:
     """Handle `webhook.list`: return the details of each webhook, ordered by id."""
-    connection = context.machine.connection
     now_ms = context.machine.wall_ms
     return [
         webhook_details(connection, webhook, now_ms) for webhook in webhook_state.load(connection)
@@ -77,6 +76,7 @@ def webhook_details(
         "is_verified": webhook.is_verified,
         "enabled": registration is not None and bool(registration.enabled),
         "disabled_reason": None if registration is None else registration.disabled_reason,
+        **abandoned.describe(connection, webhook.id),
         "dead_letters": 0 if group is None else group.dead_held,
         "last": last[0] if last else None,
         "created_ms": webhook.created_ms,

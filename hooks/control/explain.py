@@ -4,6 +4,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+import trio
+
 from hooks.configuration.definition import HandlerDefinition
 from hooks.control.group_state import (
     FAILED,
@@ -18,7 +20,7 @@ from hooks.control.group_state import (
 from hooks.control.in_flight import in_flight_state
 from hooks.control.known_handlers import (
     KnownHandler,
-    known_handlers,
+    KnownHandlers,
     publish_topics,
     unknown_handler,
 )
@@ -81,20 +83,26 @@ async def explain(
         return Rejection(
             "malformed", f'unknown option "{unknown[0]}"; expected one of {", ".join(OPTIONS)}'
         )
-    handlers = known_handlers(service)
+    handlers = KnownHandlers(service)
     only = options.get("handler")
     if only is not None and (not isinstance(only, str) or only not in handlers):
         return unknown_handler(str(only), handlers)
     revision = options.get("revision")
     if (revision is None) == (options.get("topic") is None):
         return Rejection("malformed", "explain needs either a revision or a topic")
-    chosen = [handler for name, handler in handlers.items() if only in (None, name)]
+    chosen: list[KnownHandler] = []
+    for handler in KnownHandlers(service, with_code=False).each([only] if only else handlers):
+        chosen.append(handler)
+        await trio.lowlevel.checkpoint()
+    rows: list[Row] = []
     if revision is None:
         delivery = synthetic_delivery(service, options)
         if isinstance(delivery, Rejection):
             return delivery
         given = {name for name in ("payload", "key") if options.get(name) is not None}
-        rows = [await synthetic_row(service, handler, delivery, given) for handler in chosen]
+        for handler in chosen:
+            rows.append(await synthetic_row(service, handler, delivery, given))
+            await trio.lowlevel.checkpoint()
     elif type(revision) is not int or not 1 <= revision <= INTEGER_MAX:
         return Rejection("malformed", "revision: expected a positive integer")
     else:
@@ -103,9 +111,9 @@ async def explain(
             return event
         delivery = resolve_delivery(service, event)
         changes = await _changes_since(chosen, revision, published)
-        rows = [
-            row for each in chosen for row in await _rows(service, handlers, each, event, changes)
-        ]
+        for handler in chosen:
+            rows += await _rows(service, handlers, handler, event, changes)
+            await trio.lowlevel.checkpoint()
     return {
         "node": service.port.node,
         "applied_revision": service.port.revision,
@@ -221,12 +229,11 @@ async def _in_flight(
     group: str,
     delivery: Delivery,
 ) -> InFlight | None:
-    for work in service.works:
-        definition = work.definition
-        if definition.name == handler.name and definition.group_of(service.port.node) == group:
-            awaited = await _pending_predecessor(service, handlers, definition, delivery)
-            return in_flight_state(work, delivery, service.port.monotonic_ms(), awaited)
-    return None
+    lane = service.lane_of(handler.name)
+    if lane is None or lane.definition.group_of(service.port.node) != group:
+        return None
+    awaited = await _pending_predecessor(service, handlers, lane.definition, delivery)
+    return in_flight_state(lane.work, delivery, service.port.monotonic_ms(), awaited)
 
 
 async def _pending_predecessor(

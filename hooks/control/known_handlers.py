@@ -5,16 +5,19 @@ from an older release or its node has only just started. A node then uses its ow
 for another node's handler, only what the consumer group reveals.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 from hooks.configuration.definition import NODE_SEPARATOR, HandlerDefinition, HandlerType
 from hooks.configuration.terms import Scope
 from hooks.delivery import Delivery
 from hooks.execution.service import HookService
+from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups, registrations, settings
 from hooks.replicated.registrations import Registration
+from hooks.webhooks import state as webhook_state
 from pubsub import groups
 from pubsub.jobs.options import QUEUE_PREFIX
 from pubsub.rejection import Rejection
@@ -39,6 +42,11 @@ class KnownHandler:
         return self.local is None or self.local.enabled
 
     @property
+    def is_on_demand(self) -> bool:
+        """Whether it is a webhook that has members only while it has events."""
+        return self.registration is not None and self.registration.is_on_demand
+
+    @property
     def is_removed(self) -> bool:
         """Whether no node has its code any more."""
         return self.registration is not None and bool(self.registration.removed)
@@ -55,35 +63,64 @@ class KnownHandler:
         return [group for group in self.groups if handler_groups.matches_scope(group, scope)]
 
 
-def known_handlers(service: HookService) -> dict[str, KnownHandler]:
-    """Return every handler that this node defines or that any node has registered, by name."""
-    connection = service.port.connection
-    registered = registrations.load(connection)
-    local = {handler.name: handler for handler in service.handlers}
-    groups_by_handler = handler_groups.by_handler(connection)
-    return {
-        name: KnownHandler(
+class KnownHandlers(Mapping[str, KnownHandler]):
+    """Every handler that this node defines or that any node has registered, by name.
+
+    Each is read from the state when it is looked up, because there may be thousands.
+    """
+
+    def __init__(self, service: HookService, *, with_code: bool = True) -> None:
+        """Without `with_code`, an on-demand webhook has only its policy, which is much faster."""
+        self._service = service
+        self._with_code = with_code
+        self._local = {handler.name: handler for handler in service.handlers}
+
+    def __getitem__(self, name: str) -> KnownHandler:
+        service, connection = self._service, self._service.port.connection
+        registration = registrations.load(connection, [name]).get(name)
+        local, own_groups = self._local.get(name), handler_groups.of_handler(connection, name)
+        if registration is None and local is None and not own_groups:
+            raise KeyError(name)
+        is_stored = local is None and registration is not None and registration.is_on_demand
+        if is_stored and self._with_code and (webhook := webhook_state.find(connection, name)):
+            local = service.webhooks.handler_of(webhook)
+        definition = _active_definition(service, name, registration, local, own_groups)
+        if is_stored and not self._with_code and service.webhooks.may_run(name):
+            local = definition
+        return KnownHandler(
             name=name,
-            definition=_active_definition(
-                service, name, registered.get(name), local.get(name), groups_by_handler
-            ),
-            local=local.get(name),
-            registration=registered.get(name),
-            groups=tuple(groups_by_handler.get(name, ())),
+            definition=definition,
+            local=local,
+            registration=registration,
+            groups=tuple(own_groups),
         )
-        for name in sorted({*registered, *local, *groups_by_handler})
-    }
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(sorted({*self.resident(), *webhook_state.ids(self._service.port.connection)}))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def resident(self) -> set[str]:
+        """Return the names without those of on-demand webhooks."""
+        connection = self._service.port.connection
+        registered = registrations.resident_names(connection)
+        return {*registered, *self._local, *handler_groups.by_handler(connection)}
+
+    def each(self, names: Iterable[str]) -> Iterator[KnownHandler]:
+        """Yield those of the named handlers that still exist when their turn comes."""
+        return filter(None, map(self.get, names))
 
 
 def find_handler(service: HookService, name: str) -> KnownHandler | Rejection:
     """Return the named handler, or a rejection that suggests the closest name."""
-    handlers = known_handlers(service)
+    handlers = KnownHandlers(service)
     return handlers.get(name) or unknown_handler(name, handlers)
 
 
 def unknown_handler(name: str, names: Iterable[str]) -> Rejection:
     """Return the rejection for an unknown handler name."""
-    detail = f'there is no handler "{name}"{did_you_mean(name, names)}'
+    detail = f'there is no handler "{name}"{did_you_mean(name, islice(names, HOOKS_MAX))}'
     return Rejection("unknown_handler", detail)
 
 
@@ -102,7 +139,7 @@ def _active_definition(
     name: str,
     registration: Registration | None,
     local: HandlerDefinition | None,
-    groups_by_handler: dict[str, list[str]],
+    own_groups: list[str],
 ) -> HandlerDefinition:
     if registration is not None:
         policy: dict[str, Any] = {**registration.policy, "name": name}
@@ -112,7 +149,6 @@ def _active_definition(
             pass  # registered by a newer release, so use the fallbacks below
     if local is not None:
         return local
-    own_groups = groups_by_handler.get(name, [])
     described = groups.describe(service.port.connection, own_groups[0]) if own_groups else None
     return HandlerDefinition(
         name=name,

@@ -5,7 +5,7 @@ group instead.
 """
 
 from bisect import bisect_left
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from hooks.execution.attempt import Failed, FailureKind, Outcome
@@ -60,9 +60,16 @@ class HandlerMetrics:
         else:
             self.failures += 1
 
+    def add(self, other: "HandlerMetrics") -> None:
+        """Add the counts of another handler."""
+        for each in fields(self):
+            if each.name != "durations":
+                setattr(self, each.name, getattr(self, each.name) + getattr(other, each.name))
+        self.durations = [a + b for a, b in zip(self.durations, other.durations, strict=True)]
+
     def snapshot(self) -> dict[str, Any]:
         """Return the counters as plain values, with durations as [bound in ms or None, count]."""
-        plain = asdict(self)
+        plain = {each.name: getattr(self, each.name) for each in fields(self)}
         bounds = (*DURATION_BUCKETS_MS, None)
         plain["durations"] = [
             [bound, count] for bound, count in zip(bounds, self.durations, strict=True)

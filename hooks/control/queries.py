@@ -5,13 +5,14 @@ letters) comes from the replicated state. Data that only this node has (its code
 is marked as local. Results are plain values.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from hooks.configuration.definition import handler_of
 from hooks.control.known_handlers import (
     KnownHandler,
+    KnownHandlers,
     find_handler,
-    known_handlers,
     unknown_handler,
 )
 from hooks.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
@@ -19,6 +20,7 @@ from hooks.execution.service import HookService
 from hooks.replicated import registrations, settings
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
 from pubsub import groups, history
+from pubsub.consumer_groups import sleeping
 from pubsub.rejection import Rejection
 from pubsub.topics import is_reserved
 
@@ -27,15 +29,25 @@ Lags = Mapping[str, int]
 """The backlog of each group. The caller counts it in a thread, because that can take long."""
 
 
-def group_names(service: HookService, name: str | None) -> list[str]:
-    """Return the groups of one handler, or of all, whose `Lags` the queries need."""
-    chosen = (each for each in known_handlers(service).values() if name in (None, each.name))
-    return [group for handler in chosen for group in handler.groups_in_use]
+def resident_groups(service: HookService) -> Iterator[list[str]]:
+    """Yield the groups of each resident handler. The queries need their `Lags`."""
+    handlers = KnownHandlers(service)
+    return (each.groups_in_use for each in handlers.each(sorted(handlers.resident())))
 
 
-def list_handlers(service: HookService, lags: Lags) -> Iterator[dict[str, Any]]:
-    """Yield one row per handler that this node defines or that any node has registered."""
-    return (_row(service, handler, lags) for handler in known_handlers(service).values())
+def list_handlers(
+    service: HookService, lags: Lags, *, omit_quiet: bool = False
+) -> Iterator[dict[str, Any]]:
+    """Yield one row per handler that this node defines or that any node has registered.
+
+    `omit_quiet` omits the on-demand webhooks that have no dead letters.
+    """
+    handlers = KnownHandlers(service, with_code=False)
+    names: Iterable[str] = handlers
+    if omit_quiet:
+        failed = map(handler_of, sleeping.with_dead_letters(service.port.connection))
+        names = sorted({*handlers.resident(), *filter(None, failed)})
+    return (_row(service, handler, lags) for handler in handlers.each(names))
 
 
 def handler_info(service: HookService, name: str, lags: Lags) -> dict[str, Any] | Rejection:
@@ -71,7 +83,7 @@ def handler_info(service: HookService, name: str, lags: Lags) -> dict[str, Any] 
         "member_names": sorted(members),
         "dead_letters": dead_letters[:DEAD_LETTERS_LISTED_MAX],  # as in earlier releases
         "letters": dead_letters[:DEAD_LETTERS_LISTED_MAX],
-        "node_metrics": _node_metrics(service, name),
+        "node_metrics": _node_metrics(service, handler),
     }
 
 
@@ -79,10 +91,10 @@ def handler_metrics(
     service: HookService, name: str | None, lags: Lags
 ) -> Iterator[dict[str, Any]] | Rejection:
     """Return the cluster-wide and local counters of one handler, or of all."""
-    handlers = known_handlers(service)
+    handlers = KnownHandlers(service, with_code=False)
     if name is not None and name not in handlers:
         return unknown_handler(name, handlers)
-    chosen = handlers.values() if name is None else [handlers[name]]
+    chosen = handlers.each(handlers if name is None else [name])
     return (_metrics_row(service, each, lags) for each in chosen)
 
 
@@ -92,7 +104,7 @@ def _metrics_row(service: HookService, handler: KnownHandler, lags: Lags) -> dic
         "handler", "queue", "completed", "dead_letters", "dead_letters_held", "lag", "members",
     )  # fmt: skip
     cluster = {counter: row[counter] for counter in counters}
-    return {**cluster, "node": service.port.node, "local": _node_metrics(service, handler.name)}
+    return {**cluster, "node": service.port.node, "local": _node_metrics(service, handler)}
 
 
 def handler_history(
@@ -114,6 +126,7 @@ def cluster_settings(service: HookService) -> dict[str, Any]:
         **settings.load(connection),
         "differing": [item._asdict() for item in settings.differing(connection)],
         "load_problems": [item._asdict() for item in registrations.load_problems(connection)],
+        "webhooks_on_demand": sleeping.count(connection),
     }
 
 
@@ -176,6 +189,7 @@ def _row(service: HookService, handler: KnownHandler, lags: Lags) -> dict[str, A
         "disabled_reason": None if registration is None else registration.disabled_reason,
         "registered": registration is not None,
         "removed": handler.is_removed,
+        "on_demand": handler.is_on_demand,
         "members": sum(len(group["members"]) for group in described),
         "nodes": sorted(nodes),  # as in earlier releases
         "node_names": sorted(nodes),
@@ -216,9 +230,8 @@ def _problems(
         found |= {
             f"{', '.join(nodes)}: {problem}": None for problem, nodes in nodes_by_problem.items()
         }
-    problem = service.problems.get(handler.name) or next(
-        (lane.problem for lane in service.lanes if lane.name == handler.name), None
-    )
+    lane = service.lane_of(handler.name)
+    problem = service.problems.get(handler.name) or (lane.problem if lane else None)
     if problem is not None and not any(problem in text for text in found):
         found[problem] = None
     local = handler.local
@@ -229,8 +242,8 @@ def _problems(
     return list(found)
 
 
-def _node_metrics(service: HookService, name: str) -> dict[str, Any] | None:
-    running = service.running().get(name)
-    if running is None:
+def _node_metrics(service: HookService, handler: KnownHandler) -> dict[str, Any] | None:
+    name = handler.name
+    if service.lane_of(name) is None and not (handler.is_on_demand and handler.local):
         return None
-    return {**service.history.metrics_of(name).snapshot(), "in_flight": running}
+    return {**service.history.peek_metrics(name).snapshot(), "in_flight": service.running_of(name)}

@@ -46,9 +46,9 @@ class Attempts:
         runners: Mapping[HandlerType, Runner],
         limits: HookLimits,
         history: History,
-        on_end: Callable[[], None],
+        on_end: Callable[[str], None],
     ) -> None:
-        """`on_end` is called after each attempt, because another one may then be able to start."""
+        """`on_end` gets the handler's name after each attempt, as another one may then start."""
         self._port = port
         self._runners = runners
         self._limits = limits
@@ -175,7 +175,7 @@ class Attempts:
                 kind=outcome.kind.value,
                 error=outcome.error,
             )
-        self._on_end()
+        self._on_end(attempt.handler.name)
 
     def _drop_erased_values(self, items: Sequence[Item]) -> bool:
         """Read events again, and return whether one was erased since it was read."""

@@ -27,11 +27,11 @@ class Checkpoints:
         history: History,
         *,
         on_fenced: Callable[[], None],
-        on_response: Callable[[], None],
+        on_response: Callable[[str], None],
     ) -> None:
         """`on_fenced` must reread the assignments immediately.
 
-        `on_response` is called after each result, to make the service recheck its state.
+        `on_response` gets the handler's name after each result.
         """
         self._port = port
         self._member = member
@@ -40,21 +40,18 @@ class Checkpoints:
         self._on_fenced = on_fenced
         self._on_response = on_response
 
-    def send(self, lanes: Sequence[Lane], nursery: trio.Nursery, *, flush: bool) -> int | None:
-        """Send due checkpoints, or all with `flush`. Return when the next one is due."""
-        now_ms = self._port.monotonic_ms()
-        due: list[int] = []
-        for lane in lanes:
-            progress = lane.progress
-            checkpoint = progress.build(now_ms, flush=flush or lane.is_draining)
-            if checkpoint is not None:
-                nursery.start_soon(self._send, lane, checkpoint)
-            elif progress.in_flight is None:
-                if lane.is_draining:
-                    lane.is_flushed = progress.is_settled and not lane.work.running
-                if lane.work.partitions:
-                    due.append(progress.due_ms(now_ms))
-        return min(due, default=None)
+    def send(self, lane: Lane, nursery: trio.Nursery, now_ms: int, *, flush: bool) -> int | None:
+        """Send a checkpoint if it is due, or with `flush`. Return when the next one is due."""
+        progress = lane.progress
+        checkpoint = progress.build(now_ms, flush=flush or lane.is_draining)
+        if checkpoint is not None:
+            nursery.start_soon(self._send, lane, checkpoint)
+        elif progress.in_flight is None:
+            if lane.is_draining:
+                lane.is_flushed = progress.is_settled and not lane.work.running
+            if lane.work.partitions:
+                return progress.due_ms(now_ms)
+        return None
 
     async def _send(self, lane: Lane, checkpoint: Checkpoint) -> None:
         progress, work = lane.progress, lane.work
@@ -71,7 +68,7 @@ class Checkpoints:
             if is_repeated:
                 refused += self._find_rejected_effects(lane.placement.group, checkpoint)
             self._confirm(progress, checkpoint, refused)
-        self._on_response()
+        self._on_response(lane.name)
 
     def _find_rejected_effects(self, group: str, checkpoint: Checkpoint) -> list[tuple[int, str]]:
         """Find the effects that were rejected when a checkpoint's first response was lost.

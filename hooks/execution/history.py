@@ -15,6 +15,7 @@ from hooks.execution.attempt import Attempt, Failed, Outcome, Postponed, keep_ta
 from hooks.limits import HookLimits
 from pubsub.events import ERASED_TEXT
 
+IDLE_HANDLERS_MAX: Final = 200
 DONE: Final = "done"
 CANCELLED: Final = "cancelled"  # stopped because its partition or the session was lost
 POSTPONED: Final = "not_yet"  # the job was postponed
@@ -52,11 +53,20 @@ class History:
         self._past: dict[str, deque[PastAttempt]] = {}
         self._coalesced: dict[str, dict[int, int]] = {}  # handler -> revision -> newer revision
         self._metrics: dict[str, HandlerMetrics] = {}
+        self._idle: dict[str, None] = {}  # handlers without a lane, the most recent last
         self.erased_to = 0  # events up to this revision may have been erased since they were read
 
     def metrics_of(self, handler: str) -> HandlerMetrics:
         """Return a handler's counters since the node started."""
         return self._metrics.setdefault(handler, HandlerMetrics())
+
+    def peek_metrics(self, handler: str) -> HandlerMetrics:
+        """Like `metrics_of`, but store nothing for a handler that has never had a lane."""
+        return self._metrics.get(handler) or HandlerMetrics()
+
+    def counted(self) -> list[str]:
+        """Return the handlers that have counters."""
+        return list(self._metrics)
 
     def record(
         self, attempt: Attempt, outcome: Outcome | None, started_ms: int, duration_ms: int
@@ -121,6 +131,20 @@ class History:
             for index, each in enumerate(list(past)):
                 if each.output or each.error not in (None, ERASED_TEXT):
                     past[index] = replace(each, error=each.error and ERASED_TEXT, output="")
+
+    def note_idle(self, handler: str) -> None:
+        """Note that a handler has no lane now. Only the most recent such ones keep attempts."""
+        self._idle.pop(handler, None)
+        self._idle[handler] = None
+        if len(self._idle) > IDLE_HANDLERS_MAX:
+            del self._idle[oldest := next(iter(self._idle))]
+            self._past.pop(oldest, None)
+            self._coalesced.pop(oldest, None)
+
+    def forget(self, handler: str) -> None:
+        """Drop the history of a handler that was deleted."""
+        for table in (self._past, self._coalesced, self._metrics):
+            table.pop(handler, None)
 
     def forget_all_but(self, handlers: set[str]) -> None:
         """Drop the history of handlers that this node no longer has."""

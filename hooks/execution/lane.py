@@ -42,6 +42,9 @@ class Lane:
         self.refusal: str | None = None  # why it could not join
         self.is_dropped = False  # being removed; another lane may replace it
         self.is_flushed = False  # while draining: everything is checkpointed
+        self.is_on_demand = False  # it exists only while its group has work (see `on_demand`)
+        self.is_stale = True  # its assignments must be read again
+        self.may_have_rivals = False  # leader scope: the group's members must be read again
         self.draining_since_ms = 0
         self.rivals_since_ms: int | None = None  # leader scope: when other members were first seen
 

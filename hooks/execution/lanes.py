@@ -1,6 +1,7 @@
 """Join and leave the consumer groups for the handlers of one hook service."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import trio
@@ -8,21 +9,26 @@ import trio
 from hooks.conditions.condition import load_warning
 from hooks.configuration.definition import HandlerDefinition
 from hooks.configuration.terms import Scope
+from hooks.execution.agenda import Agenda
 from hooks.execution.history import History
 from hooks.execution.lane import Lane, Membership
 from hooks.execution.partition import Item
 from hooks.execution.progress import Progress
+from hooks.execution.reader import EventReader
 from hooks.execution.roster import ActiveConfig, NodeInfo, Placement, members_to_evict, placement_of
 from hooks.execution.session import MemberSession
 from hooks.execution.work import DecideFilter, HandlerWork
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
+from pubsub.history import is_paused
 from pubsub.rejection import Rejection
 
 _OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webhook")
 """Refusals of a join whose handler was changed or deleted meanwhile. If the handler still exists,
 the lane joins again with the current definition."""
+_FLOOR_CHECKPOINTS_MAX: Final = 64
+"""With more lanes than this, each checkpoints less often while it has no events."""
 
 
 class Lanes:
@@ -36,6 +42,7 @@ class Lanes:
         problems: Mapping[str, str],
         limits: HookLimits,
         history: History,
+        reader: EventReader,
         on_change: Callable[[], None],
         decide_filter: DecideFilter,
     ) -> None:
@@ -43,8 +50,9 @@ class Lanes:
 
         `on_change` is called when the partitions that a lane may work on can have changed.
         """
-        self.all: list[Lane] = []  # in the order in which handlers start for an event
-        self.works: list[HandlerWork] = []
+        self.by_name: dict[str, Lane] = {}
+        self.resident: dict[str, Lane] = {}  # those that are not on demand
+        self.agenda = Agenda()
         self.may_join = False  # set once the cluster's registrations are known
         self.is_retired = False  # another service is replacing this one, so join no more groups
         self._port = port
@@ -53,6 +61,7 @@ class Lanes:
         self._problems = problems
         self._limits = limits
         self._history = history
+        self._reader = reader
         self._on_change = on_change
         self._decide_filter = decide_filter
         self._is_leader = False
@@ -61,8 +70,9 @@ class Lanes:
     def apply_placements(self, active: ActiveConfig, node_info: NodeInfo) -> None:
         """Create, update and drop lanes to match the cluster's registrations."""
         self._is_leader = node_info.is_leader
-        self.all = [lane for lane in self.all if not lane.is_gone]
-        lanes = {lane.name: lane for lane in self.all}
+        for gone in [lane for lane in self.resident.values() if lane.is_gone]:
+            self.close(gone)
+        lanes = dict(self.resident)
         for handler in self.handlers:
             placement = placement_of(handler, active, node_info)
             if problem := self._problems.get(handler.name):
@@ -72,80 +82,137 @@ class Lanes:
                     is_member=False,
                     problem=problem,
                 )
-            lane = lanes.get(handler.name)
-            if lane is None:
-                self.all.append(self._open(placement))
-            elif placement.is_compatible_with(lane.placement):
-                self._update(lane, placement)
-            else:  # its in-flight events belong to the old group; a new lane opens once it has left
-                lane.is_dropped = True
-        for name in lanes.keys() - {handler.name for handler in self.handlers}:
-            lanes[name].is_dropped = True
-        self._sort()
+            if (lane := lanes.pop(handler.name, None)) is not None:
+                self.place(lane, placement)
+            elif (lane := self.by_name.get(handler.name)) is not None:
+                self.drop(lane)  # it has run on demand so far
+            else:
+                self.open(placement)
+        for lane in lanes.values():
+            self.drop(lane)
+
+    def place(self, lane: Lane, placement: Placement | None) -> None:
+        """Give a lane a new placement, or drop it if it cannot continue with that."""
+        if placement is not None and placement.is_compatible_with(lane.placement):
+            self._update(lane, placement)
+        else:  # its in-flight events belong to the old group; a new lane opens once it has left
+            self.drop(lane)
+
+    @property
+    def all(self) -> list[Lane]:
+        """All lanes, in the order in which handlers start for an event."""
+        return self.in_order(self.by_name.values())
+
+    @staticmethod
+    def in_order(lanes: Iterable[Lane]) -> list[Lane]:
+        """Sort lanes into the order in which their handlers start for an event."""
+        return sorted(lanes, key=lambda lane: (lane.definition.priority, lane.name))
+
+    def mark_stale(self, lanes: Iterable[Lane]) -> None:
+        """Make lanes read their assignments again."""
+        for lane in lanes:
+            lane.is_stale = True
+            self.agenda.add(lane)
+
+    def refresh(self, lane: Lane) -> list[Item]:
+        """Apply a lane's assignments. Return the events whose attempts must be stopped."""
+        lane.is_stale = False
+        connection, group = self._port.connection, lane.placement.group
+        owned = groups.assignments(connection, self._session.member, group)
+        if owned and is_paused(connection):
+            owned = [each._replace(paused=True) for each in owned]
+        lanes_per_checkpoint = 1 + (len(self.by_name) - 1) // _FLOOR_CHECKPOINTS_MAX
+        lane.progress.floor_interval_ms = self._limits.floor_checkpoint_ms * lanes_per_checkpoint
+        return lane.work.assign(lane.owned(owned), partial(groups.completions, connection, group))
 
     def has_departed_lane(self) -> bool:
         """Return whether a dropped lane has left its group, so that a new one can replace it."""
-        return any(lane.is_gone for lane in self.all)
+        return any(lane.is_gone for lane in self.resident.values())
 
     def lose(self, groups: Sequence[str]) -> list[Item]:
         """Handle lost membership in `groups`. Return the events whose attempts must be stopped."""
         stopped: list[Item] = []
-        for lane in self.all:
-            if lane.placement.group not in groups:
+        lost = set(groups)
+        for lane in self.by_name.values():
+            if lane.placement.group not in lost:
                 continue
+            self._changed(lane)
             stopped += lane.work.lose_all()
             lane.refusal = None
+            lane.is_dropped |= lane.is_on_demand  # another node may have taken its place
             if lane.membership in (Membership.MEMBER, Membership.DRAINING):
                 lane.membership = Membership.OUT
         return stopped
 
     def reconcile(
-        self,
-        nursery: trio.Nursery,
-        stop: Callable[[Iterable[Item]], None],
-        *,
-        has_polled: bool,
+        self, lane: Lane, nursery: trio.Nursery, stop: Callable[[Iterable[Item]], None]
     ) -> int | None:
-        """Start each due join or leave in its own task. Return when to call again.
-
-        `has_polled` means that the cluster state may have changed since the last call.
-        """
+        """Start a lane's join or leave in its own task if it is due. Return when to call again."""
         if not self.may_join:
             return None
-        now_ms = self._port.monotonic_ms()
-        due: list[int | None] = []
         for definition in self._to_redefine:
             nursery.start_soon(self._define, definition)
         self._to_redefine.clear()
-        for lane in self.all:
-            match lane.membership:
-                case Membership.OUT:
-                    if lane.is_wanted and lane.refusal is None and not self.is_retired:
-                        lane.membership = Membership.JOINING
-                        nursery.start_soon(self._join, lane)
-                case Membership.MEMBER:
-                    if not lane.is_wanted:
-                        lane.drain(now_ms)
-                        self._on_change()
-                    elif lane.definition.scope is Scope.LEADER and (
-                        has_polled or lane.rivals_since_ms is not None
-                    ):
-                        due.append(self._evict_rivals(lane, now_ms, nursery))
-                case Membership.DRAINING:
-                    due.append(self._drain(lane, now_ms, nursery, stop))
-                case _:
-                    pass  # waiting for the response
-        return min((ms for ms in due if ms is not None), default=None)
+        match lane.membership:
+            case Membership.OUT:
+                if lane.is_wanted and lane.refusal is None and not self.is_retired:
+                    lane.membership = Membership.JOINING
+                    nursery.start_soon(self._join, lane)
+            case Membership.MEMBER:
+                if not lane.is_wanted:
+                    lane.drain(self._port.monotonic_ms())
+                    self._changed(lane)
+                elif lane.may_have_rivals or lane.rivals_since_ms is not None:
+                    lane.may_have_rivals = False
+                    return self._evict_rivals(lane, self._port.monotonic_ms(), nursery)
+            case Membership.DRAINING:
+                return self._drain(lane, self._port.monotonic_ms(), nursery, stop)
+            case _:
+                pass  # waiting for the response
+        return None
 
-    def _open(self, placement: Placement) -> Lane:
+    def check_rivals(self) -> None:
+        """Make the leader's leader-scoped lanes look for other members in their groups."""
+        for lane in self.resident.values() if self._is_leader else ():
+            if lane.definition.scope is Scope.LEADER:
+                lane.may_have_rivals = True
+                self.agenda.add(lane)
+
+    def _changed(self, lane: Lane) -> None:
+        if self.by_name.get(lane.name) is lane:
+            self.mark_stale([lane])
+        self._on_change()
+
+    def drop(self, lane: Lane) -> None:
+        """Make a lane finish its attempts, checkpoint them and leave its group."""
+        lane.is_dropped = True
+        self.mark_stale([lane])
+
+    def close(self, lane: Lane) -> None:
+        """Remove a lane that is gone."""
+        self.resident.pop(lane.name, None)
+        del self.by_name[lane.name]
+        self.agenda.remove(lane)
+        self._reader.remove(lane.name)
+
+    def open(self, placement: Placement, *, is_on_demand: bool = False) -> Lane:
+        """Add a lane, which joins its group at its first visit."""
         if warning := load_warning(placement.definition.filter):
             self._port.log.warning(
                 "invalid filter", handler=placement.definition.name, reason=warning
             )
-        share = self._limits.buffered_bytes_max // max(1, len(self.handlers))
+        sharers = len(self.by_name) + 1 if is_on_demand else len(self.handlers)
+        share = self._limits.buffered_bytes_max // max(1, sharers)
         work = HandlerWork(placement.definition, self._limits, share, self._decide_filter)
         work.metrics = self._history.metrics_of(placement.definition.name)
-        return Lane(placement, work, Progress(work, self._limits, self._port.monotonic_ms()))
+        lane = Lane(placement, work, Progress(work, self._limits, self._port.monotonic_ms()))
+        self.by_name[lane.name] = lane
+        lane.is_on_demand = is_on_demand
+        if not is_on_demand:
+            self.resident[lane.name] = lane
+        self._reader.add(work)
+        self.agenda.add(lane)
+        return lane
 
     def _update(self, lane: Lane, placement: Placement) -> None:
         """Apply a change to the active policy or to the handler's placement on this node."""
@@ -154,15 +221,13 @@ class Lanes:
             return
         lane.placement = placement
         lane.refusal = None
+        self.mark_stale([lane])
         if placement.definition != before:
             lane.work.update(placement.definition)
+            self._reader.add(lane.work)
             is_member = lane.membership is Membership.MEMBER
             if is_member and placement.definition.pattern != before.pattern:
                 self._to_redefine.append(placement.definition)
-
-    def _sort(self) -> None:
-        self.all.sort(key=lambda lane: (lane.definition.priority, lane.name))
-        self.works = [lane.work for lane in self.all]
 
     async def _define(self, definition: HandlerDefinition) -> None:
         """Update the group's pattern. If this fails, the next member that joins updates it."""
@@ -173,7 +238,7 @@ class Lanes:
 
     async def _join(self, lane: Lane) -> None:
         definition = lane.definition
-        refusal = await self._session.join(definition)
+        refusal = await self._session.join(definition, defines=not lane.is_on_demand)
         if refusal is None:
             lane.membership = Membership.MEMBER
             lane.rivals_since_ms = None
@@ -188,13 +253,13 @@ class Lanes:
             self._port.log.error(
                 "handler does not run on this node", handler=lane.name, reason=refusal.detail
             )
-        self._on_change()
+        self._changed(lane)
 
     async def _leave(self, lane: Lane) -> None:
         await self._session.leave(lane.placement.group)
         lane.membership = Membership.OUT
         lane.work.lose_all()
-        self._on_change()
+        self._changed(lane)
 
     def _drain(
         self,
@@ -205,7 +270,7 @@ class Lanes:
     ) -> int | None:
         if lane.is_wanted and not self.is_retired:
             lane.membership = Membership.MEMBER
-            self._on_change()
+            self._changed(lane)
         elif lane.is_flushed:
             lane.membership = Membership.LEAVING
             nursery.start_soon(self._leave, lane)
@@ -223,7 +288,7 @@ class Lanes:
         Only the leader's node may run such a handler. The fencing token rejects any later
         checkpoint from an evicted member.
         """
-        if not self._is_leader or self.is_retired:
+        if not self._is_leader or self.is_retired or lane.definition.scope is not Scope.LEADER:
             return None
         session = self._session
         described = groups.describe(self._port.connection, lane.placement.group)

@@ -35,6 +35,7 @@ class Progress:
     def __init__(self, work: HandlerWork, limits: HookLimits, now_ms: int) -> None:
         self.in_flight: Checkpoint | None = None
         self.work = work
+        self.floor_interval_ms = limits.floor_checkpoint_ms
         self._limits = limits
         self._floors_ms = now_ms  # when floor-only updates were last due
         self._costly_max = inf  # events per checkpoint; finite after one that was too costly
@@ -50,7 +51,7 @@ class Progress:
         is_awaited = work.is_awaited and work.effects_bytes > 0
         if is_awaited or len(work.finished) >= self._limits.checkpoint_events or self._releasable():
             return now_ms
-        due = self._floors_ms + self._limits.floor_checkpoint_ms
+        due = self._floors_ms + self.floor_interval_ms
         if work.finished_since_ms is not None:
             due = min(due, work.finished_since_ms + self._limits.checkpoint_ms)
         return due
@@ -59,7 +60,7 @@ class Progress:
         """Return the checkpoint that is due, or None. With `flush`, everything is due."""
         if self.in_flight is not None or (not flush and self.due_ms(now_ms) > now_ms):
             return None
-        floors_due = flush or now_ms >= self._floors_ms + self._limits.floor_checkpoint_ms
+        floors_due = flush or now_ms >= self._floors_ms + self.floor_interval_ms
         if floors_due:
             self._floors_ms = now_ms
         items = self._take_finished()

@@ -1,25 +1,26 @@
-"""Track the partitions that this node owns, and route their events to the handlers.
+"""Route the events of the log to the handlers of one node.
 
-The node's log is read once for all handlers, and each event goes to those that match it.
+The log is read once for all handlers, and each event goes only to those that match it.
 """
 
 from collections.abc import Sequence
-from functools import partial
+from typing import Final
 
+from hooks.configuration.definition import handler_of
 from hooks.delivery import TRIGGER_TOPIC, Delivery, to_delivery, to_redelivery
 from hooks.execution.filters import Filters
-from hooks.execution.lane import Lane
-from hooks.execution.partition import Item
-from hooks.execution.work import HandlerWork
+from hooks.execution.work import HandlerWork, SharedPosition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
 from hooks.routing import is_published
-from pubsub import groups, history
+from pubsub import history
 from pubsub.consumer_groups.addressing import ADDRESSED, recipient
 from pubsub.events import Event
-from pubsub.groups import Assignment
 from pubsub.log import has_gap
+from pubsub.pattern_index import PatternIndex
 from pubsub.retention import compacted
+
+OFFERS_MAX: Final = 8_192  # pairs of an event and a handler that end a slice: about 30 ms
 
 
 class EventReader:
@@ -29,93 +30,127 @@ class EventReader:
         self._filters = filters
         self._port = port
         self._limits = limits
-        self._works: Sequence[HandlerWork] = ()
+        self._works: dict[str, tuple[HandlerWork, str]] = {}  # by name, with its indexed pattern
+        self._index: PatternIndex[HandlerWork] = PatternIndex()
         self._publish_topics: Sequence[str] = ()
         self._routes: dict[tuple[str, bool], list[HandlerWork]] = {}
         self._lost_to: dict[str, int] = {}  # handler -> the revision up to which loss was logged
-        self._assignments_version = -1
-        self.is_stale = False  # a lane changed, so reapply the assignments even if they did not
+        self._shared = SharedPosition()
+        self._woken: list[HandlerWork] = []  # the followers that the current slice has matched
 
-    def apply_assignments(self, member: str, lanes: Sequence[Lane]) -> list[Item]:
-        """Apply the member's assignments. Return the events whose attempts must be stopped."""
-        connection = self._port.connection
-        version = groups.assignments_version(connection)
-        if version == self._assignments_version and not self.is_stale:
-            return []
-        self._assignments_version, self.is_stale = version, False
-        owned: dict[str, list[Assignment]] = {}
-        is_paused = history.is_paused(connection)
-        for each in groups.assignments(connection, member):
-            owned.setdefault(each.group, []).append(each._replace(paused=each.paused or is_paused))
-        lost: list[Item] = []
-        for lane in lanes:
-            group = lane.placement.group
-            completed = partial(groups.completions, connection, group)
-            lost += lane.work.assign(lane.owned(owned.get(group, ())), completed)
-        return lost
+    @property
+    def is_behind(self) -> bool:
+        """Whether there are events that may match a follower."""
+        return bool(self._shared.followers) and self._shared.revision < self._port.revision
 
-    def route_to(self, works: Sequence[HandlerWork], publish_topics: Sequence[str]) -> None:
-        """Set the handlers, in start order, and the topics that are published to them."""
-        self._works = works
+    def add(self, work: HandlerWork) -> None:
+        """Route events to a handler, by its current pattern."""
+        name, pattern = work.definition.name, work.definition.pattern.text
+        self.remove(name)
+        self._works[name] = work, pattern
+        self._index.add(pattern, work)
+
+    def remove(self, name: str) -> None:
+        """Stop routing events to a handler."""
+        if name in self._works:
+            work, pattern = self._works.pop(name)
+            self._index.discard(pattern, work)
+        self._routes.clear()
+
+    def set_publish_topics(self, publish_topics: Sequence[str]) -> None:
+        """Set the system topics that reach handlers."""
         self._publish_topics = publish_topics
         self._routes.clear()
 
-    def read_slice(self) -> bool:
-        """Read one slice of the log for all handlers with capacity. Return whether to read on."""
-        for work in self._works:
+    def follow(self, work: HandlerWork) -> None:
+        """Read on behalf of a handler that has caught up, until an event matches it."""
+        work.follow(self._shared, self._port.revision)
+
+    def read_slice(
+        self, works: Sequence[HandlerWork]
+    ) -> tuple[list[HandlerWork], list[HandlerWork]]:
+        """Read one slice of the log for the followers, and for those of `works` with capacity.
+
+        Return which of `works` have read, and the followers that an event has matched.
+        """
+        for work in works:
             work.unpark()
-        revision = self._port.revision
-        waiting = self._filters.waiting
-        readers = [w for w in self._works if w.can_read(revision, w.definition.name in waiting)]
-        if not readers:
-            return False
-        position = min(work.position for work in readers)
-        limits = self._limits
+        revision, waiting, shared = self._port.revision, self._filters.waiting, self._shared
+        readers = [w for w in works if w.can_read(revision, w.definition.name in waiting)]
+        positions = [work.position for work in readers]
+        if self.is_behind:
+            positions.append(shared.revision)
+        if not positions:
+            return [], []
+        position, limits = min(positions), self._limits
         found = self._port.read_events(position + 1, limits.read_events_max, limits.read_bytes_max)
-        time = self._filters.time_slice
+        woken = self._woken = []
+        if has_gap(found, position + 1) and found[-1].revision > shared.revision:
+            self._wake(list(shared.followers), found[-1])  # each may have lost events
+        time, offers = self._filters.time_slice, 0
         for count, event in enumerate(found, 1):
-            self._route(event)
-            if time.left_s <= 0:
+            offers += self._route(event)
+            if time.left_s <= 0 or offers >= OFFERS_MAX:
                 found = found[:count]
                 break
+        in_pass = [*readers, *(work for work in woken if work.is_in_pass)]
         if has_gap(found, position + 1):
-            self._report_lost(readers, found)
-        for work in readers:
-            work.advance(found[-1].revision if found else position)
-        return bool(found)
+            self._report_lost(in_pass, found)
+        reached = found[-1].revision if found else position
+        for work in in_pass:
+            work.advance(reached)
+        shared.revision = max(shared.revision, reached if found else revision)
+        return readers if found else [], woken
 
-    def _route(self, event: Event) -> None:
-        """Offer an event to the handlers of its topic. Hot path."""
+    def _wake(self, works: Sequence[HandlerWork], event: Event) -> None:
+        """Let the followers among `works` take part in the current slice. Hot path."""
+        shared = self._shared
+        if event.revision > shared.revision:
+            for work in works:
+                if work in shared.followers:
+                    work.unfollow()
+                    work.can_read(self._port.revision)
+                    self._woken.append(work)
+
+    def _route(self, event: Event) -> int:
+        """Offer an event to the handlers of its topic, and return their number. Hot path."""
         delivery: Delivery | None = None
         topic, triggered = event.topic, False
         if topic in ADDRESSED:
-            self._route_redelivery(event)
-            return
+            return self._route_redelivery(event)
         if topic == TRIGGER_TOPIC:
             delivery = to_delivery(event)
             topic, triggered = delivery.topic, True
         route = self._route_of(topic, triggered)
         if route:
+            if self._shared.followers:
+                self._wake(route, event)
             delivery = delivery or Delivery(event, topic, False)
             for work in route:
                 work.offer(delivery)
+        return len(route)
 
-    def _route_redelivery(self, notice: Event) -> None:
+    def _route_redelivery(self, notice: Event) -> int:
         """Offer a redelivered event to the handler whose group `notice` names.
 
         Other handlers receive `notice` itself as an ordinary event.
         """
-        group = recipient(notice)
-        readers = self._route_of(notice.topic, False)
-        for work in self._works:
-            if work.definition.group_of(self._port.node) == group:
-                delivery = to_redelivery(notice, self._read_event)
-                if delivery is None:
-                    self._port.log.warning("an event to replay is gone", revision=notice.data[1])
-                else:
-                    work.offer(delivery)
-            elif work in readers:
-                work.offer(Delivery(notice, notice.topic, False))
+        group = str(recipient(notice))
+        addressee, _ = self._works.get(handler_of(group) or "", (None, ""))
+        if addressee is not None and addressee.definition.group_of(self._port.node) != group:
+            addressee = None
+        others = [work for work in self._route_of(notice.topic, False) if work is not addressee]
+        self._wake(others, notice)
+        for work in others:
+            work.offer(Delivery(notice, notice.topic, False))
+        if addressee is not None:
+            self._wake([addressee], notice)
+            delivery = to_redelivery(notice, self._read_event)
+            if delivery is None:
+                self._port.log.warning("an event to replay is gone", revision=notice.data[1])
+            else:
+                addressee.offer(delivery)
+        return len(others) + 1
 
     def _read_event(self, revision: int) -> Event | None:
         found = self._port.read_events(revision, 1, 1)
@@ -153,7 +188,7 @@ class EventReader:
             return route
         route = []
         if triggered or is_published(topic, self._publish_topics):  # triggers bypass the setting
-            route = [work for work in self._works if work.definition.matches(topic)]
+            route = [work for work in self._index.matching(topic) if work.definition.matches(topic)]
         if len(self._routes) >= self._limits.topics_cached_max:
             self._routes.clear()
         self._routes[topic, triggered] = route

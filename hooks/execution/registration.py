@@ -91,7 +91,7 @@ class Registrar:
         rows, node = self._list(), self._port.node
         if self._rows is not None and self._rows != rows:
             return True
-        registered = registrations.load(self._port.connection)
+        registered = registrations.load_resident(self._port.connection)
         if rows or self._rows is not None:
             return self._rows is None or any(
                 handler.name not in registered or node not in registered[handler.name].nodes
@@ -121,7 +121,7 @@ class Registrar:
             # Handlers that this node had before may be in a file that failed to load. Keep them
             # registered, so that retention keeps their events.
             problem = f"not loaded: {next(iter(unloaded.values()))}"
-            for name, registration in registrations.load(self._port.connection).items():
+            for name, registration in registrations.load_resident(self._port.connection).items():
                 if name not in known and self._port.node in registration.nodes:
                     unloaded.setdefault(name, problem)
         return rows + [[name, True, problem] for name, problem in {**unloaded, **noted}.items()]

@@ -33,9 +33,12 @@ class ActiveConfig:
 
     @classmethod
     def load(cls, connection: apsw.Connection) -> "ActiveConfig":
-        """Read them from the replicated state."""
+        """Read the resident handlers, those that they wait for, and the settings."""
+        registered = registrations.load_resident(connection)
+        awaited = {name for each in registered.values() for name in _after(each)}
         return cls(
-            registered=registrations.load(connection),
+            registered=registered
+            | registrations.load(connection, sorted(awaited - set(registered))),
             publish_topics=tuple(settings.publish_topics(connection)),
             is_paused=history.is_paused(connection),
         )
@@ -103,6 +106,11 @@ def placement_of(
         and not active.is_paused,
         problem=problem,
     )
+
+
+def _after(registration: Registration) -> list[str]:
+    after = registration.policy.get("after")
+    return [name for name in after if isinstance(name, str)] if isinstance(after, list) else []
 
 
 def is_in_scope(definition: HandlerDefinition, node_info: NodeInfo) -> bool:

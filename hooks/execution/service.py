@@ -19,7 +19,7 @@ from functools import partial
 
 import trio
 
-from hooks.configuration.definition import HandlerDefinition, HandlerType
+from hooks.configuration.definition import HandlerDefinition, HandlerType, handler_of
 from hooks.configuration.file_settings import TEMPLATE_FILTER
 from hooks.configuration.terms import Scope
 from hooks.delivery import Delivery
@@ -29,6 +29,7 @@ from hooks.execution.filters import Filters, Router
 from hooks.execution.history import History
 from hooks.execution.lane import Lane
 from hooks.execution.lanes import Lanes
+from hooks.execution.on_demand import OnDemandLanes
 from hooks.execution.partition import Item
 from hooks.execution.predecessors import Predecessors
 from hooks.execution.reader import EventReader
@@ -44,6 +45,7 @@ from hooks.ports import ClusterPort
 from hooks.replicated import registrations
 from hooks.routing import Decision, Verdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
+from pubsub import groups
 from pubsub.topics import Pattern
 
 
@@ -70,11 +72,9 @@ class HookService:
         that this one replaces (see `runtime.take_over`). With `sends_webhooks`, it also runs the
         webhooks that were created through the API.
         """
-        self._own_handlers, self._webhooks = (
-            tuple(handlers),
-            StoredWebhookHandlers(port, limits, is_enabled=sends_webhooks),
-        )
-        self.handlers = self._collect_handlers()
+        self._own_handlers, own_names = tuple(handlers), {handler.name for handler in handlers}
+        self.webhooks = StoredWebhookHandlers(port, limits, own_names, is_enabled=sends_webhooks)
+        self.handlers = self._collect_handlers()  # without the webhooks that run on demand
         self.member = f"{port.node}/{boot_id}"
         self.port = port
         self.runners = runners  # `hooks.test` uses them for dry runs
@@ -92,6 +92,7 @@ class HookService:
         )
         self.session = self._make_session(predecessor)
         self.router, self._filters = Router(port.evaluator), Filters(port.evaluator, self._wake)
+        self._reader = EventReader(port, limits, self._filters)
         self._lanes = Lanes(
             port,
             self.session,
@@ -99,21 +100,26 @@ class HookService:
             problems,
             limits,
             self.history,
-            self._reread_assignments,
+            self._reader,
+            self._poll_soon,
             self._decide_filter,
         )
-        self._attempts = Attempts(port, runners, limits, self.history, self._wake)
+        self._on_demand = OnDemandLanes(
+            port, self._lanes, self.webhooks, self.history, limits, self.session.predecessor
+        )
+        self._attempts = Attempts(port, runners, limits, self.history, self._visit)
         draining = None if predecessor is None else predecessor._workers
         self._workers: Workers = Workers(port, runners, limits, self.history, draining)
         self._checkpoints = Checkpoints(
             port, self.member, limits, self.history,
-            on_fenced=self._on_fenced, on_response=self._poll_soon,
+            on_fenced=self._poll_soon, on_response=self._on_checkpointed,
         )  # fmt: skip
-        self._reader = EventReader(port, limits, self._filters)
         self._after_rules = Predecessors(port.node, self._filters.decide_and_cache)
         self._runtime_problems: dict[str, str] = {}  # see `report_problem`
         self._blocked: dict[str, Blocked] = {}
         self._seen: tuple[object, ...] | None = None  # the cluster state at the last placement
+        self._assignments_version = -1
+        self._may_start = False  # whether the last turn could start attempts
         self._poll_due_ms = 0
         self._needs_poll = True  # an entry was applied since the last `_poll_cluster`
         self._stopping = self._flushing = False
@@ -158,7 +164,7 @@ class HookService:
     @property
     def works(self) -> list[HandlerWork]:
         """The work of each handler, in the order in which handlers start for an event."""
-        return self._lanes.works
+        return [lane.work for lane in self.lanes]
 
     @property
     def lanes(self) -> list[Lane]:
@@ -168,7 +174,12 @@ class HookService:
     @property
     def is_settled(self) -> bool:
         """Whether every handler has joined its group, need not join it, or was rejected."""
-        return self._lanes.may_join and all(lane.is_settled for lane in self.lanes)
+        has_lanes = self._lanes.may_join and self._on_demand.is_settled
+        return has_lanes and all(lane.is_settled for lane in self._lanes.by_name.values())
+
+    def lane_of(self, name: str) -> Lane | None:
+        """Return a handler's lane, if it has one on this node."""
+        return self._lanes.by_name.get(name)
 
     @property
     def in_flight(self) -> int:
@@ -188,10 +199,17 @@ class HookService:
             found[work.definition.name] += work.running
         return found
 
+    def running_of(self, name: str) -> int:
+        """Return the number of one handler's running attempts, for events and jobs together."""
+        lane = self.lane_of(name)
+        if lane is None or lane.is_on_demand:
+            return 0 if lane is None else lane.work.running
+        return lane.work.running + self._workers.running()[name]
+
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until stopped or cancelled."""
         # A service without handlers can ignore applied entries.
-        is_concerned = self.handlers or self._webhooks.is_enabled
+        is_concerned = self.handlers or self.webhooks.is_enabled
         unwatch = self.port.watch_applied(self._on_applied) if is_concerned else lambda: None
         try:
             async with trio.open_nursery() as nursery:
@@ -251,41 +269,107 @@ class HookService:
             self._nursery.cancel_scope.cancel()
 
     async def _serve(self, nursery: trio.Nursery) -> None:
+        agenda = self._lanes.agenda
         while True:
-            has_polled = self._poll_cluster()
-            due_ms: list[int | None] = []
-            if not self._stopping:
-                due_ms.append(
-                    self._lanes.reconcile(nursery, self._attempts.stop, has_polled=has_polled)
-                )
-            self._filters.begin_turn(nursery)
-            has_more = not self._stopping and self._reader.read_slice()
-            self._filters.begin_turn(nursery)  # a new time slice, for the filters of `after`
-            due_ms.append(self._start_attempts(nursery))
-            due_ms.append(self._send_checkpoints(nursery))
-            if has_more:
-                await trio.lowlevel.checkpoint()  # let Raft run between slices
+            is_woken = self._wakeup.is_set()
+            if is_woken:
+                self._wakeup = trio.Event()
+            self._poll_cluster()
+            opens_ms = self._open_lanes()
+            self._take_turn(nursery, polls=is_woken)
+            if self._stopping:
+                self._note_stopping()
+            if agenda.has_ready or (self._reader.is_behind and not self._stopping):
+                await trio.lowlevel.checkpoint()  # let Raft run between turns
                 continue
-            if self._needs_poll:
-                due_ms.append(self._poll_due_ms)
-            due = [ms for ms in due_ms if ms is not None]
+            due_ms = (agenda.due_ms(), opens_ms, self._poll_due_ms if self._needs_poll else None)
             timeout = float("inf")
-            if due:
+            if due := [ms for ms in due_ms if ms is not None]:
                 timeout = max(1, min(due) - self.port.monotonic_ms()) / 1000
             with trio.move_on_after(timeout):
                 await self._wakeup.wait()
-            self._wakeup = trio.Event()
+
+    def _open_lanes(self) -> int | None:
+        """Open lanes for webhooks that have been woken. Return when to call again."""
+        if self._stopping or not self._lanes.may_join:
+            return None
+        was_settled = self._on_demand.is_settled
+        due_ms = self._on_demand.update(self.port.monotonic_ms())
+        if self._on_demand.is_settled and not was_settled:
+            self._announce_change()
+        return due_ms
+
+    def _take_turn(self, nursery: trio.Nursery, *, polls: bool) -> None:
+        """Update the lanes that are on the agenda, read for them, and start what they may start."""
+        lanes, agenda, now_ms = self._lanes, self._lanes.agenda, self.port.monotonic_ms()
+        may_start = not self._stopping and self.session.is_valid()
+        if may_start and not self._may_start:
+            lanes.mark_stale(lanes.by_name.values())
+        self._may_start = may_start
+        free_slots = self.limits.attempts_in_flight_max - self._attempts.in_flight
+        turn = agenda.take(now_ms, free_slots, polls=polls)
+        for lane in turn:
+            if lane.is_stale:
+                if lane.is_on_demand:
+                    self._on_demand.refresh(lane)
+                self._attempts.stop(lanes.refresh(lane))
+        if not self._stopping:
+            for lane in turn:
+                if (due_ms := lanes.reconcile(lane, nursery, self._attempts.stop)) is not None:
+                    agenda.add_at(lane, due_ms)
+            self._filters.begin_turn(nursery)
+            readers, woken = self._reader.read_slice([lane.work for lane in turn])
+            for work in readers:
+                agenda.add(lanes.by_name[work.definition.name])
+            agenda.extend(turn, [lanes.by_name[work.definition.name] for work in woken])
+        if not turn:
+            return
+        self._filters.begin_turn(nursery)  # a new time slice, for the filters of `after`
+        works = [lane.work for lane in lanes.in_order(turn)]
+        now_ms = self.port.monotonic_ms()
+        for work in works:
+            work.wake(now_ms)
+        self._may_start = may_start and self.session.is_valid()
+        if self._may_start:
+            self._attempts.start(works, self._blocked, nursery)
+        for lane in turn:
+            self._end_visit(lane, nursery, now_ms)
+
+    def _end_visit(self, lane: Lane, nursery: trio.Nursery, now_ms: int) -> None:
+        """Send a lane's checkpoint if it is due, and decide what brings the lane back."""
+        agenda, work = self._lanes.agenda, lane.work
+        if lane.is_on_demand and lane.is_gone:
+            self._on_demand.close(lane)
+            if any(handler.name == lane.name for handler in self.handlers):
+                self._seen = None  # it has become resident
+            self._poll_soon()
+            return
+        flush = self._flushing or now_ms < self._flush_until_ms
+        checkpoint_ms = self._checkpoints.send(lane, nursery, now_ms, flush=flush)
+        if lane.is_draining and lane.is_flushed and not self._stopping:
+            agenda.add(lane)
+        is_idle = lane.is_on_demand and lane not in agenda
+        idle_ms = self._on_demand.close_if_idle(lane, now_ms) if is_idle else None
+        if lane in agenda:
+            return
+        for due_ms in (checkpoint_ms, work.due_ms(now_ms), idle_ms):
+            if due_ms is not None:
+                agenda.add_at(lane, due_ms)
+        is_full = self._attempts.in_flight >= self.limits.attempts_in_flight_max
+        if is_full and work.has_ready and work.running:
+            agenda.add_starved(lane)
+        if lane.name in self._filters.waiting or (work.definition.after and work.has_events):
+            agenda.add_polled(lane)
+        else:
+            self._reader.follow(work)
 
     # Cluster state
 
-    def _poll_cluster(self) -> bool:
-        """Apply changes to registrations, leadership and assignments, a few times a second.
-
-        Return False if it is too early to check again.
-        """
+    def _poll_cluster(self) -> None:
+        """Apply changes to registrations, leadership and assignments, a few times a second."""
         now_ms = self.port.monotonic_ms()
         if now_ms < self._poll_due_ms:
-            return False
+            return
         self._poll_due_ms = now_ms + self.limits.assignments_poll_ms
         self._needs_poll = False
         connection = self.port.connection
@@ -297,22 +381,40 @@ class HookService:
                 self._sync_webhooks()
                 self._apply_placements(ActiveConfig.load(connection))
                 assert self._nursery is not None, "it runs"
-                jobs = [lane.definition for lane in self.lanes if lane.placement.runs_jobs]
+                resident = self._lanes.in_order(self._lanes.resident.values())
+                jobs = [lane.definition for lane in resident if lane.placement.runs_jobs]
                 self._workers.set_handlers(jobs, self._nursery)
                 self._lanes.may_join = True
+                self._lanes.mark_stale(resident)
                 registrar.recheck()
-            unplaced = {lane.name: lane.problem for lane in self.lanes if lane.problem}
+            lanes = self._lanes.resident.values()
+            unplaced = {lane.name: lane.problem for lane in lanes if lane.problem}
             registrar.set_problems({**self._runtime_problems, **unplaced})
-        self._attempts.stop(self._reader.apply_assignments(self.member, self.lanes))
+        self._poll_groups()
+        self._lanes.check_rivals()
+        self._announce_change()
+
+    def _poll_groups(self) -> None:
+        """Put the lanes whose groups have changed on the agenda."""
+        connection, lanes = self.port.connection, self._lanes
+        before, version = self._assignments_version, groups.assignments_version(connection)
+        if version == before:
+            return
+        self._assignments_version = version
+        if (changed := groups.changed_between(connection, before, version)) is None:
+            lanes.mark_stale(lanes.by_name.values())
+            self._on_demand.note_changes(None)
+            return
+        found = {group: lanes.by_name.get(name) for group in changed if (name := handler_of(group))}
+        lanes.mark_stale(lane for lane in found.values() if lane is not None)
+        self._on_demand.note_changes(group for group, lane in found.items() if lane is None)
+
+    def _announce_change(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
-        return True
 
     def _collect_handlers(self) -> tuple[HandlerDefinition, ...]:
-        return (
-            *self._own_handlers,
-            *self._webhooks.handlers([handler.name for handler in self._own_handlers]),
-        )
+        return (*self._own_handlers, *self.webhooks.resident())
 
     def _sync_webhooks(self) -> None:
         """Keep one handler for each webhook stored in the cluster."""
@@ -328,8 +430,8 @@ class HookService:
             name=port.node, labels=port.labels, is_leader=port.is_leader, has_jobs=port.has_jobs
         )
         self._lanes.apply_placements(active, node_info)
-        works = self._lanes.works
-        self._reader.route_to(works, active.publish_topics)
+        works = [lane.work for lane in self._lanes.resident.values()]
+        self._reader.set_publish_topics(active.publish_topics)
         self._after_rules.update(active, works)
 
         def is_blocked(definition: HandlerDefinition, item: Item) -> bool:
@@ -347,60 +449,49 @@ class HookService:
         once, because the erasure looks for that only once more."""
         self.history.note_erasure(revision)
         self._flush_until_ms = self.port.monotonic_ms() + ERASURE_PAUSE_MS // 2
+        self._lanes.mark_stale(self._lanes.by_name.values())
         self._wake()
 
     def _poll_soon(self) -> None:
         self._poll_due_ms = 0
         self._wake()
 
-    def _reread_assignments(self) -> None:
-        self._reader.is_stale = True
-        self._poll_soon()
-
-    def _on_fenced(self) -> None:
-        self._poll_due_ms = 0
-        self._poll_cluster()
-
-    def _lose(self, groups: Sequence[str]) -> None:
-        self._attempts.stop(self._lanes.lose(groups))
-        self._reread_assignments()
+    def _lose(self, lost_groups: Sequence[str]) -> None:
+        self._attempts.stop(self._lanes.lose(lost_groups))
 
     # Attempts and checkpoints
 
-    def _start_attempts(self, nursery: trio.Nursery) -> int | None:
-        """Start the attempts that may start. Return when more will be due."""
-        now_ms = self.port.monotonic_ms()
-        works = self.works
-        for work in works:
-            work.wake(now_ms)
-        if not self._stopping and self.session.is_valid():
-            self._attempts.start(works, self._blocked, nursery)
-        due = [due for work in works if (due := work.due_ms(now_ms)) is not None]
-        return min(due, default=None)
+    def _visit(self, name: str) -> None:
+        if (lane := self._lanes.by_name.get(name)) is not None:
+            self._lanes.agenda.add(lane)
+        self._wake()
 
-    def _send_checkpoints(self, nursery: trio.Nursery) -> int | None:
-        """Send the checkpoints that are due. Return when the next one is due."""
-        flush = self._flushing or self.port.monotonic_ms() < self._flush_until_ms
-        due_ms = self._checkpoints.send(self.lanes, nursery, flush=flush)
-        if self._stopping and not any(
-            lane.running() for lane in self.lanes if lane.definition.scope is Scope.LEADER
-        ):
+    def _on_checkpointed(self, name: str) -> None:
+        self._visit(name)
+        self._poll_soon()
+
+    def _note_stopping(self) -> None:
+        """Signal how far the shutdown has come, and start the last checkpoints."""
+        lanes = self._lanes.by_name.values()
+        if not any(lane.running() for lane in lanes if lane.definition.scope is Scope.LEADER):
             self.leader_scope_idle.set()
-        if self._stopping and not self._attempts.in_flight:
-            self._idle.set()
-            if self._flushing and all(lane.progress.is_settled for lane in self.lanes):
-                self._checkpointed.set()
-            elif not self._flushing:
-                self._flushing = True
-                self._wake()
-        return due_ms
+        if self._attempts.in_flight:
+            return
+        self._idle.set()
+        if not self._flushing:
+            self._flushing = True
+            self._lanes.mark_stale(lanes)
+        elif not self._lanes.agenda.has_ready and all(lane.progress.is_settled for lane in lanes):
+            self._checkpointed.set()
 
     def _stop_attempts(self) -> None:
         self._attempts.stop_all()
 
     def _on_applied(self) -> None:
         """Wake the service after a log entry is applied. Hot path."""
-        if self._needs_poll and not self.handlers:
+        if groups.assignments_version(self.port.connection) != self._assignments_version:
+            self._poll_due_ms = 0  # a woken webhook must not wait
+        elif self._needs_poll and not self._lanes.by_name:
             return  # a check for new handlers is already pending, and nothing else matters
         self._needs_poll = True
         self._wake()

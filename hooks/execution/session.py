@@ -67,12 +67,14 @@ class MemberSession:
                 if self._groups:
                     await self._keep_alive()
 
-    async def join(self, definition: HandlerDefinition) -> Rejection | None:
+    async def join(
+        self, definition: HandlerDefinition, *, defines: bool = True
+    ) -> Rejection | None:
         """Define a handler's group and join it. Retry until the cluster accepts or refuses."""
         group = definition.group_of(self._port.node)
         while True:
             try:
-                result: object = await self.define(definition)
+                result: object = await self.define(definition) if defines else None
                 if not isinstance(result, Rejection):
                     self._has_sent_join = True
                     sent_ms = self._port.monotonic_ms()
@@ -154,7 +156,7 @@ class MemberSession:
         if not isinstance(result, Rejection):
             self._renew(sent_ms)
             # A join after the session expired starts a new session that has only that group.
-            current_groups = groups.memberships(self._port.connection, self.member)
+            current_groups = set(groups.memberships(self._port.connection, self.member))
             if lost := [group for group in self._groups if group not in current_groups]:
                 self._port.log.warning("hook membership lost", member=self.member, groups=lost)
                 for group in lost:

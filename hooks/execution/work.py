@@ -8,7 +8,8 @@ One pass over the log serves all partitions of all handlers. `position` is how f
 read: every partition that is reading has been offered all events up to it. A partition stops
 reading when it is released, or parked because it has too many unfinished events. It then keeps its
 own position in `scanned`. When it resumes, the handler rewinds to that position, and the other
-partitions skip the events that they already have.
+partitions skip the events that they already have. A handler that has read everything *follows* a
+`SharedPosition`, so that events that do not match it cost it nothing.
 
 Debounce and throttle coalesce events: a newer event replaces an unstarted one of the same key,
 which is marked finished. The newer event is then in flight in the same partition, and the floor
@@ -36,6 +37,14 @@ from pubsub.groups import Assignment
 DecideFilter = Callable[[HandlerDefinition, Delivery], routing.Decision | None]
 """Evaluates a handler's filter. None means that there is no decision yet."""
 FILTER_POLL_MS: Final = 20  # how often a blocked event polls for its filter's decision
+
+
+class SharedPosition:
+    """The revision up to which no event has matched any of the handlers that follow it."""
+
+    def __init__(self) -> None:
+        self.revision = 0
+        self.followers: dict[HandlerWork, None] = {}
 
 
 class HandlerWork:
@@ -67,6 +76,7 @@ class HandlerWork:
         self._starts = StartQueue(definition, limits)
         self._partition_count = definition.partitions
         self._by_handler = definition.order_by is OrderBy.HANDLER
+        self._followed: SharedPosition | None = None
         self._in_pass = False
         self._events_left = 0
         self._bytes_left = 0
@@ -83,6 +93,7 @@ class HandlerWork:
 
     def update(self, definition: HandlerDefinition) -> None:
         """Switch to a new policy. In-flight events that the old policy selected are kept."""
+        self.unfollow()
         self.definition = definition
         by_handler = definition.order_by is OrderBy.HANDLER
         if by_handler is not self._by_handler:
@@ -102,6 +113,7 @@ class HandlerWork:
 
         `completed` returns the completions above the floor of a newly assigned partition.
         """
+        self.unfollow()
         mine = {assignment.partition: assignment for assignment in owned}
         stopped: list[Item] = []
         for partition in list(self.partitions.values()):
@@ -131,6 +143,22 @@ class HandlerWork:
         return stopped
 
     # Reading
+
+    def follow(self, shared: SharedPosition, last_revision: int) -> None:
+        """Advance with `shared` from now on, if this handler is reading and has read everything."""
+        if self.position < last_revision or not any(p.reading for p in self.partitions.values()):
+            return
+        if not shared.followers:
+            shared.revision = last_revision
+        shared.followers[self] = None
+        self._followed = shared
+
+    def unfollow(self) -> None:
+        """Continue with a position of its own. This must precede any change of what it reads."""
+        if (shared := self._followed) is not None:
+            self.position = max(self.position, shared.revision)
+            del shared.followers[self]
+            self._followed = None
 
     def can_read(self, last_revision: int, is_waiting: bool = False) -> bool:
         """Return whether this handler can read more. Call this before every pass.
@@ -200,7 +228,8 @@ class HandlerWork:
     def position_of(self, partition: PartitionWork) -> int:
         """Return the revision up to which a partition's events have been read."""
         if partition.reading:
-            return max(partition.scanned, self.position)
+            shared = 0 if self._followed is None else self._followed.revision
+            return max(partition.scanned, self.position, shared)
         return partition.scanned
 
     # Attempts
@@ -313,6 +342,21 @@ class HandlerWork:
                 self._resume_reading(partition)
 
     # Queries
+
+    @property
+    def is_in_pass(self) -> bool:
+        """Whether `can_read` has admitted it to a pass that `advance` has not ended."""
+        return self._in_pass or self._stopped_at is not None
+
+    @property
+    def has_ready(self) -> bool:
+        """Whether an event is waiting for a free slot."""
+        return bool(self._starts.ready)
+
+    @property
+    def has_events(self) -> bool:
+        """Whether any event is in flight."""
+        return bool(self.running) or any(each.open for each in self.partitions.values())
 
     def is_done(self, delivery: Delivery) -> bool | None:
         """Return whether this handler is done with an event, or None if another node owns it.

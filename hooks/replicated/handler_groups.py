@@ -24,13 +24,23 @@ _WEBHOOK_GROUPS_CHECKED_SINCE: Final = 10  # entry version
 
 
 def by_handler(connection: apsw.Connection) -> dict[str, list[str]]:
-    """Return the groups of each handler, by handler name."""
+    """Return the groups of each handler, by handler name, without on-demand webhooks."""
     found: dict[str, list[str]] = {}
-    for group in groups.names(connection):
+    for group in groups.patterns(connection):
         handler = handler_of(group)
         if handler is not None:
             found.setdefault(handler, []).append(group)
     return found
+
+
+def of_handler(connection: apsw.Connection, handler: str) -> list[str]:
+    """Return the groups of one handler, in order."""
+    rows = connection.execute(
+        "SELECT name FROM consumer_groups WHERE name = ?1 UNION ALL"
+        " SELECT name FROM consumer_groups WHERE name >= ?1 || ?2 AND name < ?1 || ?3",
+        (group_name(handler), NODE_SEPARATOR, chr(ord(NODE_SEPARATOR) + 1)),
+    )
+    return sorted(group for (group,) in rows if handler_of(group) == handler)
 
 
 def matches_scope(group: str, scope: str) -> bool:
@@ -100,19 +110,19 @@ def release(apply: Apply, own_groups: Iterable[str]) -> None:
 
 def remove_of_node(apply: Apply, node: str) -> None:
     """Remove a node's groups for node-scoped handlers."""
-    for group in groups.names(apply.connection):
+    for group in groups.patterns(apply.connection):
         if group.startswith(GROUP_PREFIX) and group.partition(NODE_SEPARATOR)[2] == node:
             groups.remove(apply, group)
 
 
-def define(apply: Apply, group: Any, *arguments: Any) -> int | Rejection:
+def define(apply: Apply, group: Any, *arguments: Any, may_sleep: bool = False) -> int | Rejection:
     """`group.define`: define a group, taking its handler's state into account.
 
     A disabled handler's group starts out held. A removed handler's group does not block retention.
     """
     if refusal := _check_webhook_group(apply, group, *arguments[:2]):
         return refusal
-    floor = groups.define(apply, group, *arguments)
+    floor = groups.define(apply, group, *arguments, may_sleep=may_sleep)
     if isinstance(floor, Rejection):
         return floor
     handler = handler_of(group)

@@ -42,12 +42,13 @@ CREATE TABLE IF NOT EXISTS hooks(
     name TEXT PRIMARY KEY,
     version INTEGER NOT NULL,        -- of the active policy
     policy BLOB NOT NULL,            -- msgpack map, keys in order
-    scope TEXT NOT NULL,             -- copied from the policy, for queries about groups
+    scope TEXT NOT NULL,             -- copied from the policy, or 'on_demand' (see ON_DEMAND)
     enabled INTEGER NOT NULL,
     disabled_reason TEXT,
     removed INTEGER NOT NULL,        -- no node reports it any more
     revision INTEGER NOT NULL        -- of the event that made the policy active
 ) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS hooks_resident ON hooks(name) WHERE scope != 'on_demand';
 CREATE TABLE IF NOT EXISTS hook_nodes(
     node TEXT NOT NULL,
     name TEXT NOT NULL,              -- of a handler, or of what a node could not load
@@ -71,6 +72,13 @@ WEBHOOK_POLICY_SINCE: Final = 10
 """The first entry version in which a node's report cannot change such a handler's policy."""
 WEBHOOK_TYPE: Final = HandlerType.WEBHOOK.value
 """The registered type of cluster-defined handlers. No other handler has ever used it."""
+
+ON_DEMAND: Final = "on_demand"
+"""The stored scope of a webhook that runs on some node while its group is awake. No node reports
+it. All other handlers are *resident*: each has a lane on every node that has its code."""
+RESIDENT_SQL: Final = (
+    f"(SELECT * FROM hooks INDEXED BY hooks_resident WHERE scope != '{ON_DEMAND}')"
+)
 
 REGISTERED: Final = "registered"  # new, changed or restored: this node's policy is active
 SAME: Final = "same"
@@ -96,6 +104,7 @@ class Registration:
     removed: bool  # no node has it any more
     revision: int  # the event that activated the policy
     nodes: Mapping[str, NodeReport]  # the nodes that have it, by name
+    is_on_demand: bool = False  # see ON_DEMAND
 
 
 class LoadProblem(NamedTuple):
@@ -124,15 +133,18 @@ def change_count(connection: apsw.Connection) -> int:
     return int(connection.execute("SELECT changes FROM hook_state").get)
 
 
-def load(connection: apsw.Connection) -> dict[str, Registration]:
-    """Return every registered handler by name, including removed ones."""
-    reports: dict[str, list[Any]] = {}
-    for node, name, policy, problem in connection.execute(
-        "SELECT node, name, policy, problem FROM hook_nodes ORDER BY node, name"
-    ):
-        reports.setdefault(name, []).append((node, policy, problem))
+def load(
+    connection: apsw.Connection, names: Iterable[str] | None = None
+) -> dict[str, Registration]:
+    """Return the named handlers or all, including removed ones. There may be many thousands."""
+    if names is None:
+        names = [name for (name,) in connection.execute("SELECT name FROM hooks ORDER BY name")]
+    stored = [row for name in names if (row := find(connection, name)) is not None]
     found: dict[str, Registration] = {}
-    for row in map(StoredHandler._make, connection.execute("SELECT * FROM hooks ORDER BY name")):
+    for row in stored:
+        reports: Iterable[Any] = connection.execute(
+            "SELECT node, policy, problem FROM hook_nodes WHERE name = ? ORDER BY node", (row.name,)
+        )
         policy = msgpack.unpackb(row.policy)
         found[row.name] = Registration(
             name=row.name,
@@ -142,12 +154,23 @@ def load(connection: apsw.Connection) -> dict[str, Registration]:
             disabled_reason=row.disabled_reason,
             removed=bool(row.removed),
             revision=row.revision,
+            is_on_demand=row.scope == ON_DEMAND,
             nodes={
                 node: NodeReport(packed is not None and _agrees(packed, policy), problem)
-                for node, packed, problem in reports.get(row.name, ())
+                for node, packed, problem in reports
             },
         )
     return found
+
+
+def load_resident(connection: apsw.Connection) -> dict[str, Registration]:
+    """Return the resident handlers by name, including removed ones."""
+    return load(connection, resident_names(connection))
+
+
+def resident_names(connection: apsw.Connection) -> list[str]:
+    """Return the names of the resident handlers, including removed ones."""
+    return [name for (name,) in connection.execute(f"SELECT name FROM {RESIDENT_SQL} ORDER BY 1")]
 
 
 def load_problems(connection: apsw.Connection) -> list[LoadProblem]:
@@ -198,7 +221,7 @@ def register(apply: Apply, node: Any, handlers: Any) -> list[list[Any]] | Reject
         if item.problem is not None and item.problem != problems_before.get(item.name):
             data = (item.name, node, item.problem)
             apply.emit(HOOK_LOAD_FAILED, None, data, apply.meta)
-    if int(connection.execute("SELECT count(*) FROM hooks").get) > HOOKS_MAX:
+    if int(connection.execute(f"SELECT count(*) FROM {RESIDENT_SQL}").get) > HOOKS_MAX:
         return Rejection("limit_exceeded", f"a cluster has at most {HOOKS_MAX} handlers")
     _remove_unreported(apply, node, problems_before)
     handler_groups.settle(apply, used_before)

@@ -13,6 +13,7 @@ from typing import Any
 from hooks.limits import REASON_BYTES_MAX
 from hooks.replicated import handler_groups
 from hooks.replicated.registrations import StoredHandler, find, record_change
+from hooks.webhooks import abandoned
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.events import HOOK_DISABLED, HOOK_ENABLED
@@ -35,7 +36,8 @@ def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:
     ).get:
         detail = f'"{handler}" cannot be enabled until its receiver is verified'
         return Rejection("webhook_unverified", f"{detail}: run `cluster webhook enable`")
-    own_groups = handler_groups.by_handler(apply.connection).get(handler, [])
+    own_groups = handler_groups.of_handler(apply.connection, handler)
+    abandoned.take_back(apply, handler)
     if start is not None:
         used = [group for group in own_groups if handler_groups.matches_scope(group, known.scope)]
         if not used:
@@ -70,7 +72,7 @@ def disable(apply: Apply, handler: Any, reason: Any = None) -> bool | Rejection:
     apply.connection.execute(
         "UPDATE hooks SET enabled = 0, disabled_reason = ? WHERE name = ?", (reason, handler)
     )
-    handler_groups.hold(apply, handler_groups.by_handler(apply.connection).get(handler, []))
+    handler_groups.hold(apply, handler_groups.of_handler(apply.connection, handler))
     apply.connection.execute("DELETE FROM failing_handlers WHERE name = ?", (handler,))
     record_change(apply.connection)
     apply.emit(HOOK_DISABLED, None, (handler, reason), apply.meta)
@@ -90,7 +92,7 @@ def forget(apply: Apply, handler: Any) -> bool | Rejection:
     ).get
     if node is not None:
         return Rejection("handler_in_use", f'node "{node}" has handler "{handler}"')
-    for group in handler_groups.by_handler(connection).get(handler, []):
+    for group in handler_groups.of_handler(connection, handler):
         groups.remove(apply, group)
     for table in ("hooks", "failing_handlers"):
         connection.execute(f"DELETE FROM {table} WHERE name = ?", (handler,))

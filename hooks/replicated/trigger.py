@@ -15,6 +15,7 @@ from hooks.delivery import JSON_TYPE, TRIGGER_HEADER, TRIGGER_TOPIC
 from hooks.replicated import registrations
 from pubsub import groups
 from pubsub.apply import Apply
+from pubsub.consumer_groups import sleeping
 from pubsub.events import SYSTEM_TOPICS
 from pubsub.rejection import Rejection
 from pubsub.topics import compiled, did_you_mean, is_reserved, validate_topic
@@ -51,6 +52,8 @@ def trigger(
         return Rejection("malformed", detail)
     find = matching_handlers if apply.version > 1 else _of_groups
     handlers = find(apply.connection, topic)
+    if sleepers := [name.removeprefix(GROUP_PREFIX) for name in sleeping.matching(apply, topic)]:
+        handlers = sorted({*handlers, *sleepers})
     if not handlers:
         return Rejection("no_handler", f'no handler of this cluster matches "{topic}"')
     data = [payload, content_type, {TRIGGER_HEADER: topic}]
@@ -58,12 +61,12 @@ def trigger(
 
 
 def matching_handlers(connection: apsw.Connection, topic: str) -> list[str]:
-    """Return the names of all handlers, on any node, whose registered pattern matches.
+    """Return the names of the resident handlers, on any node, whose registered pattern matches.
 
     Disabled handlers are included, because the event waits for them. A group that predates handler
     registration is matched by its own pattern.
     """
-    known = registrations.load(connection)
+    known = registrations.load_resident(connection)
     matching = {
         name: None
         for name, handler in known.items()

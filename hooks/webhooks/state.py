@@ -1,4 +1,4 @@
-"""The replicated webhooks that were created through the API. Every node runs each as a handler.
+"""The replicated webhooks that were created through the API. Each runs as a handler.
 
     webhook.add | webhook.change | webhook.rekey
         [id, node, policy, definition, contents, is_verified | nil]   -> its version
@@ -10,12 +10,16 @@ The id is the handler's name, and is not reused while any state of the old handl
 files, such as secrets, which are stored nowhere else. The handler's group is defined in the same
 entry, so that no later event is missed.
 
+A webhook with cluster scope and without `after` runs *on demand*: its group sleeps while it has no
+events (`pubsub.consumer_groups.sleeping`), and no node knows of it then. Any other is *resident*,
+like a handler from a file.
+
 Pure code that never raises for bad input.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -24,7 +28,9 @@ import msgpack
 from hooks.configuration.definition import group_name
 from hooks.configuration.terms import Scope
 from hooks.limits import (
+    HOOKS_MAX,
     POLICY_DEPTH_MAX,
+    RESIDENT_WEBHOOKS_MAX,
     WEBHOOK_BYTES_MAX,
     WEBHOOK_SECRETS_BYTES_MAX,
     WEBHOOK_SECRETS_MAX,
@@ -33,10 +39,12 @@ from hooks.limits import (
 from hooks.replicated import authors, handler_groups, registrations, switches
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.replicated.registration_report import is_plain, parse
+from hooks.replicated.registrations import ON_DEMAND, RESIDENT_SQL
 from hooks.webhooks import attempt_log
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
+from pubsub.consumer_groups import group_settings, sleeping
 from pubsub.consumer_groups.group_tables import load_group
 from pubsub.events import expand_meta
 from pubsub.rejection import Rejection
@@ -62,6 +70,7 @@ CREATE TABLE IF NOT EXISTS endpoints(
 _TABLES: Final = (
     ("endpoints", "id"), ("hook_nodes", "name"), ("hooks", "name"), ("failing_handlers", "name"),
 )  # fmt: skip
+_RESIDENT: Final = f"{RESIDENT_SQL} CROSS JOIN endpoints ON id = name"
 Contents = Mapping[str, list[tuple[str, int | None]]]
 
 
@@ -108,6 +117,8 @@ def define(
     known = find(connection, webhook_id)
     if refused := _refusal(connection, webhook_id, known, item.policy["version"]):
         return refused
+    if refused := _over_limit(apply, known, item.policy):
+        return refused
     if known is not None and apply.version >= IDEMPOTENT_SINCE:
         stored = (known.definition, known.contents, known.is_verified)
         if stored == (definition, contents, is_verified):
@@ -119,6 +130,7 @@ def define(
         return Rejection("definition_conflict", str(reason))
     if item.policy["scope"] != Scope.NODE and (refused := _define_group(apply, item.policy)):
         return refused
+    _set_residence(apply, webhook_id, item.policy)
     created_ms, actor = (
         (apply.wall_ms, expand_meta(apply.meta)[0])
         if known is None
@@ -135,6 +147,16 @@ def define(
         switches.disable(apply, webhook_id, UNVERIFIED)
     registrations.record_change(connection)
     return int(version)
+
+
+def migrate(apply: Apply, old_version: int) -> None:
+    """Let the existing webhooks run on demand, in the first entry whose version has that."""
+    if old_version < sleeping.SINCE <= apply.version:
+        connection = apply.connection
+        names = [webhook.id for webhook in load_resident(connection)]
+        for name, registration in registrations.load(connection, names).items():
+            _set_residence(apply, name, registration.policy)
+            registrations.record_change(connection)
 
 
 def mark_verified(apply: Apply, webhook_id: Any, version: Any) -> bool | Rejection:
@@ -158,7 +180,9 @@ def delete(apply: Apply, webhook_id: Any) -> bool | Rejection:
     connection = apply.connection
     if find(connection, webhook_id) is None:
         return unknown(connection, webhook_id)
-    for group in handler_groups.by_handler(connection).get(webhook_id, []):
+    for group in handler_groups.of_handler(connection, webhook_id):
+        if (row := load_group(connection, group)) is not None:
+            sleeping.withdraw(apply, row)
         groups.remove(apply, group)
     for table, column in _TABLES:
         connection.execute(f"DELETE FROM {table} WHERE {column} = ?", (webhook_id,))
@@ -181,14 +205,25 @@ def load(connection: apsw.Connection) -> list[StoredWebhook]:
     return [_from_row(row) for row in connection.execute("SELECT * FROM endpoints ORDER BY id")]
 
 
+def load_resident(connection: apsw.Connection) -> list[StoredWebhook]:
+    """Return the webhooks that do not run on demand, ordered by id."""
+    rows = connection.execute(f"SELECT endpoints.* FROM {_RESIDENT} ORDER BY name")
+    return [_from_row(row) for row in rows]
+
+
+def ids(connection: apsw.Connection, limit: int = -1) -> list[str]:
+    """Return the ids of the webhooks, in order."""
+    rows = connection.execute("SELECT id FROM endpoints ORDER BY id LIMIT ?", (limit,))
+    return [webhook_id for (webhook_id,) in rows]
+
+
 def unknown(connection: apsw.Connection, webhook_id: Any) -> Rejection:
     """Return the rejection for a webhook that does not exist."""
     shown = webhook_id if isinstance(webhook_id, str) else "?"
     if registrations.find(connection, shown) is not None:
         detail = f'"{shown}" is defined in a configuration file: change it there'
         return Rejection("unknown_webhook", detail)
-    names: Iterable[Any] = connection.execute("SELECT id FROM endpoints ORDER BY id")
-    hint = did_you_mean(shown, [name for (name,) in names])
+    hint = did_you_mean(shown, ids(connection, HOOKS_MAX))
     return Rejection("unknown_webhook", f'there is no webhook "{shown}"{hint}')
 
 
@@ -211,11 +246,44 @@ def _refusal(
     if registrations.find(connection, webhook_id) is not None:
         detail = f'a configuration file already defines handler "{webhook_id}"'
         return Rejection("webhook_exists", detail)
-    if version != 1:
-        return unknown(connection, webhook_id)
-    if int(connection.execute("SELECT count(*) FROM endpoints").get) >= WEBHOOKS_MAX:
+    return None if version == 1 else unknown(connection, webhook_id)
+
+
+def _over_limit(
+    apply: Apply, known: StoredWebhook | None, policy: Mapping[str, Any]
+) -> Rejection | None:
+    connection = apply.connection
+    query = f"SELECT count(*) FROM {_RESIDENT} WHERE id != ?"
+    residents = int(connection.execute(query, (policy["name"],)).get)
+    if known is None and residents + sleeping.count(connection) >= WEBHOOKS_MAX:
         return Rejection("limit_exceeded", f"a cluster has at most {WEBHOOKS_MAX} webhooks")
-    return None
+    if residents < RESIDENT_WEBHOOKS_MAX or _runs_on_demand(apply, policy):
+        return None
+    which = "with `after` or a scope other than cluster"
+    if apply.version < sleeping.SINCE:
+        which = "until all of its members are upgraded"
+    detail = f"a cluster has at most {RESIDENT_WEBHOOKS_MAX} webhooks {which}"
+    return Rejection("limit_exceeded", detail)
+
+
+def _runs_on_demand(apply: Apply, policy: Mapping[str, Any]) -> bool:
+    is_plain_policy = policy["scope"] == Scope.CLUSTER and not policy.get("after")
+    return apply.version >= sleeping.SINCE and is_plain_policy
+
+
+def _set_residence(apply: Apply, webhook_id: str, policy: Mapping[str, Any]) -> None:
+    """Make a webhook resident or on demand, as its policy requires."""
+    if (row := load_group(apply.connection, group_name(webhook_id))) is None:
+        return
+    # An older entry may have given the group another pattern or mode than its webhook needs.
+    is_usual = row.pattern == policy["pattern"] and row.partitions == policy["partitions"]
+    is_usual = is_usual and not group_settings.load(apply.connection, row.id).is_competing
+    if is_usual and _runs_on_demand(apply, policy):
+        query = "UPDATE hooks SET scope = ? WHERE name = ?"
+        apply.connection.execute(query, (ON_DEMAND, webhook_id))
+        sleeping.enrol(apply, row)
+    else:
+        sleeping.withdraw(apply, row)
 
 
 def _changed_rejection(webhook_id: str) -> Rejection:
@@ -228,7 +296,15 @@ def _define_group(apply: Apply, policy: Mapping[str, Any]) -> Rejection | None:
     known = load_group(apply.connection, group)
     version = 0 if known is None else known.version + (known.pattern != pattern)
     start = policy.get("start", "latest")
-    floor = handler_groups.define(apply, group, pattern, policy["partitions"], start, version)
+    floor = handler_groups.define(
+        apply,
+        group,
+        pattern,
+        policy["partitions"],
+        start,
+        version,
+        may_sleep=_runs_on_demand(apply, policy),
+    )
     return floor if isinstance(floor, Rejection) else None
 
 

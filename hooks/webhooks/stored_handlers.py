@@ -26,34 +26,45 @@ JOB_KEYS: Final = ("queue", "job", "job_priority", "execution_mode")
 
 
 class StoredWebhookHandlers:
-    """Provides a node's handlers for the replicated webhooks, and parses only those that
-    changed."""
+    """Provides a node's handlers for the replicated webhooks."""
 
-    def __init__(self, port: ClusterPort, limits: HookLimits, *, is_enabled: bool) -> None:
+    def __init__(
+        self, port: ClusterPort, limits: HookLimits, others: Collection[str], *, is_enabled: bool
+    ) -> None:
+        """`others` are the names of the node's own handlers, which take precedence."""
         self.is_enabled = is_enabled
         self._port = port
         self._limits = limits
-        self._known: dict[str, tuple[StoredWebhook, HandlerDefinition | None]] = {}
+        self._others = others
+        self._resident: dict[str, tuple[StoredWebhook, HandlerDefinition | None]] = {}
+        self._invalid: dict[str, StoredWebhook] = {}  # so that each is logged only once
 
-    def handlers(self, others: Collection[str]) -> tuple[HandlerDefinition, ...]:
-        """Return the handlers whose names are not in `others`."""
+    def resident(self) -> tuple[HandlerDefinition, ...]:
+        """Return the handlers that do not run on demand. Parse only those that have changed."""
         if not self.is_enabled:
             return ()
-        known, self._known = self._known, {}
-        for webhook in webhook_state.load(self._port.connection):
+        known, self._resident = self._resident, {}
+        for webhook in webhook_state.load_resident(self._port.connection):
             before, handler = known.get(webhook.id, (None, None))
-            self._known[webhook.id] = (
-                webhook,
-                (handler if before == webhook else self._build(webhook)),
-            )
-        found = [handler for _, handler in self._known.values() if handler is not None]
-        return tuple(handler for handler in found if handler.name not in others)
+            handler = handler if before == webhook else self.handler_of(webhook)
+            self._resident[webhook.id] = webhook, handler
+        return tuple(handler for _, handler in self._resident.values() if handler is not None)
 
-    def _build(self, webhook: StoredWebhook) -> HandlerDefinition | None:
+    def may_run(self, name: str) -> bool:
+        """Return whether this node runs a stored webhook of this name, as far as it knows."""
+        return self.is_enabled and name not in self._others and name not in self._invalid
+
+    def handler_of(self, webhook: StoredWebhook) -> HandlerDefinition | None:
+        """Return a webhook's handler, or None if this node does not run it."""
+        if self._invalid.get(webhook.id) != webhook:
+            self._invalid.pop(webhook.id, None)
+        if not self.may_run(webhook.id):
+            return None
         handler, problems = build_handler(
             webhook.id, webhook.version, webhook.definition, webhook.contents, self._limits
         )
         if handler is None:  # written by a newer release, or over this node's limits
+            self._invalid[webhook.id] = webhook
             reason = "; ".join(map(str, problems))
             self._port.log.error("webhook not run on this node", webhook=webhook.id, reason=reason)
         return handler

@@ -151,6 +151,8 @@ def record(
         )
     held = tables.store_dead_letters(apply, row.id, letters)
     token = _store_progress(apply.connection, row, progress, stored)
+    if token != row.token:
+        tables.record_change(apply, row.name)
     completed = -len(refused)
     for item in progress.values():
         if _advances(item, stored[item.partition]):
@@ -291,8 +293,6 @@ def _store_progress(
     if added:
         connection.executemany("INSERT INTO group_completions VALUES(?, ?, ?)", added)
     tables.store_partitions(connection, group.id, changed)
-    if token != group.token:
-        tables.record_change(connection)
     return token
 
 

@@ -193,8 +193,7 @@ class Consumption:
         """Adopt the assignment in the applied state, and return the changes."""
         owned = {
             assignment.partition: assignment
-            for assignment in groups.assignments(connection, self.member)
-            if assignment.group == self.group
+            for assignment in groups.assignments(connection, self.member, self.group)
         }
         changes: list[AssignmentChange] = []
         for number, held in list(self._owned.items()):

@@ -9,7 +9,7 @@ from typing import Any
 from pubsub import log
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_leases, group_settings, leasing_groups
+from pubsub.consumer_groups import competing_leases, group_settings, leasing_groups, sleeping
 from pubsub.consumer_groups import group_tables as tables
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.consumer_groups.competing_tables import CompetingGroup
@@ -80,7 +80,7 @@ def _change(apply: Apply, group: Any, statement: str) -> bool | Rejection:
     apply.connection.execute(statement, {"id": row.id, "now_ms": apply.wall_ms})
     has_changed = apply.connection.changes() > 0
     if has_changed:
-        tables.record_change(apply.connection)
+        tables.record_change(apply, row.name)
     return has_changed
 
 
@@ -93,6 +93,7 @@ def _skip_partitioned(apply: Apply, row: Group, revision: int) -> bool | Rejecti
     partition = tables.load_partitions(connection, row.id)[number]
     if revision <= partition.floor:
         return False
+    sleeping.activate(apply, row)
     skipped = _complete_above(apply, row.id, number, revision)
     if skipped is not True:
         return skipped
@@ -101,7 +102,7 @@ def _skip_partitioned(apply: Apply, row: Group, revision: int) -> bool | Rejecti
         "UPDATE consumer_groups SET token = token + 1, completed = completed + 1 WHERE id = ?",
         (row.id,),
     )
-    tables.record_change(connection)
+    tables.record_change(apply, row.name)
     return True
 
 

@@ -9,7 +9,9 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from pubsub import log
 from pubsub.arguments import is_count, malformed
+from pubsub.consumer_groups.group_tables import ASLEEP, LOWEST_FLOORS_SQL
 from pubsub.limits import (
     BACKOFF_STEPS_MAX,
     COOLDOWN_MS_MAX,
@@ -244,12 +246,20 @@ def is_held(connection: apsw.Connection, group_id: int) -> bool:
     return held is not None
 
 
-def protected_floors(connection: apsw.Connection) -> list[tuple[str, str, int]]:
+def protected_floors(
+    connection: apsw.Connection, *, awake_only: bool = False
+) -> list[tuple[str, str, int]]:
     """Return the name, pattern and lowest floor of each protected group, ordered by name."""
+    floors = LOWEST_FLOORS_SQL
+    if not awake_only:
+        floors += (
+            f" UNION ALL SELECT group_id, max(revision, {log.last_revision(connection)})"
+            f" FROM group_sleepers WHERE state = {ASLEEP}"
+        )
     rows = connection.execute(
-        "SELECT name, pattern, min(floor) FROM consumer_groups AS g"
-        " JOIN group_partitions AS p ON p.group_id = g.id"
+        f"SELECT name, pattern, floor FROM ({floors}) AS f"
+        " CROSS JOIN consumer_groups AS g ON g.id = f.group_id"
         " LEFT JOIN group_settings AS s ON s.group_id = g.id"
-        " WHERE coalesce(protected, 1) GROUP BY g.id ORDER BY name"
+        " WHERE coalesce(protected, 1) ORDER BY name"
     )
     return [(name, pattern, floor) for name, pattern, floor in rows]

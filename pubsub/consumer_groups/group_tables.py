@@ -9,13 +9,14 @@ from typing import Final, NamedTuple
 import apsw
 import msgpack
 
+from pubsub import log
 from pubsub.apply import Apply
 from pubsub.arguments import is_count
 from pubsub.consumer_groups import dead_letter_copies
 from pubsub.consumer_groups.assignment import Partition
 from pubsub.consumer_groups.effect_unit import STORED_BYTES_SINCE, too_costly
 from pubsub.consumer_groups.failures import REPORTED_SINCE, Failure
-from pubsub.limits import ERROR_BYTES_MAX, READ_ROWS_MAX, REPLACED_BYTES_MAX
+from pubsub.limits import ERROR_BYTES_MAX, GROUP_CHANGES_MAX, READ_ROWS_MAX, REPLACED_BYTES_MAX
 from pubsub.rejection import Rejection
 
 SCHEMA: Final = """
@@ -25,6 +26,10 @@ CREATE TABLE IF NOT EXISTS group_state(
     changes INTEGER NOT NULL         -- incremented on every change to an assignment
 ) STRICT;
 INSERT OR IGNORE INTO group_state VALUES(0, 1, 0);
+CREATE TABLE IF NOT EXISTS group_changes(
+    number INTEGER PRIMARY KEY,      -- a recent value of group_state.changes
+    name TEXT NOT NULL               -- the group that changed
+) STRICT;
 CREATE TABLE IF NOT EXISTS consumer_groups(
     id INTEGER PRIMARY KEY,
     name TEXT NOT NULL UNIQUE,
@@ -80,6 +85,15 @@ CREATE TABLE IF NOT EXISTS dead_letter_failures(
 """
 
 TABLES_BY_GROUP: Final = ("group_members", "group_partitions", "group_completions")
+CHANGES_NAMED_SINCE: Final = 10  # entry version
+ASLEEP: Final = 0  # the states of a group that may sleep (see `sleeping`)
+WOKEN: Final = 1
+ACTIVE: Final = 2
+LOWEST_FLOORS_SQL: Final = (
+    "SELECT group_id, min(floor) AS floor FROM group_partitions GROUP BY group_id"
+    f" UNION ALL SELECT group_id, revision FROM group_sleepers WHERE state = {WOKEN}"
+)
+"""A query for the lowest floor of each group that is not asleep."""
 
 
 class Group(NamedTuple):
@@ -123,7 +137,23 @@ def load_partitions(
         f" WHERE group_id = ? ORDER BY {order}",
         (group_id,),
     )
-    return [Partition(*row) for row in rows]
+    stored = [Partition(*row) for row in rows]
+    return stored or unstored_partitions(connection, group_id)[: 1 if slowest_only else None]
+
+
+def unstored_partitions(connection: apsw.Connection, group_id: int) -> list[Partition]:
+    """Return the partitions of a group that is asleep or only woken, or [] for any other."""
+    row = connection.execute(
+        "SELECT state, revision, partitions FROM group_sleepers JOIN consumer_groups"
+        f" ON id = group_id WHERE group_id = ? AND state != {ACTIVE}",
+        (group_id,),
+    ).fetchone()
+    if row is None:
+        return []
+    state, floor, count = row
+    if state == ASLEEP:  # during apply, the log does not have the current entry's events yet
+        floor = max(floor, log.last_revision(connection))
+    return [Partition(number, None, 0, None, floor) for number in range(count)]
 
 
 def store_partitions(
@@ -141,9 +171,19 @@ def store_token(connection: apsw.Connection, group_id: int, token: int) -> None:
     connection.execute("UPDATE consumer_groups SET token = ? WHERE id = ?", (token, group_id))
 
 
-def record_change(connection: apsw.Connection) -> None:
-    """Increase `groups.assignments_version`, so that its watchers reload."""
-    connection.execute("UPDATE group_state SET changes = changes + 1")
+def record_change(apply: Apply, *names: str) -> None:
+    """Increase `groups.assignments_version` for each group, so that its watchers reload."""
+    connection = apply.connection
+    before = int(connection.execute("SELECT changes FROM group_state").get)
+    after = before + len(names)
+    connection.execute("UPDATE group_state SET changes = ?", (after,))
+    if apply.version >= CHANGES_NAMED_SINCE:
+        connection.executemany(
+            "REPLACE INTO group_changes VALUES(?, ?)", enumerate(names, before + 1)
+        )
+        connection.execute(
+            "DELETE FROM group_changes WHERE number <= ?", (after - GROUP_CHANGES_MAX,)
+        )
 
 
 def store_dead_letters(

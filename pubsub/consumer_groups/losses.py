@@ -16,6 +16,7 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups.addressing import ADDRESSED
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.consumer_groups.event_summaries import summarize
+from pubsub.consumer_groups.group_tables import LOWEST_FLOORS_SQL, unstored_partitions
 from pubsub.limits import RETENTION_SLICE_GROUPS_MAX
 from pubsub.log import Batch
 from pubsub.topics import Pattern
@@ -26,8 +27,14 @@ CREATE TABLE IF NOT EXISTS group_losses(
     events INTEGER NOT NULL,         -- events that retention removed unread
     steady_ms INTEGER NOT NULL       -- when that last happened
 ) STRICT;
+CREATE TABLE IF NOT EXISTS group_gaps(
+    group_id INTEGER PRIMARY KEY,    -- of a group that was held for too long
+    is_abandoned INTEGER NOT NULL,   -- it is unprotected for that reason until it is released
+    from_revision INTEGER,           -- where it had lost events when it was last released
+    to_revision INTEGER
+) STRICT;
 """
-TABLES_BY_GROUP: Final = ("group_losses",)
+TABLES_BY_GROUP: Final = ("group_losses", "group_gaps")
 COUNTED_SINCE: Final = 4
 """The entry version that introduced this table."""
 
@@ -52,7 +59,9 @@ class _LaggingGroup:
             " LEFT JOIN competing_groups USING(group_id) WHERE group_id = ? ORDER BY partition",
             (group_id,),
         )
-        self._floors = [int(floor) for (floor,) in rows]
+        self._floors = [int(floor) for (floor,) in rows] or [
+            partition.floor for partition in unstored_partitions(connection, group_id)
+        ]
         self._completed: frozenset[int] | None = None
         self._connection = connection
 
@@ -76,9 +85,9 @@ class LossCounter:
         self._groups: list[_LaggingGroup] = []
         if apply.version >= COUNTED_SINCE:
             rows: Iterable[Any] = apply.connection.execute(
-                "SELECT g.id, name, pattern FROM consumer_groups AS g"
-                " JOIN group_partitions AS p ON p.group_id = g.id"
-                " GROUP BY g.id HAVING min(floor) < ? ORDER BY min(floor), g.id LIMIT ?",
+                f"SELECT g.id, name, pattern FROM ({LOWEST_FLOORS_SQL}) AS f"
+                " CROSS JOIN consumer_groups AS g ON g.id = f.group_id"
+                " WHERE floor < ? ORDER BY floor, g.id LIMIT ?",
                 (limit, RETENTION_SLICE_GROUPS_MAX),
             ).fetchall()
             self._groups = [_LaggingGroup(apply.connection, *row) for row in rows]
@@ -116,3 +125,13 @@ def loss_of(connection: apsw.Connection, group_id: int) -> Loss | None:
         "SELECT events, steady_ms FROM group_losses WHERE group_id = ?", (group_id,)
     ).get
     return None if row is None else Loss._make(row)
+
+
+def losers(connection: apsw.Connection, since_steady_ms: int, limit: int) -> list[str]:
+    """Return the first groups by name that have lost events since a time."""
+    rows = connection.execute(
+        "SELECT name FROM group_losses CROSS JOIN consumer_groups ON id = group_id"
+        " WHERE steady_ms > ? ORDER BY name LIMIT ?",
+        (since_steady_ms, limit),
+    )
+    return [name for (name,) in rows]

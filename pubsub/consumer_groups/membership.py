@@ -20,7 +20,7 @@ import apsw
 
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
-from pubsub.consumer_groups import competing_leases, group_settings
+from pubsub.consumer_groups import competing_leases, group_settings, sleeping
 from pubsub.consumer_groups import group_tables as tables
 from pubsub.consumer_groups.assignment import Partition, assign
 from pubsub.consumer_groups.group_tables import Group, unknown_group
@@ -85,6 +85,7 @@ def join(
     others = _members(apply.connection, row.id)
     if member not in others and len(others) >= MEMBERS_MAX:
         return Rejection("limit_exceeded", f"a group has at most {MEMBERS_MAX} members")
+    sleeping.activate(apply, row)
     deadline_ms = apply.elapsed_ms + int(ttl_ms)
     execute("INSERT OR REPLACE INTO group_sessions VALUES(?, ?, ?)", (member, ttl_ms, deadline_ms))
     execute("INSERT OR IGNORE INTO group_members VALUES(?, ?)", (member, row.id))
@@ -120,9 +121,11 @@ def leave(apply: Apply, member: Any, group: Any = None) -> int | Rejection:
     """
     if not isinstance(member, str):
         return malformed("member: expected a string")
-    groups = groups_of(apply.connection, member)
-    if group is not None:
-        groups = [row for row in groups if row.name == group]
+    if group is None:
+        groups = groups_of(apply.connection, member)
+    else:
+        named = tables.load_group(apply.connection, group)
+        groups = [named] if named and member in _members(apply.connection, named.id) else []
     immediate = groups if apply.version < SLICED_SINCE else groups[:EXPIRE_MEMBERSHIPS_MAX]
     immediate = _within_partitions(apply, immediate, REASSIGNED_PARTITIONS_MAX)
     _leave_groups(apply, member, immediate, left=True)
@@ -151,7 +154,7 @@ def expire(apply: Apply, up_to_elapsed_ms: Any) -> int | Rejection:
     removed, partitions_left = 0, REASSIGNED_PARTITIONS_MAX
     for (name,) in expired:
         member = str(name)
-        groups = groups_of(apply.connection, member)[: EXPIRE_MEMBERSHIPS_MAX - removed]
+        groups = groups_of(apply.connection, member, EXPIRE_MEMBERSHIPS_MAX - removed)
         immediate = _within_partitions(apply, groups, partitions_left)
         _leave_groups(apply, member, immediate, left=False)
         removed += len(immediate)
@@ -188,11 +191,11 @@ def next_rebalance(connection: apsw.Connection) -> int | None:
     return None if value is None else int(value)
 
 
-def groups_of(connection: apsw.Connection, member: str) -> list[Group]:
+def groups_of(connection: apsw.Connection, member: str, limit: int = -1) -> list[Group]:
     rows = connection.execute(
         "SELECT g.* FROM group_members AS m JOIN consumer_groups AS g ON g.id = m.group_id"
-        " WHERE m.member = ? ORDER BY g.id",
-        (member,),
+        " WHERE m.member = ? ORDER BY m.group_id LIMIT ?",
+        (member, limit),
     )
     return [Group(*row) for row in rows]
 
@@ -232,7 +235,8 @@ def _leave_groups(apply: Apply, member: str, groups: Sequence[Group], *, left: b
     """Remove memberships, and the session with the last one. `left`: the member asked to leave."""
     for row in groups:
         _remove(apply, member, row, left=left)
-        _rebalance(apply, row)
+        if not sleeping.try_sleep(apply, row):
+            _rebalance(apply, row)
     apply.connection.execute(
         "DELETE FROM group_sessions WHERE member = ?1"
         " AND NOT EXISTS (SELECT 1 FROM group_members WHERE member = ?1)",
@@ -255,7 +259,7 @@ def _leave_all_now(apply: Apply, member: str) -> None:
                 " ON CONFLICT(group_id) DO UPDATE SET due_ms = ?2",
                 (row.id, apply.elapsed_ms),
             )
-            tables.record_change(apply.connection)
+            tables.record_change(apply, row.name)
     _leave_groups(apply, member, immediate, left=False)
 
 
@@ -299,7 +303,7 @@ def _fence_previous_run(apply: Apply, row: Group, member: str) -> Group:
             changed.append(partition._replace(token=token))
     tables.store_partitions(connection, row.id, changed)
     tables.store_token(connection, row.id, token)
-    tables.record_change(connection)
+    tables.record_change(apply, row.name)
     return row._replace(token=token)
 
 
@@ -323,7 +327,7 @@ def _rebalance(apply: Apply, row: Group) -> None:
     if changed:
         tables.store_partitions(connection, row.id, changed)
         tables.store_token(connection, row.id, token)
-        tables.record_change(connection)
+        tables.record_change(apply, row.name)
     if settings.cooldown_ms:
         if any(map(_has_moved, before, after)):
             moved_ms = apply.elapsed_ms

@@ -16,17 +16,23 @@ from cluster.machine import operations
 from cluster.machine.operations import MEMBERSHIP
 from cluster.raft.log import Entry
 from hooks.configuration.definition import NODE_SEPARATOR, group_name
+from pubsub.consumer_groups.group_tables import ACTIVE
 from pubsub.rejection import Rejection
 from simulation.node.competing import CompetingState, Settlement, check_competing, read_competing
+from simulation.node.sleepers import SleeperChecker
 from simulation.violation import Violation
 
-_OPERATIONS = (b"group.", b"lease.expire", b"webhook.delete", b"hook.enable")
+_OPERATIONS = (b"group.", b"lease.expire", b"webhook.", b"hook.enable")
 _ROWS = """
 SELECT g.id, g.name, g.token, completed, dead, partition, p.token, owner, floor,
     (SELECT count(*) FROM group_completions AS c
      WHERE c.group_id = g.id AND c.partition = p.partition)
 FROM consumer_groups AS g JOIN group_partitions AS p ON p.group_id = g.id
 WHERE g.id NOT IN (SELECT group_id FROM job_queues) ORDER BY g.id, partition
+"""
+_UNSTORED = f"""
+SELECT id, name, token, completed, dead, partitions, revision
+FROM consumer_groups JOIN group_sleepers ON group_id = id WHERE state != {ACTIVE}
 """
 
 
@@ -47,6 +53,7 @@ class Group(NamedTuple):
     counts: tuple[int, int]  # completed, dead
     partitions: dict[int, Partition]
     competing: CompetingState | None = None
+    is_unstored: bool = False  # asleep or only woken; `SleeperChecker` checks its floor
 
 
 class Claim(NamedTuple):
@@ -76,6 +83,7 @@ class CursorChecker:
         self.index = 1
         self.groups: dict[int, Group] = {}  # by id: no id is used twice
         self._newest_id = 0
+        self._sleepers = SleeperChecker()
 
     def advance(self, index: int, entries: Sequence[Entry], connection: apsw.Connection) -> None:
         """Check the step to `index`.
@@ -84,6 +92,7 @@ class CursorChecker:
         """
         is_contiguous = len(entries) == index - self.index
         self.index = index
+        self._sleepers.check(connection)
         if not is_contiguous:  # a snapshot from an unobserved node
             self.groups = read_groups(connection)
         elif any(map(_affects_groups, entries)):
@@ -114,6 +123,9 @@ def read_groups(connection: apsw.Connection) -> dict[int, Group]:
         if group is None:
             group = groups[group_id] = Group(name, last, (completed, dead), {})
         group.partitions[number] = Partition(*partition)
+    for group_id, name, last, completed, dead, count, floor in connection.execute(_UNSTORED):
+        partitions = dict.fromkeys(range(count), Partition(0, None, floor, 0))
+        groups[group_id] = Group(name, last, (completed, dead), partitions, is_unstored=True)
     for group_id, competing in read_competing(connection).items():
         groups[group_id] = groups[group_id]._replace(competing=competing)
     return groups
@@ -182,7 +194,7 @@ def _check_group(before: Group, after: Group, step: Step) -> None:
         mine = [claim for claim in claims if claim.partition == number]
         valid = [claim for claim in mine if _is_valid(claim, before.partitions[number])]
         honoured = honoured or bool(valid)
-        if not moved:
+        if not (moved or before.is_unstored or after.is_unstored):
             where = f"{name}/{number}"
             _check_partition(where, before.partitions[number], partition, valid, skipped=skipped)
     if not moved and not honoured and after.counts != before.counts:

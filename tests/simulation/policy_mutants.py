@@ -45,7 +45,7 @@ POLICY_MUTANTS = [
         ("debounce_has_no_maximum", coalescing.debounced_until_ms,
          "definition.debounce_ms_max or ", "", "debounced: .* late"),
         ("the_backoff_is_doubled", retry.backoff_ms, "attempt - 1", "attempt", "is .* late"),
-        ("handlers_start_in_order_of_name", Lanes._sort,
+        ("handlers_start_in_order_of_name", Lanes.in_order,
          "lane.definition.priority", "0", "casual started before urgent"),
         ("wait_handled_does_not_wait", waiting._wait,
          " and waits_for is None", "", "wait_handled returned"),

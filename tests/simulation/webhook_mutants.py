@@ -10,12 +10,15 @@ from cluster.gateway.webhooks import incoming_events
 from cluster.gateway.webhooks.incoming_events import Published
 from cluster.webhooks import admin as webhook_admin
 from hooks.effects import Effect, put
+from hooks.execution.reader import EventReader
 from hooks.execution.shaping import Shaping
 from hooks.execution.work import HandlerWork
+from hooks.replicated import waking
 from hooks.webhooks import attempt_log as history
 from hooks.webhooks import failure_state, formats, incoming_signatures, secret_files, sending
 from hooks.webhooks import settings as webhook_settings
 from hooks.webhooks import state as webhook_state
+from pubsub.consumer_groups import group_settings, sleeping
 from tests.simulation.mutant import Mutant, edit
 
 QUIET = {
@@ -49,6 +52,53 @@ def replays_are_forgotten_soon(patch: pytest.MonkeyPatch) -> None:
 
 
 WEBHOOK_MUTANTS = [
+    *(
+        Mutant(edit(name, function, old, new), by, pinned={**WEBHOOKS, "member_ttl_ms": 2_000})
+        for name, function, old, new, by in (
+            (
+                "only_the_first_event_wakes",
+                waking.wake_for,
+                "log.event_locations(batch)",
+                "log.event_locations(batch)[:1]",
+                "slept through",
+            ),
+            (
+                "a_resent_event_wakes_nobody",
+                waking.wake_for,
+                "addressees[group] = None",
+                "pass",
+                "slept through",
+            ),
+            (
+                "a_group_wakes_after_its_event",
+                sleeping._wake_where,
+                "(before, value)",
+                "(apply.revision, value)",
+                "slept through",
+            ),
+            (
+                "a_group_sleeps_with_unread_events",
+                sleeping.try_sleep,
+                "max(s.revision, p.revision)",
+                "0",
+                "slept through",
+            ),
+            (
+                "a_sleeping_group_holds_back_retention",
+                group_settings.protected_floors,
+                "= LOWEST_FLOORS_SQL",
+                "= LOWEST_FLOORS_SQL + ' UNION SELECT group_id, revision FROM group_sleepers'",
+                "retention waits for the sleeping",
+            ),
+            (
+                "an_idle_lane_misses_its_event",
+                EventReader._wake,
+                "work in shared.followers",
+                "False",
+                "never|did not|missing|overtakes|not finish",
+            ),
+        )
+    ),
     Mutant(
         edit("a_retired_secret_still_signs", secret_files.lines, "now_ms < until_ms", "True"),
         "active secrets|did not happen",

@@ -143,9 +143,9 @@ class HookPort:
         nursery.start_soon(self.waiters.run)
 
     async def _compile_filters(self) -> None:
-        """Check the filters of the cluster's webhooks one by one. The service would compile all
+        """Check the filters of the resident webhooks one by one. The service would compile all
         of them at once, which can take seconds."""
-        for endpoint in webhook_state.load(self.connection):
+        for endpoint in webhook_state.load_resident(self.connection):
             if isinstance(text := endpoint.definition.get("filter"), str):
                 problem(text)
                 await trio.lowlevel.checkpoint()

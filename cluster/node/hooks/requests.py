@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import apsw
 import trio
@@ -22,23 +22,27 @@ from cluster.storage.backlogs import with_lag
 from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
 from hooks.control import queries as control_queries
+from hooks.control.known_handlers import KnownHandlers
 from hooks.events import catalogue
 from hooks.execution.service import HookService
 from hooks.ports import Unavailable
 from pubsub import groups
+from pubsub.consumer_groups import sleeping
 from pubsub.events import Event
 from pubsub.rejection import Rejection
 
 if TYPE_CHECKING:
     from cluster.node.node import Node
 
+T = TypeVar("T")
 PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one request examines
 
 
-async def list_(node: Node) -> object:
-    """`hooks.list`."""
+async def list_(node: Node, omit_quiet: bool | None) -> object:
+    """`hooks.list [omit_quiet]`."""
     lags = await _count_lags(node, None)
-    return await _collect(control_queries.list_handlers(require_hook_service(node), lags))
+    service = require_hook_service(node)
+    return await _collect(control_queries.list_handlers(service, lags, omit_quiet=bool(omit_quiet)))
 
 
 async def info(node: Node, handler: str) -> object:
@@ -132,7 +136,14 @@ def require_hook_service(node: Node) -> HookService:
 
 async def _count_lags(node: Node, handler: str | None) -> control_queries.Lags:
     """Count the backlogs of one handler's groups, or of all, in a thread."""
-    names = control_queries.group_names(require_hook_service(node), handler)
+    service = require_hook_service(node)
+    if handler is None:
+        names = sleeping.awake(node.machine.connection)
+        for own_groups in await _collect(control_queries.resident_groups(service)):
+            names += own_groups
+    else:
+        found = KnownHandlers(service, with_code=False).get(handler)
+        names = [] if found is None else found.groups_in_use
 
     def count(reader: apsw.Connection) -> dict[str, int]:
         described = [groups.describe(reader, name, slowest_only=True) for name in names]
@@ -141,7 +152,7 @@ async def _count_lags(node: Node, handler: str | None) -> control_queries.Lags:
     return await read_in_thread(node, count) if names else {}
 
 
-async def _collect(rows: Iterator[dict[str, Any]]) -> list[dict[str, Any]]:
+async def _collect(rows: Iterator[T]) -> list[T]:
     """Build the rows of handlers, and let the event loop run between two: each takes 0.5 ms."""
     collected = []
     for row in rows:

@@ -14,6 +14,7 @@ import apsw
 from cluster.errors import Overloaded
 from cluster.node.metrics import groups, jobs
 from cluster.node.metrics.groups import Values
+from cluster.node.metrics.handlers import shown_handlers
 from cluster.node.metrics.registry import NodeMetrics
 from cluster.server.node import ServedNode
 from cluster.server.reads import read_in_thread
@@ -43,28 +44,31 @@ def publish_backlog_metrics(metrics: NodeMetrics, node: ServedNode, hooks: HookR
         metrics.sample(metric, partial(latest.__getitem__, metric))
 
 
-def _positions(node_name: str, hooks: HookRuntime) -> dict[str, Position | None]:
-    """Return the position of each handler, or None if it has no partition on this node."""
-    found: dict[str, Position | None] = {}
-    for work in hooks.service.works if hooks.service is not None else ():
+def _positions(node_name: str, hooks: HookRuntime) -> dict[str, list[Position]]:
+    """Return the positions of the handlers that have partitions on this node, by label."""
+    if (service := hooks.service) is None:
+        return {}
+    found: dict[str, list[Position]] = {name: [] for name in shown_handlers(service)}
+    for work in service.works:
         definition = work.definition
-        floors = [partition.floor for partition in work.partitions.values()]
-        group, pattern = definition.group_of(node_name), definition.pattern.text
-        found[definition.name] = (group, pattern, min(floors)) if floors else None
+        if floors := [partition.floor for partition in work.partitions.values()]:
+            label = definition.name if definition.name in found else groups.OTHERS
+            position = definition.group_of(node_name), definition.pattern.text, min(floors)
+            found.setdefault(label, []).append(position)
     return found
 
 
 def _collect(
     node: ServedNode,
-    positions: dict[str, Position | None],
+    positions: dict[str, list[Position]],
     now_ms: int,
     elapsed_ms: int,
     reader: apsw.Connection,
 ) -> dict[str, Values]:
     with backlog_counter(reader, node.open_index) as count_backlog:
         lags: Values = {
-            (name,): count_backlog(*position).events if position else 0
-            for name, position in positions.items()
+            (name,): max((count_backlog(*each).events for each in own), default=0)
+            for name, own in positions.items()
         }
         return {
             HANDLER_LAG: lags,

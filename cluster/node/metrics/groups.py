@@ -13,6 +13,9 @@ import apsw
 
 from cluster.storage.backlogs import CountBacklog, group_backlog
 from pubsub import groups
+from pubsub.consumer_groups import sleeping
+from pubsub.consumer_groups.group_settings import is_stopped_sql
+from pubsub.consumer_groups.group_tables import ASLEEP
 from pubsub.jobs import tables
 from pubsub.jobs.options import QUEUE_PREFIX
 
@@ -46,7 +49,12 @@ def collect(
     """Return every metric of every group."""
     found: dict[str, Values] = {metric: {} for metric in NAMES}
     owned = _count_owned(connection, node_name)
-    for position, name in enumerate(groups.names(connection)):
+    shown = groups.names(connection, limit=GROUPS_SHOWN_MAX)
+    others = {*groups.patterns(connection), *sleeping.awake(connection)}.difference(shown)
+    if len(shown) == GROUPS_SHOWN_MAX and (totals := _sleeping_totals(connection, shown[-1])):
+        for metric in NAMES:
+            found[metric][OTHERS,] = totals.get(metric, 0)
+    for position, name in enumerate((*shown, *sorted(others))):
         described = groups.describe(connection, name, slowest_only=True)
         assert described is not None, "the connection reads one snapshot"
         label = (name if position < GROUPS_SHOWN_MAX else OTHERS,)
@@ -56,6 +64,23 @@ def collect(
             known = found[metric].get(label, 0)
             found[metric][label] = max(known, value) if metric in _LARGEST else known + value
     return found
+
+
+def _sleeping_totals(connection: apsw.Connection, after: str) -> dict[str, float]:
+    """Return the combined metrics of the sleeping groups after a name, or {} if there are none."""
+    count, *totals = connection.execute(
+        f"SELECT count(*), sum(dead_held), sum(completed), total(events),"
+        f" max({is_stopped_sql('id')})"
+        " FROM group_sleepers CROSS JOIN consumer_groups ON id = group_id"
+        f" LEFT JOIN group_losses USING(group_id) WHERE state = {ASLEEP} AND name > ?",
+        (after,),
+    ).get
+    metrics = ("dead_letters", "completed_total", "lost_total", "paused")
+    return (
+        dict(zip((f"tremula_group_{each}" for each in metrics), totals, strict=True))
+        if count
+        else {}
+    )
 
 
 def _backlog(

@@ -1,24 +1,31 @@
 """Metrics of one node's handlers, from the counters of its hook service.
 
-Labels are bounded by the handlers that the node has code for (`handlers_max`) and the outcomes
-listed here. Cluster-wide counts of a handler are metrics of its consumer group.
+To bound the labels, handlers after the first `HANDLERS_SHOWN_MAX` are combined into one series,
+`(others)`. Cluster-wide counts of a handler are metrics of its consumer group.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
+import trio
+
+from cluster.node.metrics.groups import OTHERS
 from cluster.node.metrics.registry import Counts, NodeMetrics
 from cluster.node.replica import Replica
 from hooks.control.metrics import DURATION_BUCKETS_MS, HandlerMetrics
 from hooks.execution.runtime import HookRuntime
-from hooks.execution.work import HandlerWork
+from hooks.execution.service import HookService
 from hooks.vetoes import state as veto_state
+from hooks.webhooks import state as webhook_state
 
 Values = dict[tuple[str, ...], float]
 Number = Callable[[HandlerMetrics], float]
 
+HANDLERS_SHOWN_MAX: Final = 200
+_HANDLERS_PER_STEP: Final = 256  # about 5 ms
 BOUNDS_S: Final = tuple(bound / 1000 for bound in DURATION_BUCKETS_MS)
 
 # Each metric that is a counter of `HandlerMetrics`, with the label values that it is split by.
@@ -61,45 +68,77 @@ COUNTERS: Final[Mapping[str, Mapping[str, Number]]] = {
 }
 
 
+@dataclass(slots=True)
+class _Series:
+    """The values of one label."""
+
+    counts: HandlerMetrics = field(default_factory=HandlerMetrics)
+    running: int = 0
+    unfinished: int = 0
+    partitions: int = 0
+    has_problem: bool = False
+
+
+def shown_handlers(service: HookService) -> dict[str, None]:
+    """Return the handlers with a label of their own: those from files first, then by name."""
+    names = [handler.name for handler in service.handlers]
+    stored = webhook_state.ids(service.port.connection, HANDLERS_SHOWN_MAX)
+    names += filter(service.webhooks.may_run, stored)
+    return dict.fromkeys(list(dict.fromkeys(names))[:HANDLERS_SHOWN_MAX])
+
+
+async def _collect(service: HookService) -> dict[str, _Series]:
+    shown, problems = shown_handlers(service), service.problems
+    found = {name: _Series() for name in shown}
+    for position, name in enumerate(dict.fromkeys((*shown, *service.history.counted())), 1):
+        if position % _HANDLERS_PER_STEP == 0:
+            await trio.lowlevel.checkpoint()
+        if name not in shown and len(shown) < HANDLERS_SHOWN_MAX:
+            continue  # this node no longer has it
+        series = found.get(name) or found.get(OTHERS) or found.setdefault(OTHERS, _Series())
+        series.counts.add(service.history.peek_metrics(name))
+        if (lane := service.lane_of(name)) is not None:
+            series.running += service.running_of(name)
+            series.unfinished += sum(each.unfinished for each in lane.work.partitions.values())
+            series.partitions += len(lane.work.partitions)
+            series.has_problem |= lane.problem is not None or name in problems
+    return found
+
+
 def publish_handler_metrics(registry: NodeMetrics, replica: Replica, hooks: HookRuntime) -> None:
     """Register the source of each handler metric."""
     sample = registry.sample
+    latest: dict[str, _Series] = {}
 
-    def works() -> list[HandlerWork]:
-        return hooks.service.works if hooks.service is not None else []
-
-    def running() -> dict[str, int]:
-        return hooks.service.running() if hooks.service is not None else {}
-
-    def metrics() -> dict[str, HandlerMetrics]:
-        if (service := hooks.service) is None:
-            return {}
-        return {name: service.history.metrics_of(name) for name in service.running()}
+    async def refresh() -> None:
+        nonlocal latest
+        latest = {} if hooks.service is None else await _collect(hooks.service)
 
     def counted(split: Mapping[str, Number]) -> Callable[[], Values]:
         return lambda: {
-            (name, *([label] if label else [])): number(counts)
-            for name, counts in metrics().items()
+            (name, *([label] if label else [])): number(series.counts)
+            for name, series in latest.items()
             for label, number in split.items()
         }
 
-    def gauge(value: Callable[[HandlerWork], float]) -> Callable[[], Values]:
-        return lambda: {(work.definition.name,): value(work) for work in works()}
+    def gauge(value: Callable[[_Series], float]) -> Callable[[], Values]:
+        return lambda: {(name,): value(series) for name, series in latest.items()}
 
+    registry.refreshers.append(refresh)
     for metric, split in COUNTERS.items():
         sample(metric, counted(split))
-    sample("tremula_handler_in_flight", lambda: {(name,): n for name, n in running().items()})
-    sample("tremula_handler_in_hand", gauge(_in_flight))
-    sample("tremula_handler_partitions", gauge(lambda work: len(work.partitions)))
-    sample("tremula_handler_problem", lambda: _problems(hooks))
+    sample("tremula_handler_in_flight", gauge(lambda series: series.running))
+    sample("tremula_handler_in_hand", gauge(lambda series: series.unfinished))
+    sample("tremula_handler_partitions", gauge(lambda series: series.partitions))
+    sample("tremula_handler_problem", gauge(lambda series: int(series.has_problem)))
     sample(
         "tremula_handler_host_restarts_total",
         lambda: {(): hooks.host.restarts if hooks.host is not None else 0},
     )
     sample("tremula_veto_objections_total", lambda: _objections(replica))
     registry.handler_attempt_seconds.source = lambda: {
-        name: Counts(BOUNDS_S, counts.durations, counts.duration_ms_total / 1000)
-        for name, counts in metrics().items()
+        name: Counts(BOUNDS_S, each.counts.durations, each.counts.duration_ms_total / 1000)
+        for name, each in latest.items()
     }
 
 
@@ -108,18 +147,4 @@ def _objections(replica: Replica) -> Values:
         (status.rule.name, outcome): count
         for status in veto_state.listing(replica.machine.connection)
         for outcome, count in (("refused", status.refused), ("passed", status.passed))
-    }
-
-
-def _in_flight(work: HandlerWork) -> int:
-    return sum(partition.unfinished for partition in work.partitions.values())
-
-
-def _problems(hooks: HookRuntime) -> Values:
-    if hooks.service is None:
-        return {}
-    problems = hooks.service.problems
-    return {
-        (lane.name,): int(lane.problem is not None or lane.name in problems)
-        for lane in hooks.service.lanes
     }

@@ -9,7 +9,6 @@ import apsw
 
 from cluster.node.metrics.groups import GROUPS_SHOWN_MAX, OTHERS, Values
 from hooks.configuration.definition import group_name
-from hooks.replicated import registrations
 from pubsub.jobs import queues, tables
 
 NAMES: Final = (
@@ -91,14 +90,13 @@ def _schedules(connection: apsw.Connection, wall_ms: int) -> Iterator[Sample]:
 def _webhooks(connection: apsw.Connection, elapsed_ms: int) -> Iterator[Sample]:
     """A webhook from a file is not registered as one, so it is known by its delivery attempts."""
     rows: Iterable[Any] = connection.execute(
-        "SELECT h.name, coalesce(since_ms, ?) FROM hooks AS h"
+        "SELECT h.name, enabled, removed, coalesce(since_ms, ?) FROM hooks AS h"
         " LEFT JOIN failing_handlers USING(name) WHERE h.name IN (SELECT id FROM endpoints)"
         " OR EXISTS(SELECT 1 FROM deliveries WHERE handler = h.name) ORDER BY 1",
         (elapsed_ms,),
     )
-    for position, (name, since_ms) in enumerate(rows):
-        handler = registrations.find(connection, name)
-        if handler is not None and not handler.removed:
+    for position, (name, is_enabled, is_removed, since_ms) in enumerate(rows):
+        if not is_removed:
             labels = _label(position, name), _label(position, group_name(name))
-            yield "tremula_webhook_disabled", labels, int(not handler.enabled)
+            yield "tremula_webhook_disabled", labels, int(not is_enabled)
             yield "tremula_webhook_failing_seconds", labels, max(0, elapsed_ms - since_ms) / 1000

@@ -35,6 +35,7 @@ class Counts(NamedTuple):
 
 
 # From an fsync on a disk with a write cache (50 us) to a handler's timeout (10 s).
+_SAMPLES_PER_STEP = 500  # about 10 ms
 SECONDS_BUCKETS = (
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
@@ -333,8 +334,12 @@ class NodeMetrics:
                 seen[reason] = count
         parts = []
         for family in self.registry.collect():
-            parts.append(generate_latest(_Collected(family)))
-            await trio.lowlevel.checkpoint()
+            samples = family.samples
+            for first in range(0, len(samples) or 1, _SAMPLES_PER_STEP):
+                family.samples = samples[first : first + _SAMPLES_PER_STEP]
+                text = generate_latest(_Collected(family))
+                parts.append(text.split(b"\n", 2)[2] if first else text)  # HELP and TYPE only once
+                await trio.lowlevel.checkpoint()
         return b"".join(parts)
 
     def _histogram(

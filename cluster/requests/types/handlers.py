@@ -24,6 +24,7 @@ class _HandlerFields(TypedDict):
     disabled_reason: str | None
     registered: bool
     removed: bool
+    on_demand: Annotated[bool, Doc("A webhook that has members only while it has events.")]
     members: int
     node_names: list[str]
     partitions_here: int
@@ -131,6 +132,7 @@ class ActiveSettings(HookSettings):
 
     differing: list[DifferingSetting]
     load_problems: list[LoadProblem]
+    webhooks_on_demand: int
 
 
 class EventType(TypedDict):

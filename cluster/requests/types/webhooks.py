@@ -115,6 +115,13 @@ class TestDelivery(_Exchange):
     answer: Annotated[bytes | None, Doc("The start of the response body.")]
 
 
+class Gap(TypedDict):
+    """Revisions in which retention has deleted events that a disabled webhook had not received."""
+
+    from_revision: int
+    to_revision: int
+
+
 class Webhook(TypedDict):
     """A webhook, without its secrets."""
 
@@ -127,6 +134,8 @@ class Webhook(TypedDict):
     is_verified: Annotated[bool | None, Doc("Null if verification is not required.")]
     enabled: bool
     disabled_reason: str | None
+    abandoned: Annotated[bool, Doc("Disabled for so long that retention does not wait for it.")]
+    gap: Gap | None
     dead_letters: int
     last: Delivery | None
     created_ms: Time

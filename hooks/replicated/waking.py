@@ -1,0 +1,31 @@
+"""Wake the sleeping groups that the events of an entry are for (`consumer_groups.sleeping`).
+
+This may wake a group in vain, because filters and `publish_topics` are not consulted.
+"""
+
+from typing import Final
+
+from hooks.delivery import TRIGGER_TOPIC, to_delivery
+from pubsub import log
+from pubsub.apply import Apply
+from pubsub.consumer_groups import sleeping
+from pubsub.consumer_groups.addressing import ADDRESSED, recipient
+from pubsub.events import topic_name
+
+_INDIRECT: Final = frozenset((*ADDRESSED, TRIGGER_TOPIC))
+"""The topics of events whose data says who gets them."""
+
+
+def wake_for(apply: Apply, batch: log.Batch) -> None:
+    """Wake the groups for the batch that the current entry has appended. Hot path."""
+    if (terms := apply.shared_terms) is not None:
+        topics = {topic_name(terms[0])}
+    else:
+        topics = {location.topic for location in log.event_locations(batch)}
+    addressees: dict[str, None] = {}
+    if not _INDIRECT.isdisjoint(topics):
+        for event in batch.events(batch.first_revision, batch.count):
+            topics.add(to_delivery(event).topic)
+            if (group := recipient(event)) is not None:
+                addressees[group] = None
+    sleeping.wake(apply, batch.first_revision - 1, topics, addressees)

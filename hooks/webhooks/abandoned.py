@@ -1,0 +1,113 @@
+"""Stop retention from waiting for webhooks that have been disabled for long, and report the gap.
+
+    webhook.abandon [wall_ms]   -> how many groups, disabled since that time or longer, it released
+
+Such a webhook keeps its position, and gets the events that remain when it is enabled. Retention
+then waits for it again. Pure code that never raises for bad input.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import apsw
+
+from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_name
+from hooks.replicated import handler_groups
+from pubsub import groups
+from pubsub.apply import Apply
+from pubsub.arguments import is_count, malformed
+from pubsub.consumer_groups import group_tables, sleeping
+from pubsub.consumer_groups.group_tables import Group
+from pubsub.rejection import Rejection
+from pubsub.retention_rules import compacted
+
+SINCE: Final = 10  # entry version
+ABANDONED_MAX: Final = 256  # by one operation
+
+_HANDLER: Final = (
+    f"substr(g.name, {len(GROUP_PREFIX) + 1},"
+    f" instr(g.name || '{NODE_SEPARATOR}', '{NODE_SEPARATOR}') - {len(GROUP_PREFIX) + 1})"
+)
+# A webhook from a file is not registered as one, so it is known by its delivery attempts.
+_OVERDUE: Final = f"""
+SELECT g.* FROM group_holds AS h CROSS JOIN consumer_groups AS g ON g.id = h.group_id
+WHERE h.wall_ms <= ?
+AND NOT EXISTS (SELECT 1 FROM group_settings WHERE group_id = h.group_id AND NOT protected)
+AND (EXISTS (SELECT 1 FROM endpoints WHERE id = {_HANDLER})
+    OR EXISTS (SELECT 1 FROM deliveries WHERE handler = {_HANDLER}))
+ORDER BY h.group_id LIMIT {ABANDONED_MAX}
+"""
+
+
+def overdue(connection: apsw.Connection, wall_ms: int) -> list[Group]:
+    """Return some protected groups of webhooks that have been disabled since `wall_ms`."""
+    return [Group(*row) for row in connection.execute(_OVERDUE, (wall_ms,))]
+
+
+def abandon(apply: Apply, wall_ms: Any) -> int | Rejection:
+    """Apply `webhook.abandon`."""
+    if not is_count(wall_ms):
+        return malformed("wall_ms: expected a non-negative integer")
+    found = overdue(apply.connection, wall_ms)
+    for row in found:
+        groups.protect(apply, row.name, False)
+        apply.connection.execute(
+            "INSERT INTO group_gaps VALUES(?, 1, NULL, NULL)"
+            " ON CONFLICT(group_id) DO UPDATE SET is_abandoned = 1",
+            (row.id,),
+        )
+    return len(found)
+
+
+def take_back(apply: Apply, handler: str) -> None:
+    """Make retention wait for a handler again. Call it before enabling moves its position."""
+    connection = apply.connection
+    used = handler_groups.usage(connection, handler, handler_groups.of_handler(connection, handler))
+    for group, is_used in used.items():
+        row = group_tables.load_group(connection, group)
+        if row is not None and (state := _state(connection, row))[0]:
+            connection.execute(
+                "UPDATE group_gaps SET is_abandoned = 0, from_revision = ?, to_revision = ?"
+                " WHERE group_id = ?",
+                (*(state[1] or (None, None)), row.id),
+            )
+            groups.protect(apply, group, is_used)
+
+
+def describe(connection: apsw.Connection, webhook: str) -> dict[str, Any]:
+    """Return whether a webhook is abandoned, and the latest range in which it has lost events."""
+    row = group_tables.load_group(connection, group_name(webhook))
+    is_abandoned, gap = (False, None) if row is None else _state(connection, row)
+    return {
+        "abandoned": is_abandoned,
+        "gap": None if gap is None else {"from_revision": gap[0], "to_revision": gap[1]},
+    }
+
+
+def with_gaps(connection: apsw.Connection) -> list[str]:
+    """Return the abandoned groups that have lost events, in order."""
+    rows = connection.execute(
+        "SELECT g.* FROM group_gaps CROSS JOIN consumer_groups AS g ON id = group_id"
+        " WHERE is_abandoned ORDER BY name"
+    )
+    return [row.name for row in map(Group._make, rows) if _open_gap(connection, row)]
+
+
+def _state(connection: apsw.Connection, row: Group) -> tuple[bool, tuple[int, int] | None]:
+    stored: Any = connection.execute(
+        "SELECT is_abandoned, from_revision, to_revision FROM group_gaps WHERE group_id = ?",
+        (row.id,),
+    ).fetchone()
+    is_abandoned, first, last = stored or (False, None, None)
+    gap = _open_gap(connection, row) if is_abandoned else None
+    return bool(is_abandoned), gap or (None if first is None else (first, last))
+
+
+def _open_gap(connection: apsw.Connection, row: Group) -> tuple[int, int] | None:
+    """Return the revisions after a group's floor in which retention may have deleted its events."""
+    (slowest,) = group_tables.load_partitions(connection, row.id, slowest_only=True)
+    if 0 < sleeping.newest_event(connection, row.id) <= slowest.floor:
+        return None  # it has had no event since
+    lost = compacted(connection, row.pattern, slowest.floor + 1)
+    return None if lost is None else (slowest.floor + 1, lost.first_revision - 1)

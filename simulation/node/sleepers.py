@@ -1,0 +1,73 @@
+"""Invariants of groups that may sleep: none sleeps through an event, none is woken too late, and
+retention waits for those that are woken but not for those that are asleep.
+
+Events are matched here one by one, without the product's index of patterns.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import apsw
+
+from hooks.delivery import to_delivery
+from pubsub import groups, log
+from pubsub.consumer_groups.addressing import recipient
+from pubsub.consumer_groups.group_tables import ASLEEP, WOKEN
+from pubsub.retention_rules import protected_groups
+from pubsub.topics import compiled
+from simulation.violation import Violation
+
+_ROWS = """
+SELECT g.id, name, g.pattern, state, revision, g.token, coalesce(protected, 1)
+FROM group_sleepers AS s JOIN consumer_groups AS g ON g.id = s.group_id
+LEFT JOIN group_settings USING(group_id)
+"""
+
+
+class _Seen(NamedTuple):
+    """A group that was asleep, and the revision up to which it had no event."""
+
+    pattern: str
+    token: int  # it rises if the group has a member or is sought
+    revision: int
+
+
+class SleeperChecker:
+    """The sleeping groups of the cluster at the newest observed index."""
+
+    def __init__(self) -> None:
+        self._asleep: dict[int, _Seen] = {}
+
+    def check(self, connection: apsw.Connection) -> None:
+        """Check the state after some entries."""
+        before, self._asleep = self._asleep, {}
+        rows: list[Any] = connection.execute(_ROWS).fetchall()
+        if not rows:
+            return
+        last = log.last_revision(connection)
+        holders = {each.group for each in protected_groups(connection)}
+        for group_id, name, pattern, state, revision, token, is_protected in rows:
+            if (name in holders) != (state != ASLEEP and is_protected):
+                verb = "waits for the sleeping" if name in holders else "ignores the woken"
+                raise Violation(f"retention {verb} group {name}")
+            seen = before.get(group_id)
+            if seen is not None and (seen.pattern, seen.token) != (pattern, token):
+                seen = None
+            if state == ASLEEP:
+                after = revision if seen is None else max(revision, seen.revision)
+                _check_no_event(connection, name, pattern, after, last)
+                self._asleep[group_id] = _Seen(pattern, token, last)
+            elif seen is not None:
+                floor = revision if state == WOKEN else groups.progress(connection, name, 0)[0]
+                _check_no_event(connection, name, pattern, seen.revision, floor)
+
+
+def _check_no_event(
+    connection: apsw.Connection, group: str, pattern: str, after: int, up_to: int
+) -> None:
+    matches = compiled(pattern).matches
+    for event in log.read(connection, after + 1, max(0, up_to - after), 1 << 40):
+        is_for_it = recipient(event) == group or matches(to_delivery(event).topic)
+        if is_for_it and event.revision <= up_to:
+            raise Violation(f"group {group} has slept through event {event.revision}")

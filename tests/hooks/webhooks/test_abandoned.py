@@ -1,0 +1,43 @@
+"""Retention stops waiting for a webhook that has been disabled for long."""
+
+from __future__ import annotations
+
+from hooks.webhooks import abandoned
+from pubsub import groups
+from tests.cluster.entries import Driver
+from tests.hooks.webhooks.test_sleeping import GROUP, publish
+from tests.hooks.webhooks.test_state import add, arguments
+
+
+def disabled_with_events() -> tuple[Driver, list[int]]:
+    driver = Driver()
+    add(driver)
+    driver.do("retention.set", "orders.>", None, 1)
+    driver.do("hook.disable", "ep_shop")
+    return driver, [publish(driver, "orders.paid") for _ in range(4)]
+
+
+def test_the_gap_is_reported_and_retention_waits_again_once_it_is_enabled() -> None:
+    driver, sent = disabled_with_events()
+    assert driver.do("webhook.abandon", driver.machine.wall_ms - 60_000) == 0
+    assert driver.do("retention.trim", 100) == 0
+    assert driver.do("webhook.abandon", driver.machine.wall_ms) == 1
+    assert driver.do("webhook.abandon", driver.machine.wall_ms) == 0
+    assert driver.do("retention.trim", 100) == 3
+    gap = {"from_revision": sent[0], "to_revision": sent[2]}
+    assert abandoned.describe(driver.connection, "ep_shop") == {"abandoned": True, "gap": gap}
+    assert abandoned.with_gaps(driver.connection) == [GROUP]
+    assert (groups.describe(driver.connection, GROUP) or {})["lost"] == 3
+    driver.do("hook.enable", "ep_shop")
+    assert abandoned.describe(driver.connection, "ep_shop") == {"abandoned": False, "gap": gap}
+    publish(driver, "orders.paid")
+    assert driver.do("retention.trim", 100) == 0
+
+
+def test_another_kind_of_handler_is_never_abandoned() -> None:
+    driver = Driver()
+    policy = {**arguments()[2], "name": "audit", "type": "shell"}
+    driver.do("hook.register", "a", [[policy, False, None]])
+    driver.do("group.define", "hook.audit", "orders.>", 16, "latest", 0)
+    assert driver.rows()["group_holds"]
+    assert driver.do("webhook.abandon", driver.machine.wall_ms) == 0

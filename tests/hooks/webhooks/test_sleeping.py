@@ -1,0 +1,170 @@
+"""The group of a webhook sleeps while it has no events, and misses none."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import apsw
+import pytest
+
+from cluster.machine import operations
+from hooks.webhooks import state as webhook_state
+from pubsub import groups
+from pubsub.consumer_groups import sleeping
+from pubsub.rejection import Rejection
+from tests.cluster.entries import Driver
+from tests.hooks.webhooks.test_state import add, arguments
+
+GROUP = "hook.ep_shop"
+
+
+def is_awake(driver: Driver) -> bool:
+    status = sleeping.status(driver.connection, GROUP)
+    assert status is not None
+    return status.is_awake
+
+
+def floor(driver: Driver) -> int:
+    return groups.progress(driver.connection, GROUP, 0)[0]
+
+
+def publish(driver: Driver, topic: str) -> int:
+    return int(driver.do("publish", topic, None, b""))
+
+
+def checkpoint_all(driver: Driver) -> Any:
+    """Join the group and complete everything. Return the checkpoint's rows."""
+    driver.do("group.join", GROUP, "a/1", 10_000)
+    owned = groups.assignments(driver.connection, "a/1")
+    rows = [
+        [each.partition, each.token, driver.machine.revision, [], False, 0, []] for each in owned
+    ]
+    assert driver.do("group.checkpoint", GROUP, "a/1", rows, []) == []
+    return rows
+
+
+def test_only_a_matching_event_wakes_it_even_after_a_restart(tmp_path: Path) -> None:
+    driver = Driver(tmp_path / "state.db")
+    add(driver)
+    driver.reopen()
+    other = publish(driver, "refunds.paid")
+    assert (is_awake(driver), floor(driver)) == (False, other)
+    assert groups.floor_min(driver.connection) is None
+    publish(driver, "orders.paid")
+    publish(driver, "orders.sent")
+    assert (is_awake(driver), floor(driver)) == (True, other)
+    assert groups.floor_min(driver.connection) == other
+
+
+def test_it_sleeps_when_its_last_member_leaves_and_fences_that_member() -> None:
+    driver = Driver()
+    add(driver)
+    publish(driver, "orders.paid")
+    rows = checkpoint_all(driver)
+    publish(driver, "refunds.paid")
+    driver.do("group.leave", "a/1", GROUP)
+    assert not is_awake(driver)
+    publish(driver, "orders.paid")
+    driver.do("group.join", GROUP, "a/1", 10_000)
+    assert driver.do("group.checkpoint", GROUP, "a/1", rows, []).code == "fenced"
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_an_event_in_the_entry_of_the_leave_is_not_missed(order: tuple[int, int]) -> None:
+    driver = Driver()
+    add(driver)
+    checkpoint_all(driver)
+    before = driver.machine.revision
+    steps = (("publish", ["orders.paid", None, b""]), ("group.leave", ["a/1", GROUP]))
+    driver.entry(*(operations.pack(0, 0, *steps[each]) for each in order))
+    assert (is_awake(driver), floor(driver)) == (True, before)
+
+
+def test_an_event_in_the_entry_of_the_join_is_not_missed() -> None:
+    driver = Driver()
+    add(driver)
+    before = driver.machine.revision
+    driver.entry(
+        operations.pack(0, 0, "publish", ["orders.paid", None, b""]),
+        operations.pack(0, 0, "group.join", [GROUP, "a/1", 10_000]),
+    )
+    driver.do("group.leave", "a/1", GROUP)
+    assert (is_awake(driver), floor(driver)) == (True, before)
+
+
+def test_an_earlier_event_in_the_entry_of_its_creation_is_not_sent() -> None:
+    driver = Driver()
+    earlier, _ = driver.entry(
+        operations.pack(0, 0, "publish", ["orders.paid", None, b""]),
+        operations.pack(0, 0, "webhook.add", arguments()),
+    ).results
+    assert floor(driver) >= earlier
+
+
+def test_a_trigger_and_a_seek_wake_it() -> None:
+    triggered, sought = Driver(), Driver()
+    add(triggered)
+    assert triggered.do("hook.trigger", "orders.paid", None, b"{}")[1] == ["ep_shop"]
+    assert is_awake(triggered)
+    add(sought)
+    sought.do("group.seek", GROUP, "earliest")
+    assert (is_awake(sought), floor(sought)) == (True, 0)
+
+
+def test_a_new_pattern_replaces_the_old_one() -> None:
+    driver = Driver()
+    add(driver)
+    driver.do("webhook.change", *arguments(version=2, pattern="refunds.*"))
+    checkpoint_all(driver)
+    driver.do("group.leave", "a/1")
+    publish(driver, "orders.paid")
+    assert not is_awake(driver)
+    publish(driver, "refunds.paid")
+    assert is_awake(driver)
+
+
+def test_it_becomes_resident_and_back_with_its_policy() -> None:
+    driver = Driver()
+    add(driver)
+    driver.do("webhook.change", *arguments(version=2, scope="leader", partitions=16))
+    assert sleeping.status(driver.connection, GROUP) is None
+    assert [each.id for each in webhook_state.load_resident(driver.connection)] == ["ep_shop"]
+    driver.do("webhook.change", *arguments(version=3))
+    assert webhook_state.load_resident(driver.connection) == []
+
+
+def test_the_first_newer_entry_migrates_a_webhook_with_its_backlog() -> None:
+    driver = Driver(version=9)
+    add(driver)
+    waiting = publish(driver, "orders.paid")
+    assert driver.rows()["group_sleepers"] == driver.rows()["group_changes"] == []
+    driver.version = operations.VERSION
+    driver.do("group.join", GROUP, "a/1", 10_000)
+    driver.do("group.leave", "a/1")
+    assert is_awake(driver)
+    assert floor(driver) < waiting
+    checkpoint_all(driver)
+    driver.do("group.leave", "a/1")
+    assert not is_awake(driver)
+
+
+def test_its_group_is_deleted_only_with_it() -> None:
+    driver = Driver()
+    add(driver)
+    assert isinstance(driver.do("group.remove", GROUP), Rejection)
+    assert driver.do("webhook.delete", "ep_shop") is True
+    assert driver.rows()["group_sleepers"] == driver.rows()["sleeper_patterns"] == []
+
+
+def test_an_unrelated_write_runs_the_same_statements_with_many_webhooks() -> None:
+    def statements(count: int) -> list[str]:
+        driver, seen = Driver(), list[str]()
+        for number in range(count):
+            add(driver, webhook=f"ep_{number}", pattern=f"customers.{number}.>")
+        publish(driver, "first")
+        driver.connection.trace_v2(apsw.SQLITE_TRACE_STMT, lambda each: seen.append(each["sql"]))
+        publish(driver, "customers.other.paid")
+        return seen
+
+    assert statements(50) == statements(0)
