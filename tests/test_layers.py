@@ -28,7 +28,7 @@ IO_MODULES = {
     " inprocess lazy_host managed_file orphans output_capture shell threads",
     "hooks/jobs": "attempts pool progress_reports workers",
     "hooks/templates": "renderer worker_main",
-    "hooks/webhooks": "failure_reports http_client sending verification",
+    "hooks/webhooks": "failure_reports http_client http_connection sending verification",
     "cluster": "blocking callback_result private_files",
     "cluster/access": "identity_provider jwt_keys",
     "cluster/backup": "archive atomic_file capture download schedule service throttle",

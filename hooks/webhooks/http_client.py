@@ -4,36 +4,35 @@ A host name is resolved once, all of its addresses are checked, and the connecti
 address. Redirects are not followed and proxy variables are ignored, because either could lead to an
 unchecked host. Plain HTTP is allowed only within the configured networks.
 
-The caller applies the timeout; this module limits the size of the response.
+The caller applies the timeout; this module limits the size of the response. The cost of a request
+does not depend on the number of other requests or connections, and requests share nothing that a
+hanging receiver could use up, except for the file descriptors of the process.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import ssl
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
-import httpcore2
+import h11
 import trio
 
 from hooks.webhooks.address_guard import Network, destination_problem
+from hooks.webhooks.http_connection import ERRORS, Connection
 
 USER_AGENT: Final = "Tremula"
 """Web application firewalls, such as AWS WAF's common rules, block requests without one."""
 RESPONSE_BYTES_MAX: Final = 4 * 1024
 """Only this much of a response body is read."""
-CONNECTIONS_MAX: Final = 2_048
-"""More than a node's limit on concurrent attempts, so that a hanging receiver cannot use up the
-connections of others."""
-IDLE_MAX: Final = 64
+IDLE_MAX: Final = 512
+"""Connections kept for reuse, to all receivers together. One with TLS takes about 60 kB."""
 IDLE_S: Final = 30
-_TRANSPORT_ERRORS: Final = (
-    httpcore2.NetworkError,
-    httpcore2.ProtocolError,
-    httpcore2.TimeoutException,
-)
+_DESCRIPTOR_POLL_S: Final = 0.1
+_DEFAULT_PORTS: Final = {"https": 443, "http": 80}
 
 
 class NotSent(Exception):
@@ -57,50 +56,71 @@ class Response(NamedTuple):
         return 200 <= self.status < 300
 
 
-class _GuardedBackend(httpcore2.TrioBackend):
-    """A network backend that connects only to addresses that pass the guard."""
+class _Origin(NamedTuple):
+    has_tls: bool
+    host: str
+    port: int
 
-    def __init__(self, allowed: Sequence[Network], *, has_tls: bool) -> None:
-        self._allowed = allowed
-        self._has_tls = has_tls
 
-    async def connect_tcp(
-        self,
-        host: str,
-        port: int,
-        timeout: float | None = None,
-        local_address: str | None = None,
-        socket_options: Iterable[Any] | None = None,
-    ) -> httpcore2.AsyncNetworkStream:
-        """See `AsyncNetworkBackend`."""
-        try:
-            found = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
-        except OSError as error:
-            raise NotSent(f"{host}: {error.strerror or error}") from None
-        except UnicodeError:  # a label is empty or longer than 63 characters
-            raise NotSent(f"{host}: not a valid host name") from None
-        addresses = list(dict.fromkeys(str(info[4][0]) for info in found))
-        if reason := destination_problem(host, addresses, self._allowed, has_tls=self._has_tls):
-            raise Forbidden(reason)
-        problem: Exception | None = None
-        for address in addresses:
-            try:
-                return await super().connect_tcp(
-                    address, port, timeout, local_address, socket_options
-                )
-            except httpcore2.ConnectError as error:
-                problem = error
-        raise NotSent(f"{host}:{port}: {problem}")
+class _IdleConnections:
+    """The connections that are kept for reuse. Each operation takes constant time."""
+
+    def __init__(self) -> None:
+        self._by_age: dict[Connection, tuple[_Origin, float]] = {}  # with the time of expiry
+        self._by_origin: dict[_Origin, dict[Connection, None]] = {}
+        self.added = trio.Event()
+
+    def add(self, origin: _Origin, connection: Connection) -> None:
+        self._by_age[connection] = origin, trio.current_time() + IDLE_S
+        self._by_origin.setdefault(origin, {})[connection] = None
+        self.added.set()
+        self.trim(IDLE_MAX)
+
+    def take(self, origin: _Origin) -> Connection | None:
+        """Remove and return the newest connection to an origin that the server has not closed."""
+        self.trim(IDLE_MAX)
+        while origin in self._by_origin:
+            self._remove(connection := next(reversed(self._by_origin[origin])))
+            if not connection.socket.is_readable():
+                return connection
+            connection.socket.close()
+        return None
+
+    def trim(self, count_max: int) -> float | None:
+        """Close expired connections, and the oldest beyond `count_max`. Return the next expiry."""
+        while self._by_age:
+            connection, (_, expiry) = next(iter(self._by_age.items()))
+            if len(self._by_age) <= count_max and trio.current_time() < expiry:
+                return expiry
+            self._remove(connection)
+            connection.socket.close()
+        return None
+
+    def _remove(self, connection: Connection) -> None:
+        origin, _ = self._by_age.pop(connection)
+        del self._by_origin[origin][connection]
+        if not self._by_origin[origin]:
+            del self._by_origin[origin]
 
 
 class Sender:
     """Sends requests over pooled connections."""
 
-    def __init__(self, allowed: Sequence[Network] = (), tls: ssl.SSLContext | None = None) -> None:
-        """`allowed` are the networks that are allowed in addition to the public internet."""
+    def __init__(
+        self,
+        allowed: Sequence[Network] = (),
+        tls: ssl.SSLContext | None = None,
+        descriptors_max: float = math.inf,
+    ) -> None:
+        """`allowed` are the networks that are allowed in addition to the public internet.
+
+        A request waits while the process has `descriptors_max` open files. Idle connections use
+        only the lower half of them.
+        """
         self._allowed = allowed
         self._tls = tls
-        self._pools: dict[bytes, httpcore2.AsyncConnectionPool] = {}
+        self._descriptors_max = descriptors_max
+        self._idle = _IdleConnections()
 
     async def post(
         self, url: str, headers: Mapping[str, str], body: bytes, body_timeout_s: float | None = None
@@ -125,51 +145,110 @@ class Sender:
         bytes_max: int,
         body_timeout_s: float | None,
     ) -> Response:
-        target = httpcore2.URL(url)
-        if target.scheme not in (b"https", b"http"):
-            raise Forbidden(f"{url}: expected https, or http within an allowed network")
-        lines = [(name.encode(), value.encode()) for name, value in headers.items()]
-        if "user-agent" not in map(str.lower, headers):
-            lines.append((b"User-Agent", USER_AGENT.encode()))
-        lines.append((b"Host", _host(target)))
-        if body is not None:
-            lines.append((b"Content-Length", b"%d" % len(body)))
-        pool = self._pools.get(target.scheme) or self._open(target.scheme)
-        chunks: list[bytes] = []
-        response: httpcore2.Response | None = None
+        origin, request = _prepare(method, url, headers, body)
+        connection = self._idle.take(origin) or await self._connect(origin)
+        head: h11.Response | None = None
+        content = bytearray()
         try:
-            async with pool.stream(method, target, headers=lines, content=body) as response:
-                with trio.move_on_after(math.inf if body_timeout_s is None else body_timeout_s):
-                    await _read(response, chunks, bytes_max)
-        except _TRANSPORT_ERRORS as error:
-            if response is None or body_timeout_s is None:
-                raise NotSent(f"{type(error).__name__}: {_reason(error)}".rstrip(": ")) from None
-        response_headers = {
-            name.decode("latin-1").lower(): value.decode("latin-1")
-            for name, value in response.headers
-        }
-        return Response(response.status, response_headers, b"".join(chunks)[:bytes_max])
+            head = await connection.send(request, body or b"")
+            with trio.move_on_after(math.inf if body_timeout_s is None else body_timeout_s):
+                await connection.read_body(content, bytes_max)
+        except ERRORS as error:
+            if head is None or body_timeout_s is None:
+                kind = "ProtocolError" if isinstance(error, h11.ProtocolError) else "NetworkError"
+                raise NotSent(f"{kind}: {_reason(error)}".rstrip(": ")) from None
+        finally:
+            if connection.reset() and 2 * connection.socket.fileno() < self._descriptors_max:
+                self._idle.add(origin, connection)
+            else:
+                connection.socket.close()
+        found = {name.decode("latin-1"): value.decode("latin-1") for name, value in head.headers}
+        return Response(head.status_code, found, bytes(content[:bytes_max]))
 
-    def _open(self, scheme: bytes) -> httpcore2.AsyncConnectionPool:
-        has_tls = scheme == b"https"
-        if has_tls and self._tls is None:
-            try:  # only once: loading the trust store takes longer than a request
-                self._tls = httpcore2.default_ssl_context()
+    async def _connect(self, origin: _Origin) -> Connection:
+        """Connect to the first address that accepts, if all addresses pass the guard."""
+        has_tls, host, port = origin
+        tls = self._tls_context() if has_tls else None
+        try:
+            found = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
+        except OSError as error:
+            raise NotSent(f"{host}: {error.strerror or error}") from None
+        except UnicodeError:  # a label is empty or longer than 63 characters
+            raise NotSent(f"{host}: not a valid host name") from None
+        families = {address: family for family, *_, address in found}
+        addresses = [str(address[0]) for address in families]
+        if reason := destination_problem(host, addresses, self._allowed, has_tls=has_tls):
+            raise Forbidden(reason)
+        problem = ""
+        for address, family in families.items():
+            try:
+                return Connection(await self._open_socket(family, address), tls, host)
+            except OSError as error:
+                problem = os.strerror(error.errno) if error.errno else str(error)
+        raise NotSent(f"{host}:{port}: {problem}")
+
+    async def _open_socket(self, family: int, address: Any) -> trio.socket.SocketType:
+        # The kernel gives each new file the lowest free number.
+        while (socket := trio.socket.socket(family)).fileno() >= self._descriptors_max:
+            socket.close()
+            self._idle.trim(0)
+            await trio.sleep(_DESCRIPTOR_POLL_S)
+        try:
+            await socket.connect(address)
+        except BaseException:
+            socket.close()
+            raise
+        return socket
+
+    def _tls_context(self) -> ssl.SSLContext:
+        if self._tls is None:  # only once: loading the trust store takes longer than a request
+            from httpcore2 import default_ssl_context  # slow to load
+
+            try:
+                self._tls = default_ssl_context()
             except OSError as error:
                 raise NotSent(f"cannot read the file in SSL_CERT_FILE: {error}") from None
-        self._pools[scheme] = httpcore2.AsyncConnectionPool(
-            ssl_context=self._tls,
-            max_connections=CONNECTIONS_MAX,
-            max_keepalive_connections=IDLE_MAX,
-            keepalive_expiry=IDLE_S,
-            network_backend=_GuardedBackend(self._allowed, has_tls=has_tls),
-        )
-        return self._pools[scheme]
+            self._tls.set_alpn_protocols(["http/1.1"])
+        return self._tls
+
+    async def close_idle_connections(self) -> None:
+        """Close idle connections as they expire, until cancelled. Otherwise requests do it."""
+        while True:
+            if (expiry := self._idle.trim(IDLE_MAX)) is None:
+                self._idle.added = trio.Event()
+                await self._idle.added.wait()
+            else:
+                await trio.sleep_until(expiry + 1)  # in batches
 
     async def aclose(self) -> None:
         """Close the pooled connections."""
-        for pool in self._pools.values():
-            await pool.aclose()
+        self._idle.trim(0)
+
+
+def _prepare(
+    method: str, url: str, headers: Mapping[str, str], body: bytes | None
+) -> tuple[_Origin, h11.Request]:
+    """Return a request's origin and head. Errors quote nothing that may contain a token."""
+    try:
+        parts = urlsplit(url)
+        if parts.scheme not in _DEFAULT_PORTS or not (host := parts.hostname):
+            raise Forbidden("expected an https URL, or http within an allowed network")
+        default_port = _DEFAULT_PORTS[parts.scheme]
+        port = parts.port or default_port
+        name = f"[{host}]" if ":" in host else host
+        lines = {"Host": name if port == default_port else f"{name}:{port}", **headers}
+        if "user-agent" not in map(str.lower, headers):
+            lines["User-Agent"] = USER_AGENT
+        if body is not None:
+            lines["Content-Length"] = str(len(body))
+        request = h11.Request(
+            method=method,
+            target=(parts.path or "/") + (f"?{parts.query}" if parts.query else ""),
+            headers=[(name.encode(), value.encode()) for name, value in lines.items()],
+        )
+    except (ValueError, h11.LocalProtocolError):
+        raise NotSent("the URL or a header has a character that HTTP does not allow") from None
+    return _Origin(parts.scheme == "https", host, port), request
 
 
 def _reason(error: BaseException | None) -> str:
@@ -179,19 +258,3 @@ def _reason(error: BaseException | None) -> str:
             return text
         error = error.__cause__ or error.__context__
     return ""
-
-
-async def _read(response: httpcore2.Response, chunks: list[bytes], bytes_max: int) -> None:
-    size = 0
-    async with aclosing(response.aiter_stream()) as parts:
-        async for part in parts:
-            chunks.append(part)
-            size += len(part)
-            if size >= bytes_max:
-                break
-
-
-def _host(url: httpcore2.URL) -> bytes:
-    usual = {b"https": 443, b"http": 80}[url.scheme]
-    host = b"[%s]" % url.host if b":" in url.host else url.host
-    return host if url.port in (None, usual) else b"%s:%d" % (host, url.port)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import resource
 from base64 import b64encode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from time import time
@@ -27,12 +28,39 @@ RETRY_AFTER_S_MAX: Final = 86_400
 _BODY_TIMEOUT_S: Final = 1.0
 """How long to wait for the response body. It is only informative; the status decides."""
 _EXCERPT_CHARS: Final = 200
+DESCRIPTORS_WANTED: Final = 32_768
+"""Open files of the handler host: enough for every webhook to hang at the same time."""
+_DESCRIPTORS_RESERVED: Final = 128  # for files and other handlers
+_LOOKUPS_MAX: Final = 2_048
+"""Threads for DNS queries. With trio's default of 40, a few silent name servers block all."""
 BUILT_IN_TEMPLATES: Final = Path(__file__).with_name("templates")
 
 
 def open_webhooks(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Webhooks:
     """Create the handler host's webhook sender."""
-    return Webhooks(Sender(networks(arguments["open_networks"])))
+    threads = trio.to_thread.current_default_thread_limiter()
+    threads.total_tokens = max(threads.total_tokens, _LOOKUPS_MAX)
+    return Webhooks(_open_sender(nursery, arguments["open_networks"]))
+
+
+def _open_sender(nursery: trio.Nursery, allowed: Iterable[str]) -> Sender:
+    limit = _raise_descriptor_limit()
+    descriptors_max = max(limit - _DESCRIPTORS_RESERVED, limit // 2)
+    sender = Sender(networks(allowed), descriptors_max=descriptors_max)
+    nursery.start_soon(sender.close_idle_connections)
+    return sender
+
+
+def _raise_descriptor_limit() -> int:
+    """Allow this process more open files, and return how many it may use."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_WANTED)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        except (OSError, ValueError):  # macOS has a lower limit than it reports
+            return soft
+    return wanted
 
 
 class _Request(NamedTuple):
