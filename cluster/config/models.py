@@ -15,6 +15,7 @@ from cluster.config import values
 from cluster.config.address import Address
 from cluster.config.backup import BackupSection
 from cluster.config.bounds import NodeLimits
+from cluster.config.etcd import EtcdSection, EtcdSettings, etcd_settings
 from cluster.config.gateway import GatewaySection
 from cluster.config.tls import TlsSection
 from cluster.deployment.initial_settings import InitialSection
@@ -228,6 +229,12 @@ class NodeConfig:
         "The HTTP API and the dashboard, in a process that the node supervises. It runs only if"
         " this section is present. If other machines can reach it, every request needs a token.",
     )
+    etcd: EtcdSection | None = setting(
+        table(EtcdSection),
+        None,
+        "etcd's v3 API, in a process that the node supervises. It runs only if this section is"
+        " present, and needs the extra `etcd`.",
+    )
     backup: BackupSection | None = setting(
         table(BackupSection), None, "Scheduled backups. They run only if this section is present."
     )
@@ -243,6 +250,11 @@ class NodeConfig:
     file: Path | None = None  # the configuration file, if there is one to reload
     included: Path | None = None  # the file that it includes
     warnings: tuple[str, ...] = ()  # settings that are valid but have no effect
+
+    @property
+    def etcd_port(self) -> EtcdSettings | None:
+        """The settings of the etcd port, or None if it is off."""
+        return self.etcd and etcd_settings(self.etcd, self.tls, self.limits.gateway)
 
 
 NODE_SECTIONS: Final = keys_of(NodeConfig)

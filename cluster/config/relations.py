@@ -5,6 +5,8 @@ from itertools import combinations
 from typing import Any
 
 from cluster.config.address import Address, ip_address
+from cluster.config.etcd import EtcdSection, etcd_settings
+from cluster.config.etcd import problems as etcd_problems
 from cluster.config.gateway import GatewaySection, origin_warnings, problems, settings_of
 from cluster.config.models import (
     ClusterSection,
@@ -29,6 +31,7 @@ def relation_problems(sections: Mapping[str, Any]) -> Iterator[Problem]:
     listen: ListenSection | None = sections.get("listen")
     tls: TlsSection | None = sections.get("tls")
     gateway: GatewaySection | None = sections.get("gateway")
+    etcd: EtcdSection | None = sections.get("etcd")
     raft: RaftSection | None = sections.get("raft")
     jwt: JwtSection | None = sections.get("jwt")
     webhooks: WebhooksSection | None = sections.get("webhooks")
@@ -36,7 +39,10 @@ def relation_problems(sections: Mapping[str, Any]) -> Iterator[Problem]:
         yield from _tls(tls)
         yield from _plaintext(tls, listen, cluster)
     if listen:
-        yield from _listen(listen, gateway)
+        yield from _listen(listen, {"gateway": gateway, "etcd": etcd})
+    if etcd:
+        port = etcd_settings(etcd, tls or TlsSection(), GatewayLimits())
+        yield from (Problem(("etcd", key), problem) for key, problem in etcd_problems(port))
     if gateway:
         settings = settings_of(gateway, tls or TlsSection(), GatewayLimits())
         yield from (Problem(("gateway", key), problem) for key, problem in problems(settings))
@@ -116,12 +122,13 @@ def _plaintext(
             )
 
 
-def _listen(listen: ListenSection, gateway: GatewaySection | None) -> Iterator[Problem]:
+def _listen(
+    listen: ListenSection, optional: Mapping[str, GatewaySection | EtcdSection | None]
+) -> Iterator[Problem]:
     addresses: dict[Path, Address] = {
         ("listen", key): getattr(listen, key) for key in ("peer", "client", "http")
     }
-    if gateway:
-        addresses["gateway", "listen"] = gateway.listen
+    addresses |= {(name, "listen"): each.listen for name, each in optional.items() if each}
     for (first, taken), (path, address) in combinations(addresses.items(), 2):
         if address == taken:
             yield Problem(path, f"{address} is already the address of {dotted(first)}")

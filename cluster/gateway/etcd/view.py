@@ -1,0 +1,56 @@
+"""What the port knows of the cluster without a caller's credentials. Its node reports it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import NamedTuple
+
+
+class Member(NamedTuple):
+    """A member of the cluster."""
+
+    name: str
+    uid: str
+    address: str  # of its peer port
+    role: str
+    url: str | None  # of its etcd port
+
+    @property
+    def id(self) -> int:
+        return numeric_id(self.uid or self.name)
+
+
+class Report(NamedTuple):
+    """A node's view of its cluster."""
+
+    cluster_id: str
+    uid: str
+    term: int
+    leader: str | None
+    members: list[Member]
+    full_disks: list[str]  # the names of the nodes that are low on disk space
+
+
+@dataclass(slots=True)
+class ClusterView:
+    """The newest report, with the numbers that etcd uses in place of names."""
+
+    cluster_id: int = 0
+    member_id: int = 0
+    term: int = 0
+    leader: str | None = None
+    members: dict[str, Member] = field(default_factory=dict)
+    full_disks: list[str] = field(default_factory=list)
+
+    def update(self, report: Report) -> None:
+        """Adopt a report. The term never decreases."""
+        self.cluster_id, self.member_id = numeric_id(report.cluster_id), numeric_id(report.uid)
+        self.term, self.leader = max(self.term, report.term), report.leader
+        self.members = {each[0]: Member(*each) for each in report.members}
+        self.full_disks = report.full_disks
+
+
+def numeric_id(text: str) -> int:
+    """Derive a stable id. It has 63 bits, because some JSON clients parse it as signed."""
+    return int.from_bytes(sha256(text.encode()).digest()[:8]) >> 1
