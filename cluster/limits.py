@@ -13,7 +13,8 @@ MIB: Final = 1024 * 1024
 
 # Keys and values. etcd: 1.5 MiB for a whole request; Consul: 512 KiB for a value, after base64.
 KEY_BYTES_MAX: Final = 1 * KIB  # a key is stored in an index and in each of its events
-VALUE_BYTES_MAX: Final = 1 * MIB
+VALUE_BYTES_MAX: Final = 3 * MIB // 2  # Kubernetes stores objects up to etcd's limit
+OLDER_VALUE_BYTES_MAX: Final = 1 * MIB  # before entry version 10
 # Larger than a value, because a batch of several large values is one request. etcd: 1.5 MiB.
 REQUEST_BYTES_MAX: Final = 4 * MIB
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000  # 100 years; anything longer amounts to no expiry
@@ -53,8 +54,24 @@ LOCK_HOLDERS_MAX: Final = 256  # of a semaphore; each handover counts them
 LOCK_CONTENDER_BYTES: Final = 128 * KIB  # what its key counts as towards REPLACED_BYTES_MAX
 LOCK_PAGE_ROWS_MAX: Final = 500  # holders and waiters, or names, in one response
 
+# Transactions of etcd's API. The steps and bytes keep one below about 80 ms.
+ETCD_TXN_LIST_MAX: Final = 128  # compares or operations in one list, as in etcd
+ETCD_TXN_PARTS_MAX: Final = 1_000  # the same, in all of its nested lists
+ETCD_DELETED_KEYS_MAX: Final = 10_000  # fewer if they are long, leased or returned
+ETCD_TXN_BYTES_MAX: Final = 16 * MIB  # stored values that it compares, overwrites or deletes
+ETCD_SORTED_BYTES_MAX: Final = 64 * MIB  # of a range that is sorted by value, in memory
+ETCD_URL_BYTES_MAX: Final = 1 * KIB
+
+# The key history.
+HISTORY_AGE_MS_DEFAULT: Final = 86_400_000
+HISTORY_BYTES_DEFAULT: Final = 256 * MIB
+HISTORY_ROW_BYTES: Final = 80  # what a change counts as, besides its key and the replaced value
+HISTORY_TRIMMED_ROWS_MAX: Final = 4_000  # changes deleted by one etcd.trim
+HISTORY_TRIMMED_BYTES_MAX: Final = 8 * MIB  # their size, after the first
+REVISION_RAISED_MAX: Final = 2**52  # leaves room below 2**53, which JavaScript reads exactly
+
 # Publishing. The header limits follow Aspen; HTTP servers usually allow 100 headers of 8 KiB.
-PAYLOAD_BYTES_MAX: Final = VALUE_BYTES_MAX
+PAYLOAD_BYTES_MAX: Final = 1 * MIB
 CONTENT_TYPE_BYTES_MAX: Final = 256
 HEADERS_MAX: Final = 32
 HEADER_NAME_BYTES_MAX: Final = 256

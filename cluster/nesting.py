@@ -7,8 +7,10 @@ skipped here: the state machine rejects them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import starmap
 from typing import Any, Final
 
+from cluster.etcd import items as etcd_items
 from cluster.requests import Request
 from pubsub.consumer_groups.effect_unit import operations_of
 
@@ -40,6 +42,7 @@ def _effects(args: list[Any]) -> Iterable[Call]:
 _CONTENTS: Final[dict[str, Callable[[list[Any]], Iterable[Call]]]] = {
     "items": lambda args: ((item[0], item[1:]) for item in _lists(args[:1])),
     "branches": lambda args: ((item[0], item[1:]) for item in _lists(args[1:3])),
+    "etcd": lambda args: starmap(etcd_items.as_native, etcd_items.parts(args)),
     "events": lambda args: (("publish", item) for item in _lists(args[:1])),
     "effects": _effects,
     "schedule": lambda args: ((each[0], each[-1]) for each in _lists(args[2:3])),

@@ -40,6 +40,7 @@ class Apply:
         "_lookup",
         "_pack",
         "_shared_terms",
+        "base_revision",
         "connection",
         "copied_bytes",
         "correction",
@@ -100,7 +101,7 @@ class Apply:
         self.steady_ms = steady_ms
         self.wall_ms = self.correction.wall_ms_at(steady_ms)
         self.elapsed_ms = elapsed_ms
-        self.revision = revision
+        self.revision = self.base_revision = revision  # its events follow `base_revision`
         self.packed_events: list[bytes] = []  # in order; an item may hold several events
         self._shared_terms: Terms | tuple[()] = _MIXED
         self.copied_bytes = 0  # stored data that this entry writes again, as for dead letters

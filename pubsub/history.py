@@ -5,7 +5,8 @@ the revisions. The ancestor may have used revisions of the gap for events that a
 event's id names the cluster in which it happened, so restored events keep their ids, and no later
 event gets the id of a lost one.
 
-Only `cluster/storage/recovery.py` adds an ancestor, while the node is stopped.
+`cluster/storage/recovery.py` adds an ancestor, while the node is stopped. A cluster whose revision
+was raised for an import is its own ancestor: it has a gap too, but has lost nothing.
 """
 
 from __future__ import annotations
@@ -79,7 +80,8 @@ def lost_with(cluster_id: str | None, from_revision: int) -> Ancestor | None:
     """Return the ancestor whose lost events a reader has seen if it resumes at this revision."""
     for each in ancestors_of(cluster_id):
         if each.last_revision + 1 < from_revision < each.next_revision:
-            return each
+            is_raised = each.cluster_id == origin_of(cluster_id or "", each.next_revision)
+            return None if is_raised else each
     return None
 
 

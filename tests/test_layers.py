@@ -34,6 +34,7 @@ IO_MODULES = {
     "cluster/backup": "archive atomic_file capture download schedule service throttle",
     "cluster/config": "validate",
     "cluster/erasure": "purge",
+    "cluster/etcd": "declaration",
     "cluster/deployment": "systemd",
     "cluster/forwarding": "handler",
     "cluster/jobs": "findings node_worker waiting",

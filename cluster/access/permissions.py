@@ -26,6 +26,7 @@ from cluster.access.event_permissions import (
 )
 from cluster.access.grants import ADMIN, ALL_NAMES, ALL_TOPICS, Need, concealed
 from cluster.errors import LimitExceeded, Malformed, Overloaded
+from cluster.etcd import permissions as etcd_permissions
 from cluster.limits import LEASE_RENEW_IDS_MAX
 from cluster.locks.queue import parse_key
 from cluster.protocol import REQUEST_TEXT_MAX, prefix_range
@@ -439,6 +440,11 @@ _RULES: Final[dict[str, NeedsFunction]] = {
     "pattern()": _pattern,
     "items()": _items,
     "txn()": _txn,
+    "etcd.txn()": lambda args, connection: etcd_permissions.needs_for_txn(args),
+    "etcd.range()": lambda args, connection: (
+        etcd_permissions.need_for_range("keys.read", args[0], _optional(args, 1)),
+    ),
+    "all_keys()": lambda args, connection: (Need("keys.write", *ALL_KEYS),),
     "events()": _events,
     "delayed()": _delayed,
     "respond()": _respond,

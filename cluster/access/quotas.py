@@ -11,13 +11,14 @@ from functools import partial
 from typing import Any, Final
 
 from cluster.access import quota_table
+from cluster.etcd.items import applied_items
 from cluster.growth import added_bytes
 from cluster.machine.entry import Entry
 from cluster.machine.registry import Operation
 from cluster.requests import REQUESTS
 from pubsub.rejection import Rejection
 
-_ATOMIC: Final = ("items", "branches", "events")
+_ATOMIC: Final = ("items", "branches", "events", "etcd")
 
 
 def run_metered(apply: Entry, name: str, operation: Operation, args: list[Any]) -> Any:
@@ -58,6 +59,8 @@ def _run_and_charge(
     is_rejected = isinstance(result, Rejection)
     if nests == "branches" and not is_rejected:  # only the branch that was taken counts
         size = added_bytes(name, [[], *(args[1:2] if result[0] else args[2:3])])
+    elif nests == "etcd" and not is_rejected:
+        size = added_bytes(name, [[], [*applied_items(args, *result[2:])]])
     emitted = sum(map(len, apply.packed_events[first_event:]))
     has_written = emitted or (not is_rejected and connection.total_changes() != changes)
     if not size or not has_written:

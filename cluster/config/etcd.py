@@ -13,7 +13,8 @@ from cluster.config.address import Address, parse_address
 from cluster.config.tls import TlsSection
 from cluster.config.values import address, file_path
 from cluster.gateway.limits import MIB, GatewayLimits
-from hooks.configuration.parsers import any_string, boolean
+from cluster.limits import HISTORY_AGE_MS_DEFAULT, HISTORY_BYTES_DEFAULT, TTL_MS_MAX
+from hooks.configuration.parsers import any_string, boolean, integer
 from hooks.configuration.tables import setting
 
 LISTEN: Final = Address("127.0.0.1", 2379)
@@ -54,6 +55,16 @@ class EtcdSection:
     )
     insecure: bool = setting(
         boolean, False, "Serve plaintext, even off loopback or on a node with certificates."
+    )
+    history_max_age_ms: int = setting(
+        integer(1_000, TTL_MS_MAX),
+        HISTORY_AGE_MS_DEFAULT,
+        "Compact the key history at this age. The highest value of all members applies.",
+    )
+    history_max_bytes: int = setting(
+        integer(4 * MIB, 1 << 40),
+        HISTORY_BYTES_DEFAULT,
+        "Compact the key history down to this size. The highest value of all members applies.",
     )
 
 

@@ -18,6 +18,8 @@ import msgpack
 
 from cluster.erasure.events import WRITTEN, Tracer, erased_data, is_webhook_error
 from cluster.erasure.table import KEY, Erasure
+from cluster.etcd import history
+from cluster.etcd.operations import raise_floor
 from cluster.limits import ERASURE_SLICE_COST_MAX
 from cluster.machine.entry import Entry
 from cluster.machine.sessions import FORGOTTEN
@@ -38,6 +40,7 @@ _CHANGE_COST: Final = 30
 _BYTES_PER_COST: Final = 300
 _PAGE_ROWS: Final = 64
 _WINDOW_EVENTS: Final = 250  # decoded at a time, because a batch may be large
+_HISTORY_ROWS: Final = 1_000  # searched in one statement
 _MARKS_DELETED_MAX: Final = 10_000
 _JOB_OF_EVENT: Final = EVENT_TYPE.encode()
 
@@ -225,11 +228,49 @@ class Slice:
             return packed
         return bytes(msgpack.packb((operation, about, ERASED_TEXT, *rest)))
 
+    def _key_history(self) -> bool:
+        """Erase replaced values, and compact the history so that no reader misses them."""
+        erasure, execute = self._erasure, self._connection.execute
+        self._apply.reload_history()
+        is_target = "key = :key AND old_mod <= :last" if erasure.kind == KEY else "old_mod = :last"
+        while self._budget > 0:
+            after = self._at["after"] or erasure.first_revision
+            window = (
+                "SELECT * FROM key_history WHERE revision > :after ORDER BY revision LIMIT :rows"
+            )
+            given = {"key": erasure.subject, "last": erasure.last_revision}
+            given |= {"after": after, "rows": _HISTORY_ROWS}
+            self._at["after"] = execute(f"SELECT max(revision) FROM ({window})", given).get
+            if self._at["after"] is None:
+                return True
+            self._budget -= _HISTORY_ROWS
+            rows: list[Any] = execute(
+                "SELECT revision, shared, length(old_value) FROM key_history WHERE revision >"
+                f" :after AND revision <= :end AND {is_target} AND length(old_value) IS NOT NULL"
+                " ORDER BY revision",
+                given | {"end": self._at["after"]},
+            ).fetchall()
+            for revision, shared, size_bytes in rows:
+                execute("UPDATE key_history SET old_value = NULL WHERE revision = ?", (revision,))
+                raise_floor(self._apply, shared, shared)
+                self._count_copy(size_bytes)
+                if self._budget <= 0:
+                    self._at["after"] = revision
+                    break
+        return False
+
     def _session_results(self) -> bool:
         """Erase the results that are kept for retries. Transactions return values."""
         erasure = self._erasure
         in_row = erasure.subject if erasure.kind == KEY else erasure.last_revision
-        needles = VETOED.encode(), msgpack.packb(in_row)
+        needles = [VETOED.encode(), msgpack.packb(in_row)]
+        # The results of etcd's transactions have keys as bytes, and shared revisions.
+        if erasure.subject is not None:
+            needles.append(msgpack.packb(erasure.subject.encode()))
+        shared = self._connection.execute(
+            f"SELECT {history.shared('?1')}", (erasure.last_revision,)
+        )
+        needles.append(msgpack.packb(shared.get))
         for key in self._rows("session_results", "client_id, log_index", "length(results)"):
             query = "SELECT results FROM session_results WHERE client_id = ? AND log_index = ?"
             packed = self._connection.execute(query, key).get
@@ -247,6 +288,10 @@ class Slice:
         if not isinstance(result, list):
             return False
         if len(result) >= 6 and isinstance(result[1], bytes) and type(result[3]) is int:
+            if isinstance(result[0], bytes):
+                subject = self._erasure.subject
+                is_key = subject is None or result[0] == subject.encode()
+                return is_key and result[3] <= self._erasure.last_revision
             return self._tracer.is_target(result[3], WRITTEN, result[0])
         return any(map(self._has_row, result))
 
@@ -324,6 +369,7 @@ _PLACES: Final[tuple[Callable[[Slice], bool], ...]] = (
     Slice._webhook_attempts,
     lambda s: s._edit("hooks", "name", "disabled_reason", s._erased_reason),
     lambda s: s._edit("veto_rules", "name", "last", s._erased_objection),
+    Slice._key_history,
     Slice._session_results,
     Slice._log,
 )

@@ -9,6 +9,7 @@ from typing import Any, Final
 import apsw
 
 from cluster.access import quota_table
+from cluster.etcd.history import Recorder
 from cluster.limits import QUOTA_OVERHEAD_BYTES
 from cluster.machine.sessions import Sessions
 from hooks.replicated import capture
@@ -35,8 +36,8 @@ class Entry(Apply):
     """
 
     __slots__ = (
-        "capture", "changed_contenders", "execute", "is_prepaid", "is_result_needed",
-        "own_leases_only", "payer", "quotas", "rows", "sessions", "vetoes",
+        "capture", "changed_contenders", "execute", "history", "is_prepaid", "is_result_needed",
+        "operation", "own_leases_only", "payer", "quotas", "rows", "sessions", "term", "vetoes",
     )  # fmt: skip
 
     def __init__(self, connection: apsw.Connection, run: Run, sessions: Sessions) -> None:
@@ -53,6 +54,9 @@ class Entry(Apply):
         self.capture: capture.Rules | None = capture.load(connection)
         # The veto rules that requests must have passed; None if there has never been a rule.
         self.vetoes: veto_state.ActiveRules | None = veto_state.load(connection)
+        self.history = Recorder.load(connection)  # None while no member has the etcd port
+        self.term = 0  # of the entry
+        self.operation = 0  # the revision before the current request
         self.quotas = quota_table.principals(connection)  # the principals that have one
         self.payer: str | None = None  # pays for the operations inside the current one,
         self.is_prepaid = False  # and has been charged for them
@@ -89,9 +93,18 @@ class Entry(Apply):
             rows.clear()  # evicting only the oldest would cost each put a search
         rows[key] = row
 
+    def reload_history(self) -> None:
+        """Write the recorded changes of keys, and read the history's bounds again."""
+        if self.history is not None:
+            self.history.flush()
+        self.history = Recorder.load(self.connection)
+
     def atomically(self, steps: Callable[[], Any]) -> Any:
-        """See `Apply.atomically`. A rollback also clears the cache."""
+        """See `Apply.atomically`. A rollback also clears the cache and the recorded changes."""
+        if self.history is not None:
+            self.history.flush()
         result = super().atomically(steps)
         if result.__class__ is Rejection:
             self.rows.clear()
+            self.history = self.history and Recorder.load(self.connection)
         return result

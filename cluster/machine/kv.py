@@ -9,11 +9,13 @@ expiry event emitted by `kv.expire` or by the next put of the key, whichever com
 change is exactly one event, whose revision becomes the key's `mod_revision`.
 
 A key with a lease has no expiry time. It stays visible until it is deleted with its lease.
+
+While the key history is on, each change is also recorded there (cluster/etcd/history.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -24,6 +26,7 @@ from cluster.limits import (
     EXPIRED_BYTES_MAX,
     EXPIRED_KEYS_MAX,
     KEY_BYTES_MAX,
+    OLDER_VALUE_BYTES_MAX,
     RANGE_BYTES_MAX,
     RANGE_ROWS_MAX,
     TTL_MS_MAX,
@@ -71,6 +74,7 @@ HIDDEN_SINCE: Final = 4
 Before, it stayed visible until `kv.expire` was applied, and it still does on nodes of older
 releases.
 """
+LARGER_VALUES_SINCE: Final = 10
 
 
 class Row(NamedTuple):
@@ -107,6 +111,11 @@ def over_ms(steady_ms: int, version: int) -> int:
     """Return the time up to which keys count as expired, given a state's clock and entry
     version."""
     return steady_ms if version >= HIDDEN_SINCE else 0
+
+
+def value_bytes_max(version: int) -> int:
+    """Return the size of the largest value in an entry version."""
+    return VALUE_BYTES_MAX if version >= LARGER_VALUES_SINCE else OLDER_VALUE_BYTES_MAX
 
 
 def get_cached(apply: Entry, key: str, expired_until_ms: int) -> Row | None:
@@ -238,7 +247,7 @@ def put(
     An expected revision of 0 means that the key must not exist. Without `ttl_ms` or `lease` the key
     never expires, even if it had a TTL or a lease before.
     """
-    problem = put_problem(key, value, ttl_ms, expected_revision, lease)
+    problem = put_problem(apply, key, value, ttl_ms, expected_revision, lease)
     if problem is not None:
         return problem
     return store(apply, key, value, ttl_ms, expected_revision, lease)
@@ -253,9 +262,10 @@ def store(
     lease: int | None = None,
 ) -> int | Rejection:
     """Apply a put whose arguments are valid. Hot path."""
-    row = apply.rows.get(key)
+    row, history = apply.rows.get(key), apply.history
     if row is None:
-        row = apply.execute(_SELECT_WITHOUT_VALUE, (key,)).get
+        select = _SELECT_WITHOUT_VALUE if history is None else _SELECT_STORED
+        row = apply.execute(select, (key,)).get
     if lease is not None:
         problem = leases.attach_problem(apply, lease, None if row is None else row[0], len(value))
         if problem is not None:
@@ -288,6 +298,8 @@ def store(
             "UPDATE kv SET mod_revision = ?, version = ?, expires_ms = ?, value = ? WHERE id = ?",
             (revision, version, expires_ms, value, row_id),
         )
+    if history is not None:
+        history.record(revision, apply.operation, apply.steady_ms, key, lease or 0, row)
     apply.cache_row(key, (row_id, create_revision, revision, version, expires_ms, lease, value))
     data: tuple[Any, ...] = (value, create_revision, version, previous_revision, wall_ms)
     if apply.capture is not None:
@@ -324,6 +336,7 @@ def remove(
         return _mismatch(key, expected, found)
     if row is None:
         return 0
+    _record_delete(apply, key)
     execute("DELETE FROM kv WHERE id = ?", (row[0],))
     apply.rows.pop(key, None)
     revision = apply.emit(KV_DELETE_COMMITTED, key, row[2:4], apply.meta)
@@ -333,28 +346,63 @@ def remove(
     return revision
 
 
+def remove_all(apply: Entry, keys: Sequence[str]) -> None:
+    """Delete stored keys, at half the cost of `remove`. An expired one gets its expiry event."""
+    execute_many = apply.connection.executemany
+    rows: list[Any] = execute_many(_SELECT_STORED, zip(keys)).fetchall()
+    execute_many("DELETE FROM kv WHERE id = ?", [row[:1] for row in rows])
+    for key, row in zip(keys, rows, strict=True):
+        row_id, _, revision, version, expires_ms, lease, _ = row
+        _record_delete(apply, key, row)
+        apply.rows.pop(key, None)
+        if _is_expired(apply, expires_ms):
+            wall_ms = expires_ms + apply.correction.offset_ms
+            apply.emit(KV_TTL_EXPIRED, key, (revision, version, wall_ms), _SYSTEM_META)
+        else:
+            apply.emit(KV_DELETE_COMMITTED, key, (revision, version), apply.meta)
+        if lease is not None:
+            leases.detach(apply.connection, row_id)
+            locks.key_detached(apply, key, "deleted")
+
+
+def _record_delete(apply: Entry, key: str, row: Any = None) -> None:
+    """Record in the history that the next event deletes a key. Without `row` it must be stored."""
+    if apply.history is not None:
+        row = row or apply.rows.get(key) or apply.execute(_SELECT_STORED, (key,)).get
+        apply.history.record(apply.revision + 1, apply.operation, apply.steady_ms, key, None, row)
+
+
 def delete_leased(apply: Entry, ended: Mapping[int, int | None]) -> None:
     """Delete the keys of leases, lease by lease and in key order.
 
     `ended` has the time on the wall clock at which each lease expired, or None if it was revoked.
     """
-    execute_many = apply.connection.executemany
+    execute_many, history = apply.connection.executemany, apply.history
     rows: list[Any] = execute_many(
-        "SELECT key_id, lease, kv.key, mod_revision, version FROM lease_keys"
+        "SELECT key_id, create_revision, mod_revision, version, kv.key, lease,"
+        f" {'NULL' if history is None else 'value'} FROM lease_keys"
         " JOIN kv ON kv.id = key_id WHERE lease = ? ORDER BY lease_keys.key",
         zip(ended),
     ).fetchall()
     row_ids = [row[:1] for row in rows]
     execute_many("DELETE FROM kv WHERE id = ?", row_ids)
     execute_many("DELETE FROM lease_keys WHERE key_id = ?", row_ids)
-    for _, lease, key, revision, version in rows:
+    previous_lease = None
+    for row in rows:
+        _, _, revision, version, key, lease, _ = row
         expired_ms = ended[lease]
+        if history is not None:
+            if lease != previous_lease:  # for etcd's clients, its keys go at one revision
+                history.shared, previous_lease = apply.revision + 1, lease
+            _record_delete(apply, key, row)
         apply.rows.pop(key, None)
         if expired_ms is None:
             apply.emit(KV_DELETE_COMMITTED, key, (revision, version, lease), apply.meta)
         else:
             apply.emit(KV_TTL_EXPIRED, key, (revision, version, expired_ms, lease), apply.meta)
         locks.key_detached(apply, key, "lease_revoked" if expired_ms is None else "lease_expired")
+    if history is not None:
+        history.shared = 0
 
 
 def expire(apply: Entry, up_to_steady_ms: Any, limit: Any = EXPIRED_KEYS_MAX) -> int | Rejection:
@@ -420,6 +468,7 @@ def _expire_key(
     meta: Meta | None = _SYSTEM_META,
 ) -> None:
     """Delete an expired key and emit its event."""
+    _record_delete(apply, key)
     apply.execute("DELETE FROM kv WHERE id = ?", (row_id,))
     apply.rows.pop(key, None)
     wall_ms = expires_ms + apply.correction.offset_ms
@@ -427,7 +476,7 @@ def _expire_key(
 
 
 def put_problem(
-    key: Any, value: Any, ttl_ms: Any, expected_revision: Any, lease: Any
+    apply: Entry, key: Any, value: Any, ttl_ms: Any, expected_revision: Any, lease: Any
 ) -> Rejection | None:
     """Validate the arguments of a put, independently of the state. Hot path."""
     if key.__class__ is not str or not key:
@@ -436,8 +485,10 @@ def put_problem(
         return Rejection("malformed", "put: the value must be bytes")
     if len(key) * 4 > KEY_BYTES_MAX and not is_text(key, KEY_BYTES_MAX):
         return Rejection("limit_exceeded", f"put: a key has at most {KEY_BYTES_MAX} bytes")
-    if len(value) > VALUE_BYTES_MAX:
-        return Rejection("limit_exceeded", f"put: a value has at most {VALUE_BYTES_MAX} bytes")
+    if len(value) > OLDER_VALUE_BYTES_MAX and len(value) > (
+        limit := value_bytes_max(apply.version)
+    ):
+        return Rejection("limit_exceeded", f"put: a value has at most {limit} bytes")
     if ttl_ms is not None and not (is_count(ttl_ms, 1) and ttl_ms <= TTL_MS_MAX):
         return Rejection("malformed", f"put: ttl_ms must be from 1 to {TTL_MS_MAX}")
     if expected_revision is not None and not is_count(expected_revision):

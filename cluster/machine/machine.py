@@ -21,8 +21,10 @@ import msgpack
 
 from cluster.access.fingerprints import Fingerprints
 from cluster.access.quotas import run_metered
+from cluster.etcd import operations as etcd_operations
+from cluster.etcd.history import Bounds
 from cluster.limits import DIGESTS_MAX, INTEGER_MAX, KEY_BYTES_MAX, SERIES_CALLS_MAX
-from cluster.machine import kv, state
+from cluster.machine import cluster_entries, kv, state
 from cluster.machine.corruption import storage_error
 from cluster.machine.entry import Entry
 from cluster.machine.operations import (
@@ -140,6 +142,11 @@ class Machine:
         """The active veto rules, or None if the cluster has never had any."""
         return self._apply.vetoes
 
+    @property
+    def etcd_bounds(self) -> Bounds | None:
+        """The bounds of the key history, or None if it is off."""
+        return None if self._apply.history is None else self._apply.history.bounds
+
     def topics(self, after: str, limit: int) -> tuple[list[tuple[str, int]], bool]:
         """Return a page of user topics, as `topic_tails.page` does.
 
@@ -231,12 +238,17 @@ class Machine:
     # --- one entry ---
 
     def _apply_entry(self, index: int, term: int, command: bytes) -> Applied:
-        results = self._interpret(index, term, command)
         apply = self._apply
-        batch, count = None, apply.revision - self.revision
+        apply.term = term
+        results = self._interpret(index, term, command)
+        if apply.history is not None:
+            apply.history.flush()
+        if apply.base_revision != self.revision:  # `etcd.raise_revision` has left a gap
+            self.cluster_id = history.ClusterId.of(self.cluster_id, history.load(self.connection))
+        batch, count = None, apply.revision - apply.base_revision
         if count:
             batch = log.Batch.from_packed(
-                self.revision + 1, index, apply.wall_ms, apply.packed_events, count
+                apply.base_revision + 1, index, apply.wall_ms, apply.packed_events, count
             )
             log.append(self.connection, batch)
             if apply.sleeper_patterns:
@@ -314,6 +326,7 @@ class Machine:
                 add_result(operation)
                 continue
             client_id, seq, name, args, apply.meta, apply.own_leases_only = operation
+            apply.operation = apply.revision
             if apply.vetoes is not None:
                 passed = veto_operations.check_verdict(apply, name, args)
                 if isinstance(passed, Rejection):
@@ -448,8 +461,8 @@ class Machine:
 
     def _record_leader(self, term: int, items: list[Any]) -> list[Any]:
         """Record the leader that the first entry of a term names, once per term (Raft §5.2)."""
-        if len(items) != 3 or not (_is_name(items[0]) and _is_names(items[1], items[2])):
-            return [malformed("no-op: expected a leader, voters and learners")]
+        if problem := cluster_entries.leader_problem(items):
+            return [problem]
         if term <= self._leader_term:
             return []
         leader, voters, learners = items
@@ -464,13 +477,9 @@ class Machine:
 
         Returns the change's revision.
         """
-        if len(items) != 4 or not (
-            items[0] in _CHANGES and _is_name(items[1]) and _is_text(items[2])
-        ):
-            return [malformed("membership: expected a change, a node, an address and members")]
+        if problem := cluster_entries.membership_problem(items):
+            return [problem]
         change, node, address, members = items
-        if members.__class__ is not list or not all(map(_is_member, members)):
-            return [malformed("membership: a member is [name, uid, address, role]")]
         voters = [member[0] for member in members if member[3] == "voter"]
         learners = [member[0] for member in members if member[3] == "learner"]
         emit = self._apply.emit
@@ -481,6 +490,7 @@ class Machine:
             registrations.remove_node(self._apply, node)
             file_state.forget_node(self.connection, node)
             veto_rules.forget_node(self._apply, node)
+            etcd_operations.forget_node(self._apply, node)
         elif change.startswith("added_"):
             emit(CLUSTER_NODE_ADDED, None, (node, address, change.removeprefix("added_")), None)
         self.members = members
@@ -524,6 +534,10 @@ class Machine:
     def declare_vetoes(self, apply: Entry, node: Any, rules: Any) -> list[str] | Rejection:
         """`veto.declare [node, rules]`."""
         return self._reject_non_member(node) or veto_rules.declare(apply, node, rules)
+
+    def declare_etcd(self, apply: Entry, node: Any, *declaration: Any) -> bool | Rejection:
+        """`etcd.declare [node, url, max_age_ms, max_bytes]`."""
+        return self._reject_non_member(node) or etcd_operations.declare(apply, node, *declaration)
 
     def override_vetoes(self, apply: Entry, reason: Any, name: Any, args: Any) -> Any:
         """`veto.override [reason, name, args]`: apply an operation without evaluating the veto
@@ -577,27 +591,3 @@ class Machine:
         if not self.members or any(member[0] == node for member in self.members):
             return None
         return Rejection("unknown_member", "the node is not a member of the cluster")
-
-
-_CHANGES: Final = ("added_learner", "added_voter", "promoted", "removed", "moved")
-
-
-def _is_text(value: Any) -> bool:
-    return is_text(value, NAME_BYTES_MAX)
-
-
-def _is_name(value: Any) -> bool:
-    return bool(value) and _is_text(value)
-
-
-def _is_names(*lists: Any) -> bool:
-    return all(names.__class__ is list and all(map(_is_name, names)) for names in lists)
-
-
-def _is_member(value: Any) -> bool:
-    return (
-        value.__class__ is list
-        and len(value) == 4
-        and _is_names(value)
-        and value[3] in ("voter", "learner")
-    )

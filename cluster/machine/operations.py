@@ -28,6 +28,7 @@ from typing import Any, Final
 import msgpack
 
 from cluster.errors import RIGHTS_CHANGED
+from cluster.etcd.items import has_ranges
 from cluster.limits import ACTOR_BYTES_MAX, CLOCK_MS_MAX, INTEGER_MAX, TRACE_TEXT_BYTES_MAX
 from pubsub.arguments import is_count
 from pubsub.events import Meta, compress_meta
@@ -69,8 +70,12 @@ _TXN: Final = msgpack.packb("txn")
 _RANGE: Final = msgpack.packb("range")
 _WRAPPED: Final = b"veto."  # an operation that wraps another
 _REVOKE: Final = msgpack.packb("lease.revoke")
-_NAME_ENDS: Final = 1 + 9 + 9 + len(_REVOKE)  # the name follows two integers
-_HAS_COSTLY_NAME: Final = re.compile(b"|".join(map(re.escape, (_TXN, _WRAPPED, _REVOKE)))).search
+_ETCD_TXN: Final = msgpack.packb("etcd.txn")
+_RAISE: Final = msgpack.packb("etcd.raise_revision")
+_NAME_ENDS: Final = 1 + 9 + 9 + len(_RAISE)  # the name follows two integers
+_HAS_COSTLY_NAME: Final = re.compile(
+    b"|".join(map(re.escape, (_TXN, _WRAPPED, _REVOKE, _ETCD_TXN, _RAISE)))
+).search
 
 
 class UnsupportedEntry(Exception):
@@ -111,7 +116,16 @@ def reads_rows(payload: bytes) -> bool:
     lease, whose cost does not follow from its size. Hot path."""
     if _HAS_COSTLY_NAME(payload, 0, _NAME_ENDS) is None:
         return False
-    return _RANGE in payload or _REVOKE in payload
+    if _ETCD_TXN in payload and not isinstance(operation := unpack(payload), Rejection):
+        name, args = unwrapped(*operation[2:4])
+        if name == "etcd.txn":  # most of its ranges are single keys
+            return has_ranges(args)
+    return _RANGE in payload or _REVOKE in payload or is_exclusive(payload)
+
+
+def is_exclusive(payload: bytes) -> bool:
+    """Check whether an operation needs an entry of its own, because it skips revisions."""
+    return _RAISE in payload[:_NAME_ENDS]
 
 
 def unwrapped(name: str, args: list[Any]) -> tuple[str, list[Any]]:

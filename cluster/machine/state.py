@@ -23,6 +23,7 @@ import msgpack
 from cluster.access import quota_table, revocations, tickets
 from cluster.access import state as access_state
 from cluster.erasure import table as erasure_table
+from cluster.etcd import history as key_history
 from cluster.leases import table as lease_table
 from cluster.locks import queue as lock_queue
 from cluster.machine import kv, sessions
@@ -114,6 +115,7 @@ _SCHEMAS_ADDED: Final = (
     lock_queue.SCHEMA,
     history.SCHEMA,
     erasure_table.SCHEMA,
+    key_history.SCHEMA,
 )
 """Tables that are created when a state without them is opened, because some were added later.
 

@@ -42,7 +42,6 @@ from cluster.limits import (
     TXN_EXPIRED_ROWS_MAX,
     TXN_RESULT_BYTES_MAX,
     TXN_ROWS_MAX,
-    VALUE_BYTES_MAX,
 )
 from cluster.locks import queue as locks
 from cluster.machine import kv, replies
@@ -65,7 +64,7 @@ MIXED_BATCH_SINCE: Final = 10
 def batch(apply: Entry, items: Any) -> list[int] | Rejection:
     """`batch [[item, ...]]` -> [first_revision, count of events]."""
     known = _TXN_ITEMS if apply.version >= MIXED_BATCH_SINCE else _BATCH_ITEMS
-    problem = _items_problem(items, "batch", known)
+    problem = _items_problem(apply, items, "batch", known)
     if problem is not None:
         return problem
     budget = _Budget(apply)
@@ -92,9 +91,9 @@ def txn(apply: Entry, compares: Any, thens: Any, elses: Any = None) -> list[Any]
     if apply.version < REQUESTS_SINCE:
         known = _BEFORE_REQUESTS if apply.version >= JOBS_SINCE else _BEFORE_JOBS
     problem = (
-        _compares_problem(compares, _FIELDS if apply.version >= LEASES_SINCE else _KEY_FIELDS)
-        or _items_problem(thens, "txn", known, empty=True)
-        or _items_problem(elses, "txn", known, empty=True)
+        _compares_problem(apply, compares)
+        or _items_problem(apply, thens, "txn", known, empty=True)
+        or _items_problem(apply, elses, "txn", known, empty=True)
     )
     if problem is not None:
         return problem
@@ -196,7 +195,7 @@ def _range(apply: Entry, budget: _Budget, args: list[Any]) -> list[Any] | Reject
     return budget.charge_row(*rows) or [list(map(list, rows)), more]
 
 
-def _get_problem(args: list[Any]) -> Rejection | None:
+def _get_problem(apply: Entry, args: list[Any]) -> Rejection | None:
     return (
         None
         if _is_key(args[0])
@@ -204,7 +203,7 @@ def _get_problem(args: list[Any]) -> Rejection | None:
     )
 
 
-def _range_problem(args: list[Any]) -> Rejection | None:
+def _range_problem(apply: Entry, args: list[Any]) -> Rejection | None:
     start, end, limit, after, keys_only = args + [None] * (5 - len(args))
     for bound in (start, end, after):
         if not (bound is None or is_text(bound, KEY_BYTES_MAX + 4)):  # as of prefix_range
@@ -218,12 +217,12 @@ def _range_problem(args: list[Any]) -> Rejection | None:
     return None
 
 
-def _put_problem(args: list[Any]) -> Rejection | None:
+def _put_problem(apply: Entry, args: list[Any]) -> Rejection | None:
     key, value, ttl_ms, expected_revision, lease = args + [None] * (5 - len(args))
-    return kv.put_problem(key, value, ttl_ms, expected_revision, lease)
+    return kv.put_problem(apply, key, value, ttl_ms, expected_revision, lease)
 
 
-def _delete_problem(args: list[Any]) -> Rejection | None:
+def _delete_problem(apply: Entry, args: list[Any]) -> Rejection | None:
     return kv.delete_problem(args[0], args[1] if len(args) > 1 else None)
 
 
@@ -232,7 +231,7 @@ class _Item(NamedTuple):
 
     arguments_min: int
     arguments_max: int
-    problem: Callable[[list[Any]], Rejection | None]
+    problem: Callable[[Entry, list[Any]], Rejection | None]
     run: Callable[[Entry, _Budget, list[Any]], Any]
 
 
@@ -244,13 +243,23 @@ _SUBMIT: Final = "job.submit"
 _EMIT: Final = "emit"
 _BEFORE_LEASES: Final = {
     **_BATCH_ITEMS,
-    "publish": _Item(3, 6, publish_item_problem, lambda apply, budget, args: publish(apply, *args)),
+    "publish": _Item(
+        3,
+        6,
+        lambda apply, args: publish_item_problem(args),
+        lambda apply, budget, args: publish(apply, *args),
+    ),
     "get": _Item(1, 1, _get_problem, _get),
     "range": _Item(1, 5, _range_problem, _range),
     _SUBMIT: _Item(
-        3, 6, lambda args: None, lambda apply, budget, args: job_operations.submit(apply, *args)
+        3,
+        6,
+        lambda apply, args: None,
+        lambda apply, budget, args: job_operations.submit(apply, *args),
     ),
-    _EMIT: _Item(7, 7, lambda args: None, lambda apply, budget, args: replies.emit(apply, *args)),
+    _EMIT: _Item(
+        7, 7, lambda apply, args: None, lambda apply, budget, args: replies.emit(apply, *args)
+    ),
 }
 _TXN_ITEMS: Final = {**_BEFORE_LEASES, "put": _BATCH_ITEMS["put"]._replace(arguments_max=5)}
 _BEFORE_REQUESTS: Final = {name: item for name, item in _BEFORE_LEASES.items() if name != _EMIT}
@@ -258,7 +267,7 @@ _BEFORE_JOBS: Final = {name: item for name, item in _BEFORE_REQUESTS.items() if 
 
 
 def _items_problem(
-    items: Any, noun: str, known: dict[str, _Item], empty: bool = False
+    apply: Entry, items: Any, noun: str, known: dict[str, _Item], empty: bool = False
 ) -> Rejection | None:
     """Validate a list of items, independently of the state."""
     if items.__class__ is not list or not (items or empty):
@@ -273,7 +282,7 @@ def _items_problem(
             return malformed(f"{noun}: the items are {', '.join(known)}")
         if not kind.arguments_min <= len(item) - 1 <= kind.arguments_max:
             return malformed(f"{noun}: {item[0]} has the wrong number of arguments")
-        problem = kind.problem(item[1:])
+        problem = kind.problem(apply, item[1:])
         if problem is not None:
             return problem
     return None
@@ -311,15 +320,16 @@ _KEY_FIELDS: Final = ("value", "version", "create_revision", "mod_revision", "ex
 _FIELDS: Final = (*_KEY_FIELDS, "lock")
 
 
-def _compares_problem(compares: Any, fields: tuple[str, ...]) -> Rejection | None:
+def _compares_problem(apply: Entry, compares: Any) -> Rejection | None:
     if compares.__class__ is not list:
         return malformed("txn: expected a list of compares")
     if len(compares) > TXN_COMPARES_MAX:
         return Rejection("limit_exceeded", f"txn: at most {TXN_COMPARES_MAX} compares")
-    return next(filter(None, (_compare_problem(each, fields) for each in compares)), None)
+    return next(filter(None, (_compare_problem(apply, each) for each in compares)), None)
 
 
-def _compare_problem(compare: Any, fields: tuple[str, ...]) -> Rejection | None:
+def _compare_problem(apply: Entry, compare: Any) -> Rejection | None:
+    fields = _FIELDS if apply.version >= LEASES_SINCE else _KEY_FIELDS
     if compare.__class__ is not list or len(compare) != 4:
         return malformed("txn: a compare is [key, field, operator, operand]")
     key, field, operator, operand = compare
@@ -330,7 +340,7 @@ def _compare_problem(compare: Any, fields: tuple[str, ...]) -> Rejection | None:
     if operator.__class__ is not str or operator not in _ORDERS:
         return malformed(f"txn: the operators of a compare are {' '.join(_ORDERS)}")
     if field == "value":
-        if operand.__class__ is not bytes or len(operand) > VALUE_BYTES_MAX:
+        if operand.__class__ is not bytes or len(operand) > kv.value_bytes_max(apply.version):
             return malformed("txn: a value must be compared with bytes within the size limit")
     elif field == "exists":
         if operand.__class__ is not bool or operator not in ("=", "!="):

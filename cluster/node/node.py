@@ -23,6 +23,7 @@ from cluster.callback_result import Done, await_callback
 from cluster.config import NodeConfig
 from cluster.erasure.purge import Purger
 from cluster.errors import Stopping, TremulaError
+from cluster.etcd.declaration import declare_port
 from cluster.jobs.findings import JobFindings
 from cluster.logs import NodeLog
 from cluster.machine.machine import Machine
@@ -256,6 +257,7 @@ class Node:
             # Start the hook service before the port opens, so that the first client can query it.
             await self.hooks.serve(self.reporting, self.server.fetches)
             nursery.start_soon(self.schedule_sync.run)
+            nursery.start_soon(declare_port, self.config, self.replica, self.client)
             await nursery.start(self.vetoes.run, self.server.gate, self.server.replies)
             self._start_backups(BackupRecords(raft_log, engine.wake, self.log), nursery)
             client = self.config.listen.client

@@ -15,6 +15,7 @@ import trio
 from cluster.access import state as access_state
 from cluster.erasure import table as erasure_table
 from cluster.errors import TremulaError
+from cluster.etcd import operations as etcd_operations
 from cluster.leases import table as lease_table
 from cluster.machine import kv, sessions
 from cluster.machine.machine import Machine
@@ -58,6 +59,7 @@ TIMERS: Final = (
     Timer("job.due", changes.next_due, True),
     Timer("schedule.fire", schedule_state.next_due, True, plan=firing.firings),
     Timer("access.expire", access_state.next_due, True),
+    Timer("etcd.trim", etcd_operations.next_trim, True),
     Timer("session.expire", sessions.next_expiry, False),
     Timer("message.forget", message_ids.next_due, False),
     Timer("group.expire", membership.next_deadline, False),

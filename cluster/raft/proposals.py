@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from cluster.errors import DefiniteError, LeaderChanged, Overloaded
-from cluster.machine.operations import reads_rows
+from cluster.machine.operations import is_exclusive, reads_rows
 
 Done = Callable[[object], None]
 """Called exactly once: with the operation's result, a Rejection, or a TremulaError."""
@@ -21,6 +21,7 @@ Done = Callable[[object], None]
 PENDING_BYTES_MAX = 64 << 20
 PENDING_OPERATIONS_MAX = 100_000
 ROWS_WEIGHT = 32 << 10  # over half of an entry's size limit: see `_weight`
+EXCLUSIVE_WEIGHT = 4 << 20  # more than any entry's size limit
 
 
 class Proposal(NamedTuple):
@@ -184,7 +185,9 @@ def _weight(payload: bytes) -> int:
 
     An entry is applied without yielding, so it holds at most one such operation.
     """
-    return len(payload) + ROWS_WEIGHT if reads_rows(payload) else len(payload)
+    if not reads_rows(payload):
+        return len(payload)
+    return len(payload) + (EXCLUSIVE_WEIGHT if is_exclusive(payload) else ROWS_WEIGHT)
 
 
 def overloaded() -> Overloaded:

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from cluster.machine.machine import Machine
+from cluster.requests import Kind
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
+
+
+class Postponed(NamedTuple):
+    """The result of a read that turns out to be longer: `run` is served as a page or a search."""
+
+    kind: Kind
+    run: Callable[..., object]
 
 
 class ReadContext(NamedTuple):

@@ -17,7 +17,7 @@ import trio
 
 from cluster.requests import REQUESTS, Kind, Request
 from cluster.server.caller import LARGE_MESSAGE_BYTES, Caller
-from cluster.server.context import ReadContext
+from cluster.server.context import Postponed, ReadContext
 from cluster.server.faults import ContainFault
 from cluster.server.key_rows import without_leases
 from cluster.server.keys import get
@@ -131,6 +131,10 @@ class ReadScheduler:
     def _serve(self, caller: Caller, read: Read) -> None:
         try:
             result = read.run()
+            if type(result) is Postponed:
+                row = read.row._replace(kind=result.kind)
+                self.start(caller, Read(read.request_id, result.run, row))
+                return
             if not caller.reads_leases:
                 result = without_leases(read.row.name, result)
         except Exception as error:

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import apsw
 import msgpack
 
+from cluster.etcd import history as key_history
 from cluster.machine import operations, state
 from cluster.machine.corruption import CorruptState, translate_errors
 from cluster.machine.machine import Machine
@@ -212,6 +213,7 @@ def _begin_history(
     index = state.load(connection).applied_index
     event_log.append(connection, event_log.Batch.from_packed(first, index, source.wall_ms, [event]))
     connection.execute("UPDATE meta SET revision = ?", (first,))
+    key_history.restart(connection, first)  # etcd's clients may have seen changes that are lost
     connection.execute("INSERT OR IGNORE INTO replay_state VALUES(0, 1)")
     for table, column in _COUNTERS:
         connection.execute(f"UPDATE {table} SET {column} = max({column} + ?, ?)", (margin, first))

@@ -33,6 +33,7 @@ from cluster.errors import (
     Vetoed,
     unwrap_single,
 )
+from cluster.etcd import vetoes as etcd_vetoes
 from cluster.limits import SERIES_CALLS_MAX
 from cluster.machine.machine import Machine
 from cluster.machine.operations import EACH, REFUSE, WITH_VERDICT, pack
@@ -227,6 +228,9 @@ class VetoGate:
             verdicts = [Verdict(list(each), keys, request.actor, now_ms) for _, each in units]
         else:
             verdicts = [Verdict(items, keys, request.actor, now_ms)]
+        for key in etcd_vetoes.inputs(request.args) if request.name == "etcd.txn" else ():
+            is_range = key == etcd_vetoes.ANY_NEW_KEY
+            verdicts[0].seen[key] = node.machine.revision if is_range else keys.stored(key)[1]
         return _PendingRequest(request, done, self._rules_of(active), verdicts, 0, spent_s)
 
     def _evaluate(self, request: _Request, done: Done, rounds: int, spent_s: float) -> None:

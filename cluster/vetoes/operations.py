@@ -18,6 +18,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from cluster.errors import VETO_REEVALUATE_CODES
+from cluster.etcd import vetoes as etcd_vetoes
 from cluster.machine import kv
 from cluster.machine.entry import Entry
 from cluster.machine.operations import EACH, WITH_VERDICT
@@ -89,7 +90,10 @@ def _with_verdict(
             and is_count(item[1])
         ):
             return malformed("veto.judged: expected a key and its revision")
-        if _has_key_changed(apply, *item):
+        if name == "etcd.txn" and item[0] == etcd_vetoes.ANY_NEW_KEY:
+            if etcd_vetoes.has_new_key(apply.connection, active.rules, inner, item[1]):
+                return Rejection(OUTDATED, "a deleted range has a new key")
+        elif _has_key_changed(apply, *item):
             return Rejection(OUTDATED, f'key "{item[0]}" has changed')
     parsed_notes: list[Note] = []
     for item in notes:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from cluster.errors import Malformed
+from cluster.etcd import vetoes as etcd_vetoes
 from cluster.leases import table as lease_table
 from cluster.limits import KEY_BYTES_MAX, TTL_MS_MAX
 from cluster.machine.machine import Machine
@@ -88,6 +89,11 @@ def items_of(name: str, args: list[Any], machine: Machine) -> Iterator[Item]:
         elif name == "lease.revoke":
             for key in lease_table.keys_of(machine.connection, _count(args[0])):
                 yield Item(Operation.DELETE.value, key, [key, None, args[0]], [])
+        elif name == "etcd.txn":  # no item sees another: only one branch may change a key
+            changes = etcd_vetoes.changes(args, machine.connection)
+            for number, (kind, native, holder) in enumerate(changes):
+                if item := _item(kind, native, machine, holder, 1, (id(args), number)):
+                    yield item
         elif name == "lock.acquire":  # a put with a lease, whose id no rule sees
             if item := _item("put", [args[0], args[1], None, None, 1], machine, args, 0, None):
                 yield item

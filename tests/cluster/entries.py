@@ -98,6 +98,10 @@ TABLES = (
     "erasures",
     "erasure_marks",
     "erasure_purges",
+    "key_history",
+    "key_shared_revisions",
+    "key_history_bounds",
+    "etcd_members",
 )
 
 CHANGED = "hooks.audit.changed"

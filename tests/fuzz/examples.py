@@ -57,6 +57,23 @@ EXAMPLES: dict[str, list[Any]] = {
     "get": ["app/k", "local"],
     "range": ["app/", "app0", 10, "app/a", False, "linearizable"],
     "count": ["app/", "app0"],
+    "etcd.txn": [
+        [[b"app/", b"app0", "version", ">", 0]],
+        [
+            ["put", b"app/e", b"v", 1, True],
+            ["range", b"app/", b"app0", {"limit": 2, "sort": "mod", "revision": 0}],
+            [
+                "txn",
+                [[b"app/k", b"", "value", "=", b"v"]],
+                [["delete", b"app/x", b"app/y", True]],
+                [],
+            ],
+        ],
+        [["put", b"app/k", None, None, False]],
+    ],
+    "etcd.range": [b"app/", b"app0", {"limit": 2, "descending": True, "min_mod": 1}, "local"],
+    "etcd.compact": [1],
+    "etcd.raise_revision": [1],
     "lease.grant": [HOUR_MS, 3],
     "lease.renew": [[1, 99]],
     "lease.revoke": [2],

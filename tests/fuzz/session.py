@@ -85,6 +85,7 @@ class Session:
         for name, grants, roles in (("developer", [], ["developer"]), ("narrow", NARROW, [])):
             created = await self.request("token.create", name, grants, roles)
             self._tokens[f"token:{name}"] = created["token"]
+        await self.node.client.submit("etcd.declare", ["solo", f"http://{HOST}:2379"])
         examples = await prepare(self.request, f"{HOST}:{free_ports().http}")
         if has_rules:
             await self.request("veto.set", RULE)

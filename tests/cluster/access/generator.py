@@ -28,6 +28,8 @@ PATTERNS: Final = (
     *["shop.>"] * 20, "vault.>", ">", "*.order", "hooks.>", *CATALOGUE,
     *sorted({f"{topic.rpartition('.')[0]}.>" for topic in CATALOGUE}),
 )  # fmt: skip
+_ETCD_KEYS: Final = (b"shop/a", b"shop/a", b"shop/", b"vault/a", b"vault/", b"\0", b"shop/\xff")
+_ETCD_ENDS: Final = (b"", b"", b"shop0", b"shop0\xff", b"vault0", b"\0", b"\xff")
 _ASK_RULE: Final = {"name": "new", "ask": "shop.ask", "timeout_ms": 1, "on_failure": "allow"}
 
 VALUES: Final[dict[str, tuple[Any, ...]]] = {
@@ -59,6 +61,8 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     ),
     "lock.acquire.ttl_ms": (None, HOUR_MS), "revoke": (True,), "state": ("waiting",),
     "lock.get.name": ("shop/lock", "vault/lock"), "lock.list.prefix": ("shop/", "vault/", None),
+    "etcd.range.key": _ETCD_KEYS, "etcd.range.end": _ETCD_ENDS, "etcd.txn.failure": (None,),
+    "etcd.txn.compares": ([], [], [[b"vault/a", b"", "value", ">", b"S"]]),
     "question": ({"revision": 20},),
     "compares": ([], [["shop/a", "exists", "=", True]], [["vault/a", "value", ">", b"S"]]),
     "rule": (
@@ -99,6 +103,7 @@ class RequestGenerator:
             "publish_batch.items": lambda: [self._item("publish")[1:]],
             "success": lambda: [self._item("put", "get", "range", "publish", "job.submit")],
             "failure": lambda: random.choice([[], [], [self._item()]]),
+            "etcd.txn.success": lambda: [self._etcd_item()],
             "effects": lambda: [self._operation()],
             "group.settle.effects": list,
             "group.checkpoint.effects": list,
@@ -136,6 +141,13 @@ class RequestGenerator:
     def _item(self, *names: str) -> list[Any]:
         name, args = self._operation(*names)
         return [name, *args]
+
+    def _etcd_item(self) -> list[Any]:
+        choice = self._random.choice
+        key, end, prev_kv = choice(_ETCD_KEYS), choice(_ETCD_ENDS), choice([True, False])
+        put = ["put", key, choice([b"new", None]), choice([0, None, VAULT_LEASE]), prev_kv]
+        item = choice([put, ["delete", key, end, prev_kv], ["range", key, end, None]])
+        return choice([item, ["txn", [], [item], []]])
 
     def _pick(self, query: str, *bindings: Any) -> Any:
         return self._random.choice(self._tenants.rows(query, *bindings) or [(1,)])[0]

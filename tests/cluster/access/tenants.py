@@ -167,6 +167,7 @@ async def two_tenants(directory: Path) -> AsyncIterator[Tenants]:
                 await until(lambda: node.readiness_problem() is None)
                 operator = (directory / "data" / FILE).read_text().strip()
                 tenants.admin = await tenants.connect(operator)
+                await node.client.submit("etcd.declare", ["a", "http://127.0.0.1:2379"])
                 for add in (_add_jobs, _add_handlers, _add_groups, _add_the_rest):
                     await add(tenants)
                 yield tenants

@@ -1,0 +1,96 @@
+"""The requests that read keys and the cluster's state for etcd's clients."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+import apsw
+
+from cluster.errors import Rejected
+from cluster.etcd import history, items, ranges
+from cluster.machine import state
+from cluster.requests import Kind
+from cluster.server.context import Postponed, ReadContext
+from pubsub.rejection import Rejection
+
+PASSED_ROWS_MAX: Final = 5_000
+"""A range that passes more rows is read in a thread. So is one that is sorted by value."""
+
+
+def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> object:
+    """Serve `etcd.range`: one key at once, and anything else in its turn. Hot path."""
+    options = ranges.Options.parse(given)
+    if isinstance(options, Rejection):
+        return options
+    if not key:
+        return items.EMPTY_KEY
+    if end or not options.is_plain:
+        return Postponed(Kind.PAGE, partial(_page, context, key, end or b"", options))
+    machine = context.machine
+    if (bounds := machine.etcd_bounds) is None:
+        return history.OFF
+    found = ranges.get(machine.connection, key)
+    return (
+        bounds.head,
+        machine.applied_term,
+        [found] if found else [],
+        False,
+        int(bool(found)),
+        None,
+    )
+
+
+def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options) -> object:
+    read = partial(_read_page, context, key, end, options)
+    connection = context.machine.connection
+    passed = ranges.cost(connection, key, end, options.revision, PASSED_ROWS_MAX)
+    if passed > PASSED_ROWS_MAX or options.sort == "value":
+        return Postponed(Kind.SEARCH, read)
+    return read(connection)
+
+
+def _read_page(
+    context: ReadContext,
+    key: bytes,
+    end: bytes,
+    options: ranges.Options,
+    connection: apsw.Connection,
+) -> object:
+    """Read a page on the node's connection, or in a thread on a snapshot."""
+    bounds, limits = history.bounds(connection), context.limits
+    if bounds is None:
+        return history.OFF
+    if options.revision and (problem := bounds.problem(options.revision)):
+        return problem
+    revision = options.revision or bounds.head
+    current = options._replace(revision=0) if revision == bounds.head else options
+    page = ranges.read(connection, key, end, current, limits.page_rows_max, limits.page_bytes_max)
+    if isinstance(page, Rejection):
+        return page
+    following, count = None, len(page.kvs)
+    if page.more and count != options.limit:
+        rest = options._replace(revision=revision, limit=options.limit and options.limit - count)
+        if options.sort == "key":
+            following = rest._replace(after=page.kvs[-1].key)._asdict()
+        else:
+            following = rest._replace(skip=options.skip + count)._asdict()
+    return bounds.head, context.machine.applied_term, *page, following
+
+
+def status(context: ReadContext) -> dict[str, Any]:
+    """Serve `etcd.status`."""
+    machine = context.machine
+    if (bounds := machine.etcd_bounds) is None:
+        raise Rejected.of(history.OFF)
+    urls = dict(machine.connection.execute("SELECT node, url FROM etcd_members"))
+    size_bytes, free_bytes = state.sizes(machine.connection)
+    return {
+        "revision": bounds.head,
+        "term": machine.applied_term,
+        "compact_revision": bounds.floor,
+        "applied_index": machine.applied_index,
+        "size_bytes": size_bytes,
+        "used_bytes": size_bytes - free_bytes,
+        "members": [[*member, urls.get(member[0])] for member in machine.members],
+    }

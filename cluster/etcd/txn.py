@@ -1,0 +1,224 @@
+"""`etcd.txn`: etcd's Put, DeleteRange and Txn. Its shape is described in `items.py`.
+
+All compares, nested ones too, are decided before the first write, and reads see earlier writes.
+Each change is an ordinary event, and all of them share one revision in the key history.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from cluster.etcd import history, items, keys, ranges
+from cluster.etcd.items import DELETE, PUT, RANGE, TXN
+from cluster.leases import table as leases
+from cluster.limits import (
+    ETCD_DELETED_KEYS_MAX,
+    ETCD_TXN_BYTES_MAX,
+    TXN_RESULT_BYTES_MAX,
+    TXN_ROWS_MAX,
+)
+from cluster.locks import queue as locks
+from cluster.machine import kv
+from cluster.machine.entry import Entry
+from pubsub.rejection import Rejection
+
+# A step is about a microsecond.
+_PASSED_STEPS: Final = 2  # a row that a compare or a range passes
+_RETURNED_STEPS: Final = 5
+_DELETED_STEPS: Final = 8  # plus one for every 32 bytes of its key
+_LEASED_STEPS: Final = 16
+_CONTENDER_STEPS: Final = 80
+_TOO_COSTLY: Final = Rejection(
+    "limit_exceeded",
+    "etcd.txn: it compares, reads or deletes too many keys or bytes at once; use smaller ranges",
+)
+
+
+class _Rejected(Exception):
+    """Ends the transaction with the Rejection in its argument. It never leaves this module."""
+
+
+def txn(apply: Entry, compares: Any, success: Any, failure: Any = None) -> list[Any] | Rejection:
+    """Apply `etcd.txn`, and return `[revision, term, succeeded, results]`. Hot path."""
+    failure = [] if failure is None else failure
+    if problem := items.problem(compares, success, failure):
+        return problem
+    if apply.history is None:
+        return history.OFF
+    run = partial(_Transaction(apply, apply.history).run, compares, success, failure)
+    due_ms = kv.next_expiry(apply.connection)
+    if due_ms is not None and due_ms <= apply.steady_ms:
+        return apply.atomically(partial(run, has_expired_keys=True))  # type: ignore[no-any-return]
+    # A single operation is checked before it writes, and needs no savepoint.
+    if len(success) < 2 > len(failure) and all(item[0] != TXN for item in success + failure):
+        return run()
+    return apply.atomically(run)  # type: ignore[no-any-return]
+
+
+class _Transaction:
+    """One valid transaction, with its remaining budgets."""
+
+    __slots__ = ("_apply", "_history", "_result_bytes", "_steps", "_value_bytes")
+
+    def __init__(self, apply: Entry, recorder: history.Recorder) -> None:
+        self._apply = apply
+        self._history = recorder
+        self._steps = ETCD_DELETED_KEYS_MAX * _DELETED_STEPS
+        self._value_bytes = ETCD_TXN_BYTES_MAX  # stored values that it compares or replaces
+        self._result_bytes = TXN_RESULT_BYTES_MAX
+
+    def run(self, *branches: list[Any], has_expired_keys: bool = False) -> list[Any] | Rejection:
+        """Decide the compares, check the chosen operations, and apply them."""
+        apply, recorder = self._apply, self._history
+        if has_expired_keys:  # a put would otherwise change its key twice
+            puts = (part for kind, part in items.parts(list(branches)) if kind == PUT)
+            kv.delete_expired(apply, (part[1].decode() for part in puts))
+        try:
+            leaves: list[list[Any]] = []
+            path = self._choose(branches, leaves)
+            for leaf in leaves:
+                if leaf[0] == PUT:
+                    self._check_put(leaf, is_alone=len(leaves) == 1)
+            for leaf in leaves:
+                if leaf[0] == RANGE:
+                    self._options(leaf[3])
+            recorder.shared = apply.revision + 1
+            head, *result = self._run_branch(*path)
+            return [head, apply.term, *result]
+        except _Rejected as rejected:
+            return rejected.args[0]  # type: ignore[no-any-return]
+        finally:
+            recorder.shared = 0
+
+    def _choose(self, branches: Any, leaves: list[list[Any]]) -> tuple[bool, list[Any]]:
+        """Return whether the compares hold, and the chosen branch with nested ones decided."""
+        compares, success, failure = branches
+        succeeded = not compares or all(self._holds(*compare) for compare in compares)
+        chosen = []
+        for item in success if succeeded else failure:
+            if item[0] == TXN:
+                chosen.append((TXN, *self._choose(item[1:], leaves)))
+            else:
+                chosen.append(item)
+                leaves.append(item)
+        return succeeded, chosen
+
+    def _run_branch(self, succeeded: bool, chosen: list[Any]) -> list[Any]:
+        results = [_RUN[name](self, *args) for name, *args in chosen]
+        return [self._history.head, succeeded, results]
+
+    def _holds(self, key: bytes, end: bytes, target: str, operator: str, operand: Any) -> bool:
+        """Compare every key of a range. A missing key has no value, and zero for the rest."""
+        connection = self._apply.connection
+        if end:
+            self._charge_range(key, end, 0)
+        if target == "value":
+            self._spend(0, ranges.value_bytes(connection, key, end))
+        query = f"SELECT {ranges.COLUMNS[target]} FROM ({ranges.source(keys.condition(key, end))})"
+        rows: list[Any] = connection.execute(query, keys.bindings(key, end)).fetchall()
+        if not rows and target == "value":
+            return False
+        compare = items.OPERATORS[operator]
+        return all(compare(found, operand) for (found,) in rows or [(0,)])
+
+    def _check_put(self, put: list[Any], is_alone: bool) -> None:
+        """Check what etcd checks before any write. `kv.store` suffices for a single plain put."""
+        _, key, value, lease, _ = put
+        apply = self._apply
+        if (value is None or lease is None) and kv.get_revisions(apply, key.decode(), 0) is None:
+            raise _Rejected(Rejection("key_not_found", "put: there is no value or lease to keep"))
+        if lease is not None and lease < 0:
+            raise _Rejected(Rejection("unknown_lease", "put: no lease has a negative id"))
+        if not is_alone:
+            if lease and leases.find_usable(apply, lease) is None:
+                raise _Rejected(leases.unknown(lease))
+            self._spend(0, ranges.value_bytes(apply.connection, key, b"") * (2 - bool(value)))
+
+    def _put(self, key: bytes, value: Any, lease: int | None, prev_kv: bool) -> list[Any]:
+        apply, name = self._apply, key.decode()
+        ttl_ms = previous = None
+        if prev_kv or value is None or lease is None:
+            previous = ranges.get(apply.connection, key)
+        if previous is not None:
+            value = previous.value if value is None else value
+            if lease is None:  # a native TTL is kept like a lease
+                lease = previous.lease
+                expires_ms = apply.execute("SELECT expires_ms FROM kv WHERE key = ?", (name,)).get
+                ttl_ms = expires_ms and expires_ms - apply.steady_ms
+        elif value is None:  # a range without an end has deleted it
+            raise _Rejected(Rejection("key_not_found", "put: there is no value to keep"))
+        returned = self._returned([previous])[0] if prev_kv and previous else None
+        stored = kv.store(apply, name, value, ttl_ms, None, lease or None)
+        if stored.__class__ is Rejection:
+            raise _Rejected(stored)
+        return [self._history.head, returned]
+
+    def _delete(self, key: bytes, end: bytes, prev_kv: bool) -> list[Any]:
+        connection = self._apply.connection
+        rows: list[Any] = connection.execute(
+            f"SELECT key, length(value), {leases.LEASE_OF_KEY} FROM kv"
+            f" WHERE {keys.condition(key, end)} ORDER BY key LIMIT :limit",
+            {**keys.bindings(key, end), "limit": self._steps // _DELETED_STEPS + 1},
+        ).fetchall()
+        steps = sum(_DELETED_STEPS + len(row[0]) // 32 for row in rows)
+        leased = [row[0] for row in rows if row[2]]
+        steps += _LEASED_STEPS * len(leased) + _CONTENDER_STEPS * locks.count_among(
+            connection, leased
+        )
+        self._spend(steps, sum(row[1] for row in rows))
+        previous = self._read(key, end, ranges.Options())[0] if prev_kv and rows else []
+        kv.remove_all(self._apply, [row[0] for row in rows])
+        return [self._history.head, len(rows), previous]
+
+    def _range(self, key: bytes, end: bytes, given: Any) -> list[Any]:
+        options, head = self._options(given), self._history.head
+        if options.is_plain and not end:
+            found = ranges.get(self._apply.connection, key)
+            return [head, self._returned([found] if found else []), False, int(bool(found))]
+        self._history.flush()
+        self._charge_range(key, end, options.revision)
+        if options.sort == "value":
+            self._spend(0, ranges.value_bytes(self._apply.connection, key, end, options.revision))
+        return [head, *self._read(key, end, options)]
+
+    def _options(self, given: Any) -> ranges.Options:
+        options = ranges.Options.parse(given)
+        if isinstance(options, Rejection):
+            raise _Rejected(options)
+        if options.revision and (problem := self._history.bounds.problem(options.revision)):
+            raise _Rejected(problem)
+        return options
+
+    def _read(self, key: bytes, end: bytes, options: ranges.Options) -> list[Any]:
+        """Read a whole range, up to its own limit."""
+        rows_max = min(TXN_ROWS_MAX, self._steps // _RETURNED_STEPS + 1)
+        page = ranges.read(self._apply.connection, key, end, options, rows_max, self._result_bytes)
+        if isinstance(page, Rejection):
+            raise _Rejected(page)
+        if page.more and len(page.kvs) != options.limit:
+            raise _Rejected(_TOO_COSTLY)
+        return [self._returned(page.kvs), page.more, page.total]
+
+    def _returned(self, kvs: list[history.KeyValue]) -> list[list[Any]]:
+        self._result_bytes -= sum(len(each.key) + len(each.value) for each in kvs)
+        self._spend(_RETURNED_STEPS * len(kvs), 0)
+        return list(map(list, kvs))
+
+    def _charge_range(self, key: bytes, end: bytes, revision: int) -> None:
+        rows = ranges.cost(self._apply.connection, key, end, revision, self._steps // _PASSED_STEPS)
+        self._spend(_PASSED_STEPS * rows, 0)
+
+    def _spend(self, steps: int, value_bytes: int) -> None:
+        self._steps -= steps
+        self._value_bytes -= value_bytes
+        if min(self._steps, self._value_bytes, self._result_bytes) < 0:
+            raise _Rejected(_TOO_COSTLY)
+
+
+_RUN: Final[dict[str, Any]] = {
+    PUT: _Transaction._put,
+    DELETE: _Transaction._delete,
+    RANGE: _Transaction._range,
+    TXN: _Transaction._run_branch,
+}

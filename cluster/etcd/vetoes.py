@@ -1,0 +1,76 @@
+"""What veto rules see of `etcd.txn`: a native put or delete for each key that it may change.
+
+The keys of a deleted range and a value that a put keeps come from the state, so the verdict holds
+only while that state does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import apsw
+
+from cluster.errors import LimitExceeded
+from cluster.etcd import items, keys, ranges
+from cluster.limits import ETCD_DELETED_KEYS_MAX, ETCD_TXN_BYTES_MAX
+from hooks.vetoes.rule import Operation, Rule
+
+ANY_NEW_KEY: Final = ""
+"""In the keys that a verdict names: no key may be created in a deleted range after its revision."""
+
+
+def changes(args: list[Any], connection: apsw.Connection) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the name and the native arguments of each change, and the item that makes it."""
+    keys_left, bytes_left = ETCD_DELETED_KEYS_MAX, ETCD_TXN_BYTES_MAX
+    for kind, part in items.parts(args):
+        if kind == items.DELETE and part[2]:
+            found = connection.execute(
+                f"SELECT key FROM kv WHERE {keys.condition(part[1], part[2])} LIMIT :limit",
+                {**keys.bindings(part[1], part[2]), "limit": keys_left + 1},
+            ).fetchall()
+            if (keys_left := keys_left - len(found)) < 0:
+                limit = ETCD_DELETED_KEYS_MAX
+                raise LimitExceeded("etcd_deleted_keys_max", limit - keys_left, limit)
+            yield from ((kind, [name], []) for (name,) in found)
+        elif kind == items.DELETE and (name := keys.as_text(part[1])):
+            yield kind, [name], []
+        elif kind == items.PUT and (name := keys.as_text(part[1])):
+            _, key, value, lease, _ = part
+            if value is None or lease is None:
+                if (stored := ranges.get(connection, key)) is None:
+                    continue  # apply rejects it
+                if (bytes_left := bytes_left - len(stored.value)) < 0:
+                    limit = ETCD_TXN_BYTES_MAX
+                    raise LimitExceeded("etcd_txn_bytes_max", limit - bytes_left, limit)
+                value = stored.value if value is None else value
+                lease = stored.lease if lease is None else lease
+            yield kind, [name, value, None, None, lease or None], part
+
+
+def inputs(args: list[Any]) -> Iterator[str]:
+    """Yield the keys whose state `changes` reads, and `ANY_NEW_KEY` if it reads a range."""
+    for kind, part in items.parts(args):
+        if kind == items.DELETE and part[2]:
+            yield ANY_NEW_KEY
+        elif kind == items.PUT and None in part[2:4] and (name := keys.as_text(part[1])):
+            yield name
+
+
+def has_new_key(
+    connection: apsw.Connection, rules: tuple[Rule, ...], args: list[Any], revision: int
+) -> bool:
+    """Check whether a rule guards a key of a deleted range that was created after a revision."""
+    guarded = tuple(rule.keys or "" for rule in rules if Operation.DELETE in rule.operations)
+    rows_left = 2 * ETCD_DELETED_KEYS_MAX
+    for kind, part in items.parts(args) if guarded else ():
+        if kind == items.DELETE and part[2]:
+            rows: list[Any] = connection.execute(
+                "SELECT iif(create_revision > :revision, key, NULL) FROM kv"
+                f" WHERE {keys.condition(part[1], part[2])} ORDER BY key LIMIT :limit",
+                {**keys.bindings(part[1], part[2]), "revision": revision, "limit": rows_left},
+            ).fetchall()
+            rows_left -= len(rows)
+            if not rows_left or any(key and key.startswith(guarded) for (key,) in rows):
+                return True
+    return False

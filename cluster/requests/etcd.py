@@ -1,0 +1,80 @@
+"""Requests with the semantics of etcd's KV service, which the etcd port uses."""
+
+# mypy: disable-error-code="empty-body, untyped-decorator"
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cluster.requests.row import BOUNDED, BY_CONTENT, INTERNAL, MUTATION, READ, Request
+
+if TYPE_CHECKING:
+    from cluster.requests.types import etcd as t
+    from cluster.requests.types.base import Count
+
+
+@Request(
+    "etcd.txn",
+    MUTATION,
+    "cluster.etcd.txn:txn",
+    "etcd.txn()",
+    BY_CONTENT,
+    since=10,
+    nests="etcd",
+    vetoed="put delete",
+)
+def etcd_txn(
+    compares: list[t.Compare], success: list[t.Item], failure: list[t.Item] | None = None
+) -> t.EtcdTxnResult:
+    """Apply an etcd transaction. Its changes share one revision in the key history."""
+
+
+@Request("etcd.range", READ, "cluster.etcd.queries:range_", "etcd.range()", BOUNDED)
+def etcd_range(
+    key: bytes, end: t.End | None = None, options: t.RangeOptions | None = None
+) -> t.EtcdRange:
+    """Read a page of a range, at the current revision or a past one."""
+
+
+@Request(
+    "etcd.compact",
+    MUTATION,
+    "cluster.etcd.operations:compact",
+    "all_keys()",
+    BOUNDED,
+    since=10,
+    audit="etcd.compact",
+)
+def etcd_compact(revision: int) -> t.EtcdHeader:
+    """Discard the key history before a revision. The event log is not affected."""
+
+
+@Request("etcd.status", READ, "cluster.etcd.queries:status", "", BOUNDED)
+def etcd_status() -> t.EtcdStatus:
+    """Read the bounds of the key history, and the members with their etcd URLs."""
+
+
+@Request(
+    "etcd.raise_revision",
+    MUTATION,
+    "cluster.etcd.operations:raise_revision",
+    "admin",
+    BOUNDED,
+    since=10,
+    audit="",
+)
+def etcd_raise_revision(revision: Count) -> t.EtcdHeader:
+    """Continue above a revision and compact the key history, unless it is above that already."""
+
+
+@Request(
+    "etcd.declare", INTERNAL, "cluster.machine.machine:Machine.declare_etcd", "", BOUNDED, since=10
+)
+def etcd_declare(
+    node: str, url: str | None, max_age_ms: Count | None = None, max_bytes: Count | None = None
+) -> bool:
+    """Record or forget a member's etcd port. Return whether the key history is on."""
+
+
+@Request("etcd.trim", INTERNAL, "cluster.etcd.operations:trim", "", BOUNDED, since=10)
+def etcd_trim(steady_ms: Count) -> int:
+    """Delete a slice of the key history that is compacted, too old or too large."""

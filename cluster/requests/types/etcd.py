@@ -1,0 +1,73 @@
+"""Types of the requests with etcd's semantics. Their revisions are those of the key history."""
+
+from typing import Annotated, Any, NamedTuple
+
+from typing_extensions import TypedDict
+
+from cluster.requests.types.base import Doc
+
+End = Annotated[
+    bytes, Doc("The exclusive end of the range. Empty: only `key`. One NUL byte: no end.")
+]
+Compare = Annotated[list[Any], Doc("`[key, end, target, operator, operand]`.")]
+Item = Annotated[list[Any], Doc("`put`, `delete`, `range` or `txn`, followed by its arguments.")]
+RangeOptions = Annotated[
+    dict[str, Any],
+    Doc(
+        "`limit`, `revision`, `sort`, `descending`, `keys_only`, `count_only`, `min_mod`,"
+        " `max_mod`, `min_create` and `max_create`; or the `next` of the previous page."
+    ),
+]
+Head = Annotated[int, Doc("The revision of the newest change of a key.")]
+
+
+class EtcdHeader(NamedTuple):
+    """The position of the key history."""
+
+    revision: Head
+    term: int
+
+
+class EtcdKeyValue(NamedTuple):
+    """A key as etcd's clients see it."""
+
+    key: bytes
+    value: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: Annotated[int, Doc("0 for none.")]
+
+
+class EtcdTxnResult(NamedTuple):
+    """The outcome of an etcd transaction."""
+
+    revision: Head
+    term: int
+    succeeded: bool
+    results: Annotated[list[Any], Doc("The result of each operation in the branch that ran.")]
+
+
+class EtcdRange(NamedTuple):
+    """A page of a range."""
+
+    revision: Head
+    term: int
+    kvs: list[EtcdKeyValue]
+    more: Annotated[bool, Doc("Whether more keys match, on the next page or beyond `limit`.")]
+    total: Annotated[int, Doc("The keys in the range, without filters. Only on the first page.")]
+    next: Annotated[dict[str, Any] | None, Doc("The options for the next page, if there is one.")]
+
+
+class EtcdStatus(TypedDict):
+    """The state of the key history and the members."""
+
+    revision: Head
+    term: int
+    compact_revision: Annotated[int, Doc("The oldest revision that can be read, or -1.")]
+    applied_index: int
+    size_bytes: int
+    used_bytes: int
+    members: Annotated[
+        list[list[str | None]], Doc("`[name, uid, peer address, role, etcd URL or null]`.")
+    ]
