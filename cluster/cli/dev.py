@@ -70,6 +70,9 @@ def _dev(
             "--hooks", help="A file with a [hooks] section, or a hooks.d directory, for all nodes."
         ),
     ] = None,
+    etcd: Annotated[
+        bool, typer.Option("--etcd", help="Also serve etcd's v3 API, on port 2379 if it is free.")
+    ] = False,
     fresh: Annotated[
         bool, typer.Option("--fresh", help="Delete the data of earlier runs first.")
     ] = False,
@@ -88,7 +91,7 @@ def _dev(
                 f"`cluster dev` is already running (process {running.pid}, data in {running.data})",
                 hint=f"Use it, or stop it: kill {running.pid}",
             )
-        nodes = prepare(data.absolute(), tls=tls, hooks=hooks, fresh=fresh)
+        nodes = prepare(data.absolute(), tls=tls, hooks=hooks, fresh=fresh, etcd=etcd)
         cluster = _describe(nodes, data.absolute())
         if command:
             raise typer.Exit(trio.run(_run_command, out, nodes, cluster, command))
@@ -139,6 +142,11 @@ async def _run_command(
         "TREMULA_KEY": cluster.key,
         "TREMULA_TOKEN": cluster.token,
     }
+    if urls := _etcd_urls(nodes):
+        found |= {
+            "ETCDCTL_ENDPOINTS": urls, "ETCDCTL_CACERT": cluster.ca,
+            "ETCDCTL_CERT": cluster.certificate, "ETCDCTL_KEY": cluster.key,
+        }  # fmt: skip
     code = 1
     async with _until_signal(out, nodes):
         await _start(out, nodes)
@@ -220,6 +228,7 @@ async def _print_summary(out: Output, nodes: list[DevNode], cluster: DevCluster)
             "process": node.process.pid if node.process else None,
             "leader": node.name == leader,
             "dashboard": node.dashboard,
+            "etcd": node.config.etcd_port and node.config.etcd_port.url,
         }
         for node in nodes
     ]
@@ -230,6 +239,8 @@ async def _print_summary(out: Output, nodes: list[DevNode], cluster: DevCluster)
         pid = next((detail["process"] for detail in details if detail["leader"]), "PID")
         out.line(TRY_NEXT.replace("{pid}", str(pid)).replace("{cluster}", program()))
         out.line(f"Dashboard: {nodes[0].dashboard}")
+        if urls := _etcd_urls(nodes):
+            out.line(f"etcd API:  {urls}")
         out.line(f"Logs and data: {cluster.data}   Ctrl-C stops everything.\n")
 
     shown = {"ready": True, "data": cluster.data, "dashboard": nodes[0].dashboard, "nodes": details}
@@ -239,12 +250,18 @@ async def _print_summary(out: Output, nodes: list[DevNode], cluster: DevCluster)
         out.note(problem, style="yellow")
 
 
+def _etcd_urls(nodes: list[DevNode]) -> str:
+    return ",".join(port.url for node in nodes if (port := node.config.etcd_port))
+
+
 async def _report_exit(out: Output, node: DevNode) -> None:
     assert node.process is not None
     code = await node.process.wait()
+    variables = "".join(f"{name}={value} " for name, value in node.environment.items())
     out.note(
         f"node {node.name} exited (exit code {code}); its log: {node.log}\n"
-        f"  start it again: {program()} node start --config {shlex.quote(str(node.file))}",
+        f"  start it again: {variables}{program()} node start"
+        f" --config {shlex.quote(str(node.file))}",
         style="yellow",
     )
 

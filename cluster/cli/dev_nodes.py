@@ -7,9 +7,10 @@ import shlex
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -19,15 +20,20 @@ import trio
 from cluster.access import operator_token, secrets
 from cluster.cli.outcome import Exit, Failure
 from cluster.config import Address, NodeConfig, load
+from cluster.config.etcd import LISTEN as ETCD_LISTEN
+from cluster.config.etcd import missing_packages
 from cluster.private_files import make_private_directory, open_private, write_private
 from cluster.security.certs import LEAF_DAYS_DEFAULT, create_ca, issue
 from cluster.security.identity import Kind
+from cluster.security.tls import client_context
 
 NAMES: Final = ("a", "b", "c")
 FIRST_PORT: Final = 7470
 PORT_BLOCKS: Final = 100
 GATEWAY_PORT_OFFSET: Final = 3
 """Offset of the gateway port from the client port."""
+ETCD_PORT_OFFSET: Final = 4
+"""Offset of the etcd port from the client port. The first node uses etcd's own if it is free."""
 STOP_TIMEOUT_S: Final = 60.0  # time to finish handlers and hand over before a node is killed
 CLIENT: Final = "dev"  # the name in the client certificate
 LOG_TAIL_LINES: Final = 15
@@ -42,6 +48,7 @@ class DevNode:
     name: str
     file: Path
     config: NodeConfig
+    environment: dict[str, str] = field(default_factory=dict)  # settings from options
     process: trio.Process | None = None
 
     @property
@@ -82,6 +89,7 @@ class DevNode:
                 env={
                     **os.environ,
                     **self._defaults(),
+                    **self.environment,
                     "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
                 },
                 # Only `cluster dev` gets Ctrl-C, and it stops the nodes gracefully.
@@ -100,10 +108,12 @@ class DevNode:
             await trio.sleep(0.05)
 
     async def wait_gateway(self) -> None:
-        """Wait until the gateway responds."""
-        while True:
-            if await is_ready(self.gateway):
-                return
+        """Wait until the gateway responds, and the etcd port if there is one."""
+        etcd = self.config.etcd_port
+        while not await is_ready(self.gateway):  # noqa: ASYNC110 - another process
+            await trio.sleep(0.05)
+        tls = client_context(etcd.client_ca) if etcd and etcd.client_ca else None
+        while etcd and not await is_ready(etcd.listen, tls):  # noqa: ASYNC110
             await trio.sleep(0.05)
 
     async def stop(self) -> None:
@@ -137,13 +147,17 @@ def program() -> str:
     return shlex.join([str(own.absolute())] if own.suffix != ".py" else COMMAND)
 
 
-async def is_ready(address: Address) -> bool:
+async def is_ready(address: Address, tls: ssl.SSLContext | None = None) -> bool:
     """Query a node's /readyz once."""
     with trio.move_on_after(1.0):
         try:
-            stream = await trio.open_tcp_stream(address.host, address.port)
+            stream: trio.abc.Stream = await trio.open_tcp_stream(address.host, address.port)
         except OSError:
             return False
+        if tls is not None:
+            stream = trio.SSLStream(
+                stream, tls, server_hostname=address.host, https_compatible=True
+            )
         async with stream:
             try:
                 await stream.send_all(b"GET /readyz HTTP/1.1\r\nHost: dev\r\n\r\n")
@@ -153,7 +167,9 @@ async def is_ready(address: Address) -> bool:
     return False
 
 
-def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -> list[DevNode]:
+def prepare(
+    data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False, etcd: bool = False
+) -> list[DevNode]:
     """Return the existing nodes under `data`, or create new ones.
 
     Nothing is deleted or written until all configuration has been validated.
@@ -171,6 +187,8 @@ def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -
         DevNode(name=name, file=file, config=load(file, os.environ, text=texts[name]))
         for name, file in files.items()
     ]
+    if etcd:
+        _add_etcd_ports(nodes, texts)
     if fresh:
         _delete(data)
     if not data.exists():
@@ -183,14 +201,28 @@ def prepare(data: Path, *, tls: bool, hooks: Path | None, fresh: bool = False) -
         write_private(node.file, texts[node.name])
     _share_token([node.config.node.data_dir for node in nodes])
     for node in nodes:
-        listen = node.config.listen
-        for address in (listen.client, listen.peer, listen.http):
+        listen, optional = node.config.listen, [node.config.etcd.listen] if node.config.etcd else []
+        for address in (listen.client, listen.peer, listen.http, *optional):
             if not is_free(address.port):
                 raise Failure(
                     f"port {address.port} of node {node.name} is in use",
                     hint=f"Stop any leftover node, or change the port in {node.file}.",
                 )
     return nodes
+
+
+def _add_etcd_ports(nodes: list[DevNode], texts: dict[str, str]) -> None:
+    """Turn on the etcd port for this run, on each node whose file has no [etcd] section."""
+    if problem := missing_packages():
+        raise Failure(problem, code=Exit.USAGE)
+    for node in nodes:
+        if node.config.etcd is None:
+            client = node.config.listen.client
+            address = Address(client.host, client.port + ETCD_PORT_OFFSET)
+            if node is nodes[0] and is_free(ETCD_LISTEN.port):
+                address = ETCD_LISTEN
+            node.environment["TREMULA__ETCD__LISTEN"] = str(address)
+            node.config = load(node.file, os.environ | node.environment, text=texts[node.name])
 
 
 def _share_token(directories: list[Path]) -> None:

@@ -109,6 +109,8 @@ async def _status(cli: Cli) -> None:
                 cli.out.note(f"{node['node']}: {node['problem']}", style="yellow")
             elif problem := (node.get("gateway") or {}).get("problem"):  # older nodes have none
                 cli.out.note(f"{node['node']}: no gateway, {problem}", style="yellow")
+            elif problem := (node.get("etcd") or {}).get("problem"):
+                cli.out.note(f"{node['node']}: no etcd port, {problem}", style="yellow")
         if any(node.get("paused") for node in responding):
             cli.out.note(f"{PAUSED.detail}. {PAUSED.remedy}", style="yellow")
         for name, address in _unqueried_members(cli, responding):

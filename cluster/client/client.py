@@ -437,6 +437,8 @@ def make_client(
     }
     if options.for_others:
         info["for_others"] = True
+        if options.caller_certificate:
+            info["caller_certificate"] = options.caller_certificate
     dispatcher = Dispatcher(Connector(network, endpoints, tls, options, random, info), options)
     nursery.start_soon(dispatcher.run)
     return Client(dispatcher, nursery, random)

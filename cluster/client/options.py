@@ -53,6 +53,9 @@ class ClientOptions:
     # The client acts for other callers, as the HTTP gateway does. Once tokens exist, its own
     # certificate grants them nothing.
     for_others: bool = False
+    # With `for_others`: the name and key id of the certificate that the caller presented. Nodes
+    # accept this only from a client that has a node's certificate.
+    caller_certificate: tuple[str, str] | None = None
 
     @property
     def has_token(self) -> bool:

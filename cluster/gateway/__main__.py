@@ -1,14 +1,16 @@
 """The gateway process that a node starts and supervises.
 
 Standard input has the settings as one line of JSON, then lines with the other nodes, to which the
-gateway fails over. It stops at the end of the input.
+gateway fails over. The gateway that serves etcd's API also gets the node's reports, as JSON lists.
+It stops at the end of the input.
 
 Standard output gets one line when the gateway serves or fails to start, then a dot as a heartbeat,
 and an exclamation mark for each request that failed because of a bug.
 
 Standard error gets the log, where each record starts with its level.
 
-The gateway yields to the node when CPU or memory is scarce.
+A gateway yields to the node when memory is scarce. The HTTP API also yields the CPU; the etcd port
+does not, because its clients renew leases.
 """
 
 from __future__ import annotations
@@ -18,14 +20,16 @@ import logging
 import os
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import trio
 
 from cluster.config.address import Address, parse_address
+from cluster.config.etcd import EtcdSettings, missing_packages
 from cluster.config.gateway import Incoming, Settings
-from cluster.gateway import server as gateway_server
+from cluster.gateway.etcd.view import ClusterView, Report
 from cluster.gateway.limits import GatewayLimits
 from cluster.gateway.nodes import Names, Nodes
 from cluster.security.identity import CertificateError
@@ -39,7 +43,7 @@ _INPUT, _OUTPUT = 0, 1
 
 
 async def _run(config: dict[str, Any]) -> None:
-    settings = _settings(config["settings"])
+    settings = _settings(config["settings"], EtcdSettings if _is_etcd(config) else Settings)
     tls = node_files = None
     if config["tls"]:
         from cluster.security.node_files import watch_node_files  # slow to import
@@ -49,24 +53,34 @@ async def _run(config: dict[str, Any]) -> None:
         node_files = files if settings.certificate == Path(config["tls"][1]) else None
     own: Names = {Address(*config["node_address"]): config["node"]}
     nodes = Nodes(own, tls)
-    stop = trio.Event()
+    stop, view = trio.Event(), ClusterView()
+    started = partial(_write_output, f"{json.dumps({'problem': None})}\n")
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_read_node_updates, nodes, own, stop)
-        started = f"{json.dumps({'problem': None})}\n"
-        await gateway_server.serve(
-            settings, nodes, lambda: _write_output(started), stop, _report_alive, node_files
-        )
+        nursery.start_soon(_read_node_updates, nodes, own, view, stop)
+        if not isinstance(settings, EtcdSettings):
+            from cluster.gateway import server
+
+            await server.serve(settings, nodes, started, stop, _report_alive, node_files)
+        elif problem := missing_packages():
+            raise OSError(problem)
+        else:
+            from cluster.gateway.etcd.server import serve
+
+            await serve(settings, nodes, view, started, stop, _report_alive, node_files)
         nursery.cancel_scope.cancel()
 
 
-def _settings(config: dict[str, Any]) -> Settings:
-    paths = {
-        name: Path(config[name]) for name in ("certificate", "key") if config[name] is not None
-    }
+def _is_etcd(config: dict[str, Any]) -> bool:
+    return config.get("section") == "etcd"
+
+
+def _settings(config: dict[str, Any], kind: type[Settings]) -> Settings:
+    files = ("certificate", "key", "client_ca")
+    paths = {name: Path(config[name]) for name in files if config.get(name) is not None}
     limits, listen = GatewayLimits(**config["limits"]), Address(*config["listen"])
     lists = {name: tuple(value) for name, value in config.items() if isinstance(value, list)}
     lists["incoming"] = tuple(map(_incoming, config["incoming"]))
-    return Settings(**{**config, **lists, **paths, "limits": limits, "listen": listen})
+    return kind(**{**config, **lists, **paths, "limits": limits, "listen": listen})
 
 
 def _incoming(config: dict[str, Any]) -> Incoming:
@@ -75,10 +89,13 @@ def _incoming(config: dict[str, Any]) -> Incoming:
     return Incoming(**{**config, **paths})
 
 
-async def _read_node_updates(nodes: Nodes, own: Names, stop: trio.Event) -> None:
+async def _read_node_updates(nodes: Nodes, own: Names, view: ClusterView, stop: trio.Event) -> None:
     while line := await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
-        others: Names = {parse_address(at): name for name, at in json.loads(line).items()}
-        nodes.update({**own, **others})
+        if isinstance(update := json.loads(line), list):
+            view.update(Report(*update))
+        else:
+            others: Names = {parse_address(at): name for name, at in update.items()}
+            nodes.update({**own, **others})
     stop.set()
 
 
@@ -94,10 +111,11 @@ def _write_output(text: str) -> None:
 def main() -> None:
     """Serve until the node is gone or closes the input."""
     os.set_blocking(_OUTPUT, False)
-    os.nice(NICENESS)
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_ADJUSTMENT)
     config = json.loads(sys.stdin.readline())
+    if not _is_etcd(config):
+        os.nice(NICENESS)
     level = logging.INFO if config["settings"]["log_requests"] else logging.WARNING
     logging.basicConfig(level=level, format="%(levelname)s %(message)s")
     process = {"tremula.node": config["node"], "tremula.process": "gateway"}

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from http import HTTPStatus
 
 from starlette.applications import Starlette
@@ -22,31 +20,18 @@ from cluster.gateway.arguments import arguments_of
 from cluster.gateway.call import PREFIX, STREAM_PATH, Call, json_response
 from cluster.gateway.checking import RouteValidator
 from cluster.gateway.headers import header
+from cluster.gateway.lifespan import hosting_clients
 from cluster.gateway.middleware import Middleware
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.routes import ROUTES, Route
 from cluster.gateway.service import Service
 from cluster.gateway.sockets import Socket
-from cluster.gateway.trio_guest import guest
 from cluster.gateway.webhooks.incoming import Receiver
 from pubsub.topics import did_you_mean
 
 
 def make_app(service: Service, nodes: Nodes) -> Middleware:
     """Build the application with its middleware."""
-
-    @asynccontextmanager
-    async def lifespan(_: Starlette) -> AsyncIterator[None]:
-        service.started()
-        loop = asyncio.get_running_loop()
-        nodes.on_changed = lambda: loop.call_soon_threadsafe(service.callers.renew)
-        cleanup = asyncio.create_task(service.callers.run_cleanup())
-        async with guest() as nodes.host:
-            try:
-                yield
-            finally:
-                cleanup.cancel()
-                await service.callers.aclose()
 
     def bind(route: Route) -> PathRoute:
         return PathRoute(PREFIX + route.path, _Endpoint(route, service), methods=[route.method])
@@ -76,7 +61,7 @@ def make_app(service: Service, nodes: Nodes) -> Middleware:
             PathRoute(pages.DASHBOARD_PATH.rstrip("/"), pages.redirect_to_dashboard),
             PathRoute(f"{pages.DASHBOARD_PATH}{{name:path}}", pages.serve),
         ],
-        lifespan=lifespan,
+        lifespan=lambda _: hosting_clients(service, nodes),
     )
     app.router.redirect_slashes = False
     app.state.nodes = nodes

@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from starlette.requests import HTTPConnection
 
@@ -30,6 +30,8 @@ from cluster.errors import (
 from cluster.gateway.fetching import FetchSessions
 from cluster.gateway.headers import header, parse_query
 
+Certificate: TypeAlias = tuple[str, str] | None
+"""The name and the key id of a caller's certificate, which the gateway has verified."""
 ANONYMOUS: Final = ""
 """The token of a request that has none."""
 TOKEN_CHARACTERS_MAX: Final = 16 * 1024
@@ -79,18 +81,25 @@ class CallerLease:
     Entering raises Unauthorized if the nodes refuse the token.
     """
 
-    __slots__ = ("_caller", "_callers", "_key", "_refused", "_token")
+    __slots__ = ("_caller", "_callers", "_certificate", "_key", "_refused", "_token")
 
-    def __init__(self, callers: Callers, token: str, refused: Callable[[], None] | None) -> None:
+    def __init__(
+        self,
+        callers: Callers,
+        token: str,
+        refused: Callable[[], None] | None,
+        certificate: Certificate,
+    ) -> None:
         self._callers = callers
         self._token = token
         self._refused = refused
-        self._key = _key(token)
+        self._certificate = certificate
+        self._key = _key(token, certificate)
 
     async def __aenter__(self) -> Caller:
         try:
             caller = self._callers.find(self._key) or await self._callers.admit(
-                self._key, self._token
+                self._key, self._token, self._certificate
             )
         except Unauthorized:
             self._report_refusal()
@@ -115,7 +124,7 @@ class Callers:
     """The clients by token. The least recently used are evicted first."""
 
     def __init__(
-        self, open_client: Callable[[str], AsyncioClient], callers_max: int, tickets_max: int
+        self, open_client: Callable[..., AsyncioClient], callers_max: int, tickets_max: int
     ) -> None:
         self._open = open_client
         self._callers_max = callers_max
@@ -127,13 +136,15 @@ class Callers:
         self._closing: set[asyncio.Task[None]] = set()
         self._renewals = 0
 
-    def is_known(self, token: str) -> bool:
+    def is_known(self, token: str, certificate: Certificate = None) -> bool:
         """Return whether the nodes have accepted this token before."""
-        return _key(token) in self._callers
+        return _key(token, certificate) in self._callers
 
-    def caller(self, token: str, refused: Callable[[], None] | None = None) -> CallerLease:
+    def caller(
+        self, token: str, refused: Callable[[], None] | None = None, certificate: Certificate = None
+    ) -> CallerLease:
         """Lease the client for a token. `refused` is called if the nodes refuse the token."""
-        return CallerLease(self, token, refused)
+        return CallerLease(self, token, refused, certificate)
 
     def find(self, key: bytes) -> Caller | None:
         """Return a cached caller, or raise Unauthorized if its token was just refused."""
@@ -144,10 +155,10 @@ class Callers:
             self._callers.move_to_end(key)
         return caller
 
-    async def admit(self, key: bytes, token: str) -> Caller:
+    async def admit(self, key: bytes, token: str, certificate: Certificate) -> Caller:
         """Verify a new token with the nodes, and return its caller."""
         while (caller := self.find(key)) is None:
-            await self._verify_once(key, token)
+            await self._verify_once(key, token, certificate)
         return caller
 
     def release(self, key: bytes, caller: Caller, *, is_refused: bool) -> None:
@@ -188,7 +199,7 @@ class Callers:
                 self._close(caller.client)
         await asyncio.gather(*self._verifications.values(), *self._closing, return_exceptions=True)
 
-    async def _verify_once(self, key: bytes, token: str) -> None:
+    async def _verify_once(self, key: bytes, token: str, certificate: Certificate) -> None:
         """Verify a token. Concurrent requests with the same token share one attempt."""
         verification = self._verifications.get(key)
         if verification is None:
@@ -198,7 +209,8 @@ class Callers:
                 raise Overloaded("the gateway's list of tokens to verify", VERIFICATIONS_MAX)
             if is_jwt:
                 self._jwt_verifications.add(key)
-            verification = self._verifications[key] = asyncio.create_task(self._verify(key, token))
+            verification = asyncio.create_task(self._verify(key, token, certificate))
+            self._verifications[key] = verification
             verification.add_done_callback(lambda task: self._verification_done(key, task))
         await asyncio.shield(verification)
 
@@ -208,9 +220,10 @@ class Callers:
         if not verification.cancelled():
             verification.exception()  # mark it as retrieved: the waiting requests may be gone
 
-    async def _verify(self, key: bytes, token: str) -> None:
+    async def _verify(self, key: bytes, token: str, certificate: Certificate) -> None:
         renewals = self._renewals
-        client = await asyncio.to_thread(self._open, token)
+        open_client = partial(self._open, certificate=certificate) if certificate else self._open
+        client = await asyncio.to_thread(open_client, token)
         try:
             await client.request("ping", timeout_ms=VERIFY_TIMEOUT_MS)
             self._ensure_capacity(is_ticket=token.startswith(TICKET_PREFIX))
@@ -298,5 +311,5 @@ def _checked(token: str) -> str:
 
 
 @lru_cache(128)
-def _key(token: str) -> bytes:
-    return sha256(token.encode()).digest()
+def _key(token: str, certificate: Certificate = None) -> bytes:
+    return sha256(repr((token, certificate)).encode()).digest()

@@ -84,9 +84,11 @@ class Nodes:
             self.names = names
             self.on_changed()
 
-    def client(self, token: str) -> AsyncioClient:
-        """Open a client that uses a caller's token."""
-        options = ClientOptions(token=token or None, for_others=True)
+    def client(self, token: str, certificate: tuple[str, str] | None = None) -> AsyncioClient:
+        """Open a client that uses a caller's token and certificate."""
+        options = ClientOptions(
+            token=token or None, for_others=True, caller_certificate=certificate
+        )
 
         def portal() -> Portal:
             names = self.names

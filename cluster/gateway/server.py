@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-import gc
 import logging
-import socket
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 
 import trio
@@ -17,22 +13,13 @@ from cluster.config.gateway import Settings
 from cluster.gateway.app import make_app
 from cluster.gateway.callers import Callers
 from cluster.gateway.certificate import ReloadingCertificate
-from cluster.gateway.connections import ConnectionSlots, Loop, protocols
+from cluster.gateway.connections import ConnectionSlots, protocols
+from cluster.gateway.lifespan import HEARTBEAT_S, STOP_TIMEOUT_S, run_loop
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
-from cluster.net import descriptors
 from cluster.net.network import listen
 from cluster.security.reloading import Reloader
 
-HEARTBEAT_S: Final = 2
-STOP_TIMEOUT_S: Final = 3
-"""How long requests may take to finish at shutdown. Streams end at once."""
-COLLECTOR_THRESHOLDS: Final = (10_000, 10, 10)
-"""Requests create few reference cycles.
-
-With the default thresholds, garbage collection takes a tenth of a request's time, and more under
-load.
-"""
 MESSAGE_BYTES_MAX: Final = 64 * 1024
 
 
@@ -65,8 +52,6 @@ async def serve(
         if settings.certificate and settings.key
         else None
     )
-    with suppress(OSError, ValueError):  # each connection needs a file descriptor
-        descriptors.raise_limit()
     service = Service(settings, Callers(nodes.client, limits.callers_max, limits.tickets_max))
     http, websocket = protocols(ConnectionSlots(limits, settings.trusted_proxies))
     logging.getLogger("uvicorn.error").setLevel(logging.WARNING)  # its info lines contain full URLs
@@ -88,15 +73,8 @@ async def serve(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_report_started, server, started)
         nursery.start_soon(_shut_down_on_stop, stop, server, service)
-        await trio.to_thread.run_sync(_run, server, listener)
+        await trio.to_thread.run_sync(run_loop, lambda: server.serve([listener]))
         nursery.cancel_scope.cancel()
-
-
-def _run(server: uvicorn.Server, listener: socket.socket) -> None:
-    gc.freeze()
-    gc.set_threshold(*COLLECTOR_THRESHOLDS)
-    with asyncio.Runner(loop_factory=Loop) as runner:
-        runner.run(server.serve([listener]))
 
 
 async def _shut_down_on_stop(stop: trio.Event, server: uvicorn.Server, service: Service) -> None:

@@ -13,7 +13,14 @@ from starlette.types import Scope
 
 from cluster.config.gateway import Settings
 from cluster.errors import Overloaded, TremulaError, Unauthorized
-from cluster.gateway.callers import ANONYMOUS, TOKEN_CHARACTERS_MAX, CallerLease, Callers, token_of
+from cluster.gateway.callers import (
+    ANONYMOUS,
+    TOKEN_CHARACTERS_MAX,
+    CallerLease,
+    Callers,
+    Certificate,
+    token_of,
+)
 from cluster.gateway.rate_limiter import RateLimiter
 from cluster.node.counters import RateLimitedCounters
 
@@ -51,17 +58,20 @@ class Service:
 
     def caller(self, request: HTTPConnection) -> CallerLease:
         """Lease the caller's client for one request. Raises Unauthorized or Overloaded."""
-        token = token_of(request)
-        if not token and self._requires_token:
-            raise Unauthorized("a token is required; send Authorization: Bearer TOKEN")
+        return self.lease(token_of(request), address_of(request))
+
+    def lease(self, token: str, address: str, certificate: Certificate = None) -> CallerLease:
+        """Lease the client for a token and a verified certificate, which may both be absent."""
         if not token:
-            return self.callers.caller(token)
+            if certificate is None and self._requires_token:
+                raise Unauthorized("a token is required; send Authorization: Bearer TOKEN")
+            return self.callers.caller(token, None, certificate)
         if len(token) > TOKEN_CHARACTERS_MAX:
             raise self._refuse_long_token(token)
-        if not self.callers.is_known(token):
-            self.rate_limiter.check_guessing(address_of(request), monotonic())
+        if not self.callers.is_known(token, certificate):
+            self.rate_limiter.check_guessing(address, monotonic())
         return self.callers.caller(
-            token, lambda: self.rate_limiter.count_refusal(address_of(request), monotonic())
+            token, lambda: self.rate_limiter.count_refusal(address, monotonic()), certificate
         )
 
     def _refuse_long_token(self, token: str) -> Unauthorized:

@@ -42,8 +42,7 @@ def _private_paths(node: Node) -> Iterator[Path | None]:
     """Yield the data directory and the configured files that hold keys or secrets."""
     config, service = node.config, node.hooks.runtime.service
     yield from (node.directory.path, config.tls.key)
-    if config.gateway is not None:
-        yield config.gateway.key
+    yield from (each.key for each in (config.gateway, config.etcd) if each is not None)
     if config.backup is not None:
         yield config.backup.passphrase_file
     for webhook in config.webhooks.incoming:

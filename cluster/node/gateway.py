@@ -30,8 +30,6 @@ START_TIMEOUT_S: Final = 30.0
 SILENCE_S_MAX: Final = 15.0
 """The gateway sends a heartbeat every two seconds."""
 STOP_TIMEOUT_S: Final = 4.0
-POLL_INTERVAL_S: Final = 2.0
-"""How often the addresses of the other nodes are checked, and sent if they have changed."""
 BACKOFF_S_MIN: Final = 0.5
 BACKOFF_S_MAX: Final = 30.0
 _READ_BYTES: Final = 4_096
@@ -40,6 +38,11 @@ _STARTING: Final = "it is starting"
 
 class GatewaySupervisor:
     """The supervisor of the gateway process."""
+
+    section = "gateway"  # of the configuration
+    title = "gateway"
+    page = "/ui/"
+    poll_interval_s = 2.0  # how often `_updates` are checked, and sent if they have changed
 
     def __init__(
         self,
@@ -82,12 +85,11 @@ class GatewaySupervisor:
             return
         if self._problem in (None, _STARTING):
             verb = "will serve" if self._problem else "serves"
-            yield Finding("gateway", "ok", f"{verb} {self._settings.url}/ui/")
+            yield Finding("gateway", "ok", f"{verb} {self._settings.url}{self.page}")
         else:
-            detail = f"the gateway does not run: {self._problem}"
-            yield Finding(
-                "gateway", "problem", detail, "Check [gateway] in the configuration file."
-            )
+            detail = f"the {self.title} does not run: {self._problem}"
+            remedy = f"Check [{self.section}] in the configuration file."
+            yield Finding("gateway", "problem", detail, remedy)
 
     def stop(self) -> None:
         """Have the gateway end its streams and exit. `run` returns soon, once it has."""
@@ -106,7 +108,7 @@ class GatewaySupervisor:
                 except OSError as error:
                     self._problem = f"{sys.executable}: {error.strerror}"
                 if self._problem != previous:  # do not log the same problem repeatedly
-                    self._log.warning("gateway does not run", problem=self._problem)
+                    self._log.warning(f"{self.title} does not run", problem=self._problem)
                 ran_long = trio.current_time() - began > BACKOFF_S_MAX
                 backoff_s = BACKOFF_S_MIN if ran_long else min(2 * backoff_s, BACKOFF_S_MAX)
                 self.restarts += 1
@@ -126,7 +128,7 @@ class GatewaySupervisor:
         assert process.stderr is not None
         self.pid = process.pid
         limits = self._config.limits.hooks
-        printed = OutputForwarder(self._log, "gateway", limits, "gateway", split_level)
+        printed = OutputForwarder(self._log, self.section, limits, self.section, split_level)
         problem = ""
         try:
             async with trio.open_nursery() as nursery:
@@ -141,24 +143,30 @@ class GatewaySupervisor:
         self._problem = problem or describe_status(process.returncode)
 
     async def _send_settings(self, stream: trio.abc.SendStream, settings: Settings) -> None:
-        """Send the gateway its settings, then the addresses of the other nodes whenever they
-        change."""
-        sent: dict[str, str] = {}
+        """Send the gateway its settings, then each update whenever it changes."""
+        sent: list[Any] = []
         with suppress(trio.BrokenResourceError):  # it has exited, which `_monitor` notices
             await stream.send_all(self._settings_line(settings))
             while True:
-                others = self._addresses()
-                others.pop(self._config.node.name, None)
-                if others != sent:
-                    sent = others
-                    await stream.send_all(json.dumps(sent).encode() + b"\n")
-                await trio.sleep(POLL_INTERVAL_S)
+                updates = self._updates()
+                for update in updates:
+                    if update not in sent:
+                        await stream.send_all(json.dumps(update).encode() + b"\n")
+                sent = updates
+                await trio.sleep(self.poll_interval_s)
+
+    def _updates(self) -> list[Any]:
+        """Return what the gateway must know: the addresses of the other nodes."""
+        others = self._addresses()
+        others.pop(self._config.node.name, None)
+        return [others]
 
     def _settings_line(self, settings: Settings) -> bytes:
         """Encode the gateway's settings as one line."""
         tls, listen = self._config.tls, self._config.listen.client
         host = ("::1" if ":" in listen.host else "127.0.0.1") if listen.is_unspecified else None
         message = {
+            "section": self.section,
             "settings": asdict(settings),
             "node": self._config.node.name,
             "node_address": Address(host or listen.host, listen.port),
@@ -188,7 +196,7 @@ class GatewaySupervisor:
                 if problem is not None:
                     return problem
                 self._problem, timeout_s, line = None, SILENCE_S_MAX, b""
-                self._log.info("gateway serves", url=self._settings and self._settings.url)
+                self._log.info(f"{self.title} serves", url=self._settings and self._settings.url)
 
     async def _terminate(self, process: trio.Process) -> None:
         """End the process, gracefully if the node is stopping."""
@@ -207,6 +215,8 @@ class GatewaySupervisor:
 
 def split_level(line: str) -> tuple[str, str]:
     """Split a line of the gateway's log. A line without a level is part of a traceback."""
+    if line.startswith('{"level":"info"'):  # h2corn's banner
+        return "debug", line
     level, _, text = line.partition(" ")
     return (level.lower(), text) if level.lower() in LEVELS else ("error", line)
 

@@ -33,6 +33,7 @@ from cluster.net import descriptors
 from cluster.net.network import Listener
 from cluster.node.certificates import CertificateWatcher
 from cluster.node.clocks import Clocks
+from cluster.node.etcd_port import EtcdSupervisor
 from cluster.node.gateway import GatewaySupervisor
 from cluster.node.group_findings import check_groups
 from cluster.node.hooks.port import HookPort, Host
@@ -133,10 +134,10 @@ class Node:
         )  # for the clients of its handlers
         self.hooks = HookPort(config, ports, replica, self.client, self.own_token, log)
         self.checks.append(self.hooks.findings)
-        self.gateway = GatewaySupervisor(
-            config, ports.environment, log, ports.spawn, lambda: self.peering.client_addresses()
-        )
-        self.checks.append(self.gateway.findings)
+        supervision = ports.environment, log, ports.spawn, lambda: self.peering.client_addresses()
+        self.gateway = GatewaySupervisor(config, *supervision)
+        self.etcd_port = EtcdSupervisor(self, *supervision)
+        self.checks += self.gateway.findings, self.etcd_port.findings
         runtime = self.hooks.runtime
         self.schedule_sync = ScheduleFileSync(replica, runtime, self.client, ports.wall_ms, log)
         self.checks.append(self.schedule_sync.findings)
@@ -271,12 +272,14 @@ class Node:
             node_metrics.publish_refused_connections(self.metrics, {"client": listener})
             nursery.start_soon(self._make_readiness(engine.core).run)
             nursery.start_soon(self.gateway.run)
+            nursery.start_soon(self.etcd_port.run)
             self.log.info("serving", cluster=self.cluster_id, client=str(client))
             self.reporting.node_started(VERSION, self.uid)
             await stop.wait()
             self._stopping = True
             administration.announce_stop()
             self.gateway.stop()
+            self.etcd_port.stop()
             await shut_down(
                 self.config.limits.hooks,
                 self.hooks,
@@ -300,7 +303,7 @@ class Node:
         node_metrics.publish_raft(metrics, replica, self.transport)
         node_metrics.publish_state(metrics, replica, self.disk_space)
         node_metrics.publish_client_port(metrics, server)
-        node_metrics.publish_gateway(metrics, None if self.config.gateway is None else self.gateway)
+        node_metrics.publish_gateways(metrics, self.gateway, self.etcd_port)
         node_metrics.publish_identity(metrics, self.credentials)
         publish_handler_metrics(metrics, replica, self.hooks.runtime)
         publish_backlog_metrics(metrics, self, self.hooks.runtime)
@@ -521,6 +524,7 @@ class Node:
                 for name, progress in core.progress().items()
             },
             "gateway": self.gateway.status(),
+            "etcd": self.etcd_port.status(),
             "problem": self.readiness_problem(),
             "paused": history.is_paused(machine.connection),
             "backup": self.backups.status(),

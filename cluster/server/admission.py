@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 ANONYMOUS: Final = "anonymous"
 _TOKEN_PREFIX: Final = "token:"
 _JWT_PREFIX: Final = "jwt:"
+_NAME_MAX: Final = 64  # characters of a common name (RFC 5280)
 
 
 class Rights(NamedTuple):
@@ -55,14 +56,28 @@ class Credentials(NamedTuple):
     jwt: tuple[str, tuple[str, ...], int] | None = None
     secret: secrets.TokenCredentials | None = None  # in place of `token`, for a ticket's requester
     key_id: str = ""  # of its certificate
+    # Set if a node's gateway has verified the certificate above: the key id of that node's own.
+    proxy_key_id: str = ""
 
     @classmethod
     def of(cls, subject: Subject | None, details: dict[str, Any]) -> Credentials:
         """Read the credentials from the fields of a client's greeting."""
         token = details.get("token")
         token = token if isinstance(token, str) else None
-        name, key_id = (subject.name, subject.key_id) if subject else (None, "")
-        return cls(name, token, bool(details.get("for_others")), key_id=key_id)
+        match details.get("caller_certificate"):
+            case None:
+                pass
+            case [str(name), str(key_id)] if subject and subject.is_node and len(name) <= _NAME_MAX:
+                return cls(name, token, True, key_id=key_id, proxy_key_id=subject.key_id)
+            case _:
+                raise Unauthorized("only a node may pass on the certificate of its caller")
+        own_name, key_id = (subject.name, subject.key_id) if subject else (None, "")
+        return cls(own_name, token, bool(details.get("for_others")), key_id=key_id)
+
+    @property
+    def has_proxy_certificate(self) -> bool:
+        """Whether the certificate is that of a proxy, and so says nothing about the caller."""
+        return self.for_others and not self.proxy_key_id
 
     def pack(self) -> bytes:
         """Encode what a ticket stores about its requester, which excludes the token itself."""
@@ -143,7 +158,11 @@ class Admission:
 
     def is_revoked(self, credentials: Credentials) -> bool:
         """Return whether the client's certificate is revoked, which no token makes up for."""
-        return revocations.is_revoked(self._node.machine.connection, credentials.key_id)
+        connection, key_ids = (
+            self._node.machine.connection,
+            (credentials.key_id, credentials.proxy_key_id),
+        )
+        return any(revocations.is_revoked(connection, each) for each in key_ids if each)
 
     def rights(self, credentials: Credentials) -> Rights | None:
         """Return the rights for these credentials, or None if they are not accepted."""
@@ -165,7 +184,7 @@ class Admission:
             if holder is None or not holder.accepts(presented.hash, self._node.machine.steady_ms):
                 return None
             return Rights(f"{_TOKEN_PREFIX}{holder.row.name}", holder.grants)
-        if name is None or (credentials.for_others and snapshot.is_on):
+        if name is None or (credentials.has_proxy_certificate and snapshot.is_on):
             is_open = not (snapshot.is_on or self._certificate_required)
             return Rights(ANONYMOUS, None) if is_open else None
         holder = snapshot.certificates.get(name)
@@ -195,14 +214,14 @@ class Admission:
         It does not reveal what is wrong with a token.
         """
         if (
-            credentials.token is not None or not credentials.for_others
+            credentials.token is not None or not credentials.has_proxy_certificate
         ):  # a gateway's health check is not audited
             self._node.report_refusal(credentials.certificate or ANONYMOUS, None)
         if self.is_revoked(credentials):
             return Unauthorized(f'the certificate "{credentials.certificate}" is revoked')
         if credentials.token is not None:
             return Unauthorized("the token is unknown, expired or revoked")
-        if credentials.certificate is not None and not credentials.for_others:
+        if credentials.certificate is not None and not credentials.has_proxy_certificate:
             return Unauthorized(
                 f'the certificate "{credentials.certificate}" has no rights of its own: add a token'
             )

@@ -12,7 +12,7 @@ RUN apt-get update \
 FROM python AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
 COPY . /src
-RUN python3 -m venv /opt/tremula && /opt/tremula/bin/pip install --no-cache-dir /src
+RUN python3 -m venv /opt/tremula && /opt/tremula/bin/pip install --no-cache-dir '/src[etcd]'
 
 FROM python
 RUN groupadd --gid 10001 tremula \

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cluster.client.asyncio import AsyncioClient
 from cluster.gateway.callers import Caller
 from cluster.gateway.etcd import messages as pb
+from cluster.gateway.etcd.errors import Code
 from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.service import Service
 
@@ -21,6 +22,8 @@ class Call:
         self.address = address  # of the etcd client
         self.certificate: tuple[str, str] | None = None  # its name and key id
         self.requires_leader = False
+        self.is_stream = False
+        self.end_reason: tuple[Code, str] | None = None  # set when the port ends a stream
         self.reserved_bytes = 0
 
     def header(self, revision: int, term: int = 0) -> pb.Message:

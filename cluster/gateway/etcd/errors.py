@@ -17,7 +17,6 @@ class Code(IntEnum):
     """gRPC's status codes."""
 
     INVALID_ARGUMENT = 3
-    DEADLINE_EXCEEDED = 4
     NOT_FOUND = 5
     PERMISSION_DENIED = 7
     RESOURCE_EXHAUSTED = 8

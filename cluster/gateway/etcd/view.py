@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import NamedTuple
@@ -28,6 +29,8 @@ class Report(NamedTuple):
     uid: str
     term: int
     leader: str | None
+    is_leaderless: bool  # for longer than an ordinary election takes
+    problem: str | None  # why the node cannot serve etcd's API now
     members: list[Member]
     full_disks: list[str]  # the names of the nodes that are low on disk space
 
@@ -40,6 +43,9 @@ class ClusterView:
     member_id: int = 0
     term: int = 0
     leader: str | None = None
+    is_leaderless: bool = False
+    on_leaderless: Callable[[], object] = lambda: None
+    problem: str | None = "the node is starting"
     members: dict[str, Member] = field(default_factory=dict)
     full_disks: list[str] = field(default_factory=list)
 
@@ -48,7 +54,10 @@ class ClusterView:
         self.cluster_id, self.member_id = numeric_id(report.cluster_id), numeric_id(report.uid)
         self.term, self.leader = max(self.term, report.term), report.leader
         self.members = {each[0]: Member(*each) for each in report.members}
-        self.full_disks = report.full_disks
+        self.full_disks, self.problem = report.full_disks, report.problem
+        self.is_leaderless = report.is_leaderless
+        if report.is_leaderless:
+            self.on_leaderless()
 
 
 def numeric_id(text: str) -> int:

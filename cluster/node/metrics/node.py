@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import apsw
 
@@ -106,12 +107,16 @@ def publish_client_port(metrics: NodeMetrics, server: Server) -> None:
     )
 
 
-def publish_gateway(metrics: NodeMetrics, gateway: GatewaySupervisor | None) -> None:
-    """Without a configured gateway, its metrics have no samples."""
-    sample = metrics.sample
-    sample("tremula_gateway_up", lambda: {(): gateway.is_up} if gateway else {})
-    sample("tremula_gateway_restarts_total", lambda: {(): gateway.restarts} if gateway else {})
-    sample("tremula_gateway_faults_total", lambda: {(): gateway.faults} if gateway else {})
+def publish_gateways(metrics: NodeMetrics, *gateways: GatewaySupervisor) -> None:
+    """The metrics of a gateway that is not configured have no samples."""
+
+    def sample(gateway: GatewaySupervisor, attribute: str) -> dict[tuple[str, ...], float]:
+        return {(): getattr(gateway, attribute)} if gateway.status() else {}
+
+    attributes = {"up": "is_up", "restarts_total": "restarts", "faults_total": "faults"}
+    for gateway in gateways:
+        for name, attribute in attributes.items():
+            metrics.sample(f"tremula_{gateway.section}_{name}", partial(sample, gateway, attribute))
 
 
 def publish_identity(metrics: NodeMetrics, credentials: Credentials) -> None:

@@ -229,6 +229,9 @@ SAMPLED: Mapping[str, Sampled] = {
     ),
     "tremula_gateway_restarts_total": Sampled("Times the gateway was restarted."),
     "tremula_gateway_faults_total": Sampled("HTTP requests that failed because of a gateway bug."),
+    "tremula_etcd_up": Sampled("1 while this node's etcd port is serving. Absent without [etcd]."),
+    "tremula_etcd_restarts_total": Sampled("Times the etcd port's process was restarted."),
+    "tremula_etcd_faults_total": Sampled("Calls to the etcd port that failed because of a bug."),
     "tremula_log_lines_lost_total": Sampled(
         "Lines of the node's log that could not be written: no reader, or a full disk."
     ),

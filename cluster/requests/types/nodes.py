@@ -92,6 +92,7 @@ class Status(TypedDict):
     client_addresses: Annotated[dict[str, str | None], Doc("The client address of each member.")]
     peers: dict[str, PeerProgress]
     gateway: GatewayStatus | None
+    etcd: NotRequired[Annotated[GatewayStatus | None, Doc("Its etcd port.")]]
     problem: Annotated[str | None, Doc("Why the node cannot serve requests now.")]
     paused: NotRequired[Annotated[bool, Doc("Whether it was restored paused, and not resumed.")]]
     backup: NotRequired[BackupStatus]

@@ -1,0 +1,186 @@
+"""etcd's KV service. The node validates and executes requests; this module only translates them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from cluster.errors import Malformed, Rejected
+from cluster.gateway.etcd import errors
+from cluster.gateway.etcd import messages as pb
+from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.errors import EtcdError
+from cluster.protocol import LINEARIZABLE, LOCAL
+
+WRITE_BYTES_MAX: Final = 1536 * 1024
+"""etcd's default for `--max-request-bytes`."""
+RANGE_ATTEMPTS_MAX: Final = 3
+"""A range of several pages starts again if its revision is compacted in the meantime."""
+_SORT_TARGETS: Final = dict(enumerate(("key", "version", "create", "mod", "value")))
+_OPERATORS: Final = dict(enumerate(("=", ">", "<", "!=")))
+_COMPARE_TARGETS: Final = {
+    0: ("version", "version"), 1: ("create", "create_revision"), 2: ("mod", "mod_revision"),
+    3: ("value", "value"), 4: ("lease", "lease"),
+}  # fmt: skip
+_OPTIONS: Final = {
+    "limit": "limit", "revision": "revision", "keys_only": "keys_only", "count_only": "count_only",
+    "min_mod_revision": "min_mod", "max_mod_revision": "max_mod",
+    "min_create_revision": "min_create", "max_create_revision": "max_create",
+}  # fmt: skip
+_KEY_VALUE: Final = ("key", "value", "create_revision", "mod_revision", "version", "lease")
+_DESCEND: Final = 2
+
+
+def key_value(row: Sequence[Any]) -> pb.Message:
+    """Convert a key as the node sends it."""
+    return pb.KeyValue(**_fields(row))
+
+
+async def range_(call: Call, request: pb.Message) -> pb.Message:
+    """Read a range. Hot path."""
+    level = LOCAL if request.serializable else LINEARIZABLE
+    arguments = [request.key, request.range_end, _range_options(request), level]
+    attempts = 0
+    while True:
+        revision, term, rows, more, count, following = await call.client.request(
+            "etcd.range", arguments
+        )
+        response = pb.RangeResponse(
+            header=call.header_fields(revision, term),
+            kvs=map(_fields, rows),
+            more=more,
+            count=count,
+        )
+        try:
+            while following:
+                page_arguments = [*arguments[:2], following, level]
+                page = await call.client.request("etcd.range", page_arguments)
+                _, _, rows, response.more, _, following = page
+                call.reserve(sum(len(row[0]) + len(row[1]) + 64 for row in rows))
+                response.kvs.extend(map(_fields, rows))
+            return response
+        except Rejected as error:
+            attempts += 1
+            is_current = error.code == "revision_compacted" and request.revision <= 0
+            if not is_current or attempts == RANGE_ATTEMPTS_MAX:
+                raise
+
+
+async def put(call: Call, request: pb.Message) -> pb.Message:
+    """Write a key. Hot path."""
+    revision, term, _, ((_, previous),) = await _transact(call, request, [[], [_put(request)]])
+    header = call.header_fields(revision, term)
+    return pb.PutResponse(header=header, prev_kv=previous and _fields(previous))
+
+
+async def delete_range(call: Call, request: pb.Message) -> pb.Message:
+    revision, term, _, (result,) = await _transact(call, request, [[], [_delete(request)]])
+    return pb.DeleteRangeResponse(header=call.header(revision, term), **_deleted(result))
+
+
+async def txn(call: Call, request: pb.Message) -> pb.Message:
+    arguments = _branches(request)
+    revision, term, succeeded, results = await _transact(call, request, arguments)
+    outcome = _outcome(arguments, succeeded, results)
+    return pb.TxnResponse(header=call.header_fields(revision, term), **outcome)
+
+
+async def compact(call: Call, request: pb.Message) -> pb.Message:
+    revision, term = await call.client.request("etcd.compact", [request.revision])
+    return pb.CompactionResponse(header=call.header(revision, term))
+
+
+async def _transact(call: Call, request: pb.Message, arguments: list[Any]) -> Any:
+    if call.reserved_bytes and request.ByteSize() > WRITE_BYTES_MAX:  # small ones reserve nothing
+        raise EtcdError(*errors.REQUEST_TOO_LARGE)
+    return await call.client.request("etcd.txn", arguments)
+
+
+def _range_options(request: pb.Message) -> dict[str, Any] | None:
+    if not request.key:
+        raise EtcdError(*errors.EMPTY_KEY)
+    options: dict[str, Any] = {}
+    for field, value in request.ListFields():
+        name = field.name
+        if name in _OPTIONS:
+            options[_OPTIONS[name]] = value
+        elif name == "sort_target" and value in _SORT_TARGETS:
+            options["sort"] = _SORT_TARGETS[value]
+        elif name == "sort_order" and 0 <= value <= _DESCEND:
+            options["descending"] = value == _DESCEND
+        elif name.startswith("sort_"):
+            raise EtcdError(*errors.INVALID_SORT_OPTION)
+    return options or None
+
+
+def _put(request: pb.Message) -> list[Any]:
+    key, value, lease = request.key, request.value, request.lease
+    if not key:
+        raise EtcdError(*errors.EMPTY_KEY)
+    if request.ignore_value:
+        if value:
+            raise EtcdError(*errors.VALUE_PROVIDED)
+        value = None
+    if request.ignore_lease:
+        if lease:
+            raise EtcdError(*errors.LEASE_PROVIDED)
+        lease = None
+    return ["put", key, value, lease, request.prev_kv]
+
+
+def _delete(request: pb.Message) -> list[Any]:
+    return ["delete", request.key, request.range_end, request.prev_kv]
+
+
+def _branches(request: pb.Message) -> list[Any]:
+    """Return the compares and the two lists of operations of a transaction."""
+    branches = (request.success, request.failure)
+    return [[*map(_compare, request.compare)], *([*map(_operation, each)] for each in branches)]
+
+
+def _compare(compare: pb.Message) -> list[Any]:
+    if compare.target not in _COMPARE_TARGETS or compare.result not in _OPERATORS:
+        raise Malformed("a compare has an unknown target or result")
+    target, field = _COMPARE_TARGETS[compare.target]
+    operator = _OPERATORS[compare.result]
+    return [compare.key, compare.range_end, target, operator, getattr(compare, field)]
+
+
+def _operation(operation: pb.Message) -> list[Any]:
+    match operation.WhichOneof("kind"):
+        case "request_put":
+            return _put(operation.request_put)
+        case "request_range":
+            request = operation.request_range
+            return ["range", request.key, request.range_end, _range_options(request)]
+        case "request_delete_range":
+            return _delete(operation.request_delete_range)
+        case "request_txn":
+            return ["txn", *_branches(operation.request_txn)]
+    raise EtcdError(*errors.KEY_NOT_FOUND)  # what etcd says to an empty operation
+
+
+def _outcome(branches: list[Any], succeeded: bool, results: list[Any]) -> dict[str, Any]:
+    """Return the fields of a transaction's response, except for its header."""
+    responses = []
+    for (kind, *arguments), result in zip(branches[1 if succeeded else 2], results, strict=True):
+        header = {"revision": result[0]}
+        if kind == "put":
+            name, fields = "response_put", {"prev_kv": result[1] and _fields(result[1])}
+        elif kind == "delete":
+            name, fields = "response_delete_range", _deleted(result)
+        elif kind == "range":
+            name = "response_range"
+            fields = {"kvs": map(_fields, result[1]), "more": result[2], "count": result[3]}
+        else:  # etcd leaves the header of a nested transaction empty
+            name, fields, header = "response_txn", _outcome(arguments, *result[1:]), {}
+        responses.append({name: {"header": header, **fields}})
+    return {"succeeded": succeeded, "responses": responses}
+
+
+def _deleted(result: Sequence[Any]) -> dict[str, Any]:
+    return {"deleted": result[1], "prev_kvs": map(_fields, result[2])}
+
+
+def _fields(row: Sequence[Any]) -> dict[str, Any]:
+    return dict(zip(_KEY_VALUE, row, strict=False))

@@ -1,0 +1,16 @@
+"""The fixture for a node with an etcd port."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.gateway.etcd.ports import LivePort, live_port
+
+
+@pytest.fixture(scope="package")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LivePort]:
+    """Run one node for all tests that need no tokens. Each test uses keys of its own."""
+    with live_port(tmp_path_factory.mktemp("etcd")) as live:
+        yield live
