@@ -46,6 +46,11 @@ FIRED_BYTES_MAX: Final = 4 * MIB  # of their events; after that no further slot 
 # Webhooks created through the API, and their attempt history
 WEBHOOKS_MAX: Final = 20_000  # one entry may wake all of them, at 3 us each
 RESIDENT_WEBHOOKS_MAX: Final = 500  # those that cannot sleep: each is a handler on every node
+OWNER_WEBHOOKS_MAX: Final = 100  # that one owner can create; an operator can give it more
+OPERATOR_WEBHOOKS_RESERVED: Final = 1_000  # the part of WEBHOOKS_MAX that owners cannot use
+OWNER_TIMEOUT_MS_MAX: Final = 30_000  # the longest that Standard Webhooks recommends
+OWNER_RETRIES_MAX: Final = 10  # one more than the default
+OWNER_RETRY_DELAY_MS_MAX: Final = 86_400_000  # an event that waits holds back retention
 WEBHOOK_BYTES_MAX: Final = 16 * KIB  # one definition: URL, headers and template
 WEBHOOK_SECRETS_MAX: Final = 4  # of one kind at a time, during rotations
 WEBHOOK_SECRETS_BYTES_MAX: Final = 8 * KIB  # all secrets of one webhook

@@ -270,10 +270,15 @@ def discard(apply: Apply, group: Any, revisions: Any) -> int | Rejection:
     return discarded
 
 
-def names(connection: apsw.Connection, after: str = "", limit: int = -1) -> list[str]:
-    """Return the names of the groups, in order."""
-    query = "SELECT name FROM consumer_groups WHERE name > ? ORDER BY name LIMIT ?"
-    return [str(name) for (name,) in connection.execute(query, (after, limit))]
+def names(
+    connection: apsw.Connection, after: str = "", limit: int = -1, search: str = ""
+) -> list[str]:
+    """Return the names of the groups that contain `search`, in order."""
+    query = (
+        "SELECT name FROM consumer_groups WHERE name > ? AND instr(lower(name), lower(?))"
+        " ORDER BY name LIMIT ?"
+    )
+    return [str(name) for (name,) in connection.execute(query, (after, search, limit))]
 
 
 def patterns(connection: apsw.Connection) -> dict[str, str]:

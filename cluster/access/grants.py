@@ -3,6 +3,7 @@
     keys.read:app/          all keys that begin with "app/"
     topics.publish:orders.> every topic below "orders"
     groups.use:mail*        every consumer group whose name begins with "mail"
+    webhooks.manage:acme    the webhooks whose owner is "acme"
     observe                 the cluster's status
 
 A `Need` is a permission that a request requires. A single grant must cover all of it, so a range
@@ -20,6 +21,7 @@ from typing import Final, NamedTuple
 
 from cluster.errors import Malformed
 from cluster.protocol import prefix_range
+from hooks.webhooks import owners
 from pubsub.topics import did_you_mean, pattern_covers, validate_pattern
 
 ADMIN: Final = "admin"
@@ -90,6 +92,8 @@ def parse(text: object) -> Grant:
         raise Malformed(f"{text}: {problem}")
     if covers is _in_names and (not scope or "*" in scope[:-1]):
         raise Malformed(f"{text}: a name, or the beginning of names and a *")
+    if covers is _is_owner and (problem := owners.problem(scope)):
+        raise Malformed(f"{text}: {problem}")
     return Grant(action, scope)
 
 
@@ -177,6 +181,10 @@ def _in_names(names: str, need: Need) -> bool:
     return need.scope == names
 
 
+def _is_owner(owner: str, need: Need) -> bool:
+    return need.scope == owner
+
+
 Covers = Callable[[str, Need], bool]
 
 _SCOPES: Final[dict[str, Covers | None]] = {
@@ -193,6 +201,8 @@ _SCOPES: Final[dict[str, Covers | None]] = {
     "jobs.manage": _in_names,
     "schedules.read": _in_names,
     "schedules.write": _in_names,
+    "webhooks.read": _is_owner,
+    "webhooks.manage": _is_owner,
     "leases.read": None,
     "leases.use": None,
     "leases.manage": None,
@@ -207,6 +217,7 @@ ACTIONS: Final = tuple(_SCOPES)
 _IMPLIED: Final = {
     "groups.use": "groups.read", "jobs.work": "jobs.read", "jobs.manage": "jobs.read",
     "schedules.write": "schedules.read", "leases.manage": "leases.use",
+    "webhooks.manage": "webhooks.read",
 }  # fmt: skip
 """Actions that imply a weaker one in the same scope."""
 
@@ -215,4 +226,5 @@ _EXAMPLES: Final[dict[Covers, Callable[[str], str]]] = {
     _in_prefix: lambda action: f'{action}:app/ for keys that begin with "app/", {action}: for all',
     _in_pattern: lambda action: f"{action}:orders.> for topics below orders, {action}:> for all",
     _in_names: lambda action: f"{action}:mail for this one, {action}:* for all",
+    _is_owner: lambda action: f"{action}:acme for the webhooks whose owner is acme",
 }

@@ -8,14 +8,14 @@ to.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache, partial
 from itertools import chain
 from typing import Any, Final
 
 import apsw
 
-from cluster.access import group_permissions, lease_permissions
+from cluster.access import group_permissions, lease_permissions, owner_permissions
 from cluster.access.event_permissions import (
     ALL_DATA,
     ALL_KEYS,
@@ -24,7 +24,7 @@ from cluster.access.event_permissions import (
     needs_for_pattern,
     needs_for_submitter,
 )
-from cluster.access.grants import ADMIN, ALL_NAMES, ALL_TOPICS, Need, concealed
+from cluster.access.grants import ADMIN, ALL_NAMES, ALL_TOPICS, Grant, Need, concealed
 from cluster.errors import LimitExceeded, Malformed, Overloaded
 from cluster.etcd import permissions as etcd_permissions
 from cluster.limits import LEASE_RENEW_IDS_MAX
@@ -37,8 +37,6 @@ from hooks.schedules import state as schedule_state
 from hooks.vetoes import state as veto_state
 from hooks.vetoes.config import parse_veto
 from hooks.vetoes.rule import Operation, Rule
-from hooks.webhooks import state as webhook_state
-from hooks.webhooks.stored_settings import FILE
 from pubsub.arguments import is_count
 from pubsub.consumer_groups.effect_unit import operations_of
 from pubsub.events import JOB_CANCELLING, SYSTEM_TOPICS
@@ -50,7 +48,6 @@ Args = list[Any]
 NeedsFunction = Callable[[Args, apsw.Connection], Needs]
 
 LAG_REVISIONS_MAX: Final = 1_000  # how far this node may lag behind a revision seen elsewhere
-_CREDENTIALS: Final = ("token", "basic_auth")  # sent to a webhook's receiver
 _SHAPE_ERRORS: Final = (TypeError, ValueError, IndexError, KeyError, AttributeError, OverflowError)
 
 
@@ -58,6 +55,16 @@ def needs_of(row: Request, args: Args, connection: apsw.Connection) -> list[Need
     """Return all needs of a request. Raises Malformed if the arguments have the wrong shape."""
     try:
         return list(_rule(row.name)(args, connection))
+    except _SHAPE_ERRORS:
+        raise Malformed(f"{row.name}: the arguments have the wrong shape") from None
+
+
+def needs_as_owner(
+    row: Request, args: Args, grants: Iterable[Grant], connection: apsw.Connection
+) -> list[Need] | None:
+    """Return the needs of a request about the caller's own webhooks. Raises like `needs_of`."""
+    try:
+        return owner_permissions.needs_as_owner(row, args, grants, connection)
     except _SHAPE_ERRORS:
         raise Malformed(f"{row.name}: the arguments have the wrong shape") from None
 
@@ -383,19 +390,7 @@ def _explain(args: Args, connection: apsw.Connection) -> Needs:
 def _webhook(args: Args, connection: apsw.Connection) -> Needs:
     """A caller that configures a webhook must be able to read its events, including past ones."""
     yield Need("handlers")
-    known = webhook_state.find(connection, args[0])
-    if known is not None:
-        yield from needs_for_pattern(_text(known.definition["pattern"]))
-    definition = args[1] if len(args) > 1 and isinstance(args[1], dict) else {}
-    if (pattern := definition.get("pattern")) is not None:
-        yield from needs_for_pattern(_text(pattern))
-    # Another URL would receive the stored credentials, and a test would show another body.
-    if known is not None and (
-        "body" in definition or definition.get("url") not in (None, known.definition["url"])
-    ):
-        stored = (key for key in _CREDENTIALS if f"{key}{FILE}" in known.contents)
-        if not all(key in definition for key in stored):
-            yield Need(ADMIN)
+    yield from owner_permissions.needs_for_change(args, connection)
 
 
 def _create_webhook(args: Args, connection: apsw.Connection) -> Needs:

@@ -27,12 +27,15 @@ from cluster.access.event_permissions import (
     needs_for_topic,
 )
 from cluster.access.grants import Grant, Need, first_missing
+from cluster.access.owner_permissions import READ
 from cluster.access.permissions import needs_for_effects
 from cluster.errors import DefiniteError, Rejected, TremulaError
 from cluster.findings import QuotingDetail
 from cluster.requests import Request
+from hooks.configuration.definition import GROUP_PREFIX
 from hooks.jobs.submission import EVENT_TYPE
 from hooks.replicated import registrations
+from hooks.webhooks import owners
 from pubsub import log
 from pubsub.events import Event
 from pubsub.jobs import tables
@@ -49,6 +52,11 @@ _READ_ACTIONS: Final = {
     "keys.write": "keys.read", "topics.publish": "topics.read", "topics.respond": "topics.read",
     "jobs.submit": "jobs.read", "jobs.manage": "jobs.read",
 }  # fmt: skip
+_GROUP_PREFIXES: Final = {
+    "unknown_group": "", "unknown_queue": QUEUE_PREFIX, "unknown_handler": GROUP_PREFIX,
+    "unknown_webhook": GROUP_PREFIX,
+}  # fmt: skip
+"""For each rejection that may suggest a name, what makes that name the name of a group."""
 
 
 class _Request(NamedTuple):
@@ -86,13 +94,13 @@ def redact_events(events: Sequence[Event], grants: Grants) -> list[Event]:
 
 
 def without_foreign_hint(error: TremulaError, grants: Grants | None) -> TremulaError:
-    """Drop a "did you mean" that names a queue or a group which the caller cannot list or use."""
-    if not isinstance(error, Rejected) or error.code not in ("unknown_queue", "unknown_group"):
+    """Drop a "did you mean" that names something which the caller cannot list or use."""
+    if not isinstance(error, Rejected) or error.code not in _GROUP_PREFIXES:
         return error
     detail, suggested = split_hint(error.detail)
     if suggested is None or grants is None:
         return error
-    group = QUEUE_PREFIX + suggested if error.code == "unknown_queue" else suggested
+    group = _GROUP_PREFIXES[error.code] + suggested
     options = Need("observe"), group_permissions.need_for_name("read", group)
     if any(first_missing(grants, [need]) is None for need in options):
         return error
@@ -282,7 +290,10 @@ def _finding(finding: Row, request: _Request) -> Row:
 
 def _delivery(delivery: Row, request: _Request, webhook: str | None = None) -> Row:
     """Hide the error and the receiver's headers unless the caller may read what was sent."""
-    handler = registrations.find(request.connection, webhook or request.args[0])
+    webhook = webhook or request.args[0]
+    if _is_own(owners.find(request.connection, webhook), request):
+        return delivery  # its own receiver got the request, and wrote the response
+    handler = registrations.find(request.connection, webhook)
     needs: Needs = ALL_DATA
     if handler is not None and delivery["revision"] > handler.revision:  # under this pattern
         needs = needs_for_pattern(msgpack.unpackb(handler.policy)["pattern"])
@@ -291,7 +302,15 @@ def _delivery(delivery: Row, request: _Request, webhook: str | None = None) -> R
 
 def _webhook(webhook: Row, request: _Request) -> Row:
     last = webhook["last"] and _delivery(webhook["last"], request, webhook["webhook"])
-    return {**_without_reason(webhook), "last": last}
+    if not _is_own(webhook["owner"], request):
+        return {**_without_reason(webhook), "last": last}
+    if not request.allows(needs_for_pattern(webhook["events"])):
+        webhook = _without_reason(webhook)
+    return webhook if request.allows([Need("observe")]) else {**webhook, "actor": None}
+
+
+def _is_own(owner: str | None, request: _Request) -> bool:
+    return owner is not None and request.allows([Need(READ, owner)])
 
 
 def _rule(rule: Row, request: _Request) -> Row:

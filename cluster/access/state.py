@@ -33,7 +33,7 @@ from cluster.limits import (
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.events import expand_meta
-from pubsub.limits import READ_BYTES_MAX
+from pubsub.limits import READ_BYTES_MAX, READ_ROWS_MAX
 from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean, validate_name
 from pubsub.wall_clock import correction_at
@@ -210,14 +210,21 @@ def rows(connection: apsw.Connection) -> list[Row]:
     return [_row(found) for found in connection.execute(f"{_SELECT} ORDER BY name")]
 
 
-def page(connection: apsw.Connection, after: str) -> list[dict[str, Any]]:
-    """Describe the rows after `after`, by name, up to a size limit. An empty page is the end."""
+def page(
+    connection: apsw.Connection, after: str, limit: int = READ_ROWS_MAX, search: str = ""
+) -> list[dict[str, Any]]:
+    """Describe the rows after `after`, by name, up to a size limit. An empty page is the end.
+
+    `search` is text in the name, a grant or a role.
+    """
     found: list[dict[str, Any]] = []
     size = 0
-    for row in connection.execute(f"{_SELECT} WHERE name > ? ORDER BY name", (after,)):
-        found.append(_describe(connection, _row(row)))
-        size += sum(map(len, row[_LISTS]))
-        if size >= READ_BYTES_MAX:
+    for packed in connection.execute(f"{_SELECT} WHERE name > ? ORDER BY name", (after,)):
+        row = _row(packed)
+        if search.lower() in "\n".join((row.name, *row.grants, *row.roles)).lower():
+            found.append(_describe(connection, row))
+            size += sum(map(len, packed[_LISTS]))
+        if size >= READ_BYTES_MAX or len(found) == limit:
             break
     return found
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -17,7 +17,7 @@ from cluster.cli.jobs import print_attempts
 from cluster.cli.kv import value_bytes
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
-from cluster.cli.own_grants import has_grant
+from cluster.cli.own_grants import has_action, has_grant
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.times import show_time
 from cluster.client import Client
@@ -343,6 +343,10 @@ async def _resolve_group(client: Client, name: str) -> str:
         return found[0]
     if await is_readable(webhook := GROUP_PREFIX + WEBHOOK_PREFIX + name):
         return webhook
+    with suppress(Forbidden, Rejected):  # the node resolves the names of an owner's webhooks
+        if await has_action(client, "webhooks.read"):
+            own = await client.webhooks.info(name.removeprefix(GROUP_PREFIX))
+            return GROUP_PREFIX + str(own["webhook"])
     errors = []  # The command fails, so let the node deny and audit each request.
     for group in (name, QUEUE_PREFIX + name, GROUP_PREFIX + name, webhook):
         if (refused := await refusal(group)) is None:

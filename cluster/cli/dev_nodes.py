@@ -73,8 +73,10 @@ class DevNode:
         defaults = {}
         if not self.config.gateway:
             defaults["TREMULA__GATEWAY__LISTEN"] = str(self.gateway)
-        if not self.config.hooks.webhooks.open_networks:
-            defaults["TREMULA__HOOKS__WEBHOOKS"] = '{ open_networks = ["127.0.0.0/8", "::1/128"] }'
+        rules, loopback = self.config.hooks.webhooks, '["127.0.0.0/8", "::1/128"]'
+        if not rules.open_networks and not rules.owner_networks:
+            table = f"{{ open_networks = {loopback}, owner_networks = {loopback} }}"
+            defaults["TREMULA__HOOKS__WEBHOOKS"] = table
         return defaults
 
     async def start(self) -> None:

@@ -6,12 +6,13 @@ import typer
 
 from cluster.cli.events import cluster_id_of, show_event
 from cluster.cli.names import GroupName
+from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option, durations_option, with_durations
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.cli.start_position import START_HELP, parse_start
 from hooks.configuration.definition import handler_of
-from pubsub.limits import PARTITIONS_MAX, READ_ROWS_MAX
+from pubsub.limits import PARTITIONS_MAX
 from pubsub.topics import validate_name
 
 COLUMNS = (
@@ -127,13 +128,13 @@ async def _create(
     cli.out.print_result(f"{name} reads from revision {floor + 1}", _position(name, floor))
 
 
-async def _list(cli: Cli, wide: Wide = False) -> None:
+async def _list(
+    cli: Cli, wide: Wide = False, search: Search = None, after: After = None, limit: Limit = None
+) -> None:
     """List consumer groups, including those of handlers, with their lag and dead letters."""
-    found: list[dict[str, Any]] = []
     async with cli.client() as client:
         revision = int((await client.status())["revision"])
-        while page := await client.groups(found[-1]["name"] if found else "", READ_ROWS_MAX):
-            found += page
+        found = await client.groups(after or "", limit, search=search)
     rows = [summary(group, revision) for group in found]
     cli.out.show(
         {"groups": rows},
@@ -146,6 +147,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
     )
     if not rows:
         cli.out.note("no groups; create one with `cluster group create NAME PATTERN`")
+    note_next_page(cli.out, found, "name", limit)
 
 
 async def _describe(cli: Cli, name: GroupName) -> None:

@@ -15,3 +15,8 @@ async def has_grant(client: Client, need: Need) -> bool:
         action in (ADMIN, need.action) and Grant(action, scope).covers(need)
         for action, _, scope in held
     )
+
+
+async def has_action(client: Client, action: str) -> bool:
+    """Return whether one of the caller's grants names `action`, in any scope."""
+    return any(text.startswith(f"{action}:") for text in (await client.request("whoami"))["grants"])

@@ -13,6 +13,7 @@ import typer
 
 from cluster.access.grants import parse
 from cluster.cli.output import Brief
+from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.quantities import duration_option, parse_size
 from cluster.cli.session import Cli, Wide, client_command
 from cluster.client import Client
@@ -135,13 +136,15 @@ async def _create(
         )
 
 
-async def _list(cli: Cli, wide: Wide = False) -> None:
+async def _list(
+    cli: Cli, wide: Wide = False, search: Search = None, after: After = None, limit: Limit = None
+) -> None:
     """List tokens and registered certificates with their permissions."""
     async with cli.client() as client:
-        found = await client.tokens.list()
+        found = await client.tokens.list(after=after, limit=limit, search=search)
         must_warn = cli.tls is not None and await _are_certificates_admins(client)
     cli.out.show({"tokens": found}, lambda: cli.out.table(COLUMNS, map(_row, found), wide=wide))
-    if not found:
+    if not found and not (search or after):
         cli.out.note("no tokens; create one with `cluster token create`")
     if must_warn:
         cli.out.note(
@@ -149,6 +152,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
             " `cluster certs default-role none` turns that off.",
             style="yellow",
         )
+    note_next_page(cli.out, found, "name", limit)
 
 
 async def _are_certificates_admins(client: Client) -> bool:

@@ -16,6 +16,7 @@ import typer
 
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.output import Brief
+from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.patterns import check_pattern, warn_if_unmatched
 from cluster.cli.quantities import duration_option
 from cluster.cli.session import Cli, Wide, client_command
@@ -24,7 +25,7 @@ from cluster.cli.times import parse_time, show_time
 from hooks.webhooks.stored_settings import content_keys
 from pubsub.encoding import NotText, decode_secret
 
-COLUMNS: Final = ("webhook", "events", "state", "last", "dead_letters", "url", "note")
+COLUMNS: Final = ("webhook", "events", "state", "last", "dead_letters", "url", "note", "owner")
 DELIVERY_COLUMNS: Final = (
     "event",
     "attempt",
@@ -36,10 +37,14 @@ DELIVERY_COLUMNS: Final = (
     "url",
     "head",
 )
+_SHOWN_APART: Final = ("url", "pattern", "owner")
 Webhook = Annotated[
     str, typer.Argument(metavar="WEBHOOK", help="Webhook ID (ep_...), or the name from --name.")
 ]
 Url = Annotated[str | None, typer.Option("--url", help="New URL of the receiver.")]
+Owner = Annotated[
+    str | None, typer.Option("--owner", help="The tenant that the webhook belongs to, for good.")
+]
 Settings = Annotated[
     list[str] | None,
     typer.Option(
@@ -73,6 +78,7 @@ async def _create(
     name: Annotated[
         str | None, typer.Option("--name", help="Name for the ID: shop becomes ep_shop.")
     ] = None,
+    owner: Owner = None,
     settings: Settings = None,
     signature: Annotated[
         str | None,
@@ -91,31 +97,47 @@ async def _create(
     secret = None if secret_from is None else _read_secret_file(secret_from)
     async with cli.client() as client:
         created = await client.webhooks.create(
-            url, events, given, name=name, secret=secret, signature=signature, verify=verify
+            url,
+            events,
+            given,
+            name=name,
+            owner=owner,
+            secret=secret,
+            signature=signature,
+            verify=verify,
         )
         _print_secret(cli, created)
         _print_problem(cli, created)
         await warn_if_unmatched(cli.out, client, pattern)
 
 
-async def _list(cli: Cli, wide: Wide = False) -> None:
+async def _list(
+    cli: Cli,
+    wide: Wide = False,
+    owner: Annotated[str | None, typer.Option("--owner", help="List only this owner's.")] = None,
+    search: Search = None,
+    after: After = None,
+    limit: Limit = None,
+) -> None:
     """List webhooks. Those defined in configuration files are shown by `cluster hook list`."""
     async with cli.client() as client:
-        found = await client.webhooks.list()
+        found = await client.webhooks.list(after=after, limit=limit, search=search, owner=owner)
     rows = [_row(each, wide) for each in found]
     cli.out.show({"webhooks": found}, lambda: cli.out.table(COLUMNS, rows, wide=wide))
-    if not found:
+    if not found and not (search or after or owner):
         cli.out.note("no webhooks; create one with `cluster webhook create URL --events PATTERN`")
+    note_next_page(cli.out, found, "webhook", limit)
 
 
 async def _show(cli: Cli, webhook: Webhook) -> None:
     """Show the details of a webhook, without its secrets."""
     async with cli.client() as client:
         found = await client.webhooks.info(webhook)
-    settings = {k: v for k, v in found["definition"].items() if k not in ("url", "pattern")}
+    settings = {k: v for k, v in found["definition"].items() if k not in _SHOWN_APART}
     last = found["last"]
     details = [
         ("webhook", found["webhook"]),
+        ("owner", found.get("owner")),
         ("url", found["url"]),
         ("events", found["events"]),
         ("state", _state(found)),
@@ -141,6 +163,7 @@ async def _update(
     events: Annotated[
         str | None, typer.Option("--events", metavar="PATTERN", help="New topic pattern.")
     ] = None,
+    owner: Owner = None,
     settings: Settings = None,
     verify: Verify = None,
 ) -> None:
@@ -149,7 +172,7 @@ async def _update(
         check_pattern(events)
     async with cli.client() as client:
         found = await client.webhooks.update(
-            webhook, _settings(settings), url=url, events=events, verify=verify
+            webhook, _settings(settings), url=url, events=events, owner=owner, verify=verify
         )
     cli.out.print_result(f"changed: {webhook}", found)
     _print_problem(cli, found)
@@ -392,6 +415,7 @@ def _row(found: dict[str, Any], wide: bool) -> list[object]:
         found["dead_letters"],
         _text(found["url"], wide),
         _text(found["disabled_reason"], wide),
+        found.get("owner"),
     ]
 
 

@@ -17,6 +17,7 @@ import json
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -38,6 +39,7 @@ from cluster.client.leases.renewer import Renewer
 from cluster.client.leases.requests import LeaseOrId, Leases, ttl_of
 from cluster.client.locks import Locking
 from cluster.client.options import ClientOptions
+from cluster.client.paging import join_pages
 from cluster.client.publishing import Meta, Publishing, trace_of, with_defaults
 from cluster.client.request_reply import RequestReply
 from cluster.client.requesting import TimeoutOptions, in_ms, with_veto_override
@@ -357,11 +359,19 @@ class Client(Publishing, RequestReply, EventStore, Queueing, Locking):
         return Group(self, name)
 
     async def groups(
-        self, after: str = "", limit: int | None = None, **wait: Unpack[TimeoutOptions]
+        self,
+        after: str = "",
+        limit: int | None = None,
+        *,
+        search: str | None = None,
+        **wait: Unpack[TimeoutOptions],
     ) -> list[dict[str, Any]]:
-        """Return one page of consumer groups in name order, each as `Group.describe` returns it."""
-        args = [after, limit]
-        return list(await self.request("group.list", args, **wait))
+        """Return the consumer groups in name order, each as `Group.describe` returns it.
+
+        `after` and `limit` select a page, and `search` is text in the name.
+        """
+        request = partial(self.request, **wait)
+        return await join_pages(request, "group.list", after, limit, search=search)
 
     def lease(self, ttl: str | None = None, *, ttl_ms: int | None = None) -> Lease:
         """Return a lease that is granted, renewed and revoked by `async with`; see `Lease`."""

@@ -11,8 +11,10 @@ node's name. `cluster hook explain` queries every node.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple, Unpack
 
+from cluster.client.paging import join_pages
 from cluster.client.requesting import Requesting, TimeoutOptions, wait_for
 from cluster.client.subscription import Start
 
@@ -42,9 +44,20 @@ class Hooks:
     def __init__(self, requesting: Requesting) -> None:
         self._requesting = requesting
 
-    async def list(self, **wait: Unpack[TimeoutOptions]) -> Rows:
-        """Return every handler with its state and problems."""
-        return list(await self._requesting.request("hooks.list", **wait))
+    async def list(
+        self,
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        search: str | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Rows:
+        """Return the handlers in name order, each with its state and problems.
+
+        `after` and `limit` select a page, and `search` is text in the name.
+        """
+        request = partial(self._requesting.request, **wait)
+        return await join_pages(request, "hooks.list", after, limit, search=search)
 
     async def info(self, name: str, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the details of a handler. Raises Rejected("unknown_handler")."""

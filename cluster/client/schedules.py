@@ -9,8 +9,10 @@ docs/guides/schedules.md describes the options. Times are in milliseconds since 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Unpack
 
+from cluster.client.paging import join_pages
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from hooks.effects import Effect
 
@@ -53,14 +55,20 @@ class Schedules:
         args = [name, timing, [effect.to_wire() for effect in does], options]
         return bool(await self._requesting.request("schedule.add", args, **wait))
 
-    async def list(self, **wait: Unpack[TimeoutOptions]) -> Rows:
-        """Return all schedules in name order, each as `info` returns it."""
-        found: Rows = []
-        while page := await self._requesting.request(
-            "schedule.list", [found[-1]["name"] if found else ""], **wait
-        ):
-            found += page
-        return found
+    async def list(
+        self,
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        search: str | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Rows:
+        """Return the schedules in name order, each as `info` returns it.
+
+        `after` and `limit` select a page, and `search` is text in the name.
+        """
+        request = partial(self._requesting.request, **wait)
+        return await join_pages(request, "schedule.list", after, limit, search=search)
 
     async def info(self, name: str, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the details of a schedule. Raises Rejected("unknown_schedule")."""

@@ -9,8 +9,10 @@ docs/guides/access.md describes grants and roles. Times are in milliseconds sinc
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Final, Unpack
 
+from cluster.client.paging import join_pages
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from cluster.errors import Malformed
 
@@ -49,14 +51,20 @@ class Tokens:
         args += [quota_bytes] if quota_bytes else []  # older nodes accept no such argument
         return dict(await self._requesting.request("token.create", args, **wait))
 
-    async def list(self, **wait: Unpack[TimeoutOptions]) -> Rows:
-        """Return all tokens in name order. Expired and revoked ones are listed for a month."""
-        found: Rows = []
-        while page := await self._requesting.request(
-            "token.list", [found[-1]["name"] if found else ""], **wait
-        ):
-            found += page
-        return found
+    async def list(
+        self,
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        search: str | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Rows:
+        """Return the tokens in name order. Expired and revoked ones are listed for a month.
+
+        `after` and `limit` select a page, and `search` is text in the name, a grant or a role.
+        """
+        request = partial(self._requesting.request, **wait)
+        return await join_pages(request, "token.list", after, limit, search=search)
 
     async def info(self, name: str, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the details of a token. Raises Rejected("unknown_token")."""

@@ -10,8 +10,10 @@ docs/guides/webhooks.md describes them.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Unpack
 
+from cluster.client.paging import join_pages
 from cluster.client.requesting import Requesting, TimeoutOptions, in_ms
 from cluster.client.subscription import Start
 
@@ -33,6 +35,7 @@ class Webhooks:
         settings: Settings | None = None,
         *,
         name: str | None = None,
+        owner: str | None = None,
         secret: str | None = None,
         signature: str | None = None,
         verify: bool | None = None,
@@ -42,16 +45,30 @@ class Webhooks:
 
         `signature` is "v1" for an HMAC with a shared secret, or "v2a" for a key pair. With
         `verify`, no events are sent until the receiver proves that it has the secret.
+
+        `owner` is the tenant that it belongs to, by default that of the client's token.
         """
         definition = {**(settings or {}), "url": url, "pattern": events}
-        if secret is not None:
-            definition["secret"] = secret
+        named = {"secret": secret, "owner": owner}
+        definition |= {key: text for key, text in named.items() if text is not None}
         options = {"name": name, "signature": signature, "verify": verify}
         return dict(await self._requesting.request("webhook.create", [definition, options], **wait))
 
-    async def list(self, **wait: Unpack[TimeoutOptions]) -> Rows:
-        """Return all webhooks in ID order. Those in configuration files are listed as handlers."""
-        return list(await self._requesting.request("webhook.list", [], **wait))
+    async def list(
+        self,
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        search: str | None = None,
+        owner: str | None = None,
+        **wait: Unpack[TimeoutOptions],
+    ) -> Rows:
+        """Return the webhooks in ID order. Those in configuration files are listed as handlers.
+
+        `after` and `limit` select a page, and `search` is text in the ID, URL, pattern or owner.
+        """
+        request = partial(self._requesting.request, **wait)
+        return await join_pages(request, "webhook.list", after, limit, search=search, owner=owner)
 
     async def info(self, webhook: str, **wait: Unpack[TimeoutOptions]) -> Details:
         """Return the details of a webhook. Raises Rejected("unknown_webhook")."""
@@ -64,11 +81,15 @@ class Webhooks:
         *,
         url: str | None = None,
         events: str | None = None,
+        owner: str | None = None,
         verify: bool | None = None,
         **wait: Unpack[TimeoutOptions],
     ) -> Details:
-        """Change the given settings. A setting of None is reset to its default."""
-        named = {"url": url, "pattern": events}
+        """Change the given settings. A setting of None is reset to its default.
+
+        `owner` can be given only to a webhook that has none.
+        """
+        named = {"url": url, "pattern": events, "owner": owner}
         changes = {**(settings or {}), **{key: text for key, text in named.items() if text}}
         args = [webhook, changes, {"verify": verify}]
         return dict(await self._requesting.request("webhook.update", args, **wait))

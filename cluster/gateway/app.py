@@ -14,10 +14,11 @@ from starlette.routing import WebSocketRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
+from cluster.client.paging import join_pages
 from cluster.errors import TremulaError
 from cluster.gateway import openapi, pages, problems, reference
 from cluster.gateway.arguments import arguments_of
-from cluster.gateway.call import PREFIX, STREAM_PATH, Call, json_response
+from cluster.gateway.call import PREFIX, STREAM_PATH, Call, decode_body, json_response
 from cluster.gateway.checking import RouteValidator
 from cluster.gateway.headers import header
 from cluster.gateway.lifespan import hosting_clients
@@ -28,6 +29,8 @@ from cluster.gateway.service import Service
 from cluster.gateway.sockets import Socket
 from cluster.gateway.webhooks.incoming import Receiver
 from pubsub.topics import did_you_mean
+
+_ROW_BYTES = 256  # an estimate, by which a long list is encoded in a thread
 
 
 def make_app(service: Service, nodes: Nodes) -> Middleware:
@@ -131,6 +134,10 @@ async def _respond(route: Route, validator: RouteValidator, call: Call) -> Respo
         return await route.handler(call)
     texts = {**call.query, **call.path}
     arguments = await call.decode(arguments_of, route.handler, call.fields, texts)
+    if route.request.paged_by:
+        given = dict(zip(route.request.argument_names, arguments, strict=False))
+        rows = await join_pages(call.client.request, route.handler, **given)
+        return await decode_body(call.service, len(rows) * _ROW_BYTES, json_response, rows)
     result = await call.client.request(route.handler, arguments, timeout_ms=route.timeout_ms)
     if route.row_type is not None:
         result = [dict(zip(route.row_type._fields, row, strict=False)) for row in result]

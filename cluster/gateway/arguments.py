@@ -42,7 +42,7 @@ def json_fields(name: str) -> dict[str, Argument]:
             fields[each.name] = each._replace(type=schemas.LeaseId)
         elif each.name == "key" and name.startswith("publish"):  # most events have none
             fields[each.name] = each._replace(is_optional=True)
-    if row.has_level:
+    if row.ends_with_level:
         fields["level"] = Argument("level", Level, True)
     return fields
 
@@ -56,7 +56,7 @@ def arguments_of(
     required = (each.name for each in known.values() if not each.is_optional)
     check_names({**fields, **texts}, known, required)
     values = [_argument(each, fields, texts) for each in row.arguments]
-    if row.has_level:
+    if row.ends_with_level:
         return [*values, texts.get("level", fields.get("level", LINEARIZABLE))]
     while values and values[-1] is None:
         values.pop()

@@ -117,6 +117,8 @@ def _route(route: Route) -> str:
     needs = f"<code>{escape(grant_of(route))}</code>"
     if route.request.also:
         needs += ", and grants for the state it refers to"
+    if route.request.for_owner:
+        needs += f"; or <code>{reference.owner_grant_of(route.request)}</code>"
     details = [("response", _result(route)), ("permission", needs)]
     if own:
         details.append(("errors", "; ".join(f"{status}: {_meaning(status)}" for status in own)))

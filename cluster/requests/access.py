@@ -15,6 +15,7 @@ from cluster.requests.row import (
     PAGE,
     QUERY,
     READ,
+    SEARCH,
     Request,
 )
 
@@ -26,8 +27,11 @@ if TYPE_CHECKING:
         Count,
         Done,
         IsNew,
+        Level,
+        Limit,
         Pattern,
         Revision,
+        Search,
         Time,
     )
 
@@ -72,9 +76,14 @@ def token_revoke(name: str) -> Changed:
     """Revoke a token."""
 
 
-@Request("token.list", PAGE, "cluster.server.listings:tokens", "admin", BOUNDED)
-def token_list(after: AfterName | None = None) -> list[t.Token]:
-    """List the tokens."""
+@Request("token.list", SEARCH, "cluster.server.listings:tokens", "admin", BOUNDED, paged_by="name")
+def token_list(
+    after: AfterName | None = None,
+    level: Level | None = None,
+    limit: Limit | None = None,
+    search: Search | None = None,
+) -> list[t.Token]:
+    """List the tokens. `search` also matches their grants and roles."""
 
 
 @Request("token.show", READ, "cluster.server.listings:token", "admin", BOUNDED)

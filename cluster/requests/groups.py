@@ -30,7 +30,9 @@ if TYPE_CHECKING:
         Done,
         Effects,
         Headers,
+        Level,
         Limit,
+        Search,
         Start,
     )
 
@@ -272,8 +274,20 @@ def group_describe(group: str) -> t.GroupDetails:
     """Describe a consumer group."""
 
 
-@Request("group.list", SEARCH, "cluster.server.consumption:list_groups", "observe", BOUNDED)
-def group_list(after: AfterName | None = None, limit: Limit | None = None) -> list[t.Group]:
+@Request(
+    "group.list",
+    SEARCH,
+    "cluster.server.consumption:list_groups",
+    "observe",
+    BOUNDED,
+    paged_by="name",
+)
+def group_list(
+    after: AfterName | None = None,
+    limit: Limit | None = None,
+    level: Level | None = None,
+    search: Search | None = None,
+) -> list[t.Group]:
     """List the consumer groups."""
 
 
@@ -284,6 +298,7 @@ def group_list(after: AfterName | None = None, limit: Limit | None = None) -> li
     "group.read()",
     BOUNDED,
     redact="[letter]",
+    for_owner="letters",
 )
 def dlq_list(
     group: str, after: AfterId | None = None, limit: Limit | None = None
@@ -299,6 +314,7 @@ def dlq_list(
     BOUNDED,
     also="letter",
     redact="letter",
+    for_owner="letter",
 )
 def dlq_show(group: str, revision: Count) -> t.DeadLetterRecord:
     """Describe a dead letter."""

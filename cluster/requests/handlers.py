@@ -18,10 +18,12 @@ from cluster.requests.row import (
 if TYPE_CHECKING:
     from cluster.requests.types import handlers as t
     from cluster.requests.types.base import (
+        AfterName,
         Changed,
         Count,
         Done,
         Limit,
+        Search,
         Start,
     )
 
@@ -64,7 +66,14 @@ def hook_enable(handler: str, start: Start | None = None) -> Changed:
     """Enable a disabled handler, by default at its current position."""
 
 
-@Request("hook.disable", MUTATION, "hooks.replicated.switches:disable", "handlers", BOUNDED)
+@Request(
+    "hook.disable",
+    MUTATION,
+    "hooks.replicated.switches:disable",
+    "handlers",
+    BOUNDED,
+    for_owner="own",
+)
 def hook_disable(handler: str, reason: str | None = None) -> Changed:
     """Disable a handler on all nodes. Its events wait."""
 
@@ -102,9 +111,16 @@ def hook_trigger(
     "observe",
     BOUNDED,
     redact="[handler]",
+    paged_by="handler",
 )
-def hooks_list(omit_quiet: bool | None = None) -> list[t.Handler]:
-    """List the handlers. `omit_quiet` omits the on-demand webhooks without dead letters."""
+def hooks_list(
+    omit_quiet: bool | None = None,
+    after: AfterName | None = None,
+    limit: Limit | None = None,
+    search: Search | None = None,
+) -> list[t.Handler]:
+    """List the handlers; without `limit`, all of them. `omit_quiet` omits the on-demand webhooks,
+    except the first 100 that have dead letters."""
 
 
 @Request(

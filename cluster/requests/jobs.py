@@ -25,7 +25,9 @@ if TYPE_CHECKING:
         Count,
         Done,
         Headers,
+        Level,
         Limit,
+        Search,
     )
 
 
@@ -209,6 +211,11 @@ def queue_show(queue: str) -> t.Queue:
     """Describe a queue."""
 
 
-@Request("queue.list", PAGE, "cluster.server.listings:queues", "observe", BOUNDED)
-def queue_list(after: AfterName | None = None) -> list[t.Queue]:
+@Request("queue.list", PAGE, "cluster.server.listings:queues", "observe", BOUNDED, paged_by="queue")
+def queue_list(
+    after: AfterName | None = None,
+    level: Level | None = None,
+    limit: Limit | None = None,
+    search: Search | None = None,
+) -> list[t.Queue]:
     """List the queues."""

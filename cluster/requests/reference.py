@@ -84,8 +84,14 @@ def grant_of(permission: str) -> str:
     return f"{action}:{scope.upper()}" if scope else action
 
 
+def owner_grant_of(row: Request) -> str:
+    """Return the grant with which an owner may send a request."""
+    return f"webhooks.{'manage' if row.changes_state else 'read'}:OWNER"
+
+
 def _arguments(row: Request) -> tuple[Argument, ...]:
-    return (*row.arguments, Argument("level", Level, True)) if row.has_level else row.arguments
+    level = Argument("level", Level, True)
+    return (*row.arguments, level) if row.ends_with_level else row.arguments
 
 
 def _request(row: Request, schemas: dict[Any, Schema]) -> Iterator[str]:
@@ -101,6 +107,8 @@ def _request(row: Request, schemas: dict[Any, Schema]) -> Iterator[str]:
         f"- Result: {type_name(result, _LINK)}. {description_of(result)}".rstrip(),
         f"- Permission: {grant}{', and grants for the state it refers to' if row.also else ''}.",
     ]
+    if row.for_owner:
+        lines.append(f"- For the webhooks of one owner: `{owner_grant_of(row)}`.")
     if row.is_operation:
         effect = " It may be an effect." if row.effect else ""
         lines.append(f"- Log operation since entry version {row.since}.{effect}")

@@ -95,6 +95,8 @@ class _Columns(NamedTuple):
     is_idempotent: bool = False  # a mutation that clients send and retry without a session
     in_txn: bool = False  # a read that a transaction may contain
     also: str = ""  # further grants that depend on the state (cluster/access/permissions.py)
+    for_owner: str = ""  # how a webhook's owner may send it (cluster/access/owner_permissions.py)
+    paged_by: str = ""  # the field of a list's rows that is the `after` of the next page
     redact: str = ""  # how its result, or [each row], is redacted (cluster/access/redaction.py)
     is_local: bool = False  # a task on this node alone, which needs no leader
     gets_authorizer: bool = False  # an action that gets the caller's Authorizer, not its principal
@@ -126,6 +128,11 @@ class Request(_Columns):
             Argument(name, self._hints[name], each.default is None, each.kind != each.KEYWORD_ONLY)
             for name, each in signature(self._declaration).parameters.items()
         )
+
+    @cached_property
+    def argument_names(self) -> tuple[str, ...]:
+        """The names of `arguments`, without the cost of importing their types."""
+        return tuple(signature(self._declaration).parameters)
 
     @cached_property
     def logged_arguments(self) -> tuple[Argument, ...]:
@@ -174,5 +181,19 @@ class Request(_Columns):
 
     @property
     def has_level(self) -> bool:
-        """Whether a consistency level may follow its arguments."""
+        """Whether it takes a consistency level."""
         return self.kind in (Kind.READ, Kind.PAGE, Kind.SEARCH)
+
+    @cached_property
+    def level_position(self) -> int:
+        """The position of the level: after the arguments, unless the row declares `level`.
+
+        A row does so when it gains arguments, because released clients send the level there.
+        """
+        names = self.argument_names
+        return names.index("level") if "level" in names else len(names)
+
+    @property
+    def ends_with_level(self) -> bool:
+        """Whether a consistency level may follow its arguments."""
+        return self.has_level and self.level_position == len(self.arguments)

@@ -27,7 +27,9 @@ if TYPE_CHECKING:
         Done,
         Effects,
         IsNew,
+        Level,
         Limit,
+        Search,
         Time,
     )
 
@@ -104,8 +106,14 @@ def schedule_run(name: str, from_ms: Count | None = None, to_ms: Count | None = 
     "schedules()",
     BOUNDED,
     redact="schedules",
+    paged_by="name",
 )
-def schedule_list(after: AfterName | None = None, limit: Limit | None = None) -> list[t.Schedule]:
+def schedule_list(
+    after: AfterName | None = None,
+    limit: Limit | None = None,
+    level: Level | None = None,
+    search: Search | None = None,
+) -> list[t.Schedule]:
     """List the schedules."""
 
 

@@ -20,14 +20,24 @@ from cluster.requests.row import (
 if TYPE_CHECKING:
     from cluster.requests.types import webhooks as t
     from cluster.requests.types.base import (
+        AfterName,
         Count,
         Done,
+        Level,
         Limit,
         Start,
     )
 
 
-@Request("webhook.create", ACTION, "cluster.webhooks.admin:create", "webhook.create()", GROWS)
+@Request(
+    "webhook.create",
+    ACTION,
+    "cluster.webhooks.admin:create",
+    "webhook.create()",
+    GROWS,
+    for_owner="create",
+    gets_authorizer=True,
+)
 def webhook_create(
     definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
 ) -> t.CreatedWebhook:
@@ -35,7 +45,14 @@ def webhook_create(
 
 
 @Request(
-    "webhook.update", ACTION, "cluster.webhooks.admin:update", "webhook()", GROWS, redact="webhook"
+    "webhook.update",
+    ACTION,
+    "cluster.webhooks.admin:update",
+    "webhook()",
+    GROWS,
+    redact="webhook",
+    for_owner="change",
+    gets_authorizer=True,
 )
 def webhook_update(
     webhook: str, definition: t.WebhookDefinition, options: t.WebhookOptions | None = None
@@ -50,6 +67,7 @@ def webhook_update(
     "webhook()",
     BOUNDED,
     redact="webhook",
+    for_owner="change",
 )
 def webhook_rotate(
     webhook: str, overlap_ms: Count | None = None, secret: str | None = None
@@ -65,6 +83,7 @@ def webhook_rotate(
     BOUNDED,
     also="start",
     redact="webhook",
+    for_owner="send",
 )
 def webhook_enable(webhook: str, start: Start | None = None) -> t.Webhook:
     """Enable a webhook, by default at its current position."""
@@ -79,26 +98,53 @@ def webhook_enable(webhook: str, start: Start | None = None) -> t.Webhook:
     since=9,
     revocable=True,
     also="handler contents",
+    for_owner="own",
 )
 def webhook_delete(webhook: str) -> Done:
     """Delete a webhook and its secrets."""
 
 
 @Request(
-    "webhook.list", SEARCH, "cluster.webhooks.queries:list_", "observe", BOUNDED, redact="[webhook]"
+    "webhook.list",
+    SEARCH,
+    "cluster.webhooks.queries:list_",
+    "observe",
+    BOUNDED,
+    redact="[webhook]",
+    for_owner="list",
+    paged_by="webhook",
 )
-def webhook_list() -> list[t.Webhook]:
-    """List the webhooks."""
+def webhook_list(
+    level: Level | None = None,
+    after: AfterName | None = None,
+    limit: Limit | None = None,
+    search: t.Search | None = None,
+    owner: t.Owners | None = None,
+) -> list[t.Webhook]:
+    """List the webhooks by id; without `limit`, all of them."""
 
 
 @Request(
-    "webhook.show", READ, "cluster.webhooks.queries:show", "observe", BOUNDED, redact="webhook"
+    "webhook.show",
+    READ,
+    "cluster.webhooks.queries:show",
+    "observe",
+    BOUNDED,
+    redact="webhook",
+    for_owner="own",
 )
 def webhook_show(webhook: str) -> t.Webhook:
     """Describe a webhook."""
 
 
-@Request("webhook.test", ACTION, "cluster.webhooks.admin:test", "webhook.test()", BOUNDED)
+@Request(
+    "webhook.test",
+    ACTION,
+    "cluster.webhooks.admin:test",
+    "webhook.test()",
+    BOUNDED,
+    for_owner="test",
+)
 def webhook_test(webhook: str, event: t.SampleEvent | None = None) -> t.TestDelivery:
     """Send a synthetic event to the receiver."""
 
@@ -110,6 +156,7 @@ def webhook_test(webhook: str, event: t.SampleEvent | None = None) -> t.TestDeli
     "observe",
     BOUNDED,
     redact="[delivery]",
+    for_owner="own",
 )
 def webhook_deliveries(
     webhook: str, before: Count | None = None, limit: Limit | None = None
@@ -117,7 +164,14 @@ def webhook_deliveries(
     """List the recent delivery attempts, newest first."""
 
 
-@Request("webhook.answer", PAGE, "cluster.webhooks.queries:answer", "webhook.answer()", BOUNDED)
+@Request(
+    "webhook.answer",
+    PAGE,
+    "cluster.webhooks.queries:answer",
+    "webhook.answer()",
+    BOUNDED,
+    for_owner="own",
+)
 def webhook_answer(webhook: str, number: Count) -> bytes:
     """Return the start of the receiver's response to a delivery."""
 
@@ -129,6 +183,7 @@ def webhook_answer(webhook: str, number: Count) -> bytes:
     "handlers",
     GROWS,
     also="handler contents",
+    for_owner="send",
 )
 def webhook_resend(webhook: str, revision: Count) -> t.Resent:
     """Send one event again."""
@@ -141,6 +196,7 @@ def webhook_resend(webhook: str, revision: Count) -> t.Resent:
     "handlers",
     GROWS,
     also="handler contents",
+    for_owner="send",
 )
 def webhook_recover(webhook: str, since_ms: Count) -> t.Recovered:
     """Send all events again that became dead letters since a given time."""
@@ -163,8 +219,9 @@ def webhook_add(
     definition: t.WebhookDefinition,
     contents: t.Contents,
     is_verified: bool | None = None,
+    is_by_owner: bool | None = None,
 ) -> int:
-    """Store a new webhook."""
+    """Store a new webhook. The limits for owners apply if `is_by_owner`."""
 
 
 @Request(

@@ -19,7 +19,7 @@ import msgpack
 from cluster.access import lease_permissions, revocations, secrets, tickets
 from cluster.access import state as access_state
 from cluster.access.grants import ADMIN, Grant, Need, first_missing, union
-from cluster.access.permissions import needs_of
+from cluster.access.permissions import needs_as_owner, needs_of
 from cluster.errors import Forbidden, Unauthorized
 from cluster.requests import REQUESTS
 from cluster.security.tls import Subject
@@ -258,7 +258,10 @@ class Admission:
                         needs, rights.principal, grants, connection, is_current
                     ),
                 )
-        return first_missing(grants, needs)
+        missing = first_missing(grants, needs)
+        if missing and row.for_owner and (own := needs_as_owner(row, args, grants, connection)):
+            return first_missing(grants, own)
+        return missing
 
     def clients_with_changed_rights(self, connections: Iterable[C]) -> list[C]:
         """Return the authenticated clients whose rights have changed since the last call."""

@@ -10,7 +10,8 @@ from cluster.access.fingerprints import FINGERPRINTS_SINCE
 from cluster.access.grants import concealed, first_missing
 from cluster.access.lease_permissions import is_limited_to_own
 from cluster.access.redaction import redact, restricted
-from cluster.errors import Forbidden, TremulaError
+from cluster.errors import Forbidden, Stopping, TremulaError
+from cluster.protocol import EncodedList
 from cluster.requests import CHECKED_ON_CURRENT_STATE, REQUESTS, Kind, Request
 from cluster.server.admission import Admission, Credentials, Rights
 from cluster.server.arguments import is_linearizable
@@ -88,7 +89,10 @@ class Authorizer:
 
     def redacted(self, row: Request, args: list[Any], result: object) -> object:
         """Return a result without the data that the caller may not read."""
-        if self.current_rights() is not self.admitted:
+        has_changed = self.current_rights() is not self.admitted
+        if type(result) is EncodedList:  # it was redacted already, so the client has to try again
+            return Stopping() if has_changed and row.redact else result
+        if has_changed:
             grants = () if self._rights is None else restricted(self._rights.grants)
         else:
             grants = self.restricted_grants
@@ -126,5 +130,5 @@ def _is_local(name: str, args: list[Any]) -> bool:
     """Check whether a request is served from this node's state alone, even without a leader."""
     row = REQUESTS[name]
     if row.kind in (Kind.READ, Kind.PAGE, Kind.SEARCH):
-        return not is_linearizable(args, len(row.arguments))
+        return not is_linearizable(args, row.level_position)
     return row.is_local or row.kind is Kind.NODE_INFO

@@ -27,6 +27,7 @@ from cluster.server.series import Series
 from pubsub.rejection import Rejection
 
 LARGE_MESSAGE_BYTES: Final = 4_096
+ROWS_PER_STEP: Final = 100  # of a long list: a few milliseconds
 
 pack = msgpack.Packer(autoreset=True).pack
 
@@ -136,6 +137,22 @@ class Caller:
             responses.append(pack((request_id, ERROR, fault.to_wire())))
         if self._capacity is not None:
             self._signal_capacity()
+
+    async def encode_in_steps(self, request_id: int, result: object) -> object:
+        """Redact and encode a long list for `respond`, and let other tasks run meanwhile."""
+        if type(result) is not list or len(result) <= ROWS_PER_STEP or request_id not in self._held:
+            return result
+        name, args, _ = self._held[request_id]
+        row, encoded = REQUESTS[name], EncodedList()
+        if row.redact and not row.redact.startswith("["):
+            return result  # it cannot be redacted row by row
+        for first in range(0, len(result), ROWS_PER_STEP):
+            rows = self.authorizer.redacted(row, args, result[first : first + ROWS_PER_STEP])
+            if not isinstance(rows, list):
+                return rows
+            encoded += map(pack, rows)
+            await trio.lowlevel.checkpoint()
+        return encoded
 
     def respond_to_mutation(self, request_id: int, size: int, name: str, result: object) -> None:
         """Respond, and stop counting the `size` bytes of the operation as pending."""

@@ -170,7 +170,8 @@ class Connection:
         return []
 
     def _resolve_name(self, name: str, args: list[Any]) -> bool:
-        return resolve_name(self._node.machine.connection, name, args)
+        grants = self._caller.authorizer.admitted.grants
+        return resolve_name(self._node.machine.connection, name, args, grants)
 
     def _dispatch(self, request_id: int, name: str, args: list[Any], meta: Meta) -> None:
         if (read := self._dispatcher.start(self._caller, request_id, name, args, meta)) is not None:

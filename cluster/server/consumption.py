@@ -112,11 +112,15 @@ def describe_group(
 
 
 def list_groups(
-    context: ReadContext, after: str | None, limit: int | None, connection: apsw.Connection
+    context: ReadContext,
+    after: str | None,
+    limit: int | None,
+    search: str | None,
+    connection: apsw.Connection,
 ) -> object:
     """`group.list`: a page of the groups, by name. Reading and encoding a thousand groups takes
     longer than a heartbeat, so both happen in a thread."""
-    names = groups.names(connection, after or "", page_size(limit))
+    names = groups.names(connection, after or "", page_size(limit), search or "")
     described = [groups.describe(connection, name) for name in names]
     return EncodedList(map(encode, with_lag(connection, context.node.open_index, described)))
 

@@ -94,8 +94,9 @@ class Dispatcher:
 
     def _start_read(self, call: _Call) -> Read | None:
         row = call.row
-        read = Read(call.id, partial(function_of(row), self._context, *call.checked()), row)
-        if is_linearizable(call.args, len(row.arguments)):
+        args = [each for at, each in enumerate(call.checked()) if at != row.level_position]
+        read = Read(call.id, partial(function_of(row), self._context, *args), row)
+        if is_linearizable(call.args, row.level_position):
             self._callers.counters.add("reads_linearizable")
             return read
         self._callers.counters.add("reads_local")
@@ -126,10 +127,11 @@ class Dispatcher:
 
     async def _serve_in_task(self, call: _Call, args: list[Any]) -> None:
         try:
-            if call.row.also and call.row.kind is Kind.ACTION:
+            if (call.row.also or call.row.for_owner) and call.row.kind is Kind.ACTION:
                 # Authorize in the turn of the event loop in which the function reads the state.
                 call.caller.authorizer.check(call.row.name, call.args)
             result = await function_of(call.row)(self._node, *args)
+            result = await call.caller.encode_in_steps(call.id, result)
         except Exception as error:
             result = self._callers.contain_fault(call.row.name, error)
         call.caller.respond(call.id, result)

@@ -73,9 +73,13 @@ def replay(context: ReadContext, replay_id: int) -> object:
     return [each for each in replays.listing(context.machine.connection) if each["id"] == replay_id]
 
 
-def queues(context: ReadContext, after: str | None) -> object:
+def queues(
+    context: ReadContext, after: str | None, limit: int | None, search: str | None
+) -> object:
     """`queue.list` -> maps, by name."""
-    return job_queues.listing(context.machine.connection, after or "")
+    return job_queues.listing(
+        context.machine.connection, after or "", page_size(limit), search or ""
+    )
 
 
 def queue(context: ReadContext, name: str) -> object:
@@ -123,9 +127,13 @@ def job_ids(
     return found
 
 
-def schedules_(context: ReadContext, after: str | None, limit: int | None) -> list[dict[str, Any]]:
+def schedules_(
+    context: ReadContext, after: str | None, limit: int | None, search: str | None
+) -> list[dict[str, Any]]:
     """`schedule.list` -> maps, by name."""
-    found = schedule_state.page(context.machine.connection, after or "", page_size(limit))
+    found = schedule_state.page(
+        context.machine.connection, after or "", page_size(limit), search or ""
+    )
     return [schedule._asdict() for schedule in found]
 
 
@@ -148,10 +156,16 @@ def capture_rules(context: ReadContext) -> list[dict[str, Any]]:
     return [rule._asdict() for rule in capture.listing(context.machine.connection)]
 
 
-def tokens(context: ReadContext, after: str | None) -> object:
+def tokens(
+    context: ReadContext,
+    after: str | None,
+    limit: int | None,
+    search: str | None,
+    connection: apsw.Connection,
+) -> object:
     """`token.list` -> maps, by name; never a secret, or the hash of one."""
-    found = access_state.page(context.machine.connection, after or "")
-    return [_with_quota(context, each) for each in found]
+    found = access_state.page(connection, after or "", page_size(limit), search or "")
+    return [_with_quota(context, connection, each) for each in found]
 
 
 def token(context: ReadContext, name: str) -> object:
@@ -159,12 +173,14 @@ def token(context: ReadContext, name: str) -> object:
     found = access_state.show(context.machine.connection, name)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
-    return _with_quota(context, found)
+    return _with_quota(context, context.machine.connection, found)
 
 
-def _with_quota(context: ReadContext, found: dict[str, Any]) -> dict[str, Any]:
+def _with_quota(
+    context: ReadContext, connection: apsw.Connection, found: dict[str, Any]
+) -> dict[str, Any]:
     now_ms = max(context.machine.wall_ms, context.node.wall_ms())  # an idle cluster's clock stands
-    return quota_table.with_quota(context.machine.connection, found, now_ms)
+    return quota_table.with_quota(connection, found, now_ms)
 
 
 def roles(context: ReadContext) -> list[dict[str, Any]]:

@@ -145,6 +145,7 @@ class ReadScheduler:
         """Run a read whose cost grows with the store in a thread, on the current state."""
         try:
             result = await read_in_thread(self._node, read.run)
+            result = await caller.encode_in_steps(read.request_id, result)
         except Exception as error:
             result = self._contain_fault(read.row.name, error)
         caller.respond(read.request_id, result)

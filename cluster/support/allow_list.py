@@ -21,7 +21,7 @@ _TEXT_KEYS: Final = frozenset(
     (
         "after", "allow_env", "cors_origins", "env", "handler_id", "hosts", "modules", "name",
         "open_networks", "publish_topics", "queue", "queues", "start", "topic", "topics",
-        "trusted_proxies", "type",
+        "owner_networks", "trusted_proxies", "type",
     )
 )  # fmt: skip
 """Configuration keys whose text is a name. Paths and choices are recognized by their `Key`."""

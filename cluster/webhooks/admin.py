@@ -7,7 +7,7 @@ once, to the client that created it.
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -16,8 +16,10 @@ from urllib.parse import urlsplit
 
 import trio
 
+from cluster.access.grants import Need, first_missing
 from cluster.errors import DefiniteError, Malformed, Rejected, partly_applied_if
 from cluster.node.hooks.requests import require_hook_service
+from cluster.webhooks import owner_settings
 from cluster.webhooks import queries as webhook_queries
 from hooks.conditions import condition
 from hooks.configuration.definition import HandlerDefinition, HandlerType, group_name
@@ -32,7 +34,7 @@ from hooks.execution.attempt import Failed, Outcome
 from hooks.limits import WEBHOOK_SECRETS_MAX
 from hooks.replicated import handler_groups
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
-from hooks.webhooks import signing, templating
+from hooks.webhooks import owners, signing, templating
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.address_guard import destination_problem, networks
 from hooks.webhooks.state import StoredWebhook
@@ -45,13 +47,14 @@ from pubsub.rejection import Rejection
 
 if TYPE_CHECKING:
     from cluster.node.node import Node
+    from cluster.server.authorizer import Authorizer
 
 OVERLAP_MS: Final = 86_400_000
 """By default, how long the old secret still signs after a rotation."""
 SECRET: Final = "secret_file"  # its key in the contents
 BODY: Final = "body_file"
 PREFIXES: Final = {"v1": signing.SHARED, "v2a": signing.PRIVATE}
-DISABLE_ON_GONE_SINCE: Final = 10  # entry version
+_KEYS_SINCE: Final = {"disable_on_gone": 10, owners.KEY: owners.SINCE}  # entry versions
 _OPTIONS: Final = ("name", "signature", "verify")
 _EVENT: Final = ("topic", "key", "payload")  # the fields of a test event
 _RECOVERED_MAX: Final = 200  # dead letters per redrive, which is then never `too_costly`
@@ -61,26 +64,29 @@ _RESOLVE_S: Final = 2.0
 
 
 async def create(
-    node: Node, principal: str, definition: dict[str, Any], options: dict[str, Any] | None
+    node: Node, caller: Authorizer, definition: dict[str, Any], options: dict[str, Any] | None
 ) -> dict[str, Any]:
     """`webhook.create [definition, options]` -> the map of `webhook.show` with the secret."""
-    options = _check_options(options)
+    options, principal = _check_options(options), caller.admitted.principal
     name, signature = options.get("name"), options.get("signature", "v1")
     if not isinstance(signature, str) or signature not in PREFIXES:
         raise Malformed(f"signature: one of {', '.join(PREFIXES)}")
     name = f"{node.random.getrandbits(_ID_BITS):015x}" if name is None else str(name)
-    webhook_id = WEBHOOK_PREFIX + name.removeprefix(WEBHOOK_PREFIX)
+    name = name.removeprefix(WEBHOOK_PREFIX)
     given, contents = _split_definition({**definition})
+    owner = given.get(owners.KEY)
+    webhook_id = WEBHOOK_PREFIX + (name if owner is None else owners.qualified(owner, name))
     contents.setdefault(SECRET, [[_generate_secret(node, PREFIXES[signature]), None]])
     is_verified = False if options.get("verify") else None
     new = StoredWebhook(webhook_id, 1, given, contents, is_verified, 0, None)
-    await _define(node, principal, "webhook.add", new)
+    is_by_owner = _check_owner_settings(node, caller, {}, new)
+    await _define(node, principal, "webhook.add", new, *([True] if is_by_owner else []))
     return {**await _verify_receiver(node, principal, new), **await _reveal_secret(node, contents)}
 
 
 async def update(
     node: Node,
-    principal: str,
+    caller: Authorizer,
     webhook: str,
     definition: dict[str, Any],
     options: dict[str, Any] | None,
@@ -106,6 +112,8 @@ async def update(
         contents=_merged(known.contents, contents),
         is_verified=is_verified,
     )
+    _check_owner_settings(node, caller, known.definition, new)
+    principal = caller.admitted.principal
     group = load_group(node.machine.connection, group_name(webhook))
     if group is not None and group.partitions != _handler(node, new).policy()["partitions"]:
         detail = "order_by and partitions hold for the life of a webhook: create another one"
@@ -248,8 +256,22 @@ def _check_options(options: dict[str, Any] | None) -> dict[str, Any]:
     return given
 
 
+def _check_owner_settings(
+    node: Node, caller: Authorizer, old: Mapping[str, Any], new: StoredWebhook
+) -> bool:
+    """Apply the restrictions for owners, unless the caller is an operator. Return whether so."""
+    grants = caller.admitted.grants
+    if grants is None or first_missing(grants, [Need("handlers")]) is None:
+        return False
+    owner_settings.check_keys(old, new.definition)
+    owner_settings.check_limits(old, new.definition, _handler(node, new))
+    return True
+
+
 def _split_definition(given: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Split a request's definition into normalized handler keys and secret contents."""
+    if given.get(owners.KEY) is not None and (problem := owners.problem(given[owners.KEY])):
+        raise Malformed(f"owner: {problem}")
     contents: dict[str, Any] = {}
     for key, file in content_keys().items():
         if key not in given:
@@ -324,7 +346,9 @@ def _handler(node: Node, webhook: StoredWebhook) -> HandlerDefinition:
     return handler
 
 
-async def _define(node: Node, principal: str, operation: str, webhook: StoredWebhook) -> None:
+async def _define(
+    node: Node, principal: str, operation: str, webhook: StoredWebhook, *more: object
+) -> None:
     if problem := webhook_state.id_problem(webhook.id):
         raise Malformed(problem)
     handler = _handler(node, webhook)
@@ -333,10 +357,11 @@ async def _define(node: Node, principal: str, operation: str, webhook: StoredWeb
         if known is None or known.definition.get("filter") != handler.filter:
             raise Malformed(f"filter: {problem}")
     definition, contents = _merged(webhook.definition, {}), _merged(webhook.contents, {})
-    if "disable_on_gone" in definition and node.machine.entry_version < DISABLE_ON_GONE_SINCE:
-        raise Malformed("disable_on_gone: older nodes cannot run it; upgrade all nodes first")
+    for key, since in _KEYS_SINCE.items():
+        if key in definition and node.machine.entry_version < since:
+            raise Malformed(f"{key}: older nodes cannot run it; upgrade all nodes first")
     arguments = [webhook.id, node.name, handler.policy(), definition, contents]
-    await node.client.submit_as(principal, operation, [*arguments, webhook.is_verified])
+    await node.client.submit_as(principal, operation, [*arguments, webhook.is_verified, *more])
 
 
 async def _verify_receiver(node: Node, principal: str, committed: StoredWebhook) -> dict[str, Any]:
@@ -352,13 +377,20 @@ async def _verify_receiver(node: Node, principal: str, committed: StoredWebhook)
         except DefiniteError as error:
             problem = error.message()
         known = webhook_state.find(node.machine.connection, known.id) or known
-    warning = await _blocked_reason(node, known.definition["url"])
+    warning = await _blocked_reason(node, known.definition)
     return {**_details(node, known), "problem": problem, "warning": warning}
 
 
-async def _blocked_reason(node: Node, url: str) -> str | None:
-    """Return why this node's address guard will block a URL, as far as that is known now."""
-    parts, allowed = urlsplit(url), networks(node.hooks.runtime.config.webhooks.open_networks)
+async def _blocked_reason(node: Node, definition: Mapping[str, Any]) -> str | None:
+    """Return why this node's address guard will block a webhook, as far as that is known now."""
+    rules, url = node.hooks.runtime.config.webhooks, definition["url"]
+    if owners.KEY not in definition:
+        return await _url_problem(node, url, rules.open_networks)
+    return await _url_problem(node, url, rules.owner_networks) and owners.BLOCKED
+
+
+async def _url_problem(node: Node, url: str, open_networks: Iterable[str]) -> str | None:
+    parts, allowed = urlsplit(url), networks(open_networks)
     host, has_tls = str(parts.hostname), parts.scheme == "https"
     # The name may be registered later, and each delivery reports its own DNS error.
     with trio.move_on_after(_RESOLVE_S), suppress(OSError, ValueError):

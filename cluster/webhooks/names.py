@@ -2,18 +2,26 @@
 
 The client port replaces the name before it authorizes the request, so the permission check, the
 log and the audit trail see only ids. A handler that has exactly the given name takes precedence.
+
+For an owner, a name is one of its own (`ep_acme--shop`), and its owner is the default of requests
+that take one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 import apsw
 
-from cluster.requests import REQUESTS
+from cluster.access.grants import Grant, Need, first_missing
+from cluster.access.owner_permissions import MANAGE, OWNER_POSITION, owners_of
+from cluster.errors import Malformed
+from cluster.requests import REQUESTS, Request
 from cluster.server.arguments import is_linearizable
 from hooks.replicated import registrations
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
+from hooks.webhooks import owners
 from hooks.webhooks import state as webhook_state
 
 HANDLER_REQUESTS: Final = frozenset(
@@ -22,12 +30,17 @@ HANDLER_REQUESTS: Final = frozenset(
 """The requests that may name a handler or a webhook."""
 
 
-def resolve_name(connection: apsw.Connection, request: str, args: list[Any]) -> bool:
+def resolve_name(
+    connection: apsw.Connection, request: str, args: list[Any], grants: Iterable[Grant] | None
+) -> bool:
     """Replace a webhook's name in `args` with its id.
 
     Return False if the name is unknown and the node must catch up before it may say so.
     """
     row = REQUESTS[request]
+    own = owners_of(grants) if row.for_owner else []
+    if own and grants is not None:
+        _complete_for_owner(connection, row, args, grants, own)
     if not args or not row.arguments:
         return True
     holder: Any = args
@@ -43,5 +56,37 @@ def resolve_name(connection: apsw.Connection, request: str, args: list[Any]) -> 
         holder[key] = WEBHOOK_PREFIX + name
         return True
     if row.has_level:
-        return not is_linearizable(args, len(row.arguments))
+        return not is_linearizable(args, row.level_position)
     return row.is_local or not row.changes_state
+
+
+def _complete_for_owner(
+    connection: apsw.Connection,
+    row: Request,
+    args: list[Any],
+    grants: Iterable[Grant],
+    own: list[str],
+) -> None:
+    """Add the owner to a request. The result does not depend on the webhooks of others."""
+    is_operator = (
+        first_missing(grants, [Need("handlers" if row.changes_state else "observe")]) is None
+    )
+    first = args[0] if args else None
+    if row.for_owner == "list":
+        args += [None] * (OWNER_POSITION + 1 - len(args))
+        if not is_operator and not args[OWNER_POSITION]:
+            args[OWNER_POSITION] = ",".join(own)
+    elif row.for_owner == "create":
+        if not is_operator and isinstance(first, dict) and first.get(owners.KEY) is None:
+            managed = owners_of(grants, MANAGE) or own[:1]
+            if len(managed) > 1:
+                raise Malformed(f"owner: expected one of {', '.join(managed)}")
+            first[owners.KEY] = managed[0]
+    elif isinstance(first, str) and not first.startswith(WEBHOOK_PREFIX):
+        names = [first, *(owners.qualified(owner, first) for owner in own)]
+        ids = [WEBHOOK_PREFIX + name for name in names]
+        existing = (each for each in ids if owners.find(connection, each) in own)
+        if is_operator and any(registrations.find(connection, each) for each in (first, ids[0])):
+            return
+        possible = ids[0] if owners.namespace_of(first) in own else ids[1]
+        args[0] = next(existing, possible)

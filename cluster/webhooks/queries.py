@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any, Final
 
 import apsw
 
 from cluster.errors import Rejected
 from cluster.server.context import ReadContext
+from cluster.server.listings import page_size
 from hooks.configuration.definition import group_name
 from hooks.replicated import registrations
-from hooks.webhooks import abandoned, attempt_log
+from hooks.webhooks import abandoned, attempt_log, owners
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import StoredWebhook
 from pubsub.consumer_groups.group_tables import load_group
@@ -18,12 +20,25 @@ from pubsub.consumer_groups.group_tables import load_group
 DELIVERIES_PAGE_MAX: Final = 100
 
 
-def list_(context: ReadContext, connection: apsw.Connection) -> list[dict[str, Any]]:
-    """Handle `webhook.list`: return the details of each webhook, ordered by id."""
-    now_ms = context.machine.wall_ms
-    return [
-        webhook_details(connection, webhook, now_ms) for webhook in webhook_state.load(connection)
-    ]
+def list_(
+    context: ReadContext,
+    after: str | None,
+    limit: int | None,
+    search: str | None,
+    owner: str | None,
+    connection: apsw.Connection,
+) -> list[dict[str, Any]]:
+    """Handle `webhook.list`: return the details of webhooks, ordered by id."""
+    now_ms, text = context.machine.wall_ms, (search or "").lower()
+    webhooks = webhook_state.load(connection, after or "", owner.split(",") if owner else ())
+    matching = (each for each in webhooks if text in _searched(each))
+    page = islice(matching, page_size(limit) if limit else None)  # released clients do not page
+    return [webhook_details(connection, webhook, now_ms) for webhook in page]
+
+
+def _searched(webhook: StoredWebhook) -> str:
+    fields = (webhook.definition.get(key, "") for key in ("url", "pattern", owners.KEY))
+    return "\n".join((webhook.id, *fields)).lower()
 
 
 def show(context: ReadContext, webhook: str) -> dict[str, Any]:
@@ -65,6 +80,7 @@ def webhook_details(
     last = attempt_log.page(connection, webhook.id, None, 1)
     return {
         "webhook": webhook.id,
+        "owner": webhook.definition.get(owners.KEY),
         "version": webhook.version,
         "url": webhook.definition["url"],
         "events": webhook.definition["pattern"],

@@ -31,6 +31,7 @@ nav:
       - guides/jobs.md
       - guides/schedules.md
       - guides/webhooks.md
+      - guides/webhook-owners.md
       - guides/leases.md
       - guides/locks.md
       - guides/client.md

@@ -89,6 +89,11 @@ class WebhookRules:
         (),
         'Networks that webhooks may reach besides the public internet, such as `"10.0.0.0/8"`.',
     )
+    owner_networks: tuple[str, ...] = setting(
+        strings.checked(_networks_problem),
+        (),
+        "The same for webhooks that have an owner. `open_networks` does not apply to them.",
+    )
 
 
 class CodeSources(NamedTuple):

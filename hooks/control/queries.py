@@ -19,35 +19,46 @@ from hooks.delivery import JSON_TYPE, TRIGGER_TOPIC, payload_bytes
 from hooks.execution.service import HookService
 from hooks.replicated import registrations, settings
 from hooks.replicated.trigger import PAYLOAD_BYTES_MAX
+from hooks.webhooks import state as webhook_state
 from pubsub import groups, history
 from pubsub.consumer_groups import sleeping
 from pubsub.rejection import Rejection
 from pubsub.topics import is_reserved
 
 DEAD_LETTERS_LISTED_MAX: Final = 100
+FAILED_WEBHOOKS_LISTED_MAX: Final = 100
 Lags = Mapping[str, int]
 """The backlog of each group. The caller counts it in a thread, because that can take long."""
 
 
-def resident_groups(service: HookService) -> Iterator[list[str]]:
-    """Yield the groups of each resident handler. The queries need their `Lags`."""
-    handlers = KnownHandlers(service)
-    return (each.groups_in_use for each in handlers.each(sorted(handlers.resident())))
+def handler_names(
+    service: HookService,
+    after: str = "",
+    limit: int | None = None,
+    search: str = "",
+    *,
+    omit_quiet: bool = False,
+) -> list[str]:
+    """Return a page of the handlers that this node defines or that any node has registered.
+
+    `omit_quiet` omits the on-demand webhooks, except the first few that have dead letters.
+    """
+    connection, names = service.port.connection, KnownHandlers(service).resident()
+    if omit_quiet:
+        failed = sleeping.with_dead_letters(connection)[:FAILED_WEBHOOKS_LISTED_MAX]
+        names.update(filter(None, map(handler_of, failed)))
+    else:
+        names.update(webhook_state.ids(connection, limit or -1, after, search))
+    return sorted(name for name in names if name > after and search.lower() in name.lower())[:limit]
 
 
 def list_handlers(
-    service: HookService, lags: Lags, *, omit_quiet: bool = False
+    service: HookService, lags: Lags, names: Iterable[str] | None = None
 ) -> Iterator[dict[str, Any]]:
-    """Yield one row per handler that this node defines or that any node has registered.
-
-    `omit_quiet` omits the on-demand webhooks that have no dead letters.
-    """
+    """Yield one row for each of the named handlers, by default for all."""
     handlers = KnownHandlers(service, with_code=False)
-    names: Iterable[str] = handlers
-    if omit_quiet:
-        failed = map(handler_of, sleeping.with_dead_letters(service.port.connection))
-        names = sorted({*handlers.resident(), *filter(None, failed)})
-    return (_row(service, handler, lags) for handler in handlers.each(names))
+    chosen = handlers.each(handlers if names is None else names)
+    return (_row(service, handler, lags) for handler in chosen)
 
 
 def handler_info(service: HookService, name: str, lags: Lags) -> dict[str, Any] | Rejection:
@@ -127,6 +138,7 @@ def cluster_settings(service: HookService) -> dict[str, Any]:
         "differing": [item._asdict() for item in settings.differing(connection)],
         "load_problems": [item._asdict() for item in registrations.load_problems(connection)],
         "webhooks_on_demand": sleeping.count(connection),
+        "webhooks_with_dead_letters": len(sleeping.with_dead_letters(connection)),
     }
 
 

@@ -304,12 +304,13 @@ def unknown(name: object) -> Rejection:
 
 
 def page(
-    connection: apsw.Connection, after: str = "", limit: int = READ_ROWS_MAX
+    connection: apsw.Connection, after: str = "", limit: int = READ_ROWS_MAX, search: str = ""
 ) -> list[Schedule]:
     """Return a page of schedules by name, limited in bytes. An empty page marks the end."""
     rows = connection.execute(
-        "SELECT * FROM schedules WHERE name > ? ORDER BY name LIMIT ?",
-        (after, min(limit, READ_ROWS_MAX)),
+        "SELECT * FROM schedules WHERE name > ? AND instr(lower(name), lower(?))"
+        " ORDER BY name LIMIT ?",
+        (after, search, min(limit, READ_ROWS_MAX)),
     )
     return _decode_rows(rows)
 

@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from hooks.registry import HookContext, Refused, TryAgain
-from hooks.webhooks import formats, request_record, secret_files, signing, templating
+from hooks.webhooks import formats, owners, request_record, secret_files, signing, templating
 from hooks.webhooks.address_guard import networks
-from hooks.webhooks.http_client import NotSent, Response, Sender
+from hooks.webhooks.http_client import Forbidden, NotSent, Response, Sender
 from hooks.webhooks.settings import GONE, TOKEN, is_final
 from hooks.webhooks.verification import verification_problem
 from pubsub.encoding import shorten
@@ -40,13 +40,16 @@ def open_webhooks(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Webhoo
     """Create the handler host's webhook sender."""
     threads = trio.to_thread.current_default_thread_limiter()
     threads.total_tokens = max(threads.total_tokens, _LOOKUPS_MAX)
-    return Webhooks(_open_sender(nursery, arguments["open_networks"]))
+    for_owners = _open_sender(nursery, arguments.get("owner_networks", ()), _OwnerSender)
+    return Webhooks(_open_sender(nursery, arguments["open_networks"]), for_owners=for_owners)
 
 
-def _open_sender(nursery: trio.Nursery, allowed: Iterable[str]) -> Sender:
+def _open_sender(
+    nursery: trio.Nursery, allowed: Iterable[str], kind: type[Sender] = Sender
+) -> Sender:
     limit = _raise_descriptor_limit()
     descriptors_max = max(limit - _DESCRIPTORS_RESERVED, limit // 2)
-    sender = Sender(networks(allowed), descriptors_max=descriptors_max)
+    sender = kind(networks(allowed), descriptors_max=descriptors_max)
     nursery.start_soon(sender.close_idle_connections)
     return sender
 
@@ -63,6 +66,16 @@ def _raise_descriptor_limit() -> int:
     return wanted
 
 
+class _OwnerSender(Sender):
+    """The sender for webhooks with an owner, who must not learn internal addresses."""
+
+    async def post(self, *args: Any, **options: Any) -> Response:
+        try:
+            return await super().post(*args, **options)
+        except Forbidden:
+            raise Forbidden(owners.BLOCKED) from None
+
+
 class _Request(NamedTuple):
     url: str
     headers: Mapping[str, str]
@@ -73,9 +86,15 @@ class _Request(NamedTuple):
 class Webhooks:
     """Sends the events of all of a node's webhooks."""
 
-    def __init__(self, sender: Sender, wall_s: Callable[[], float] = time) -> None:
+    def __init__(
+        self, sender: Sender, wall_s: Callable[[], float] = time, for_owners: Sender | None = None
+    ) -> None:
         self._sender = sender
+        self._for_owners = for_owners or _OwnerSender()
         self._wall_s = wall_s
+
+    def _sender_for(self, settings: Mapping[str, Any]) -> Sender:
+        return self._for_owners if settings.get(owners.KEY) else self._sender
 
     async def run(self, context: HookContext, settings: Mapping[str, Any]) -> None:
         """Send the events of an attempt. Raises Refused or TryAgain unless they are accepted."""
@@ -98,8 +117,9 @@ class Webhooks:
         context.exchange.append(
             request_record.record_request(settings["url"], headers, redacted, context)
         )
+        sender = self._sender_for(settings)
         try:
-            response = await self._sender.post(request.url, request.headers, body, _BODY_TIMEOUT_S)
+            response = await sender.post(request.url, request.headers, body, _BODY_TIMEOUT_S)
         except NotSent as error:  # even if the guard refused: other nodes or a reload may allow it
             raise TryAgain(str(error)) from None
         context.exchange.append(request_record.with_response(context.exchange[-1], response))
@@ -120,7 +140,7 @@ class Webhooks:
             settings.get("endpoint_id", ""),
         )
         url, headers = _target(settings, _token(settings), _template(settings))
-        sender, wall_s = self._sender, self._wall_s
+        sender, wall_s = self._sender_for(settings), self._wall_s
         if problem := await verification_problem(sender, url, keys, endpoint_id, headers, wall_s):
             raise Refused(problem.replace(url, settings["url"]))  # hide the token in the URL
 

@@ -2,6 +2,7 @@
 
     webhook.add | webhook.change | webhook.rekey
         [id, node, policy, definition, contents, is_verified | nil]   -> its version
+        `webhook.add` has `is_by_owner` as a last, optional argument.
     webhook.verified [id, version]                                    -> whether it changed
     webhook.delete [id]                                               -> true
 
@@ -19,7 +20,8 @@ Pure code that never raises for bad input.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -29,6 +31,8 @@ from hooks.configuration.definition import group_name
 from hooks.configuration.terms import Scope
 from hooks.limits import (
     HOOKS_MAX,
+    OPERATOR_WEBHOOKS_RESERVED,
+    OWNER_WEBHOOKS_MAX,
     POLICY_DEPTH_MAX,
     RESIDENT_WEBHOOKS_MAX,
     WEBHOOK_BYTES_MAX,
@@ -40,7 +44,7 @@ from hooks.replicated import authors, handler_groups, registrations, switches
 from hooks.replicated.handler_groups import WEBHOOK_PREFIX
 from hooks.replicated.registration_report import is_plain, parse
 from hooks.replicated.registrations import ON_DEMAND, RESIDENT_SQL
-from hooks.webhooks import attempt_log
+from hooks.webhooks import attempt_log, owners
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
@@ -55,7 +59,7 @@ UNVERIFIED: Final = "the receiver has not shown yet that it knows the secret"
 IDEMPOTENT_SINCE: Final = 10
 """The entry version from which on an identical definition keeps the webhook's version."""
 
-SCHEMA: Final = """
+SCHEMA: Final = f"""{owners.SCHEMA}
 CREATE TABLE IF NOT EXISTS endpoints(
     id TEXT PRIMARY KEY,             -- also the name of its handler
     version INTEGER NOT NULL,        -- incremented on each change
@@ -69,6 +73,7 @@ CREATE TABLE IF NOT EXISTS endpoints(
 
 _TABLES: Final = (
     ("endpoints", "id"), ("hook_nodes", "name"), ("hooks", "name"), ("failing_handlers", "name"),
+    ("webhook_owners", "id"),
 )  # fmt: skip
 _RESIDENT: Final = f"{RESIDENT_SQL} CROSS JOIN endpoints ON id = name"
 Contents = Mapping[str, list[tuple[str, int | None]]]
@@ -94,6 +99,7 @@ def define(
     definition: Any,
     contents: Any,
     is_verified: Any = None,
+    is_by_owner: Any = None,
 ) -> int | Rejection:
     """Add or change a webhook. The policy must have the next version."""
     if problem := id_problem(webhook_id) or validate_name(node, "node"):
@@ -119,6 +125,9 @@ def define(
         return refused
     if refused := _over_limit(apply, known, item.policy):
         return refused
+    owner = definition.get(owners.KEY) if apply.version >= owners.SINCE else None
+    if refused := _owner_refusal(connection, webhook_id, owner, is_by_owner=bool(is_by_owner)):
+        return refused
     if known is not None and apply.version >= IDEMPOTENT_SINCE:
         stored = (known.definition, known.contents, known.is_verified)
         if stored == (definition, contents, is_verified):
@@ -140,6 +149,8 @@ def define(
         "INSERT OR REPLACE INTO endpoints VALUES(?, ?, ?, ?, ?, ?, ?)",
         (webhook_id, version, packed, secrets, is_verified, created_ms, actor),
     )
+    if owner is not None:
+        connection.execute("INSERT OR IGNORE INTO webhook_owners VALUES(?, ?)", (webhook_id, owner))
     # Changes other than a new URL leave the author's receiver in place.
     if known is None or definition.get("url") != known.definition.get("url"):
         authors.record(apply, authors.WEBHOOK, webhook_id)
@@ -200,9 +211,16 @@ def find(connection: apsw.Connection, webhook_id: Any) -> StoredWebhook | None:
     return None if row is None else _from_row(row)
 
 
-def load(connection: apsw.Connection) -> list[StoredWebhook]:
-    """Return all webhooks, ordered by id."""
-    return [_from_row(row) for row in connection.execute("SELECT * FROM endpoints ORDER BY id")]
+def load(
+    connection: apsw.Connection, after: str = "", of_owners: Sequence[str] = ()
+) -> Iterator[StoredWebhook]:
+    """Yield the webhooks after an id, in order: all of them, or those of some owners."""
+    query = "SELECT * FROM endpoints WHERE id > ?1"
+    if of_owners:
+        query += " AND id IN (SELECT id FROM webhook_owners WHERE owner IN"
+        query += " (SELECT value FROM json_each(?2)))"
+    bindings = (after, json.dumps(of_owners)) if of_owners else (after,)
+    return map(_from_row, connection.execute(f"{query} ORDER BY id", bindings))
 
 
 def load_resident(connection: apsw.Connection) -> list[StoredWebhook]:
@@ -211,9 +229,12 @@ def load_resident(connection: apsw.Connection) -> list[StoredWebhook]:
     return [_from_row(row) for row in rows]
 
 
-def ids(connection: apsw.Connection, limit: int = -1) -> list[str]:
-    """Return the ids of the webhooks, in order."""
-    rows = connection.execute("SELECT id FROM endpoints ORDER BY id LIMIT ?", (limit,))
+def ids(
+    connection: apsw.Connection, limit: int = -1, after: str = "", search: str = ""
+) -> list[str]:
+    """Return the ids of the webhooks that contain `search`, in order."""
+    query = "SELECT id FROM endpoints WHERE id > ? AND instr(lower(id), lower(?)) ORDER BY id"
+    rows = connection.execute(f"{query} LIMIT ?", (after, search, limit))
     return [webhook_id for (webhook_id,) in rows]
 
 
@@ -264,6 +285,26 @@ def _over_limit(
         which = "until all of its members are upgraded"
     detail = f"a cluster has at most {RESIDENT_WEBHOOKS_MAX} webhooks {which}"
     return Rejection("limit_exceeded", detail)
+
+
+def _owner_refusal(
+    connection: apsw.Connection, webhook_id: str, owner: Any, *, is_by_owner: bool
+) -> Rejection | None:
+    """An owner never changes, because the history and the dead letters belong to it."""
+    if owners.find(connection, webhook_id) not in (None, owner):
+        return Rejection("definition_conflict", "owner: cannot be changed; create another webhook")
+    if owner is None:
+        return None
+    if problem := owners.problem(owner):
+        return malformed(f"owner: {problem}")
+    if owners.namespace_of(webhook_id.removeprefix(WEBHOOK_PREFIX)) not in (None, owner):
+        return Rejection("definition_conflict", f'owner: "{webhook_id}" names another owner')
+    if is_by_owner and owners.count(connection, owner) >= OWNER_WEBHOOKS_MAX:
+        detail = f"an owner can create at most {OWNER_WEBHOOKS_MAX} webhooks: delete one first"
+        return Rejection("limit_exceeded", detail)
+    if is_by_owner and sleeping.count(connection) >= WEBHOOKS_MAX - OPERATOR_WEBHOOKS_RESERVED:
+        return Rejection("limit_exceeded", "only an operator can create more webhooks: ask one")
+    return None
 
 
 def _runs_on_demand(apply: Apply, policy: Mapping[str, Any]) -> bool:

@@ -14,6 +14,7 @@ from hooks.configuration.handlers import parse_handler
 from hooks.configuration.terms import Problem
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort
+from hooks.webhooks import owners
 from hooks.webhooks import state as webhook_state
 from hooks.webhooks.state import Contents, StoredWebhook
 from hooks.webhooks.stored_settings import StoredWebhookSettings, content_keys
@@ -93,6 +94,7 @@ def build_handler(
         "type": HandlerType.WEBHOOK,
         "version": version,
     }
+    owner = table.pop(owners.KEY, None)
     handler, problems = parse_handler(table, limits=limits)
     if handler is None:
         return None, problems
@@ -101,6 +103,7 @@ def build_handler(
     settings = StoredWebhookSettings(
         **{name: getattr(given, name) for name in given.declared_keys()},
         endpoint_id=endpoint_id,
+        owner=owner,
         contents=contents,
     )
     return replace(handler, settings=settings), []

@@ -26,6 +26,7 @@ class StoredWebhookSettings(WebhookSettings):
     """Webhook settings together with the content that replaces their files."""
 
     endpoint_id: str = field(default="")
+    owner: str | None = field(default=None)
     is_asking: bool = field(default=False)  # send a verification challenge instead of an event
     contents: Mapping[str, Any] = field(default_factory=dict, repr=False)
     """The lines of each `_file` key, each with its expiry time or None."""

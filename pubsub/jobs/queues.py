@@ -107,19 +107,24 @@ def show(connection: apsw.Connection, queue: str) -> dict[str, Any] | Rejection:
     return found[0] if found else unknown_queue(connection, queue)
 
 
-def listing(connection: apsw.Connection, after: str = "") -> list[dict[str, Any]]:
+def listing(
+    connection: apsw.Connection, after: str = "", limit: int = READ_ROWS_MAX, search: str = ""
+) -> list[dict[str, Any]]:
     """Return queues by name, with their counts of waiting, running and ended jobs."""
-    return _listing(connection, "name > ?", after)
+    return _listing(connection, "name > ?", after, limit, search)
 
 
-def _listing(connection: apsw.Connection, where: str, queue: str) -> list[dict[str, Any]]:
+def _listing(
+    connection: apsw.Connection, where: str, queue: str, limit: int = 1, search: str = ""
+) -> list[dict[str, Any]]:
     rows: list[Any] = connection.execute(
         "SELECT id, name, jobs, bytes, ended, dead_held, claimed, in_flight, keep_ms, losses_max,"
         f" rate_jobs, rate_ms, {group_settings.is_stopped_sql('id')},"
         " (SELECT count(*) FROM group_members AS m WHERE m.group_id = id)"
         " FROM job_queues AS q JOIN consumer_groups ON id = q.group_id"
-        f" JOIN competing_groups AS c ON c.group_id = id WHERE {where} ORDER BY name LIMIT ?",
-        (QUEUE_PREFIX + queue, READ_ROWS_MAX),
+        f" JOIN competing_groups AS c ON c.group_id = id WHERE {where}"
+        " AND instr(lower(substr(name, ?)), lower(?)) ORDER BY name LIMIT ?",
+        (QUEUE_PREFIX + queue, len(QUEUE_PREFIX) + 1, search, limit),
     ).fetchall()
     found = []
     for group_id, name, jobs, size, ended, dead, claimed, running, *own, paused, workers in rows:

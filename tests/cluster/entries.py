@@ -89,6 +89,7 @@ TABLES = (
     "access_tickets",
     "access_quotas",
     "endpoints",
+    "webhook_owners",
     "deliveries",
     "authors",
     "lock_contenders",

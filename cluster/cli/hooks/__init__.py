@@ -13,6 +13,7 @@ from cluster.cli.lazy_commands import LazyGroup
 from cluster.cli.members import request_all
 from cluster.cli.names import HandlerName
 from cluster.cli.output import Brief
+from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.publish import content_type_of, json_value
 from cluster.cli.quantities import with_durations
 from cluster.cli.session import Cli, Wide, client_command
@@ -82,10 +83,12 @@ def register(app: typer.Typer) -> None:
     app.add_typer(hook, name="hook")
 
 
-async def _list(cli: Cli, wide: Wide = False) -> None:
+async def _list(
+    cli: Cli, wide: Wide = False, search: Search = None, after: After = None, limit: Limit = None
+) -> None:
     """List handlers with their state, lag and problems."""
     async with cli.client() as client:
-        handlers = await client.hooks.list()
+        handlers = await client.hooks.list(after=after, limit=limit, search=search)
         load_problems = (await client.hooks.settings())["load_problems"]
     cli.out.show(
         {"handlers": handlers, "load_problems": load_problems},
@@ -105,6 +108,7 @@ async def _list(cli: Cli, wide: Wide = False) -> None:
         )
     if not handlers:
         cli.out.note("no handlers; define one with [[hooks.handlers]] in a node's configuration")
+    note_next_page(cli.out, handlers, "handler", limit)
 
 
 async def _info(cli: Cli, name: HandlerName) -> None:

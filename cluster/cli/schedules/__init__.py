@@ -11,6 +11,7 @@ import typer
 from cluster.cli.kv import value_bytes
 from cluster.cli.members import request_all
 from cluster.cli.own_grants import OBSERVE, has_grant
+from cluster.cli.paging import After, Limit, Search, note_next_page
 from cluster.cli.publish import content_type_of
 from cluster.cli.quantities import duration_option
 from cluster.cli.schedules.crontab import import_crontab
@@ -141,14 +142,15 @@ async def _definition(client: Client, name: str) -> object:
         return None
 
 
-async def _list(cli: Cli) -> None:
+async def _list(cli: Cli, search: Search = None, after: After = None, limit: Limit = None) -> None:
     """List schedules with their next run times."""
     async with cli.client() as client:
-        found = await client.schedules.list()
+        found = await client.schedules.list(after=after, limit=limit, search=search)
     columns = ("name", "when", "next", "fired", "state", "last", "zone", "skipped")
     cli.out.show({"schedules": found}, lambda: cli.out.table(columns, map(_row, found)))
-    if not found:
+    if not found and not (search or after):
         cli.out.note("no schedules; create one with `cluster schedule add`")
+    note_next_page(cli.out, found, "name", limit)
 
 
 async def _show(cli: Cli, name: NameArgument) -> None:

@@ -17,12 +17,13 @@ import trio
 from cluster.errors import NoLeader, Overloaded, Timeout
 from cluster.node.local_client import TIMEOUT_S
 from cluster.server import event_store
+from cluster.server.listings import page_size
 from cluster.server.reads import read_in_thread
 from cluster.storage.backlogs import with_lag
+from hooks.configuration.definition import handler_of
 from hooks.control import backtest, waiting
 from hooks.control import explain as explanations
 from hooks.control import queries as control_queries
-from hooks.control.known_handlers import KnownHandlers
 from hooks.events import catalogue
 from hooks.execution.service import HookService
 from hooks.ports import Unavailable
@@ -38,22 +39,27 @@ T = TypeVar("T")
 PUBLISHED_READ_MAX: Final = 1_000  # events about handlers that one request examines
 
 
-async def list_(node: Node, omit_quiet: bool | None) -> object:
-    """`hooks.list [omit_quiet]`."""
-    lags = await _count_lags(node, None)
-    service = require_hook_service(node)
-    return await _collect(control_queries.list_handlers(service, lags, omit_quiet=bool(omit_quiet)))
+async def list_(
+    node: Node, omit_quiet: bool | None, after: str | None, limit: int | None, search: str | None
+) -> object:
+    """`hooks.list [omit_quiet, after, limit, search]`."""
+    service, size = require_hook_service(node), page_size(limit) if limit else None
+    names = control_queries.handler_names(
+        service, after or "", size, search or "", omit_quiet=bool(omit_quiet)
+    )
+    lags = await _count_lags(node, set(names))
+    return await _collect(control_queries.list_handlers(require_hook_service(node), lags, names))
 
 
 async def info(node: Node, handler: str) -> object:
     """`hooks.info [handler]`."""
-    lags = await _count_lags(node, handler)
+    lags = await _count_lags(node, {handler})
     return control_queries.handler_info(require_hook_service(node), handler, lags)
 
 
 async def metrics(node: Node, handler: str | None) -> object:
     """`hooks.metrics [handler or nil]`."""
-    lags = await _count_lags(node, handler)
+    lags = await _count_lags(node, None if handler is None else {handler})
     rows = control_queries.handler_metrics(require_hook_service(node), handler, lags)
     return rows if isinstance(rows, Rejection) else await _collect(rows)
 
@@ -134,22 +140,18 @@ def require_hook_service(node: Node) -> HookService:
     return service
 
 
-async def _count_lags(node: Node, handler: str | None) -> control_queries.Lags:
-    """Count the backlogs of one handler's groups, or of all, in a thread."""
-    service = require_hook_service(node)
-    if handler is None:
-        names = sleeping.awake(node.machine.connection)
-        for own_groups in await _collect(control_queries.resident_groups(service)):
-            names += own_groups
-    else:
-        found = KnownHandlers(service, with_code=False).get(handler)
-        names = [] if found is None else found.groups_in_use
+async def _count_lags(node: Node, handlers: set[str] | None) -> control_queries.Lags:
+    """Count the backlogs of the groups of some handlers, or of all, in a thread."""
 
     def count(reader: apsw.Connection) -> dict[str, int]:
+        awake = {
+            name: handler_of(name) for name in (*groups.patterns(reader), *sleeping.awake(reader))
+        }
+        names = [name for name, of in awake.items() if of and (handlers is None or of in handlers)]
         described = [groups.describe(reader, name, slowest_only=True) for name in names]
         return {each["name"]: each["lag"] for each in with_lag(reader, node.open_index, described)}
 
-    return await read_in_thread(node, count) if names else {}
+    return await read_in_thread(node, count) if handlers != set() else {}
 
 
 async def _collect(rows: Iterator[T]) -> list[T]:

@@ -47,6 +47,7 @@ Time = Annotated[int, Doc("Milliseconds since 1970.")]
 Duration = Annotated[str, Doc("A duration such as `500ms`, `30s` or `2h`.")]
 Limit = Annotated[Count, Doc("The maximum number of results.")]
 AfterName = Annotated[str, Doc("Return only names that sort after this one.")]
+Search = Annotated[str, Doc("Return only names that contain this text. ASCII case is ignored.")]
 AfterId = Annotated[Count, Doc("Return only ids greater than this one.")]
 LeaseId = Annotated[Count, Doc("The id of a lease: a positive 63-bit integer.")]
 Pattern = Annotated[

@@ -8,6 +8,8 @@ from cluster.requests.types.base import Count, Doc, Duration, Headers, Time, clo
 
 Contents = Annotated[dict[str, Any], Doc("The secrets and the body template, with their expiry.")]
 Problem = Annotated[str | None, Doc("Why the receiver is not verified.")]
+Search = Annotated[str, Doc("Text in the id, URL, pattern or owner, in any case.")]
+Owners = Annotated[str, Doc("Only the webhooks of these owners, separated by commas.")]
 
 
 class WebhookDefinition(TypedDict, total=False):
@@ -16,6 +18,7 @@ class WebhookDefinition(TypedDict, total=False):
 
     url: str | None
     pattern: Annotated[str | None, Doc("The topics to send.")]
+    owner: Annotated[str | None, Doc("The tenant that it belongs to. It can be set only once.")]
     filter: Annotated[str | None, Doc("A condition that events must meet.")]
     secret: Annotated[str | None, Doc("The signing secret. Default: a new one.")]
     token: Annotated[str | None, Doc("A bearer token for the receiver.")]
@@ -61,7 +64,7 @@ class WebhookDefinition(TypedDict, total=False):
 class WebhookOptions(TypedDict, total=False):
     """Options for creating or updating a webhook."""
 
-    name: Annotated[str | None, Doc("`shop` gives the id `ep_shop`. Default: a random id.")]
+    name: Annotated[str | None, Doc("`shop` gives `ep_shop` or `ep_OWNER--shop`. Default: random.")]
     signature: Annotated[Literal["v1", "v2a"], Doc("A shared secret (default) or a key pair.")]
     verify: Annotated[bool | None, Doc("Require the receiver to prove that it knows the secret.")]
 
@@ -126,6 +129,7 @@ class Webhook(TypedDict):
     """A webhook, without its secrets."""
 
     webhook: str
+    owner: str | None
     version: int
     url: str
     events: Annotated[str, Doc("Its topic pattern.")]

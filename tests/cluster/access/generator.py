@@ -20,10 +20,21 @@ from tests.cluster.access.tenants import HOUR_MS, NEVER, VAULT_LEASE, Tenants
 GROUPS: Final = (
     "shop-own", "shop-kv", "shop-was", "shop-pending", "shop-gone", "shop-part", "shop-plain",
     "shop-hidden", "job.shop", "job.shop-events", "job.shop-fake", "job.vault", "vault",
-    "hook.direct", "hook.ep_shop", "hook.ep_vault",
+    "hook.direct", "hook.ep_shop", "hook.ep_vault", "hook.ep_vault--a", "hook.ep_shop--was",
+    "hook.ep_shop--a",
 )  # fmt: skip
 QUEUES: Final = ("shop", "shop", "shop-other", "shop-events", "shop-hidden", "vault")
-WEBHOOKS: Final = ("ep_shop", "ep_vault", "ep_gone")
+WEBHOOKS: Final = (
+    "ep_shop",
+    "ep_vault",
+    "ep_gone",
+    "ep_vault--a",
+    "vault--a",
+    "a",
+    "a",
+    "was",
+    "shop-hidden",
+)
 PATTERNS: Final = (
     *["shop.>"] * 20, "vault.>", ">", "*.order", "hooks.>", *CATALOGUE,
     *sorted({f"{topic.rpartition('.')[0]}.>" for topic in CATALOGUE}),
@@ -63,6 +74,8 @@ VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "lock.get.name": ("shop/lock", "vault/lock"), "lock.list.prefix": ("shop/", "vault/", None),
     "etcd.range.key": _ETCD_KEYS, "etcd.range.end": _ETCD_ENDS, "etcd.txn.failure": (None,),
     "etcd.txn.compares": ([], [], [[b"vault/a", b"", "value", ">", b"S"]]),
+    "search": (None, "hidden", "a"), "owner": (None, None, "shop", "vault", "shop,shoq", "shop,"),
+    "level": (None, "local"), "event": (None, {"topic": "vault.direct"}),
     "question": ({"revision": 20},),
     "compares": ([], [["shop/a", "exists", "=", True]], [["vault/a", "value", ">", b"S"]]),
     "rule": (
@@ -168,6 +181,8 @@ class RequestGenerator:
     def _definition(self) -> dict[str, Any]:
         pattern = self._random.choice(["shop.hook", "shop.hook", None, *PATTERNS[20:24]])
         definition = {"url": self._tenants.shop_url, "start": "earliest", "retry_count": 0}
+        definition["owner"] = self._random.choice([None] * 6 + ["shop", "vault"])
+        definition = {key: value for key, value in definition.items() if value is not None}
         return definition if pattern is None else {**definition, "pattern": pattern}
 
     def _settle_items(self) -> list[Any]:

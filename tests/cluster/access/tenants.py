@@ -21,6 +21,7 @@ from cluster.config import load
 from cluster.logs import NodeLog
 from cluster.node.daemon import RealPorts
 from cluster.node.node import Node
+from hooks.webhooks.owners import namespace_of
 from tests.cluster.raw_client import RawClient
 from tests.cluster.served_node import ERROR, OK
 from tests.hooks.receiver import Receiver, responding, running_receiver
@@ -36,7 +37,7 @@ NEVER: Final = {"when": "3000h"}
 SHOP_GRANTS: Final = (
     "keys.read:shop/", "keys.write:shop/", "topics.read:shop.>", "topics.publish:shop.>",
     "topics.respond:shop.>", "groups.use:shop*", "jobs.submit:shop*", "jobs.work:shop*",
-    "jobs.manage:shop*", "schedules.write:shop*", "leases.use",
+    "jobs.manage:shop*", "schedules.write:shop*", "leases.use", "webhooks.manage:shop",
 )  # fmt: skip
 SYSTEM_GRANTS: Final = (
     "observe", "handlers", "webhooks.answers", "vetoes.write", "vetoes.override",
@@ -47,6 +48,7 @@ _DATA: Final = SECRET.encode()
 _HANDLERS: Final = """
 [hooks.webhooks]
 open_networks = ["127.0.0.0/8"]
+owner_networks = ["127.0.0.1/32"]
 [[hooks.handlers]]
 name = "direct"
 pattern = "vault.direct"
@@ -148,6 +150,8 @@ async def two_tenants(directory: Path) -> AsyncIterator[Tenants]:
 
     def echo(handler: BaseHTTPRequestHandler) -> None:
         is_secret = handler.path.endswith("/hook") and _DATA in receiver.received[-1].body
+        # An owner may read the responses of its own receiver.
+        is_secret = is_secret and "owned" not in receiver.received[-1].headers
         responding(410, X_Echo=SECRET if is_secret else "-")(handler)
 
     with running_receiver(echo) as receiver:
@@ -197,14 +201,20 @@ async def _fail(admin: Caller, group: str, *verdicts: str, error: str = SECRET) 
 
 
 async def _add_handlers(tenants: Tenants) -> None:
-    """Have two handlers and three webhooks fail. Two of the webhooks then lose their pattern."""
+    """Have two handlers and five webhooks fail. Three of the webhooks then lose their pattern."""
     admin = tenants.admin
     started = "SELECT 1 FROM consumer_groups WHERE name IN ('hook.direct', 'hook.queued')"
     await until(lambda: len(tenants.rows(started)) == 2)
-    webhooks = ("ep_vault", "ep_shop", "ep_gone")
+    webhooks = ("ep_vault", "ep_shop", "ep_gone", "ep_vault--a", "ep_shop--was")
+    definition = {"url": tenants.receiver.url, "pattern": "vault.direct", "retry_count": 0}
     for name in webhooks:
-        definition = {"url": tenants.receiver.url, "pattern": "vault.direct", "retry_count": 0}
-        await admin.do("webhook.create", definition, {"name": name})
+        owner = namespace_of(name.removeprefix("ep_"))
+        headers = {"Owned": "yes"} if owner == "shop" else None
+        await admin.do(
+            "webhook.create", {**definition, "owner": owner, "headers": headers}, {"name": name}
+        )
+    hidden = {"url": f"{tenants.shop_url}/{HIDDEN_NAME}", "pattern": "x", "owner": "shoq"}
+    await admin.do("webhook.create", hidden, {"name": HIDDEN_NAME})
     await _publish(admin, "vault.direct")
     await _publish(admin, "vault.queued")
     groups = ["job.shop-events", *(f"hook.{name}" for name in ("direct", *webhooks))]
@@ -213,6 +223,7 @@ async def _add_handlers(tenants: Tenants) -> None:
         await admin.do("webhook.recover", name, 0)
     await until(lambda: all(map(tenants.dead_letters, groups)))
     await admin.do("webhook.update", "ep_shop", {"pattern": "shop.hook"})
+    await admin.do("webhook.update", "ep_shop--was", {"pattern": "shop.hook"})
     await admin.do("webhook.delete", "ep_gone")
     await admin.do("hooks.trigger", "vault.queued", SECRET, SECRET)
 

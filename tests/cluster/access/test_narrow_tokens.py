@@ -32,6 +32,7 @@ SEEDS: Final = range(*map(int, os.environ.get("TREMULA_ACCESS_SEEDS", "0:2").spl
 ROUNDS: Final = 12
 ROWS: Final = [row for row in REQUESTS.values() if row.kind not in (Kind.INTERNAL, Kind.ONE_WAY)]
 READS: Final = (Kind.NODE_INFO, Kind.READ, Kind.PAGE, Kind.SEARCH, Kind.QUERY, Kind.STREAM)
+READS_KEYS: Final = {"keys.read key", "range()", "prefix()", "txn()", "lock.read()", "locks.read()"}
 LISTS_NAMES: Final = {"observe", "topics.read:hooks.>"}
 
 _GROUPS: Final = "(SELECT id FROM consumer_groups WHERE pattern != 'hooks.job' AND name IN \
@@ -47,14 +48,17 @@ UNCHANGED: Final = (
     "SELECT * FROM group_sessions WHERE member IN ('vault-m', 'job.vault-m', 'shop-kv-m')",
     "SELECT * FROM schedules WHERE name = 'vault'",
     f"SELECT * FROM schedules WHERE instr(definition, '{SECRET}') AND NOT is_paused",
-    "SELECT * FROM endpoints WHERE id = 'ep_vault'",
+    "SELECT * FROM endpoints WHERE id IN ('ep_vault', 'ep_vault--a')",
     "SELECT * FROM delayed_events WHERE topic NOT LIKE 'shop.%'",
     "SELECT * FROM reply_waits WHERE topic NOT LIKE 'shop.%'",
     f"SELECT deadline_ms FROM leases WHERE id = {VAULT_LEASE}",
     "SELECT * FROM access_tokens",
     "SELECT * FROM retention_rules",
 )
-KEPT: Final = "SELECT * FROM dead_letter_events WHERE instr(event, CAST(? AS BLOB))"
+KEPT: Final = (
+    "SELECT * FROM dead_letter_events WHERE instr(event, CAST(? AS BLOB)) AND group_id NOT IN"
+    " (SELECT id FROM consumer_groups WHERE name LIKE 'hook.ep_shop--%')"  # deleted with it
+)
 
 
 def protected_state(tenants: Tenants) -> dict[str, Any]:
@@ -138,3 +142,34 @@ async def test_a_narrow_token_reaches_nothing_outside_its_grants(seed: int, tmp_
     assert not tenants.has_leaked_to_webhook()
     refused = {row.name for row in narrow} - run.accepted
     assert len(refused) < len(narrow) / 3, f"the generator gets too few requests through: {refused}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS[::2])
+async def test_an_owner_reaches_only_its_own_webhooks(seed: int, tmp_path: Path) -> None:
+    """It gets through exactly the requests for owners, and changes no other handler."""
+    tokens = [
+        ["webhooks.manage:shop", "topics.read:shop.>"],
+        ["webhooks.manage:shop", "topics.read:shop.>", "topics.read:hooks.kv.>", "keys.read:shop/"],
+        ["webhooks.read:shop"],
+    ]
+    own = [row for row in ROWS if row.for_owner]
+    others = (
+        "SELECT name, enabled, policy FROM hooks WHERE name NOT LIKE 'ep_shop--%'",
+        "SELECT * FROM endpoints WHERE id NOT LIKE 'ep_shop--%'",
+    )
+    async with two_tenants(tmp_path) as tenants:
+        before = [*map(tenants.rows, others)]
+        run = Run(tenants, Random(seed), {await tenants.caller(*each): each for each in tokens})
+        await run.play([row for row in own if row.name != "webhook.delete"] * 3 * ROUNDS)
+        await run.play(own * ROUNDS + ROWS)
+        assert [*map(tenants.rows, others)] == before
+    assert not run.violations, pformat(run.violations, compact=True, width=200)
+    assert not tenants.has_leaked_to_webhook()
+    expected = {row.name for row in own}
+    assert len(expected - run.accepted) < len(expected) / 3
+    unexpected = {REQUESTS[name].permission for name in run.accepted - expected}
+    assert (
+        unexpected
+        <= {"", "pattern()", "subscribe()", "read()", "query()", "respond()"} | READS_KEYS
+    )

@@ -85,6 +85,10 @@ TASKS = {
     "observe": "status; member list; topic list; group list; queue list; hook list; hook info h;"
     " hook metrics; veto list; webhook list; retention list; event replays",
     "handlers": "hook disable h; hook enable h; hook trigger h.x 1",
+    "webhooks.manage:acme topics.read:acme.>": "webhook create https://127.0.0.1:9/ --name w"
+    " --events acme.>; webhook list; webhook show w; webhook update w --set timeout=5s;"
+    " webhook rotate w; webhook disable w; webhook enable w; webhook deliveries w; dlq list w;"
+    " webhook recover w --since 1h; webhook delete w",
     "vetoes.write": "veto set v true --keys v/; veto disable v; veto enable v; veto remove v",
 }
 

@@ -15,14 +15,17 @@ async def ignore(context: HookContext) -> None:
     """Do nothing. A simulated cluster needs a hook."""
 
 
-def test_disable_on_gone_needs_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("key", "value"), [("disable_on_gone", True), ("owner", "acme")])
+def test_a_new_key_needs_all_nodes(
+    key: str, value: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An older node would stop sending the webhook, because it does not know the key."""
 
     async def scenario(cluster: Cluster) -> None:
-        update = ["shop", {"disable_on_gone": True}, None]
+        update = ["shop", {key: value}, None]
         async with cluster.client() as client:
             with monkeypatch.context() as mixed:
-                mixed.setattr(admin, "DISABLE_ON_GONE_SINCE", 1_000)
+                mixed.setitem(admin._KEYS_SINCE, key, 1_000)
                 await client.request("webhook.create", [WEBHOOK, {"name": "shop"}])
                 with pytest.raises(Malformed, match="upgrade all nodes"):
                     await client.request("webhook.update", update)

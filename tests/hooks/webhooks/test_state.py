@@ -183,7 +183,7 @@ def test_malformed_webhook_is_rejected(change: dict[int, Any]) -> None:
     driver = Driver()
     given = dict(enumerate([*arguments(), None])) | change
     assert isinstance(driver.do("webhook.add", *given.values()), Rejection)
-    assert webhook_state.load(driver.connection) == []
+    assert not list(webhook_state.load(driver.connection))
     assert registrations.load(driver.connection) == {}
 
 

@@ -1,0 +1,29 @@
+"""The options that page and search a list."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+import typer
+
+from cluster.cli.output import Output
+
+Search = Annotated[
+    str | None,
+    typer.Option("--search", metavar="TEXT", help="List only those that contain this text."),
+]
+After = Annotated[
+    str | None, typer.Option("--after", metavar="NAME", help="List only the names after this one.")
+]
+Limit = Annotated[
+    int | None, typer.Option("--limit", min=1, help="Maximum number of results. Default: all.")
+]
+
+
+def note_next_page(
+    out: Output, rows: Sequence[dict[str, Any]], field: str, limit: int | None
+) -> None:
+    """Say how to continue if the page is full. `field` holds the name in each row."""
+    if len(rows) == limit:
+        out.note(f"there may be more; continue with --after {rows[-1][field]}")

@@ -1,0 +1,167 @@
+"""A token for one owner's webhooks manages those, and learns nothing about any other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Any
+
+import pytest
+
+from cluster.access.operator_token import FILE
+from cluster.client import ClientOptions
+from cluster.client.blocking import BlockingClient, open_client
+from cluster.errors import Forbidden, Malformed, Rejected, TremulaError
+from hooks.webhooks import state as webhook_state
+from tests.cluster.cli_node import running_node
+from tests.hooks.receiver import responding, running_receiver
+from tests.waiting import until_sync
+
+NETWORKS = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\nowner_networks = ["127.0.0.1/32"]\n'
+URL = "http://127.0.0.1:9/unused"
+Connect = Callable[..., BlockingClient]
+
+
+@pytest.fixture(scope="module")
+def connect(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Connect]:
+    """Run a node. The function opens a client with a new token that has the given grants."""
+    folder, numbers = tmp_path_factory.mktemp("node"), count()
+    with running_node(folder, NETWORKS) as endpoint:
+        options = ClientOptions(token=(folder / "data" / FILE).read_text().strip())
+        with open_client(endpoint, options=options) as admin:
+
+            def connect(*grants: str) -> BlockingClient:
+                token = admin.request("token.create", [f"t{next(numbers)}", grants])["token"]
+                return open_client(endpoint, options=ClientOptions(token=token))
+
+            yield connect
+
+
+def tenant(connect: Connect, owner: str) -> BlockingClient:
+    """Open a client for an owner that may read the topics below its name."""
+    return connect(f"webhooks.manage:{owner}", f"topics.read:{owner}.>")
+
+
+def test_an_owner_sees_a_failure_and_recovers_from_it(connect: Connect) -> None:
+    """The error stays readable after the secret has changed."""
+    answers = responding(500, b"broken"), responding(204)
+    with connect("admin") as admin, tenant(connect, "a") as a, running_receiver(*answers) as to:
+        created = a.webhooks.create(to.url, "a.>", {"retry_count": 0}, name="main")
+        assert (created["webhook"], created["owner"]) == ("ep_a--main", "a")
+        revision = admin.publish("a.paid", "1")
+        until_sync(lambda: a.webhooks.info("main")["dead_letters"])
+        a.webhooks.rotate("main")
+        (delivery,) = a.webhooks.deliveries("main")
+        assert delivery["error"].endswith("answered 500")
+        assert a.webhooks.answer("main", delivery["number"]) == b"broken"
+        (letter,) = a.request("dlq.list", ["hook.ep_a--main"])
+        assert a.request("dlq.show", ["hook.ep_a--main", letter["revision"]])["event"]
+        assert a.webhooks.recover("main", 0) == 1
+        until_sync(lambda: len(to.received) == 2)
+        a.webhooks.resend("main", revision)
+        until_sync(lambda: len(to.received) == 3)
+        assert a.webhooks.test("main")["status"] == 204
+
+
+def test_a_foreign_webhook_looks_like_one_that_does_not_exist(connect: Connect) -> None:
+    """Neither errors nor lists change when others create webhooks, and the names stay free."""
+    requests: list[tuple[Any, ...]] = [
+        ("webhook.show",), ("webhook.update", {}), ("webhook.rotate",), ("webhook.enable",),
+        ("webhook.delete",), ("webhook.test",), ("webhook.deliveries",), ("webhook.answer", 1),
+        ("webhook.resend", 1), ("webhook.recover", 0), ("hook.disable",), ("dlq.list",),
+    ]  # fmt: skip
+    names = ("prod", "ep_prod", "c--prod", "ep_c--prod", "ep_b--prod", "hook.ep_c--prod")
+
+    def errors(client: BlockingClient) -> Iterator[str]:
+        for request, *arguments in requests:
+            for name in names:
+                with pytest.raises(TremulaError) as raised:
+                    client.request(request, [name, *arguments])
+                yield repr(raised.value)
+
+    with connect("admin") as admin, tenant(connect, "b") as b, tenant(connect, "c") as c:
+        before = list(errors(b))
+        admin.webhooks.create(URL, "b.>", name="prod")
+        c.webhooks.create(URL, "c.>", name="prod")
+        assert list(errors(b)) == before
+        assert b.webhooks.list() == b.webhooks.list(search="prod") == []
+        with pytest.raises(Forbidden):
+            b.webhooks.list(owner="c")
+        with pytest.raises(Forbidden):
+            b.webhooks.create(URL, "b.>", owner="c")
+        created = [b.webhooks.create(URL, "b.>", name=name)["webhook"] for name in names[:3:2]]
+        assert created == ["ep_b--prod", "ep_b--c--prod"]
+
+
+def test_an_owner_subscribes_only_within_its_grants(connect: Connect) -> None:
+    """It can still stop a webhook whose pattern it may not read, but not send anything with it."""
+    with connect("admin") as admin, connect("webhooks.manage:d", "topics.read:hooks.kv.>") as d:
+        for pattern in (">", "other.>", "hooks.kv.>"):
+            with pytest.raises(Forbidden):
+                d.webhooks.create(URL, pattern)
+        admin.webhooks.create(URL, "other.>", name="wide", owner="d")
+        assert d.webhooks.info("wide")["actor"] is None
+        assert d.webhooks.disable("wide")
+        for request in (
+            ("update", {"url": f"{URL}2"}), ("enable", "earliest"), ("test",), ("resend", 1),
+            ("recover", 0),
+        ):  # fmt: skip
+            with pytest.raises(Forbidden, match=r"topics\.read:other\.>"):
+                d.request(f"webhook.{request[0]}", ["wide", *request[1:]])
+        d.webhooks.delete("wide")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"token_file": "/nowhere"}, {"body_file": "/nowhere"}, {"after": ["h"]}, {"scope": "node"},
+        {"priority": 0}, {"on_failure": "block"}, {"disable_after_ms": 0}, {"type": "shell"},
+        {"timeout": "31s"}, {"retry_count": 11}, {"retry_pauses": ["2d"]},
+    ],
+)  # fmt: skip
+def test_some_settings_are_the_operators(connect: Connect, settings: dict[str, Any]) -> None:
+    """They are refused when a webhook is created and when it is changed."""
+    with tenant(connect, "e") as e:
+        webhook = e.webhooks.create(URL, "e.>")["webhook"]
+        with pytest.raises(Malformed, match=next(iter(settings))):
+            e.webhooks.create(URL, "e.>", settings)
+        with pytest.raises(Malformed, match=next(iter(settings))):
+            e.webhooks.update(webhook, settings)
+
+
+def test_open_networks_are_closed_to_owners(connect: Connect) -> None:
+    """The guard refuses before it connects, and the message names no address."""
+    with tenant(connect, "f") as f:
+        created = f.webhooks.create("http://127.0.0.2:9/", "f.>", verify=True)
+        tested = f.webhooks.test(created["webhook"])
+        for message in (created["warning"], created["problem"], tested["error"]):
+            assert "owner_networks" in message
+            assert "not a public address" not in message
+
+
+def test_an_operator_sets_an_owner_once(connect: Connect) -> None:
+    """The webhook keeps its id, and the settings that the operator chose."""
+    with connect("admin") as admin, tenant(connect, "g") as g:
+        admin.webhooks.create(URL, "g.>", {"priority": 1}, name="old")
+        admin.webhooks.update("old", owner="g")
+        assert g.webhooks.update("old", {"timeout": "1s"})["webhook"] == "ep_old"
+        for client in (admin, g):
+            for owner in ("h", None):
+                with pytest.raises(Rejected, match="cannot be changed"):
+                    client.webhooks.update("old", {"owner": owner})
+        assert [each["webhook"] for each in admin.webhooks.list(owner="g,h")] == ["ep_old"]
+
+
+def test_owners_cannot_use_up_the_webhooks(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each has a limit, and so have all together. Neither applies to an operator."""
+    monkeypatch.setattr(webhook_state, "OWNER_WEBHOOKS_MAX", 1)
+    with connect("admin") as admin, tenant(connect, "i") as i, tenant(connect, "j") as j:
+        i.webhooks.create(URL, "i.>")
+        with pytest.raises(Rejected, match="an owner can create at most 1"):
+            i.webhooks.create(URL, "i.>")
+        monkeypatch.setattr(webhook_state, "OPERATOR_WEBHOOKS_RESERVED", webhook_state.WEBHOOKS_MAX)
+        with pytest.raises(Rejected, match="only an operator"):
+            j.webhooks.create(URL, "j.>")
+        admin.webhooks.create(URL, "i.>", owner="i")
