@@ -116,6 +116,6 @@ def problems(settings: EtcdSettings) -> Iterator[tuple[str, str]]:
 
 def missing_packages() -> str | None:
     """Return what to do if the packages of the etcd port are not installed."""
-    if all(map(find_spec, ("h2corn", "google", "google.protobuf"))):
+    if all(map(find_spec, ("jh2", "google", "google.protobuf"))):
         return None
     return "the etcd port needs the extra `etcd`: pip install 'tremula[etcd]'"

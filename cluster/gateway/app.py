@@ -21,11 +21,11 @@ from cluster.gateway.arguments import arguments_of
 from cluster.gateway.call import PREFIX, STREAM_PATH, Call, decode_body, json_response
 from cluster.gateway.checking import RouteValidator
 from cluster.gateway.headers import header
-from cluster.gateway.lifespan import hosting_clients
 from cluster.gateway.middleware import Middleware
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.routes import ROUTES, Route
 from cluster.gateway.service import Service
+from cluster.gateway.serving import hosting_clients
 from cluster.gateway.sockets import Socket
 from cluster.gateway.webhooks.incoming import Receiver
 from pubsub.topics import did_you_mean

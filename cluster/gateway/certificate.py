@@ -6,7 +6,7 @@ Public CAs renew certificates every few weeks, and a restart would end all strea
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +16,18 @@ from cluster.security.reloading import Reloader, ReloadingContext
 class ReloadingCertificate:
     """A certificate and its key. Open connections keep the certificate that they started with."""
 
-    def __init__(self, certificate: Path, key: Path, node_files: Reloader[Any] | None) -> None:
-        """If the files are a node's, `node_files` decides whether a new version is acceptable."""
-        self._paths = (certificate, key)
+    def __init__(
+        self,
+        paths: Sequence[Path],
+        node_files: Reloader[Any] | None,
+        load: Callable[[], ssl.SSLContext] | None = None,
+    ) -> None:
+        """If the files are a node's, `node_files` decides whether a new version is acceptable.
+
+        `load` replaces uvicorn's way to read the files.
+        """
+        self._paths = paths
+        self._load = load
         self._node_files = node_files
         self._files: Reloader[ssl.SSLContext] | None = None
 
@@ -30,7 +39,7 @@ class ReloadingCertificate:
                 self._node_files.current()
                 if self._node_files.problem is not None:
                     raise ssl.SSLError(0, self._node_files.problem)
-            return make()
+            return (self._load or make)()
 
         self._files = Reloader(self._paths, load)
         return ReloadingContext.following(self._files.current)

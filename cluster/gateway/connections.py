@@ -133,10 +133,12 @@ class Socket(WebSocketsSansIOProtocol):
         super().connection_lost(exc)
 
 
-def protocols(slots: ConnectionSlots) -> tuple[type[asyncio.Protocol], type[asyncio.Protocol]]:
+def protocols(
+    slots: ConnectionSlots, http: type[Connection] = Connection
+) -> tuple[type[asyncio.Protocol], type[asyncio.Protocol]]:
     """Return uvicorn's protocol classes for HTTP and WebSocket connections."""
     shared = {"slots": slots, "limits": slots.limits}
-    return type("Http", (Connection,), shared), type("WebSocket", (Socket,), shared)
+    return type("Http", (http,), shared), type("WebSocket", (Socket,), shared)
 
 
 def _address(connection: Any) -> str:

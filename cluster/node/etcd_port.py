@@ -67,7 +67,7 @@ class EtcdSupervisor(GatewaySupervisor):
         if core.leader is not None or self._leader_seen_at is None:
             self._leader_seen_at = now
         leaderless_s = LEADERLESS_ELECTIONS * node.config.raft.election_timeout_max_ms / 1000
-        is_enabled = getattr(machine, "etcd_bounds", None) is not None
+        is_enabled = machine.etcd_bounds is not None
         query = "SELECT node, url FROM etcd_members"
         urls = dict(machine.connection.execute(query)) if is_enabled else {}
         report = Report(

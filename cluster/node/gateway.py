@@ -215,8 +215,6 @@ class GatewaySupervisor:
 
 def split_level(line: str) -> tuple[str, str]:
     """Split a line of the gateway's log. A line without a level is part of a traceback."""
-    if line.startswith('{"level":"info"'):  # h2corn's banner
-        return "debug", line
     level, _, text = line.partition(" ")
     return (level.lower(), text) if level.lower() in LEVELS else ("error", line)
 

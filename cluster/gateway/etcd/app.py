@@ -1,30 +1,37 @@
-"""The ASGI application: find the method of a call, authenticate it, and report its errors.
-
-The server cancels a call's task when its client disconnects or its deadline passes.
-"""
+"""Find the method of a call, authenticate it, run it and report its errors."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import suppress
-from typing import Final
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any, Final
 from urllib.parse import parse_qs
 
+from starlette.routing import Router
 from starlette.types import Receive, Scope, Send
 
 from cluster.errors import TremulaError, Unauthorized
-from cluster.gateway.etcd import auth, errors, maintenance
+from cluster.gateway.etcd import errors, maintenance
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.call import Call
+from cluster.gateway.etcd.call import Call, Peer
 from cluster.gateway.etcd.errors import Code, EtcdError
 from cluster.gateway.etcd.exchanges import Exchange, GrpcExchange, JsonExchange, send_page
+from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.methods import METHODS, Method
 from cluster.gateway.etcd.view import ClusterView
+from cluster.gateway.headers import ENDS_AT_EOF
+from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
+from cluster.gateway.serving import hosting_clients
 
+PEER: Final = "peer"
+"""The key of the connection's `Peer` in the state of an ASGI scope."""
+CALLS_MAX: Final = 32_768
+"""Calls and streams in progress, of all clients."""
 _JSON_PREFIXES: Final = ("/v3/", "/v3beta/")
-_GRPC_METHODS: Final = {f"/etcdserverpb.{each.name}": each for each in METHODS}
+_GRPC_METHODS: Final = {f"/etcdserverpb.{each.name}".encode(): each for each in METHODS}
 _JSON_METHODS: Final = {
     prefix + path: each for each in METHODS for path in each.paths for prefix in _JSON_PREFIXES
 }
@@ -33,103 +40,129 @@ _TEXT: Final = b"text/plain; charset=utf-8"
 
 
 class Application:
-    """Serves the calls of the connections that one version of the TLS files has admitted."""
+    """Serves gRPC calls, and as an ASGI application everything else."""
 
-    def __init__(self, service: Service, view: ClusterView) -> None:
+    def __init__(self, service: Service, nodes: Nodes, view: ClusterView) -> None:
+        self.peers: set[Peer] = set()
         self._service = service
+        self._nodes = nodes
         self._view = view
-        self._streams: dict[Call, asyncio.Timeout] = {}
+        self._calls = 0
 
-    def end_streams(self, reason: tuple[Code, str]) -> None:
-        """Fail the open streams. NO_LEADER affects only those that asked for a leader."""
-        for call, scope in self._streams.items():
-            if call.end_reason is None and (call.requires_leader or reason != errors.NO_LEADER):
-                call.end_reason = reason
-                scope.reschedule(0)
+    def start_grpc(
+        self, peer: Peer, stream: Stream, headers: dict[bytes, bytes]
+    ) -> Coroutine[Any, Any, None]:
+        """Serve a request on an HTTP/2 connection. Hot path."""
+        path = headers.get(b":path", b"")
+        is_grpc = headers.get(b"content-type", b"").startswith(b"application/grpc")
+        exchange = GrpcExchange(Call(self._service, self._view, peer), stream)
+        return self._serve(_GRPC_METHODS.get(path) if is_grpc else None, path, exchange, headers)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve one request. Hot path."""
+        """Serve a request on an HTTP/1.1 connection."""
         if scope["type"] != "http":
-            return await send({"type": "websocket.close"})
-        headers: dict[bytes, bytes] = dict(scope["headers"])
-        call = Call(self._service, self._view, scope["client"][0])
-        exchange: Exchange
-        if headers.get(b"content-type", b"").startswith(b"application/grpc") and b"te" in headers:
-            method, exchange = _GRPC_METHODS.get(scope["path"]), GrpcExchange(call, receive, send)
-        elif scope["method"] == "POST" and scope["path"].startswith(_JSON_PREFIXES):
-            method, exchange = _JSON_METHODS.get(scope["path"]), JsonExchange(call, receive, send)
-        else:
+            return await Router(lifespan=self._lifespan)(scope, receive, send)
+        if scope["method"] != "POST" or not scope["path"].startswith(_JSON_PREFIXES):
             return await self._serve_page(scope, send)
+        method = _JSON_METHODS.get(scope["path"])
+        if method is not None and method.is_stream:
+            scope[ENDS_AT_EOF] = True
+        call = Call(self._service, self._view, scope["state"][PEER])
+        exchange = JsonExchange(call, receive, send)
         try:
-            return await self._serve(method, call, exchange, scope, headers)
+            await self._serve(method, scope["raw_path"], exchange, dict(scope["headers"]))
+        except ConnectionResetError:
+            call.peer.disconnect()
+            await asyncio.sleep(0)  # or uvicorn logs that the response is incomplete
+
+    @asynccontextmanager
+    async def _lifespan(self, _: object) -> AsyncIterator[None]:
+        def end_streams() -> None:
+            for peer in self.peers:
+                peer.end_streams(errors.NO_LEADER)
+
+        loop = asyncio.get_running_loop()
+        self._view.on_leaderless = lambda: loop.call_soon_threadsafe(end_streams)
+        async with hosting_clients(self._service, self._nodes):
+            yield
+        self._view.on_leaderless = lambda: None
+
+    async def _serve(
+        self, method: Method | None, path: bytes, exchange: Exchange, headers: dict[bytes, bytes]
+    ) -> None:
+        """Serve a call. Raises ConnectionResetError if the client has abandoned it."""
+        call = exchange.call
+        self._calls += 1
+        try:
+            if method is None:
+                name = path.decode(errors="replace")
+                raise EtcdError(Code.UNIMPLEMENTED, f"tremula: {name} is not supported")
+            exchange.is_stream = method.is_stream
+            return await self._run(method, exchange, self._admit(call, headers))
         except EtcdError as error:
             failure = error
         except TremulaError as error:
             failure = errors.etcd_error(error)
-        except OSError:
-            return None  # the client has disconnected
+        except ConnectionResetError:
+            raise
         except Exception as error:
-            self._service.report_fault(scope, error)
+            self._service.report_fault({"method": "etcd call", "path": path.decode()}, error)
             failure = EtcdError(Code.INTERNAL, "tremula: internal error; see the node's log")
         finally:
+            self._calls -= 1
             if call.reserved_bytes:
                 call.reserve(-call.reserved_bytes)
-        with suppress(OSError):
-            await exchange.end(failure)
+        await exchange.end(failure)
 
-    async def _serve(
-        self,
-        method: Method | None,
-        call: Call,
-        exchange: Exchange,
-        scope: Scope,
-        headers: dict[bytes, bytes],
-    ) -> None:
-        if method is None:
-            raise EtcdError(Code.UNIMPLEMENTED, f"tremula: {scope['path']} is not supported")
+    def _admit(self, call: Call, headers: dict[bytes, bytes]) -> str:
+        """Check the metadata of a call, and return its token."""
+        if self._calls > CALLS_MAX:
+            raise EtcdError(*errors.TOO_MANY_REQUESTS)
         if b"origin" in headers:  # any site can make a browser send requests to this machine
             raise EtcdError(Code.PERMISSION_DENIED, "tremula: requests of browsers are refused")
-        call.is_stream = method.is_stream
         if (headers.get(b"hasleader") or headers.get(b"grpc-metadata-hasleader")) == b"true":
             call.requires_leader = True
             if self._view.is_leaderless:
                 raise EtcdError(*errors.NO_LEADER)
-        if (tls := scope["extensions"].get("tls")) and tls["client_cert_chain"]:
-            call.certificate = auth.identity_of(tls["client_cert_chain"][0])
+        given = headers.get(b"token") or headers.get(b"authorization")
+        return given.decode("latin-1").removeprefix("Bearer ") if given else ""
+
+    async def _run(self, method: Method, exchange: Exchange, token: str) -> None:
+        call = exchange.call
         if method.is_public:
             request = await exchange.read(method.request)
             return await exchange.respond(await method.handler(call, request))
-        given = headers.get(b"token") or headers.get(b"authorization")
-        token = given.decode("latin-1").removeprefix("Bearer ") if given else ""
         try:
-            async with self._service.lease(token, call.address, call.certificate) as call.caller:
+            async with call.lease(token) as call.caller:
                 call.client = call.caller.client
                 if method.is_stream:
-                    return await self._serve_stream(method, call, exchange)
+                    return await self._run_stream(method, exchange)
                 response = await method.handler(call, await exchange.read(method.request))
         except Unauthorized:
             if token:
                 raise
-            refusal = errors.PERMISSION_DENIED if call.certificate else errors.USER_EMPTY
+            refusal = errors.PERMISSION_DENIED if call.peer.certificate else errors.USER_EMPTY
             raise EtcdError(*refusal) from None
         await exchange.respond(response)
 
-    async def _serve_stream(self, method: Method, call: Call, exchange: Exchange) -> None:
-        if self._service.closing.is_set():
+    async def _run_stream(self, method: Method, exchange: Exchange) -> None:
+        call, turn = exchange.call, asyncio.Lock()
+        if call.end_reason is not None or call.peer.is_gone:
             raise EtcdError(*errors.STOPPED)
-        turn = asyncio.Lock()
 
         async def send(response: pb.Message) -> None:
             async with turn:
                 await exchange.send(response)
 
+        call.peer.streams.add(call)
         try:
-            async with asyncio.timeout(None) as self._streams[call]:
+            async with asyncio.timeout(None) as call.scope:
                 await method.handler(call, exchange.read_stream(method.request), send)
         except TimeoutError:
             raise EtcdError(*(call.end_reason or errors.TIMED_OUT)) from None
         finally:
-            del self._streams[call]
+            call.scope = None
+            call.peer.streams.remove(call)
         await exchange.end(None)
 
     async def _serve_page(self, scope: Scope, send: Send) -> None:

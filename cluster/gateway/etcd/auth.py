@@ -6,16 +6,10 @@ every node and across restarts.
 
 from __future__ import annotations
 
-import ssl
-from functools import lru_cache
-
-from cryptography import x509
-
 from cluster.errors import Unauthorized
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
-from cluster.gateway.etcd.errors import AUTH_FAILED, AUTH_NOT_ENABLED, INVALID_TOKEN, EtcdError
-from cluster.security.identity import key_id_of
+from cluster.gateway.etcd.errors import AUTH_FAILED, AUTH_NOT_ENABLED, EtcdError
 
 
 async def authenticate(call: Call, request: pb.Message) -> pb.Message:
@@ -25,26 +19,14 @@ async def authenticate(call: Call, request: pb.Message) -> pb.Message:
         return pb.AuthenticateResponse(header=call.header(0), token=token)
     # etcd's clients continue without a token after AUTH_NOT_ENABLED. They must not fall back to the
     # rights of their certificate because of a wrong password.
-    is_open = call.certificate is None and await _is_accepted(call, "")
+    is_open = call.peer.certificate is None and await _is_accepted(call, "")
     raise EtcdError(*(AUTH_NOT_ENABLED if is_open else AUTH_FAILED))
 
 
 async def _is_accepted(call: Call, token: str) -> bool:
     try:
-        async with call.service.lease(token, call.address, call.certificate) as caller:
+        async with call.lease(token) as caller:
             await caller.client.request("ping")
     except Unauthorized:
         return False
     return True
-
-
-@lru_cache(256)
-def identity_of(pem: str) -> tuple[str, str]:
-    """Return the common name and the key id of a verified client certificate."""
-    der = ssl.PEM_cert_to_DER_cert(pem)
-    try:
-        subject = x509.load_der_x509_certificate(der).subject
-        names = subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    except ValueError:
-        raise EtcdError(*INVALID_TOKEN) from None
-    return str(names[-1].value) if names else "", key_id_of(der)

@@ -1,13 +1,35 @@
-"""A call as its handler sees it, and the state that all calls share."""
+"""A call as its handler sees it."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
 from cluster.client.asyncio import AsyncioClient
-from cluster.gateway.callers import Caller
+from cluster.gateway.callers import Caller, CallerLease, Certificate
 from cluster.gateway.etcd import messages as pb
-from cluster.gateway.etcd.errors import Code
+from cluster.gateway.etcd.errors import NO_LEADER, STOPPED, Code
 from cluster.gateway.etcd.view import ClusterView
 from cluster.gateway.service import Service
+
+
+@dataclass(eq=False, slots=True)
+class Peer:
+    """The client of one connection."""
+
+    address: str
+    certificate: Certificate
+    disconnect: Callable[[], None]
+    streams: set[Call] = field(default_factory=set)
+    is_gone: bool = False
+
+    def end_streams(self, reason: tuple[Code, str]) -> None:
+        """Fail the open streams. NO_LEADER affects only those that asked for a leader."""
+        self.is_gone |= reason == STOPPED
+        for call in self.streams:
+            if call.requires_leader or reason != NO_LEADER:
+                call.end(reason)
 
 
 class Call:
@@ -15,16 +37,26 @@ class Call:
 
     caller: Caller
     client: AsyncioClient
+    scope: asyncio.Timeout | None = None  # in which the handler of a stream runs
+    end_reason: tuple[Code, str] | None = None
+    requires_leader = False
+    reserved_bytes = 0
 
-    def __init__(self, service: Service, view: ClusterView, address: str) -> None:
+    def __init__(self, service: Service, view: ClusterView, peer: Peer) -> None:
         self.service = service
         self.view = view
-        self.address = address  # of the etcd client
-        self.certificate: tuple[str, str] | None = None  # its name and key id
-        self.requires_leader = False
-        self.is_stream = False
-        self.end_reason: tuple[Code, str] | None = None  # set when the port ends a stream
-        self.reserved_bytes = 0
+        self.peer = peer
+
+    def lease(self, token: str) -> CallerLease:
+        """Lease the client for a token and the peer's certificate."""
+        return self.service.lease(token, self.peer.address, self.peer.certificate)
+
+    def end(self, reason: tuple[Code, str] = STOPPED) -> None:
+        """Cancel the handler of a stream, and fail it. A unary call runs to its end."""
+        if self.end_reason is None:
+            self.end_reason = reason
+            if self.scope is not None:
+                self.scope.reschedule(0)
 
     def header(self, revision: int, term: int = 0) -> pb.Message:
         """Return a response header. Its Raft term is the highest that this process has seen."""

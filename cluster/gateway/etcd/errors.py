@@ -108,7 +108,10 @@ def etcd_error(error: TremulaError) -> EtcdError:
         return EtcdError(*equivalent)
     if isinstance(error, OutcomeUnknown):
         return EtcdError(*TIMED_OUT)
-    if isinstance(error, LimitExceeded) and error.limit == "batch_operations_max":
+    if isinstance(error, LimitExceeded) and error.limit in (
+        "batch_operations_max",
+        "nested_operations",
+    ):
         return EtcdError(*TOO_MANY_OPERATIONS)
     code = _CLOSEST_CODES.get(error.code, Code.FAILED_PRECONDITION)
     return EtcdError(code, f"tremula: {error.message()}")

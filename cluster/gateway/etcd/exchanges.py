@@ -1,10 +1,10 @@
-"""The two encodings of a call on top of ASGI: gRPC, and etcd's JSON gateway."""
+"""The two encodings of a call: gRPC, and etcd's JSON gateway."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote
@@ -12,10 +12,12 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError
 from starlette.types import Receive, Send
 
+from cluster.errors import Overloaded
 from cluster.gateway.call import decode_body
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import REQUEST_TOO_LARGE, TIMED_OUT, Code, EtcdError
+from cluster.gateway.etcd.http2 import Stream
 from cluster.gateway.etcd.json_mapping import from_json, to_json
 
 MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
@@ -26,11 +28,8 @@ STREAM_MESSAGE_BYTES_MAX: Final = 64 * 1024
 UNCOUNTED_BYTES_MAX: Final = 16 * 1024
 """Larger messages count toward the port's memory limit."""
 _PREFIX_BYTES: Final = 5  # of a gRPC message: a flag for compression, and the length
-_GRPC_START: Final = {
-    "type": "http.response.start", "status": 200, "trailers": True,
-    "headers": [(b"content-type", b"application/grpc")],
-}  # fmt: skip
-_GRPC_OK: Final = {"type": "http.response.trailers", "headers": [(b"grpc-status", b"0")]}
+_GRPC_HEADERS: Final = [(b":status", b"200"), (b"content-type", b"application/grpc")]
+_GRPC_OK: Final = [(b"grpc-status", b"0")]
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _HTTP_STATUSES: Final = {
     Code.INVALID_ARGUMENT: 400, Code.NOT_FOUND: 404, Code.PERMISSION_DENIED: 403,
@@ -44,14 +43,15 @@ _encode_json: Final = json.JSONEncoder(separators=(",", ":")).encode
 class Exchange:
     """The requests and responses of one call."""
 
-    __slots__ = ("_call", "_is_started", "_receive", "_send")
     body_bytes_max: int
+    is_stream = False
+    _is_started = False
+    _is_inside_message = False  # at the end: the client did not read, and the call was cancelled
 
-    def __init__(self, call: Call, receive: Receive, send: Send) -> None:
-        self._call = call
+    def __init__(self, call: Call, receive: Callable[[], Awaitable[tuple[bytes, bool]]]) -> None:
+        """`receive` returns the next data and whether more follows, or raises ConnectionError."""
+        self.call = call
         self._receive = receive
-        self._send = send
-        self._is_started = False
 
     async def read(self, kind: Any) -> pb.Message:
         """Read the request of a unary call."""
@@ -73,38 +73,58 @@ class Exchange:
         """End a stream, or fail any call."""
         raise NotImplementedError
 
+    async def _write(self, data: bytes) -> None:
+        """Send one encoded message."""
+        raise NotImplementedError
+
     async def _read_body(self) -> bytes:
         """Read the whole body, but stop once it exceeds `body_bytes_max`. Hot path."""
-        event = await self._receive()
-        body: bytes = event.get("body", b"")
-        if not event.get("more_body") and len(body) <= UNCOUNTED_BYTES_MAX:
-            return _checked(event, body)
+        body, more = await self._receive()
+        if not more and len(body) <= UNCOUNTED_BYTES_MAX:
+            return body
         parts = bytearray()
         try:
-            async with asyncio.timeout(self._call.service.settings.limits.body_ms_max / 1000):
+            async with self._transfer_timeout():
                 while True:
-                    self._call.reserve(len(body))
-                    parts += _checked(event, body)
-                    if not event.get("more_body") or len(parts) > self.body_bytes_max:
+                    self.call.reserve(len(body))
+                    parts += body
+                    if not more or len(parts) > self.body_bytes_max:
                         return bytes(parts)
-                    event = await self._receive()
-                    body = event.get("body", b"")
+                    body, more = await self._receive()
         except TimeoutError:
             raise EtcdError(*TIMED_OUT) from None
 
+    async def _send_large(self, data: bytes) -> None:
+        """Send a unary response that counts as held memory until the client has taken it."""
+        try:
+            self.call.reserve(max(0, len(data) - self.call.reserved_bytes))
+        except Overloaded:  # unlike "too many requests", this does not deny that a write happened
+            raise EtcdError(*TIMED_OUT) from None
+        try:
+            async with self._transfer_timeout():
+                await self._write(data)
+        except TimeoutError:
+            raise ConnectionResetError from None
+
+    def _transfer_timeout(self) -> asyncio.Timeout:
+        return asyncio.timeout(self.call.service.settings.limits.body_ms_max / 1000)
+
     async def _chunks(self) -> AsyncIterator[bytes]:
-        while True:
-            event = await self._receive()
-            yield _checked(event, event.get("body", b""))
-            if not event.get("more_body"):
-                return
+        more = True
+        while more:
+            data, more = await self._receive()
+            yield data
 
 
 class GrpcExchange(Exchange):
     """Length-prefixed protobuf messages, with the status in the trailers."""
 
-    __slots__ = ()
     body_bytes_max = _PREFIX_BYTES + MESSAGE_BYTES_MAX
+
+    def __init__(self, call: Call, stream: Stream) -> None:
+        super().__init__(call, stream.receive)
+        self._stream = stream
+        stream.on_reset = call.end
 
     async def read(self, kind: Any) -> pb.Message:
         body = await self._read_body()
@@ -113,10 +133,9 @@ class GrpcExchange(Exchange):
         return _parse(kind, body[_PREFIX_BYTES:])
 
     async def respond(self, response: pb.Message) -> None:
-        send, data = self._send, response.SerializeToString()
-        await send(_GRPC_START)
-        await send({"type": "http.response.body", "body": len(data).to_bytes(_PREFIX_BYTES) + data})
-        await send(_GRPC_OK)
+        data = response.SerializeToString()
+        await (self._send_large(data) if len(data) > UNCOUNTED_BYTES_MAX else self._write(data))
+        self._stream.send_headers(_GRPC_OK, is_last=True)
 
     async def read_stream(self, kind: Any) -> AsyncIterator[pb.Message]:
         buffer = bytearray()
@@ -129,38 +148,56 @@ class GrpcExchange(Exchange):
             raise EtcdError(Code.INTERNAL, "grpc: the stream ended inside a message")
 
     async def send(self, response: pb.Message) -> None:
-        data = response.SerializeToString()
-        await self._write(len(data).to_bytes(_PREFIX_BYTES) + data, more=True)
+        await self._write(response.SerializeToString())
 
     async def end(self, error: EtcdError | None) -> None:
-        await self._write(b"", more=False)
-        if error is None:
-            return await self._send(_GRPC_OK)
-        text = quote(error.text[:1024].strip(), _PRINTABLE, errors="replace").encode()
-        trailers = [(b"grpc-status", b"%d" % error.code), (b"grpc-message", text)]
-        await self._send({**_GRPC_OK, "headers": trailers})
+        if self._is_inside_message:
+            raise ConnectionResetError
+        trailers = _GRPC_OK
+        if error is not None:
+            text = quote(error.text[:1024].strip(), _PRINTABLE, errors="replace").encode()
+            trailers = [(b"grpc-status", b"%d" % error.code), (b"grpc-message", text)]
+        headers = trailers if self._is_started else _GRPC_HEADERS + trailers
+        self._stream.send_headers(headers, is_last=True)
 
-    async def _write(self, body: bytes, *, more: bool) -> None:
+    async def _write(self, data: bytes) -> None:
+        if self._is_inside_message:
+            raise ConnectionResetError
         if not self._is_started:
             self._is_started = True
-            await self._send(_GRPC_START)
-        await self._send({"type": "http.response.body", "body": body, "more_body": more})
+            self._stream.send_headers(_GRPC_HEADERS)
+        self._is_inside_message = True
+        await self._stream.send(len(data).to_bytes(_PREFIX_BYTES) + data)
+        self._is_inside_message = False
 
 
 class JsonExchange(Exchange):
     """JSON objects. Each response of a stream is one line and one chunk, which clients rely on."""
 
-    __slots__ = ()
     body_bytes_max = JSON_BYTES_MAX
+
+    def __init__(self, call: Call, receive: Receive, send: Send) -> None:
+        async def receive_data() -> tuple[bytes, bool]:
+            event = await receive()
+            if event["type"] == "http.disconnect":  # an incomplete request must do nothing
+                raise ConnectionResetError
+            return event["body"], event["more_body"]
+
+        super().__init__(call, receive_data)
+        self._send = send
 
     async def read(self, kind: Any) -> pb.Message:
         body = await self._read_body()
         if len(body) > JSON_BYTES_MAX:
             raise EtcdError(*REQUEST_TOO_LARGE)
-        return await decode_body(self._call.service, len(body), _parse_json, kind, body)
+        return await decode_body(self.call.service, len(body), _parse_json, kind, body)
 
     async def respond(self, response: pb.Message) -> None:
-        await send_page(self._send, 200, await self._encode(response))
+        data = await self._encode(response)
+        if len(data) <= UNCOUNTED_BYTES_MAX:
+            return await send_page(self._send, 200, data)
+        await self._send_large(data)
+        await self.end(None)
 
     async def read_stream(self, kind: Any) -> AsyncIterator[pb.Message]:
         buffer, decoder = "", json.JSONDecoder()
@@ -179,28 +216,35 @@ class JsonExchange(Exchange):
             _parse_json(kind, buffer)  # raises the syntax error
 
     async def send(self, response: pb.Message) -> None:
-        await self._write(b'{"result":%b}\n' % await self._encode(response), more=True)
+        await self._write(b'{"result":%b}\n' % await self._encode(response))
 
     async def end(self, error: EtcdError | None) -> None:
-        if error is None:
-            return await self._write(b"", more=False)
-        status, text, code = _HTTP_STATUSES[error.code], error.text, error.code
-        if not (self._is_started or self._call.is_stream):
-            body = _encode_json({"error": text, "code": code, "message": text})
-            return await send_page(self._send, status, body.encode())
-        details = {"grpc_code": code, "http_code": status, "message": text}
-        body = _encode_json({"error": {**details, "http_status": HTTPStatus(status).phrase}})
-        await self._write(f"{body}\n".encode(), more=False, status=status)
+        if self._is_inside_message:
+            raise ConnectionResetError
+        if error is not None:
+            status, text, code = _HTTP_STATUSES[error.code], error.text, error.code
+            if not (self._is_started or self.is_stream):
+                body = _encode_json({"error": text, "code": code, "message": text})
+                return await send_page(self._send, status, body.encode())
+            details = {"grpc_code": code, "http_code": status, "message": text}
+            body = _encode_json({"error": {**details, "http_status": HTTPStatus(status).phrase}})
+            await self._write(f"{body}\n".encode(), status)
+        elif not self._is_started:
+            await self._write(b"")
+        await self._send({"type": "http.response.body"})
 
     async def _encode(self, response: pb.Message) -> bytes:
-        return await decode_body(self._call.service, response.ByteSize(), _dump_json, response)
+        return await decode_body(self.call.service, response.ByteSize(), _dump_json, response)
 
-    async def _write(self, body: bytes, *, more: bool, status: int = 200) -> None:
+    async def _write(self, data: bytes, status: int = 200) -> None:
+        self._is_inside_message = True
         if not self._is_started:
             self._is_started = True
             headers = [(b"content-type", _JSON_TYPE)]
             await self._send({"type": "http.response.start", "status": status, "headers": headers})
-        await self._send({"type": "http.response.body", "body": body, "more_body": more})
+        await self._send({"type": "http.response.body", "body": data, "more_body": True})
+        await self._send({"type": "http.response.body", "more_body": True})  # waits for the client
+        self._is_inside_message = False
 
 
 async def send_page(send: Send, status: int, body: bytes, content_type: bytes = _JSON_TYPE) -> None:
@@ -208,12 +252,6 @@ async def send_page(send: Send, status: int, body: bytes, content_type: bytes = 
     headers = [(b"content-type", content_type), (b"content-length", b"%d" % len(body))]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})
-
-
-def _checked(event: Any, body: bytes) -> bytes:
-    if event["type"] == "http.disconnect":  # an incomplete request must do nothing
-        raise ConnectionResetError
-    return body
 
 
 def _message_end(data: bytes | bytearray, bytes_max: int) -> int:

@@ -10,6 +10,7 @@ from cluster.gateway.etcd import errors
 from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import EtcdError
+from cluster.limits import ETCD_TXN_LIST_MAX
 from cluster.protocol import LINEARIZABLE, LOCAL
 
 WRITE_BYTES_MAX: Final = 1536 * 1024
@@ -57,7 +58,7 @@ async def range_(call: Call, request: pb.Message) -> pb.Message:
                 page = await call.client.request("etcd.range", page_arguments)
                 _, _, rows, response.more, _, following = page
                 call.reserve(sum(len(row[0]) + len(row[1]) + 64 for row in rows))
-                response.kvs.extend(map(_fields, rows))
+                response.kvs.extend(map(key_value, rows))
             return response
         except Rejected as error:
             attempts += 1
@@ -135,6 +136,8 @@ def _delete(request: pb.Message) -> list[Any]:
 def _branches(request: pb.Message) -> list[Any]:
     """Return the compares and the two lists of operations of a transaction."""
     branches = (request.success, request.failure)
+    if max(len(request.compare), *map(len, branches)) > ETCD_TXN_LIST_MAX:  # spares the conversion
+        raise EtcdError(*errors.TOO_MANY_OPERATIONS)
     return [[*map(_compare, request.compare)], *([*map(_operation, each)] for each in branches)]
 
 

@@ -1,43 +1,43 @@
-"""Serve the etcd port with h2corn, whose Rust core handles TLS, HTTP/1.1 and HTTP/2 (ADR 0051).
-
-An h2corn server cannot change its certificates. When the files change, a new server takes over the
-listening socket, and the old one keeps its open streams until they end.
-"""
+"""Serve the etcd port: uvicorn accepts each connection, and hands over those that speak HTTP/2."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import os
 import socket
+import ssl
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
-import h2corn
 import trio
 
 from cluster.config.etcd import EtcdSettings
 from cluster.gateway.callers import Callers
+from cluster.gateway.certificate import ReloadingCertificate
+from cluster.gateway.connections import Connection, ConnectionSlots, protocols
 from cluster.gateway.etcd import errors
-from cluster.gateway.etcd.app import Application
-from cluster.gateway.etcd.exchanges import MESSAGE_BYTES_MAX
+from cluster.gateway.etcd.app import PEER, Application
+from cluster.gateway.etcd.call import Peer
+from cluster.gateway.etcd.http2 import Http2Connection
 from cluster.gateway.etcd.view import ClusterView
-from cluster.gateway.lifespan import HEARTBEAT_S, STOP_TIMEOUT_S, hosting_clients, run_loop
 from cluster.gateway.nodes import Nodes
 from cluster.gateway.service import Service
-from cluster.net.network import HANDSHAKE_TIMEOUT_S, listen
-from cluster.security.identity import CertificateError
+from cluster.gateway.serving import run_server
+from cluster.net.network import KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES
+from cluster.security.identity import key_id_of
 from cluster.security.reloading import Reloader
-from cluster.security.tls import server_context
+from cluster.security.tls import server_context, subject_of
 
-log: Final = logging.getLogger("tremula.tls")
-CALLS_MAX: Final = 16_384
-"""Calls and streams in progress."""
-CONNECTION_CALLS_MAX: Final = 4_096
-"""Calls and streams on one connection. A gRPC client waits for a free slot."""
-DRAIN_S_MAX: Final = 366 * 86_400
-"""How long streams may outlive their certificate: in effect, for as long as they like."""
+_PREFACE: Final = b"PRI "  # how HTTP/2 begins (RFC 9113, section 3.4)
+_KEEPALIVE: Final = (
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES),
+)
+"""gRPC connections and watches may be idle forever, so only TCP can find a dead client."""
 
 
 async def serve(
@@ -49,124 +49,93 @@ async def serve(
     alive: Callable[[int], None],
     node_files: Reloader[Any] | None,
 ) -> None:
-    """Serve until `stop` is set. The arguments are those of `cluster.gateway.server.serve`."""
+    """Serve until `stop` is set, like `cluster.gateway.server.serve`."""
     limits = settings.limits
     service = Service(settings, Callers(nodes.client, limits.callers_max, limits.tickets_max))
-    port = _Port(settings, service, view, await listen(*settings.listen), node_files)
-
-    async def run() -> None:
-        async with hosting_clients(service, nodes):
-            if not stop.is_set():  # from now on, `service.close` works
-                await port.run(started, alive)
-
-    async def close_on_stop() -> None:
-        await stop.wait()
-        service.close()
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(close_on_stop)
-        await trio.to_thread.run_sync(run_loop, run)
-        nursery.cancel_scope.cancel()
+    app = Application(service, nodes, view)
+    certificate = None
+    if settings.certificate and settings.key:
+        files = (settings.client_ca, settings.certificate, settings.key)
+        load = partial(_load_context, *files, app, set())
+        certificate = ReloadingCertificate([*filter(None, files)], node_files, load)
+    base = type("Etcd", (_SharedConnection,), {"application": app})
+    classes = protocols(ConnectionSlots(limits, ()), base)
+    await run_server(service, app, classes, certificate, started, stop, alive)
 
 
-class _Port:
-    """The listening socket, and the servers that have used it."""
-
-    def __init__(
-        self,
-        settings: EtcdSettings,
-        service: Service,
-        view: ClusterView,
-        listener: socket.socket,
-        node_files: Reloader[Any] | None,
-    ) -> None:
-        self._settings = settings
-        self._service = service
-        self._view = view
-        self._listener = listener
-        self._node_files = node_files
-        paths = (settings.client_ca, settings.certificate, settings.key)
-        self._files = Reloader([*filter(None, paths)], self._check_files)
-        self._servers: dict[asyncio.Task[None], tuple[h2corn.Server, Application, set[str]]] = {}
-
-    async def run(self, started: Callable[[], None], alive: Callable[[int], None]) -> None:
-        """Serve until the service closes. Raises CertificateError if the first files are bad."""
-        loop, service = asyncio.get_running_loop(), self._service
-        self._view.on_leaderless = lambda: loop.call_soon_threadsafe(self._end, errors.NO_LEADER)
-        authorities, reported = self._files.value, 0
-        await self._start_server(authorities)
-        started()
-        while not service.closing.is_set():
-            with suppress(TimeoutError):
-                await asyncio.wait_for(service.closing.wait(), HEARTBEAT_S)
-            alive(service.faults - reported)
-            reported = service.faults
-            if self._files.current() is not authorities:
-                authorities = self._files.value
-                try:
-                    await self._start_server(authorities)
-                except CertificateError as error:
-                    log.error("keeping the previous certificates: %s", error)
-        self._listener.close()
-        for server, _, _ in self._servers.values():
-            server.shutdown()
-        self._end(errors.STOPPED)
-        await asyncio.wait(self._servers, timeout=STOP_TIMEOUT_S)
-
-    def _end(self, reason: tuple[errors.Code, str]) -> None:
-        for _, application, _ in self._servers.values():
-            application.end_streams(reason)
-
-    def _check_files(self, _: object) -> set[str]:
-        """Check the TLS files, and return the CAs that clients' certificates must lead to."""
-        settings = self._settings
-        if self._node_files is not None:
-            self._node_files.current()
-            if (problem := self._node_files.problem) is not None:
-                raise OSError(problem)
-        if settings.certificate is None or settings.key is None:
-            return set()
-        ca = settings.client_ca or settings.certificate
-        context = server_context(ca, settings.certificate, settings.key)
-        return {each.hex() for each in context.get_ca_certs(True)} if settings.client_ca else set()
-
-    async def _start_server(self, authorities: set[str]) -> None:
-        """Start a server with the current files, and retire the previous ones."""
-        application = Application(self._service, self._view)
-        descriptor = os.dup(self._listener.fileno())  # the server closes it
-        server = h2corn.Server(application, server_config(self._settings, descriptor))
-        task = asyncio.create_task(server.serve())
-        try:
-            await server.wait_started()
-        except (ValueError, OSError) as error:
-            await asyncio.gather(task, return_exceptions=True)
-            if self._settings.certificate is None:
-                raise
-            raise CertificateError(self._settings.certificate, f"cannot be used: {error}") from None
-        for previous, its_application, its_authorities in self._servers.values():
-            previous.shutdown()
-            if its_authorities - authorities:  # their clients may no longer be trusted
-                its_application.end_streams(errors.STOPPED)
-        self._servers[task] = server, application, authorities
-        task.add_done_callback(self._servers.pop)
+def _load_context(
+    client_ca: Path | None, certificate: Path, key: Path, app: Application, trusted: set[bytes]
+) -> ssl.SSLContext:
+    """Load the TLS files. If a CA of `trusted` is gone, clients must verify again."""
+    context = server_context(client_ca or certificate, certificate, key, for_probes=True)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2  # the most that etcd's clients offer until 3.4
+    context.options |= ssl.OP_NO_TICKET
+    context.set_alpn_protocols(["http/1.1", "h2"])  # gRPC clients offer only the second
+    if client_ca is None:
+        context.verify_mode = ssl.CERT_NONE
+    authorities = {*context.get_ca_certs(binary_form=True)}
+    if not trusted <= authorities:
+        for peer in [*app.peers]:
+            if peer.certificate is not None:
+                peer.disconnect()
+    trusted.clear()
+    trusted |= authorities
+    return context
 
 
-def server_config(settings: EtcdSettings, descriptor: int) -> h2corn.Config:
-    """Return h2corn's settings for a listening socket."""
-    limits = settings.limits
-    return h2corn.Config(
-        bind=(f"fd://{descriptor}",), grpc=True, lifespan="off", runtime_threads=1,
-        access_log=False, log_format="json", date_header=False,
-        certfile=settings.certificate, keyfile=settings.key, ca_certs=settings.client_ca,
-        cert_reqs="optional" if settings.client_ca else "none",
-        limit_connections=limits.connections_max, limit_concurrency=CALLS_MAX,
-        max_concurrent_streams=CONNECTION_CALLS_MAX, max_request_body_size=0,
-        limit_request_head_size=limits.head_bytes_max,
-        h2_max_header_list_size=limits.head_bytes_max,
-        h2_max_header_block_size=limits.head_bytes_max,
-        h2_initial_stream_window_size=MESSAGE_BYTES_MAX // 2,
-        h2_initial_connection_window_size=MESSAGE_BYTES_MAX,
-        timeout_handshake=HANDSHAKE_TIMEOUT_S, timeout_request_header=limits.head_ms_max / 1000,
-        timeout_keep_alive=limits.idle_ms_max / 1000, timeout_graceful_shutdown=DRAIN_S_MAX,
-        timeout_request_body_idle=0,  # a JSON watch may keep its input open
-    )  # fmt: skip
+class _SharedConnection(Connection):
+    """A connection that speaks HTTP/1.1, unless its first bytes are those of HTTP/2."""
+
+    application: Application
+    _first_bytes: bytes | None = b""  # None once the protocol is known
+    _http2: Http2Connection | None = None
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        with suppress(OSError):  # the client may be gone already
+            for option in _KEEPALIVE:
+                transport.get_extra_info("socket").setsockopt(*option)
+        tls, certificate = transport.get_extra_info("ssl_object"), None
+        if tls is not None and (subject := subject_of(tls.getpeercert())) is not None:
+            certificate = subject.name, key_id_of(tls.getpeercert(binary_form=True))
+        self._raw = transport
+        self._peer = Peer(self.client[0] if self.client else "", certificate, transport.abort)
+        self.app_state = {PEER: self._peer}
+        self.application.peers.add(self._peer)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.application.peers.discard(self._peer)
+        self._peer.end_streams(errors.STOPPED)
+        if self._http2 is not None:
+            self._http2.connection_lost()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        """Hot path."""
+        if self._first_bytes is not None and not self.transport.is_closing():
+            data = self._first_bytes = self._first_bytes + data
+            if len(data) < len(_PREFACE):
+                return
+            self._first_bytes = None
+            if data.startswith(_PREFACE):
+                self._cancel_timer()
+                start = partial(self.application.start_grpc, self._peer)
+                self._http2 = Http2Connection(self._raw, self.limits, start)
+        if self._http2 is None:
+            super().data_received(data)
+        else:
+            self._http2.data_received(data)
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        return self._http2 is None and super().eof_received()
+
+    def pause_writing(self) -> None:
+        (self._http2 or super()).pause_writing()
+
+    def resume_writing(self) -> None:
+        (self._http2 or super()).resume_writing()
+
+    def shutdown(self) -> None:
+        """Close the connection once its calls have ended."""
+        self._peer.end_streams(errors.STOPPED)
+        (self._http2 or super()).shutdown()

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.gateway.etcd.grpc_client import GrpcClient
 from tests.gateway.etcd.ports import LivePort, live_port
 
 
@@ -14,3 +15,10 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LivePort]:
     """Run one node for all tests that need no tokens. Each test uses keys of its own."""
     with live_port(tmp_path_factory.mktemp("etcd")) as live:
         yield live
+
+
+@pytest.fixture
+def grpc(port: LivePort) -> Iterator[GrpcClient]:
+    """Connect to the node with gRPC."""
+    with GrpcClient(port.etcd.port) as client:
+        yield client

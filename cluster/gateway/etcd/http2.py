@@ -1,0 +1,297 @@
+"""The server side of an HTTP/2 connection, on jh2's state machine (docs/adr/0051).
+
+jh2 parses and validates. This module does the I/O and the flow control, and bounds what one client
+can make the process hold or do:
+
+- A call counts until its task ends, even if the client resets it (CVE-2023-44487).
+- Input is parsed in turns, and not at all while the client does not read the output.
+- The receive window reopens only for data that a call has consumed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from time import perf_counter
+from typing import Any, Final
+
+from jh2 import events
+from jh2.config import H2Configuration
+from jh2.connection import H2Connection
+from jh2.errors import ErrorCodes
+from jh2.exceptions import H2Error
+from jh2.settings import SettingCodes
+
+from cluster.gateway.limits import MIB, GatewayLimits
+
+CONNECTION_CALLS_MAX: Final = 4_096
+"""Calls and streams on one connection. A gRPC client waits for a free slot."""
+WINDOW_BYTES: Final = 1 * MIB
+"""Data of one connection that its calls have not consumed yet. One call may use half of it."""
+TURN_S: Final = 0.002
+"""How long one connection parses before other work runs. Meanwhile, the node gets what is ready."""
+_PARSE_BYTES: Final = 2_048  # between two checks of the time
+_BUFFER_BYTES: Final = 64 * 1024  # of input before reading pauses, and of output before a write
+_INITIAL_WINDOW_BYTES: Final = 65_535
+
+Headers = list[tuple[bytes, bytes]]
+
+
+class StateMachine(H2Connection):  # type: ignore[misc]
+    """jh2's connection, without a cost per call that grows with the number of open streams."""
+
+    MAX_CLOSED_STREAMS = CONNECTION_CALLS_MAX  # that are remembered; by default, megabytes of them
+    _count_again_at = 0
+
+    def __init__(self, head_bytes_max: int) -> None:
+        # The handlers look only at a few headers, and send only constant ones.
+        super().__init__(
+            H2Configuration(
+                client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False,
+                validate_outbound_headers=False, normalize_outbound_headers=False,
+            )
+        )  # fmt: skip
+        self.local_settings.update({
+            SettingCodes.MAX_CONCURRENT_STREAMS: CONNECTION_CALLS_MAX,
+            SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES // 2,
+            SettingCodes.MAX_HEADER_LIST_SIZE: head_bytes_max,
+        })  # fmt: skip
+        self.local_settings.acknowledge()  # so that the first SETTINGS frame has them
+        self.decoder.max_header_list_size = head_bytes_max
+        self.initiate_connection()
+        self.increment_flow_control_window(WINDOW_BYTES - _INITIAL_WINDOW_BYTES)
+
+    @property
+    def open_inbound_streams(self) -> int:
+        """Have jh2 scan for closed streams only now and then. The caller enforces the limit."""
+        if len(self.streams) >= self._count_again_at:
+            self._count_again_at = 2 * super().open_inbound_streams + 64
+        return 0
+
+
+class Stream:
+    """One call. Its methods raise ConnectionResetError once the client has abandoned it."""
+
+    __slots__ = ("_connection", "_waiter", "chunks", "id", "is_ended", "is_reset", "on_reset")
+
+    def __init__(self, connection: Http2Connection, stream_id: int) -> None:
+        self._connection = connection
+        self._waiter: asyncio.Future[None] | None = None
+        self.id = stream_id
+        self.chunks = bytearray()  # received, and not yet consumed
+        self.is_ended = False  # the client has sent everything
+        self.is_reset = False
+        self.on_reset: Callable[[], None] | None = None
+
+    async def receive(self) -> tuple[bytes, bool]:
+        """Return the next data, and whether more may follow. Hot path."""
+        while not (self.chunks or self.is_ended or self.is_reset):
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+        if self.is_reset:
+            raise ConnectionResetError
+        data = bytes(self.chunks)
+        self.chunks.clear()
+        self._connection.reopen_window(self, len(data))
+        return data, not self.is_ended
+
+    def send_headers(self, headers: Headers, *, is_last: bool = False) -> None:
+        """Send the headers of the response, or its trailers."""
+        if self.is_reset:
+            raise ConnectionResetError
+        self._connection.h2.send_headers(self.id, headers, is_last)
+        if is_last and not self.is_ended:  # tell the client to stop sending
+            self._connection.reset(self, ErrorCodes.NO_ERROR)
+        self._connection.flush_soon()
+
+    async def send(self, data: bytes) -> None:
+        """Send data, waiting while the client does not read. Hot path."""
+        connection, h2, start = self._connection, self._connection.h2, 0
+        while start < len(data):
+            if self.is_reset:
+                raise ConnectionResetError
+            size = min(h2.local_flow_control_window(self.id), h2.max_outbound_frame_size)
+            if size <= 0 or connection.is_paused:
+                await connection.may_send.wait()
+                continue
+            piece = data[start : start + size]
+            h2.send_data(self.id, piece)
+            start += size
+            connection.flush_soon(len(piece))
+
+    def wake(self) -> None:
+        """Wake the task that waits for data."""
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+
+class Http2Connection:
+    """Runs `serve` in a task for each call. The methods are those of `asyncio.Protocol`."""
+
+    def __init__(
+        self,
+        transport: asyncio.Transport,
+        limits: GatewayLimits,
+        serve: Callable[[Stream, dict[bytes, bytes]], Coroutine[Any, Any, None]],
+    ) -> None:
+        self.h2 = StateMachine(limits.head_bytes_max)
+        self.is_paused = False  # the transport's buffer is full
+        self.may_send = asyncio.Event()  # pulsed when a window opens, or the buffer drains
+        self._transport = transport
+        self._serve = serve
+        self._loop = asyncio.get_running_loop()
+        self._streams: dict[int, Stream] = {}
+        self._tasks: dict[Stream, asyncio.Task[None]] = {}
+        self._input = bytearray()
+        self._is_parse_due = self._is_flush_due = self._is_stopping = False
+        self._is_reading = True
+        self._output_bytes = 0
+        self._consumed_bytes = 0  # that the connection's window has not been reopened for
+        self._eventless_bytes = 0  # jh2 buffers a frame of up to 16 MiB before it checks the size
+        self._greeting_timer = self._loop.call_later(limits.head_ms_max / 1000, transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        self._input += data
+        if not self._is_parse_due:
+            self._parse()
+        if len(self._input) > _BUFFER_BYTES and self._is_reading:
+            self._is_reading = False
+            self._transport.pause_reading()
+
+    def pause_writing(self) -> None:
+        self.is_paused = True
+
+    def resume_writing(self) -> None:
+        self.is_paused = False
+        self._wake_senders()
+        self._parse_soon()
+
+    def connection_lost(self) -> None:
+        self._greeting_timer.cancel()
+        self._input.clear()
+        for stream in self._streams.values():
+            self._abandon(stream)
+
+    def shutdown(self) -> None:
+        """Refuse new calls, and close once the running ones have ended."""
+        self._is_stopping = True
+        if not self._streams and not self._transport.is_closing():
+            self.h2.close_connection()
+            self._close()
+
+    def reopen_window(self, stream: Stream, size: int) -> None:
+        """Let the client send `size` more bytes. Hot path."""
+        if size and not (stream.is_ended or stream.is_reset):
+            self.h2.increment_flow_control_window(size, stream.id)
+            self.flush_soon()
+        self._consumed_bytes += size
+        if self._consumed_bytes >= _BUFFER_BYTES and not self._transport.is_closing():
+            self.h2.increment_flow_control_window(self._consumed_bytes)
+            self._consumed_bytes = 0
+            self.flush_soon()
+
+    def reset(self, stream: Stream, code: int) -> None:
+        """End a stream at once."""
+        stream.is_reset = True
+        try:
+            self.h2.reset_stream(stream.id, code)
+        except H2Error:
+            return  # it is closed already
+        self.flush_soon()
+
+    def flush_soon(self, size: int = 0) -> None:
+        """Write the output after the other tasks of this turn, or now if there is much of it."""
+        self._output_bytes += size
+        if self._output_bytes >= _BUFFER_BYTES:
+            self._flush()
+        elif not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_flush_due, self._output_bytes = False, 0
+        if (data := self.h2.data_to_send()) and not self._transport.is_closing():
+            self._transport.write(data)
+
+    def _close(self) -> None:
+        self._flush()
+        self._transport.close()
+        self.connection_lost()
+
+    def _parse_soon(self) -> None:
+        if not self._is_parse_due:
+            self._is_parse_due = True
+            self._loop.call_soon(self._parse)
+
+    def _parse(self) -> None:
+        """Parse for one turn. Hot path."""
+        self._is_parse_due, deadline = False, perf_counter() + TURN_S
+        while self._input and not (self.is_paused or self._transport.is_closing()):
+            if perf_counter() > deadline:
+                return self._parse_soon()
+            piece = self._input[:_PARSE_BYTES]
+            del self._input[:_PARSE_BYTES]
+            try:
+                found = self.h2.receive_data(piece)
+            except Exception:  # not only H2Error: malformed input also trips jh2's assertions
+                return self._close()  # it has queued GOAWAY with the reason
+            self._eventless_bytes = 0 if found else self._eventless_bytes + len(piece)
+            if self._eventless_bytes > 2 * WINDOW_BYTES:
+                return self._close()
+            for event in found:
+                self._handle(event)
+            self.flush_soon()
+        if not (self._input or self._is_reading or self._transport.is_closing()):
+            self._is_reading = True
+            self._transport.resume_reading()
+
+    def _handle(self, event: Any) -> None:
+        kind = type(event)
+        if kind is events.RequestReceived:
+            stream = Stream(self, event.stream_id)
+            if len(self._streams) >= CONNECTION_CALLS_MAX or self._is_stopping:
+                return self.reset(stream, ErrorCodes.REFUSED_STREAM)  # clients retry these
+            self._streams[stream.id] = stream
+            self._tasks[stream] = self._loop.create_task(self._run(stream, dict(event.headers)))
+        elif kind is events.DataReceived:
+            unused = event.flow_controlled_length
+            if (known := self._streams.get(event.stream_id)) is not None:
+                known.chunks += event.data
+                known.wake()
+                unused -= len(event.data)  # padding
+            self._consumed_bytes += unused
+        elif kind is events.StreamEnded:
+            if (known := self._streams.get(event.stream_id)) is not None:
+                known.is_ended = True
+                known.wake()
+        elif kind is events.StreamReset:
+            if (known := self._streams.get(event.stream_id)) is not None:
+                self._abandon(known)
+        elif kind is events.ConnectionTerminated:
+            self._close()
+        elif kind is events.WindowUpdated or kind is events.RemoteSettingsChanged:
+            self._greeting_timer.cancel()
+            self._wake_senders()
+
+    async def _run(self, stream: Stream, headers: dict[bytes, bytes]) -> None:
+        try:
+            await self._serve(stream, headers)
+        except (ConnectionResetError, H2Error):
+            self.reset(stream, ErrorCodes.INTERNAL_ERROR)  # after CANCEL, a watch would not resume
+        finally:
+            del self._streams[stream.id], self._tasks[stream]
+            stream.is_reset, stream.on_reset = True, None
+            self.reopen_window(stream, len(stream.chunks))
+            if self._is_stopping:
+                self.shutdown()
+
+    def _abandon(self, stream: Stream) -> None:
+        stream.is_reset = True
+        stream.wake()
+        self._wake_senders()
+        if stream.on_reset is not None:
+            stream.on_reset()
+
+    def _wake_senders(self) -> None:
+        self.may_send.set()
+        self.may_send.clear()
