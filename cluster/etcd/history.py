@@ -13,12 +13,13 @@ floor on, and the leader deletes older rows in slices.
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
 
 from cluster.etcd import keys
 from cluster.limits import HISTORY_ROW_BYTES
+from pubsub.limits import REPLACED_BYTES_MAX
 from pubsub.rejection import Rejection
 
 SCHEMA: Final = """
@@ -34,7 +35,7 @@ CREATE TABLE IF NOT EXISTS key_history(
     old_mod INTEGER,
     old_version INTEGER,
     old_lease INTEGER,
-    old_value BLOB                   -- also NULL if it was erased
+    old_value BLOB                   -- also NULL if it was erased, or not copied
 ) STRICT;
 CREATE INDEX IF NOT EXISTS key_history_by_old ON key_history(old_mod) WHERE old_mod IS NOT NULL;
 CREATE TABLE IF NOT EXISTS key_shared_revisions(
@@ -61,6 +62,7 @@ OFF: Final = Rejection(
 )
 _INSERT: Final = "INSERT INTO key_history VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _BUFFERED_BYTES_MAX: Final = 1 << 20
+_SMALL_VALUE_BYTES: Final = 1 << 10
 _NO_ROW: Final = (None, None, None, None, None, None, None)
 
 
@@ -126,8 +128,16 @@ def bounds(connection: apsw.Connection) -> Bounds | None:
 
 
 def restart(connection: apsw.Connection, revision: int) -> None:
-    """Discard the history before `revision`, which becomes its head and must not be a change."""
+    """Discard the history before `revision`, which becomes its floor and its head."""
     connection.execute("REPLACE INTO key_history_bounds VALUES(0, ?1, ?1, ?1)", (revision,))
+
+
+class Entry(Protocol):
+    """What the recorder uses of the entry that is being applied."""
+
+    operation: int
+    steady_ms: int
+    copied_bytes: int
 
 
 class Recorder:
@@ -156,20 +166,24 @@ class Recorder:
     def bounds(self) -> Bounds:
         return Bounds(self.floor, self.head, self.intact_from)
 
-    def record(
-        self, revision: int, operation: int, now_ms: int, key: str, lease: int | None, old: Any
-    ) -> None:
+    def record(self, apply: Entry, revision: int, key: str, lease: int | None, old: Any) -> None:
         """Record a put, or with `lease` None a delete. `old` is a `StoredRow` or None. Hot path."""
         self.head = head = self.shared or revision
         if head != revision and lease is not None:
             insert = "INSERT INTO key_shared_revisions VALUES(?, ?)"
             self._connection.execute(insert, (revision, head))
         _, created, modified, version, _, old_lease, value = old or _NO_ROW
-        total = self._total_bytes + HISTORY_ROW_BYTES + len(key) + (len(value) if value else 0)
-        self._total_bytes = total
+        size = len(value) if value else 0
+        if size > _SMALL_VALUE_BYTES:
+            apply.copied_bytes += size
+            if apply.copied_bytes > REPLACED_BYTES_MAX:
+                # Many small requests replace large values. Copying them all would stall the node.
+                value, size, self.floor, self.intact_from = None, 0, head, head
+                restart(self._connection, head)
+        self._total_bytes = total = self._total_bytes + HISTORY_ROW_BYTES + len(key) + size
         self._rows.append(
-            (revision, head, operation, now_ms, total, key, lease, created, modified, version,
-             old_lease, value)
+            (revision, head, apply.operation, apply.steady_ms, total, key, lease, created, modified,
+             version, old_lease, value)
         )  # fmt: skip
         if total - self._flushed_bytes > _BUFFERED_BYTES_MAX:
             self.flush()

@@ -15,7 +15,8 @@ from cluster.server.context import Postponed, ReadContext
 from pubsub.rejection import Rejection
 
 PASSED_ROWS_MAX: Final = 5_000
-"""A range that passes more rows is read in a thread. So is one that is sorted by value."""
+COUNTED_KEYS_MAX: Final = 50_000
+"""A page that passes more rows, or counts more keys in the index, is read in a thread."""
 
 
 def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> object:
@@ -44,10 +45,17 @@ def range_(context: ReadContext, key: bytes, end: bytes | None, given: Any) -> o
 def _page(context: ReadContext, key: bytes, end: bytes, options: ranges.Options) -> object:
     read = partial(_read_page, context, key, end, options)
     connection = context.machine.connection
-    passed = ranges.cost(connection, key, end, options.revision, PASSED_ROWS_MAX)
-    if passed > PASSED_ROWS_MAX or options.sort == "value":
-        return Postponed(Kind.SEARCH, read)
-    return read(connection)
+    in_index_order = options.sort == "key" and not options.is_filtered
+    keys_max = COUNTED_KEYS_MAX if in_index_order else PASSED_ROWS_MAX
+    is_long = (
+        options.sort == "value"
+        or ranges.count_later(connection, options.revision, PASSED_ROWS_MAX) > PASSED_ROWS_MAX
+        or (
+            not (in_index_order and options.after)  # such a page counts nothing
+            and ranges.count_keys(connection, key, end, keys_max) > keys_max
+        )
+    )
+    return Postponed(Kind.SEARCH, read) if is_long else read(connection)
 
 
 def _read_page(

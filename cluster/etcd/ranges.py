@@ -19,24 +19,30 @@ from pubsub.arguments import malformed
 from pubsub.rejection import Rejection
 
 COLUMNS: Final = {
-    "key": "key", "value": "value", "create": "created", "mod": "modified", "version": "version",
-    "lease": "lease",
+    "key": "key", "value": "value", "create": shared("create_revision"),
+    "mod": shared("mod_revision"), "version": "version", "lease": f"coalesce({LEASE_OF_KEY}, 0)",
 }  # fmt: skip
-"""The columns of `source`, by the names of etcd's targets of sorting and comparison."""
+"""The fields of a KeyValue in `kv`, by the names of etcd's targets of sorting and comparison."""
+_OLD_COLUMNS: Final = {
+    "key": "key", "value": "old_value", "create": shared("old_create"), "mod": shared("old_mod"),
+    "version": "old_version", "lease": "coalesce(old_lease, 0)",
+}  # fmt: skip
+"""The same for the value that a row of the history replaced."""
 _SORTS: Final = ("key", "version", "create", "mod", "value")
-_STORED: Final = (
-    f"SELECT key, value, {shared('create_revision')} AS created,"
-    f" {shared('mod_revision')} AS modified, version, coalesce({LEASE_OF_KEY}, 0) AS lease,"
-    " id FROM kv"
-)
-_REPLACED: Final = (
-    f"SELECT key, old_value AS value, {shared('old_create')} AS created,"
-    f" {shared('old_mod')} AS modified, old_version AS version, coalesce(old_lease, 0) AS lease,"
-    " -revision AS id FROM key_history h"
-)
 _LATER: Final = since(":revision + 1")
-_KEY_VALUE: Final = "SELECT CAST(key AS BLOB), {}, created, modified, version, lease FROM ({})"
-_GET: Final = _KEY_VALUE.format("value", f"{_STORED} WHERE key = CAST(? AS TEXT)")
+
+
+def _select(columns: dict[str, str], keys_only: bool) -> str:
+    value = "x''" if keys_only else columns["value"]
+    return f"SELECT CAST(key AS BLOB), {value}, {', '.join([*columns.values()][2:])}"
+
+
+_GET: Final = f"{_select(COLUMNS, False)} FROM kv WHERE key = CAST(? AS TEXT)"
+_BY_ID: Final = [
+    f"{_select(COLUMNS, keys_only)} FROM kv WHERE id = ?1 UNION ALL"
+    f" {_select(_OLD_COLUMNS, keys_only)} FROM key_history WHERE revision = -?1"
+    for keys_only in (False, True)
+]
 
 
 class Options(NamedTuple):
@@ -77,6 +83,10 @@ class Options(NamedTuple):
         return self[1:] == _DEFAULTS[1:]
 
     @property
+    def is_filtered(self) -> bool:
+        return bool(self.min_mod or self.max_mod or self.min_create or self.max_create)
+
+    @property
     def is_continued(self) -> bool:
         return bool(self.after or self.skip)
 
@@ -98,22 +108,17 @@ def get(connection: apsw.Connection, key: bytes) -> KeyValue | None:
     return None if row is None else tuple.__new__(KeyValue, row)
 
 
-def source(in_range: str, is_past: bool = False) -> str:
-    """Return a query for the keys in a range, currently or at `:revision`."""
-    if not is_past:
-        return f"{_STORED} WHERE {in_range}"
-    return (
-        f"{_STORED} WHERE {in_range} AND (mod_revision <= :revision OR modified <= :revision)"
-        f" UNION ALL {_REPLACED} WHERE {_LATER} AND {in_range} AND modified <= :revision"
-    )
-
-
-def cost(connection: apsw.Connection, key: bytes, end: bytes, revision: int, limit: int) -> int:
-    """Count the rows that a range passes, now or at `revision`, up to a little over `limit`."""
-    later = f" UNION ALL SELECT 1 FROM key_history h WHERE {_LATER}" if revision else ""
-    rows = f"SELECT 1 FROM kv WHERE {keys.condition(key, end)}{later} LIMIT :limit"
-    given = {**keys.bindings(key, end), "revision": revision, "limit": limit + 1}
+def count_keys(connection: apsw.Connection, key: bytes, end: bytes, limit: int) -> int:
+    """Count the stored keys of a range, up to `limit` + 1."""
+    rows = f"SELECT 1 FROM kv WHERE {keys.condition(key, end)} LIMIT :limit + 1"
+    given = {**keys.bindings(key, end), "limit": limit}
     return int(connection.execute(f"SELECT count(*) FROM ({rows})", given).get)
+
+
+def count_later(connection: apsw.Connection, revision: int, limit: int) -> int:
+    """Count the changes that a read at `revision` passes, up to `limit` + 1."""
+    query = "SELECT count(*) FROM (SELECT 1 FROM key_history WHERE revision > ? LIMIT ? + 1)"
+    return int(connection.execute(query, (revision, limit)).get) if revision else 0
 
 
 def value_bytes(connection: apsw.Connection, key: bytes, end: bytes, revision: int = 0) -> int:
@@ -137,7 +142,7 @@ def read(
 ) -> Page | Rejection:
     """Read a page, which always includes its first key. `options.revision` is 0 or in bounds.
 
-    It takes time in proportion to `cost`.
+    It passes the keys of the range, and all changes after the revision.
     """
     in_range, is_past = keys.condition(key, end), options.revision > 0
     given = {**options._asdict(), **keys.bindings(key, end)}
@@ -158,39 +163,42 @@ def read(
             return Page([], False, 0)
         in_range = keys.condition(key, end) if given["end"] else "0"
         given |= keys.bindings(key, end)
-    given["limit"] = limit_rows = min(options.limit or rows_max, rows_max)
-    shape = options.sort, options.descending, any(options[6:10])
-    rows: list[Any] = connection.execute(_page_query(in_range, is_past, *shape), given).fetchall()
+    given["limit"] = rows_max = min(options.limit or rows_max, rows_max)
+    query = _page_query(in_range, is_past, options.sort, options.descending, options.is_filtered)
+    ids = connection.execute(query, given).fetchall()
     kvs: list[KeyValue] = []
-    for name, row_id, *rest in rows[:limit_rows]:
-        value = b"" if options.keys_only else _value(connection, row_id)
-        bytes_max -= len(name) + len(value)
+    cursor = connection.executemany(_BY_ID[options.keys_only], ids[:rows_max])
+    for row in map(KeyValue._make, cursor):
+        bytes_max -= len(row.key) + len(row.value)
         if kvs and bytes_max < 0:
+            cursor.close(True)
             break
-        kvs.append(KeyValue(name, value, *rest))
-    return Page(kvs, len(rows) > len(kvs), total)
-
-
-def _value(connection: apsw.Connection, row_id: int) -> bytes:
-    """Read a value after sorting, so that the sorter does not hold values."""
-    if row_id > 0:
-        return bytes(connection.execute("SELECT value FROM kv WHERE id = ?", (row_id,)).get)
-    query = "SELECT old_value FROM key_history WHERE revision = ?"
-    return connection.execute(query, (-row_id,)).get or b""
+        kvs.append(row)
+    return Page(kvs, len(ids) > len(kvs), total)
 
 
 @lru_cache(256)
 def _page_query(in_range: str, is_past: bool, sort: str, descending: bool, filters: bool) -> str:
-    where = (
-        " WHERE modified >= :min_mod AND (modified <= :max_mod OR NOT :max_mod)"
-        " AND created >= :min_create AND (created <= :max_create OR NOT :max_create)"
-    )
-    order = COLUMNS[sort] + " DESC" * descending + ", key" * (sort != "key")
-    rows = f"SELECT key, id, created, modified, version, lease FROM ({source(in_range, is_past)})"
-    return (
-        "SELECT CAST(key AS BLOB), id, created, modified, version, lease"
-        f" FROM ({rows}{where * filters} ORDER BY {order} LIMIT :limit + 1 OFFSET :skip)"
-    )
+    """Return a query for row ids, which are negative in the history. No other value is sorted."""
+
+    def select(columns: dict[str, str], row_id: str, table: str) -> str:
+        query = (
+            f"SELECT {row_id} AS id, {columns[sort]} AS sorted, key FROM {table} WHERE {in_range}"
+        )
+        for name in ("mod", "create") if filters else ():
+            query += f" AND {columns[name]} BETWEEN :min_{name} AND"
+            query += f" iif(:max_{name}, :max_{name}, {INTEGER_MAX})"
+        return query
+
+    rows = select(COLUMNS, "id", "kv")
+    if is_past:
+        rows += (
+            f" AND (mod_revision <= :revision OR {COLUMNS['mod']} <= :revision) UNION ALL"
+            f" {select(_OLD_COLUMNS, '-revision', 'key_history h')}"
+            f" AND {_LATER} AND {_OLD_COLUMNS['mod']} <= :revision"
+        )
+    order = "sorted" + " DESC" * descending + ", key" * (sort != "key")
+    return f"SELECT id FROM ({rows} ORDER BY {order} LIMIT :limit + 1 OFFSET :skip)"
 
 
 def _count(connection: apsw.Connection, in_range: str, is_past: bool, given: Any) -> int:

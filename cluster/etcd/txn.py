@@ -29,6 +29,7 @@ _RETURNED_STEPS: Final = 5
 _DELETED_STEPS: Final = 8  # plus one for every 32 bytes of its key
 _LEASED_STEPS: Final = 16
 _CONTENDER_STEPS: Final = 80
+_STEPS_MAX: Final = ETCD_DELETED_KEYS_MAX * _DELETED_STEPS
 _TOO_COSTLY: Final = Rejection(
     "limit_exceeded",
     "etcd.txn: it compares, reads or deletes too many keys or bytes at once; use smaller ranges",
@@ -59,13 +60,12 @@ def txn(apply: Entry, compares: Any, success: Any, failure: Any = None) -> list[
 class _Transaction:
     """One valid transaction, with its remaining budgets."""
 
-    __slots__ = ("_apply", "_history", "_result_bytes", "_steps", "_value_bytes")
+    __slots__ = ("_apply", "_history", "_result_bytes", "_steps")
 
     def __init__(self, apply: Entry, recorder: history.Recorder) -> None:
         self._apply = apply
         self._history = recorder
-        self._steps = ETCD_DELETED_KEYS_MAX * _DELETED_STEPS
-        self._value_bytes = ETCD_TXN_BYTES_MAX  # stored values that it compares or replaces
+        self._steps = _STEPS_MAX
         self._result_bytes = TXN_RESULT_BYTES_MAX
 
     def run(self, *branches: list[Any], has_expired_keys: bool = False) -> list[Any] | Rejection:
@@ -115,7 +115,7 @@ class _Transaction:
             self._charge_range(key, end, 0)
         if target == "value":
             self._spend(0, ranges.value_bytes(connection, key, end))
-        query = f"SELECT {ranges.COLUMNS[target]} FROM ({ranges.source(keys.condition(key, end))})"
+        query = f"SELECT {ranges.COLUMNS[target]} FROM kv WHERE {keys.condition(key, end)}"
         rows: list[Any] = connection.execute(query, keys.bindings(key, end)).fetchall()
         if not rows and target == "value":
             return False
@@ -206,13 +206,15 @@ class _Transaction:
         return list(map(list, kvs))
 
     def _charge_range(self, key: bytes, end: bytes, revision: int) -> None:
-        rows = ranges.cost(self._apply.connection, key, end, revision, self._steps // _PASSED_STEPS)
+        connection, limit = self._apply.connection, self._steps // _PASSED_STEPS
+        rows = ranges.count_keys(connection, key, end, limit)
+        rows += ranges.count_later(connection, revision, limit)
         self._spend(_PASSED_STEPS * rows, 0)
 
     def _spend(self, steps: int, value_bytes: int) -> None:
-        self._steps -= steps
-        self._value_bytes -= value_bytes
-        if min(self._steps, self._value_bytes, self._result_bytes) < 0:
+        """Charge for work, and for stored values that are compared or replaced."""
+        self._steps -= steps + value_bytes * _STEPS_MAX // ETCD_TXN_BYTES_MAX
+        if self._steps < 0 or self._result_bytes < 0:
             raise _Rejected(_TOO_COSTLY)
 
 

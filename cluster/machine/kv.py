@@ -299,7 +299,7 @@ def store(
             (revision, version, expires_ms, value, row_id),
         )
     if history is not None:
-        history.record(revision, apply.operation, apply.steady_ms, key, lease or 0, row)
+        history.record(apply, revision, key, lease or 0, row)
     apply.cache_row(key, (row_id, create_revision, revision, version, expires_ms, lease, value))
     data: tuple[Any, ...] = (value, create_revision, version, previous_revision, wall_ms)
     if apply.capture is not None:
@@ -369,7 +369,7 @@ def _record_delete(apply: Entry, key: str, row: Any = None) -> None:
     """Record in the history that the next event deletes a key. Without `row` it must be stored."""
     if apply.history is not None:
         row = row or apply.rows.get(key) or apply.execute(_SELECT_STORED, (key,)).get
-        apply.history.record(apply.revision + 1, apply.operation, apply.steady_ms, key, None, row)
+        apply.history.record(apply, apply.revision + 1, key, None, row)
 
 
 def delete_leased(apply: Entry, ended: Mapping[int, int | None]) -> None:

@@ -26,6 +26,7 @@ ROWS_DEFAULT: Final = 10
 
 _PARTS: Final = {
     "keys": ("kv", "lease_keys"),
+    "key_history": ("key_history", "key_shared_revisions"),
     "events": ("event_batches", "topic_tails", "message_ids"),
     "delayed_events": ("delayed_",),
     "jobs": ("job",),

@@ -34,7 +34,7 @@ STORED_BYTES_SINCE: Final = 10
 TRACED_SINCE: Final = 10
 """The first entry version in which a unit may end with the traceparent of its attempt, and in
 which the event that ends a job has a traceparent."""
-_UNMEASURED_OPERATIONS_MAX: Final = REPLACED_BYTES_MAX >> 20  # at most 1 MiB per operation
+_UNMEASURED_OPERATIONS_MAX: Final = REPLACED_BYTES_MAX // (3 << 19)  # a value has up to 1.5 MiB
 _NESTING: Final = frozenset(("batch", "txn"))
 _LISTS: Final = (list, tuple)  # faster than a union
 

@@ -497,10 +497,41 @@ async def locks(request: Meter) -> None:
     await request(SCRAPE)
 
 
+async def etcd(request: Meter) -> None:
+    await request.session.node.client.submit("etcd.declare", ["solo", f"http://{HOST}:2379"])
+    for prefix in "abcdefghijklmnopqrst":
+        for number in range(5):
+            before = (await request("batch", puts(1_000, f"{prefix}{number}", 1_000)))[0]
+    for sort in "key", "mod", "value":
+        for key, end in (b"a", b"b"), (b"a", b"u"), (b"a1/000001", b""):
+            options = {"sort": sort, "descending": True, "revision": before - 4_000 * (end == b"u")}
+            await request("etcd.range", key, end, options)
+    await request("etcd.txn", [[b"a", b"h", "mod", ">", 0]], [])
+    await request("etcd.txn", [[b"a", b"d", "value", ">", b""]], [])
+    for sort in "create", "value":
+        await request("etcd.txn", [], [["range", b"a", b"c", {"keys_only": True, "sort": sort}]])
+    await request("etcd.txn", [], [["range", b"a", b"h", {"sort": "mod", "limit": 1}]])
+    await request("etcd.txn", [], [["range", b"a", b"", {"revision": before - 35_000}]])
+    await request("etcd.txn", [], [["delete", b"a", b"c", False]])
+    await request("lease.grant", HOUR_MS, 1)
+    contenders = [["put", b"%d/1" % n, b"", 1, True] for n in range(650)]
+    nested = [["txn", [], contenders[n::9], []] for n in range(9)]
+    await request("etcd.txn", [], nested)
+    await request("etcd.txn", [], [["delete", b"0", b"8", False]])
+    await request("lease.revoke", 1)
+    await request("veto.set", {"name": "r", "keys": "c", "require": "true"})
+    await request("etcd.txn", [], [["delete", b"c", b"e", False]])
+    head, _ = await request("etcd.raise_revision", 10**9)
+    await large_values(request)
+    await request("etcd.txn", [], [["delete", b"k/000070", b"k/000086", False]])
+    await request("etcd.compact", head + 1)
+
+
 SCENARIOS = (
     keys, large_values, events, effects, queues, large_jobs, dead_letters, groups, schedules,
     access, webhooks, oversized, job_leases, checkpoints, replacing_effects,
     large_failures, long_queue, handler_lag, misspellings, leases, locks, connected_tokens,
+    etcd,
 )  # fmt: skip
 
 

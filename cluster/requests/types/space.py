@@ -13,6 +13,7 @@ class UsageParts(TypedDict):
     """The bytes of a data directory by their use."""
 
     keys: int
+    key_history: Annotated[int, Doc("Replaced values, while a member has the etcd port.")]
     events: int
     delayed_events: int
     jobs: int

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from cluster.leases import operations, table
-from cluster.limits import LEASE_BYTES_MAX, LEASE_KEYS_MAX, LEASE_RENEW_IDS_MAX, VALUE_BYTES_MAX
+from cluster.limits import LEASE_BYTES_MAX, LEASE_KEYS_MAX, LEASE_RENEW_IDS_MAX
 from cluster.machine import kv
 from cluster.machine.operations import pack, reads_rows
 from hooks.events.publisher import payload
@@ -119,7 +119,7 @@ def test_the_keys_and_bytes_of_a_lease_and_the_number_of_leases_are_limited(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A key of a full lease can still be overwritten."""
-    large = bytes(VALUE_BYTES_MAX)
+    large = bytes(LEASE_BYTES_MAX // 8)
     driver.do("batch", [leased(f"k{n}", 1) for n in range(LEASE_KEYS_MAX - 2)])
     driver.do("batch", [leased(f"l{n}", 2, large) for n in range(LEASE_BYTES_MAX // len(large))])
     for lease, key, value in (1, "a", b"v"), (2, "l0", large):

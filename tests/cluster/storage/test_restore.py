@@ -99,6 +99,17 @@ def test_a_margin_is_exact_and_the_data_stays(source: Driver, tmp_path: Path) ->
         assert driver.rows()[table] == source.rows()[table] != []
 
 
+def test_the_key_history_restarts_after_the_gap(source: Driver, tmp_path: Path) -> None:
+    """etcd's clients keep their keys' revisions, and their watches learn that they missed some."""
+    source.do("etcd.declare", "a", "http://a:2379")
+    shared, *_ = source.do("etcd.txn", [], [["put", key, b"", 0, False] for key in (b"x", b"y")])
+    driver = restored(snapshot(source, tmp_path / "copy.db"), tmp_path / "data")
+    driver.do("etcd.declare", "z", "http://z:2379")
+    (result,) = driver.do("etcd.txn", [], [["range", b"y", b"", None]])[3]
+    assert result[1] == [[b"y", b"", shared, shared, 1, 0]]
+    assert driver.do("etcd.compact", shared + 1_000).code == "revision_compacted"
+
+
 def test_a_member_of_the_old_cluster_is_fenced(source: Driver, tmp_path: Path) -> None:
     """Its checkpoint would otherwise complete events whose effects were lost."""
     (held,) = groups.assignments(source.connection, "member")

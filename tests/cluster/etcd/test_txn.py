@@ -1,0 +1,83 @@
+"""What `etcd.txn` rejects, and how it is weighed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cluster.limits import ETCD_DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from cluster.machine.operations import WITH_VERDICT, pack, reads_rows
+from tests.cluster.etcd.model import put, with_history
+
+GET = ["range", b"a", b"", None]
+
+
+def nested(*success: Any, failure: Any = ()) -> list[Any]:
+    """Return a nested transaction without compares."""
+    return ["txn", [], list(success), list(failure)]
+
+
+@pytest.mark.parametrize(
+    ("items", "reason"),
+    [
+        ([put(b"")], "empty_key"),
+        ([put(b"\xff")], "invalid_key"),
+        ([put(b"k" * (KEY_BYTES_MAX + 1))], "limit_exceeded"),
+        ([put(b"k", bytes(VALUE_BYTES_MAX + 1))], "limit_exceeded"),
+        ([put(b"new")], "duplicate_key"),
+        ([nested(failure=[put(b"new")])], "duplicate_key"),
+        ([["delete", b"m", b"o", False]], "duplicate_key"),
+        ([put(b"k", None)], "key_not_found"),
+        ([put(b"k", b"", None)], "key_not_found"),
+        ([put(b"k", b"", 9)], "unknown_lease"),
+        ([put(b"k", b"", -9)], "unknown_lease"),
+        ([["range", b"a", b"", {"revision": 1}]], "revision_compacted"),
+        ([["range", b"a", b"", {"revision": 4}]], "future_revision"),
+        ([["range", b"a", b"", {"limit": "1"}]], "malformed"),
+        ([["range", b"a", b"", {"limit": 2**64 - 1}]], "malformed"),
+        ([["put", "k", b"", 0, False]], "malformed"),
+        ([GET] * 128, "too_many_operations"),
+        ([nested(*[GET] * 127)], "too_many_operations"),
+        ([nested(*[GET] * 100)] * 10, "too_many_operations"),
+        ([GET] * 5, "limit_exceeded"),
+    ],
+)
+def test_a_rejected_transaction_changes_nothing(items: list[Any], reason: str) -> None:
+    """Not even through the put that comes first."""
+    driver = with_history()
+    driver.do("etcd.compact", driver.do("put", "a", bytes(1 << 20)))
+    before = driver.rows(), driver.machine.etcd_bounds
+    assert driver.do("etcd.txn", [], [put(b"new"), *items]).code == reason
+    assert (driver.rows(), driver.machine.etcd_bounds) == before
+
+
+def test_both_branches_may_put_one_key() -> None:
+    """Only one of them runs."""
+    assert with_history().do("etcd.txn", [], [nested(put(b"k"), failure=[put(b"k")])])[2]
+
+
+@pytest.mark.slow
+def test_a_deleted_range_is_bounded() -> None:
+    """A range with one key less is deleted at one revision."""
+    driver = with_history()
+    driver.do("batch", [["put", f"k{n}", b""] for n in range(ETCD_DELETED_KEYS_MAX)])
+    head = driver.do("put", "z", b"")
+    assert driver.do("etcd.txn", [], [["delete", b"k", b"\0", False]]).code == "limit_exceeded"
+    (result,) = driver.do("etcd.txn", [], [["delete", b"k", b"z", False]])[3]
+    assert result == [head + 1, ETCD_DELETED_KEYS_MAX, []]
+
+
+@pytest.mark.parametrize(
+    ("args", "is_heavy"),
+    [
+        ([[[b"a", b"", "mod", "=", 0]], [put(b"a")], [GET]], False),
+        ([[[b"a", b"b", "mod", "=", 0]], []], True),
+        ([[], [nested(["delete", b"a", b"b", False])]], True),
+        ([[], [["range", b"a", b"", {"revision": 1}]]], True),
+    ],
+)
+def test_only_transactions_with_ranges_get_an_entry_each(args: list[Any], is_heavy: bool) -> None:
+    """Those of Kubernetes share entries."""
+    for call in ("etcd.txn", args), (WITH_VERDICT, [1, [], [], "etcd.txn", args]):
+        assert reads_rows(pack(1, 1, *call)) is is_heavy
