@@ -17,6 +17,7 @@ import outcome
 import trio
 
 from cluster.client.asyncio import AsyncioClient
+from cluster.client.dispatcher import Dispatcher
 from cluster.client.link import Link
 from cluster.client.portal import Host
 from cluster.client.requesting import in_ms
@@ -27,6 +28,11 @@ class SameThreadClient(AsyncioClient):
     """A client whose portal lives in the thread of the loop that uses it."""
 
     _link: Link | None = None  # the one that was used last
+
+    @property
+    def dispatcher(self) -> Dispatcher:
+        """The core of the client, for streams whose callbacks run in this thread."""
+        return self._resolve()[1].dispatcher
 
     async def request(
         self,

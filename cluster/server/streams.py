@@ -29,6 +29,7 @@ from cluster.errors import (
     Stopping,
     TremulaError,
 )
+from cluster.etcd.watches import Watches
 from cluster.protocol import BOOKMARK, ERROR, EVENTS, OK
 from cluster.server.arguments import count
 from cluster.server.caller import Caller
@@ -64,6 +65,7 @@ class Stream(ABC):
     """A request with many responses: events in order, until either side ends it."""
 
     REQUEST: ClassVar[str]  # the name of its row in the request table
+    FOLLOWS_LOG: ClassVar[bool] = True
     __slots__ = ("_streams", "caller", "is_silent", "leaderless", "request_id")
 
     def __init__(self, streams: Streams, caller: Caller, request_id: int) -> None:
@@ -215,6 +217,8 @@ class Streams:
         self._contain_fault = contain
         self.active: dict[Stream, None] = {}
         self.reader_index: ReaderIndex[SubscriptionStream] = ReaderIndex()
+        self.watches = Watches()  # those of etcd's API, which follow the key history
+        self._subscriptions: dict[Stream, None] = {}  # the active streams that follow the log
         self.scanned_to = node.machine.revision  # no event up to here matches an idle stream
         self.events_delivered = 0
         self._awake: dict[Stream, None] = {}  # the active streams that are not idle
@@ -230,7 +234,8 @@ class Streams:
 
     def check_limit(self, caller: Caller) -> None:
         """Raise LimitExceeded if the caller may not open another stream."""
-        actual, maximum = len(caller.streams) + 1, self._limits.subscriptions_max
+        actual = len(caller.streams) - self.watches.held[caller] + 1
+        maximum = self._limits.subscriptions_max
         if actual > maximum:
             raise LimitExceeded("subscriptions_max", actual, maximum)
 
@@ -238,6 +243,8 @@ class Streams:
         """Start a stream."""
         stream.caller.streams[stream.request_id] = stream
         self.active[stream] = None
+        if stream.FOLLOWS_LOG:
+            self._subscriptions[stream] = None
         try:
             stream.begin(self.node)
         except Exception as error:
@@ -247,12 +254,13 @@ class Streams:
     def wake(self, stream: Stream) -> None:
         """Schedule a stream that may have something to send."""
         if stream in self.active:
-            self._activate(stream, self.scanned_to)
+            self.activate(stream, self.scanned_to)
             self._wake.set()
 
     def forget(self, stream: Stream) -> None:
         """Remove a stream that has ended."""
         self.active.pop(stream, None)
+        self._subscriptions.pop(stream, None)
         self._awake.pop(stream, None)
 
     def applied(self) -> None:
@@ -261,6 +269,7 @@ class Streams:
             self.scanned_to = self.node.machine.revision
             return
         self._wake_matching()
+        self.watches.scan(self.node.machine)
         if len(self._awake) > INLINE_STREAMS_MAX:
             self._wake.set()
             return
@@ -276,20 +285,21 @@ class Streams:
         newest, seen = self.node.machine.revision, self.scanned_to
         if newest == seen:
             return
-        if self.idle_count:
+        if self._subscriptions and self.idle_count:
             events = self.node.read_events(seen + 1, CHECKED_EVENTS_MAX, READ_BYTES_MAX)
             if len(events) == newest - seen:
                 matching = self.reader_index.readers_for
                 for event in events:
                     for reader in matching(event.topic, event.key):
                         if reader not in self._awake:
-                            self._activate(reader, event.revision - 1)
+                            self.activate(reader, event.revision - 1)
             else:  # too many events, or retention removed some: each stream reads for itself
-                for stream in self.active:
-                    self._activate(stream, seen)
+                for stream in self._subscriptions:
+                    self.activate(stream, seen)
         self.scanned_to = newest
 
-    def _activate(self, stream: Stream, scanned_to: int) -> None:
+    def activate(self, stream: Stream, scanned_to: int) -> None:
+        """Include a stream in the next delivery, without starting one."""
         stream.resume(scanned_to)
         self._awake[stream] = None
 

@@ -112,5 +112,6 @@ nav:
       - reference/protocol-groups.md
       - reference/protocol-jobs.md
       - reference/protocol-locks.md
+      - reference/protocol-etcd-watches.md
       - reference/protocol-access.md
       - reference/protocol-administration.md

@@ -36,6 +36,7 @@ from simulation.node.workloads.consumer_clients import Competing, Partitioned
 from simulation.node.workloads.defrags import Defrags
 from simulation.node.workloads.delayed import DelayedEvents
 from simulation.node.workloads.erasures import Erasures
+from simulation.node.workloads.etcd import Etcd
 from simulation.node.workloads.event_jobs import EventJobs
 from simulation.node.workloads.forwards import Forwards
 from simulation.node.workloads.hooks import Handlers
@@ -87,6 +88,7 @@ WORKLOADS: dict[str, Callable[[World, Random], Workload]] = {
     "deliveries": IncomingWebhooks,
     "erasures": Erasures,
     "defrags": Defrags,
+    "etcd": Etcd,
     "event_jobs": EventJobs,
     "forwards": Forwards,
     "handlers": Handlers,

@@ -57,6 +57,8 @@ DEFINED_ELSEWHERE = (
     "cluster.access.jwt_keys:JWKS_BYTES_MAX",
     "cluster.support.report:SUPPORT_HANDLERS_MAX",
     "cluster.support.report:SUPPORT_METRICS_BYTES_MAX",
+    "cluster.etcd.watches:ETCD_WATCHES_MAX",
+    "cluster.etcd.watches:ETCD_NODE_WATCHES_MAX",
     "cluster.gateway.bodies:JSON_DEPTH_MAX",
     "cluster.gateway.bodies:JSON_VALUES_MAX",
     "cluster.vetoes.gate:VETO_EVALUATION_MS_MAX",

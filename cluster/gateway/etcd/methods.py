@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
-from cluster.gateway.etcd import auth, kv, maintenance
+from cluster.gateway.etcd import auth, kv, leases, maintenance, watch
 from cluster.gateway.etcd import messages as pb
 
 
@@ -30,6 +30,24 @@ METHODS: Final = (
     Method("KV/DeleteRange", pb.DeleteRangeRequest, kv.delete_range, ("kv/deleterange",)),
     Method("KV/Txn", pb.TxnRequest, kv.txn, ("kv/txn",)),
     Method("KV/Compact", pb.CompactionRequest, kv.compact, ("kv/compaction",)),
+    Method("Watch/Watch", pb.WatchRequest, watch.watch, ("watch",), is_stream=True),
+    Method("Lease/LeaseGrant", pb.LeaseGrantRequest, leases.grant, ("lease/grant",)),
+    Method(
+        "Lease/LeaseRevoke", pb.LeaseRevokeRequest, leases.revoke,
+        ("lease/revoke", "kv/lease/revoke"),
+    ),
+    Method(
+        "Lease/LeaseKeepAlive", pb.LeaseKeepAliveRequest, leases.keep_alive, ("lease/keepalive",),
+        is_stream=True,
+    ),
+    Method(
+        "Lease/LeaseTimeToLive", pb.LeaseTimeToLiveRequest, leases.time_to_live,
+        ("lease/timetolive", "kv/lease/timetolive"),
+    ),
+    Method(
+        "Lease/LeaseLeases", pb.LeaseLeasesRequest, leases.leases,
+        ("lease/leases", "kv/lease/leases"),
+    ),
     Method("Maintenance/Status", pb.StatusRequest, maintenance.status, ("maintenance/status",)),
     Method("Maintenance/Alarm", pb.AlarmRequest, maintenance.alarm, ("maintenance/alarm",)),
     Method(

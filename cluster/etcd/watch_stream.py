@@ -1,0 +1,188 @@
+"""Serve `etcd.watches`: a stream of watches that share one window of credits.
+
+Credits are bytes, so a client that does not read costs one window however many watches it has.
+docs/reference/protocol.md describes the messages.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from cluster.errors import Compacted, Malformed, TremulaError
+from cluster.etcd import history
+from cluster.etcd.watches import Watch, bounds_of
+from cluster.protocol import BOOKMARK, ERROR, EVENTS, OK
+from cluster.server.caller import Caller
+from cluster.server.node import ServedNode
+from cluster.server.streams import Stream, Streams
+
+CREDIT_BYTES_MAX: Final = 1 << 20
+"""Also the size at which a message is cut, so that no operation is too large for a response."""
+CHANGE_OVERHEAD_BYTES: Final = 128
+READ_COST_ROWS: Final = 8
+"""What a read of the history counts as, in addition to its rows."""
+ALL_WATCHES: Final = 0
+
+
+@dataclass(eq=False, slots=True)
+class StreamedWatch(Watch):
+    """The request `etcd.watch`, which lasts until either side ends it."""
+
+    stream: WatchStream
+    request_id: int
+
+    def wake(self, first: int) -> None:
+        if self not in self.stream.lagging:
+            self.position = max(self.position, first)
+            self.stream.schedule(self)
+
+    def grant(self, credits: int) -> None:
+        self.stream.grant(credits)
+
+    def finish(self, error: TremulaError | None) -> None:
+        response = (OK, None) if error is None else (ERROR, error.to_wire())
+        self.stream.caller.send(self.request_id, *response)
+        self.end()
+
+    def end(self) -> None:
+        self.stream.remove(self)
+
+
+class WatchStream(Stream):
+    """Reads the history for its lagging watches in turn."""
+
+    REQUEST = "etcd.watches"
+    FOLLOWS_LOG = False
+    __slots__ = ("_credits", "_members", "_watches", "lagging", "wants_progress")
+
+    def __init__(self, streams: Streams, caller: Caller, request_id: int) -> None:
+        super().__init__(streams, caller, request_id)
+        self.lagging: dict[StreamedWatch, None] = {}  # in the order of their next turns
+        self.wants_progress = False
+        self._members: dict[StreamedWatch, None] = {}
+        self._watches = streams.watches
+        self._credits = 0
+
+    def add(self, watch: StreamedWatch) -> None:
+        self._watches.hold(self.caller)
+        self._watches.index.add(watch, watch.keys)
+        self.caller.streams[watch.request_id] = watch
+        self._members[watch] = self.lagging[watch] = None
+        self.wake()
+
+    def remove(self, watch: StreamedWatch) -> None:
+        if watch in self._members:
+            del self._members[watch], self.caller.streams[watch.request_id]
+            self.lagging.pop(watch, None)
+            self._watches.index.remove(watch, watch.keys)
+            self._watches.release(self.caller)
+
+    def schedule(self, watch: StreamedWatch) -> None:
+        self.lagging[watch] = None
+        self._streams.activate(self, 0)
+
+    def end(self) -> None:
+        if not self.is_finished:
+            for watch in list(self._members):
+                self.remove(watch)
+            self._watches.release(self.caller)
+        super().end()
+
+    def grant(self, credits: int) -> None:
+        self._credits = min(self._credits + credits, CREDIT_BYTES_MAX)
+        self.wake()
+
+    def can_idle(self, scanned_to: int) -> bool:
+        return bool(self.lagging) or not self.wants_progress  # a lagging one waits for credits
+
+    def send_bookmark(self) -> None:
+        if not self.lagging:
+            self.caller.send(self.request_id, BOOKMARK, self._watches.head)
+
+    def pump(self, node: ServedNode, events_max: int) -> bool:
+        self._watches.scan(node.machine)
+        head, rows_left = self._watches.head, events_max
+        while self.lagging and self._credits > 0 and rows_left > 0:
+            watch = next(iter(self.lagging))
+            del self.lagging[watch]
+            first = watch.position
+            try:
+                changes = watch.read(node.machine, events_max, self._credits)
+            except Compacted as error:
+                watch.finish(error)
+                changes = []
+            else:
+                if watch.position <= head:
+                    self.lagging[watch] = None
+            if changes:
+                self._send(watch, changes)
+            rows_left -= READ_COST_ROWS + watch.position - first
+        if self.wants_progress and not self.lagging:
+            self._send_progress(head)
+        return bool(self.lagging) and self._credits > 0
+
+    def _send(self, watch: StreamedWatch, changes: list[history.Change]) -> None:
+        first = size = 0
+        for count, change in enumerate(changes, 1):
+            size += CHANGE_OVERHEAD_BYTES + len(change.key)
+            size += sum(len(kv.key) + len(kv.value) for kv in (change.kv, change.prev) if kv)
+            is_last = count == len(changes)
+            if is_last or size >= CREDIT_BYTES_MAX:
+                message = size, watch.position - 1 if is_last else None, changes[first:count]
+                self.caller.send(self.request_id, EVENTS, (watch.request_id, message))
+                self._credits -= size
+                first, size = count, 0
+        self._streams.events_delivered += len(changes)
+
+    def _send_progress(self, head: int) -> None:
+        """A client resumes after this revision, so it must not be below any watch's position."""
+        if all(watch.position <= head + 1 for watch in self._members):
+            self.wants_progress = False
+            self.caller.send(self.request_id, EVENTS, (ALL_WATCHES, (0, head, ())))
+
+
+def open_stream(streams: Streams, caller: Caller, request_id: int, credits: int) -> None:
+    """Serve `etcd.watches`."""
+    bounds_of(streams.node.machine)
+    streams.watches.hold(caller)
+    streams.watches.scan(streams.node.machine)
+    caller.detach(request_id)
+    stream = WatchStream(streams, caller, request_id)
+    streams.add(stream)
+    stream.grant(credits)
+
+
+def add_watch(
+    streams: Streams,
+    caller: Caller,
+    request_id: int,
+    key: bytes,
+    end: bytes,
+    start: int,
+    stream_id: int,
+    options: list[str] | None,
+) -> None:
+    """Serve `etcd.watch`."""
+    stream, bounds = _stream_of(caller, stream_id), bounds_of(streams.node.machine)
+    flags = [name in (options or ()) for name in ("prev_kv", "no_put", "no_delete")]
+    watch = StreamedWatch(key, end, start or bounds.head + 1, *flags, stream, request_id)
+    stream.add(watch)
+    caller.detach(request_id)
+    caller.send(request_id, BOOKMARK, bounds.head)
+    if watch.position < bounds.floor:
+        watch.finish(Compacted(bounds.floor))
+
+
+def request_progress(caller: Caller, stream_id: int) -> None:
+    """Serve `etcd.progress`."""
+    stream = _stream_of(caller, stream_id)
+    stream.wants_progress = True
+    stream.wake()
+
+
+def _stream_of(caller: Caller, stream_id: int) -> WatchStream:
+    stream = caller.streams.get(stream_id)
+    if not isinstance(stream, WatchStream):
+        raise Malformed(f"stream {stream_id} is not open: expected the id of `etcd.watches`")
+    return stream

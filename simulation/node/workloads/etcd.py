@@ -1,0 +1,259 @@
+"""etcd's guarantees for revisions and watches, with keys that both APIs write.
+
+Watchers use the client of the etcd port. They read slowly, ask for progress, and restart as a
+gateway does. At the end, everything that they got is compared with `HistoryModel`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from cluster.client.etcd_watch import Watch, WatchStream
+from cluster.errors import Compacted, TremulaError
+from cluster.etcd.operations import declaration_of
+from cluster.machine.operations import pack
+from pubsub.events import Event
+from simulation.history import Outcome
+from simulation.node.models import expect
+from simulation.node.models.key_history import Change, HistoryModel
+from simulation.node.workloads.clients import ClientsWorkload, LoopingClient
+from simulation.violation import Violation
+
+if TYPE_CHECKING:
+    from cluster.client import Client
+    from simulation.node.environment import Environment
+
+NUMBER_FROM = 3_100
+PREFIX = "etcd/"
+KEYS = [f"{PREFIX}{name}".encode() for name in ("a", "a/1", "a/2", "b", "b/1", "c")]
+ALL = (PREFIX.encode(), b"etcd0")
+RANGES = [ALL, (KEYS[0], b""), (KEYS[5], b""), (b"etcd/a/", b"etcd/a0"), (KEYS[2], KEYS[4])]
+OPTIONS = [[], ["prev_kv"], ["prev_kv"], ["no_put"], ["no_delete", "prev_kv"]]
+WATCHES_MAX = 4
+WINDOW_BYTES = 600  # a few changes
+STEP_S = 0.1
+
+
+@dataclass(slots=True)
+class Observed:
+    """What one watch has received."""
+
+    key: bytes
+    end: bytes
+    start: int
+    options: list[str]
+    responses: list[tuple[int, list[Any]]] = field(default_factory=list)  # revision, changes
+    compacted: int = 0
+
+    @property
+    def position(self) -> int:
+        """Where an etcd client resumes: after the last event, or after the last progress."""
+        if not self.responses:
+            return self.start
+        revision, changes = self.responses[-1]
+        return int(changes[-1][0] if changes else revision) + 1
+
+    def expected(self, model: HistoryModel, first: int, last: int) -> list[Change]:
+        return [
+            each if "prev_kv" in self.options else each._replace(prev=None)
+            for each in model.changes
+            if first <= each.revision <= last
+            and self.key <= each.key < (self.end or self.key + b"\0")
+            and ("no_delete" if each.kv is None else "no_put") not in self.options
+        ]
+
+
+class Etcd(ClientsWorkload):
+    """Two writers that also read and compact, and two streams of watches."""
+
+    def __init__(self, world: Environment, random: Random) -> None:
+        super().__init__(world, random, Writer, [NUMBER_FROM, NUMBER_FROM + 1])
+        self.clients += [
+            Watcher(world, NUMBER_FROM + number, Random(random.getrandbits(64)), self)
+            for number in (2, 3)
+        ]
+        self.model = HistoryModel(PREFIX)
+        self.models = [self.model]
+        self.revisions = [0]  # that writers have seen, in order
+        self.reads: list[tuple[int, list[Any]]] = []
+        self.watches: list[Observed] = []
+
+    def begin(self, nursery: trio.Nursery) -> None:
+        super().begin(nursery)
+        nursery.start_soon(self._declare_ports)
+
+    async def _declare_ports(self) -> None:
+        """Keep the history on. A simulated node has no port, so it withdraws it when it starts."""
+        max_age_ms = self.random.choice([3_000, 3_600_000])
+        while True:
+            if (node := self.world.any_node()) is not None:
+                for name, *_ in node.machine.members:
+                    if not declaration_of(node.machine.connection, name):
+                        args = [name, "http://etcd", max_age_ms]
+                        node.submit(pack(0, 0, "etcd.declare", args, None), lambda result: None)
+            await trio.sleep(STEP_S)
+
+    def check(self, events: Sequence[Event]) -> None:
+        for revision, rows in self.reads:
+            found = [row[:5] for row in rows]
+            expect(f"the keys at revision {revision}", found, self.model.rows_at(revision))
+        for watch in self.watches:
+            self._check_watch(watch)
+
+    def _check_watch(self, watch: Observed) -> None:
+        name, first = f"the watch of {watch.key!r} from {watch.start}", watch.start
+        delivered: set[int] = set()
+        for revision, changes in watch.responses:
+            if revision + 1 < first:
+                raise Violation(f"{name} went back from revision {first - 1} to {revision}")
+            expected = watch.expected(self.model, first, revision)
+            found = [
+                (at, key, kv and kv[:5], prev and prev[:5]) for at, key, kv, prev, _ in changes
+            ]
+            expect(f"{name} got up to {revision}", found, [each[:4] for each in expected])
+            if delivered & (operations := {each.operation for each in expected}):
+                raise Violation(f"{name} got a transaction in two responses, up to {revision}")
+            delivered |= operations
+            first = revision + 1
+        if watch.compacted and not watch.position < watch.compacted <= self.model.floor:
+            raise Violation(f"{name} was compacted to {watch.compacted} at {watch.position}")
+
+
+class Writer(LoopingClient[Etcd]):
+    """Writes through both APIs, reads at old and new revisions, and compacts."""
+
+    async def operate(self, client: Client) -> None:
+        random, seen = self.random, self.workload.revisions
+        keys = random.sample(KEYS, random.randint(1, 4))
+        value = b"%x" % random.getrandbits(32)
+        puts = [["put", key, value, 0, False] for key in keys]
+        native = [
+            ["put", key.decode(), value] if random.random() < 0.7 else ["delete", key.decode()]
+            for key in random.choices(KEYS, k=len(keys))
+        ]
+        match random.randrange(12):
+            case 0 | 1 | 2:
+                await self._etcd(client, "etcd.txn", [], puts)
+            case 3:
+                await self._etcd(
+                    client, "etcd.txn", [], [["delete", *random.choice(RANGES), False]]
+                )
+            case 4 | 5:
+                await self._send(client, "txn", [], native, [])
+            case 6:
+                await self._send(client, "batch", native)
+            case 7:
+                await self._send(client, native[0][0], *native[0][1:])  # type: ignore[arg-type]
+            case 8 if lease_id := await self._send(client, "lease.grant", 500):
+                await self._etcd(client, "etcd.txn", [], [[*p[:3], lease_id, False] for p in puts])
+                if random.random() < 0.5:
+                    await self._send(client, "lease.revoke", lease_id)
+            case 9 | 10:
+                revision = random.choice([0, *seen[-5:]])
+                if page := await self._etcd(client, "etcd.range", *ALL, {"revision": revision}):
+                    self.workload.reads.append((revision or page[0], page[2]))
+            case 11 if random.random() < 0.4:
+                await self._etcd(client, "etcd.compact", random.choice(seen[-10:]))
+
+    async def _etcd(self, client: Client, name: str, *args: object) -> Any:
+        """Send a request whose revision must not be below any that was seen before."""
+        seen = self.workload.revisions
+        before = seen[-1]
+        if result := await self._send(client, name, *args):
+            if result[0] < before:
+                raise Violation(f"{name} returned revision {result[0]} after {before} was seen")
+            seen.append(max(result[0], seen[-1]))
+        return result
+
+    async def _send(self, client: Client, name: str, *args: object) -> Any:
+        request = client.request(name, args, timeout_ms=self.timeout_ms())
+        response = await self.call(f"{name} {list(args)}", request)
+        return response.result if response.outcome is Outcome.OK else None
+
+
+class Watcher(LoopingClient[Etcd]):
+    """One stream of watches. It implements `Listener`."""
+
+    def __init__(self, world: Environment, number: int, random: Random, workload: Etcd) -> None:
+        super().__init__(world, number, random, workload)
+        self._open: dict[Watch, Observed] = {}
+        self._unreleased: list[int] = []
+        self._progress = -1
+        self._is_open = False
+
+    async def run(self) -> None:
+        """Watch until the faults are over and a progress report has covered all writes."""
+        while not self.stopped:
+            async with self.world.open_client(self.number, self.random) as client:
+                await self.operate(client)
+
+    async def operate(self, client: Client) -> None:
+        """Resume the watches on a new stream, as an etcd client does after a gateway restart."""
+        random, resumed = self.random, list(self._open.values())
+        self._open, self._unreleased, self._is_open = {}, [], True
+        stream = WatchStream(client.dispatcher, self, WINDOW_BYTES)
+        for observed in resumed:
+            self._add(stream, observed)
+        read_share = random.choice([0.1, 1.0])
+        while self._is_open and not self.stopped and (self.stopping or random.random() > 0.02):
+            await trio.sleep(STEP_S * random.random())
+            while self._unreleased and (self.stopping or random.random() < read_share):
+                stream.release(self._unreleased.pop(0))
+            if self.stopping or random.random() < 0.2:
+                stream.request_progress()
+            if self.stopping:
+                writers = (each for each in self.workload.clients if isinstance(each, Writer))
+                is_last = self._progress >= self.workload.revisions[-1]
+                self.stopped = is_last and all(each.stopped for each in writers)
+            elif len(self._open) < WATCHES_MAX and random.random() < 0.3:
+                start = random.choice([0, random.choice(self.workload.revisions[-30:]) + 1])
+                observed = Observed(*random.choice(RANGES), start, random.choice(OPTIONS))
+                self.workload.watches.append(observed)
+                self._add(stream, observed)
+            elif self._open and random.random() < 0.05:
+                stream.cancel(watch := random.choice(list(self._open)))
+                del self._open[watch]
+        stream.close()
+
+    def _add(self, stream: WatchStream, observed: Observed) -> None:
+        if len(observed.responses) and observed.responses[-1][1]:
+            observed.responses[-1] = observed.position - 1, observed.responses[-1][1]
+        watch = Watch(stream, 0, observed.key, observed.end, observed.position, observed.options)
+        self._open[watch] = observed
+        stream.add(watch)
+
+    def on_created(self, watch: Watch, revision: int) -> None:
+        observed = self._open[watch]
+        observed.start = observed.start or revision + 1
+
+    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> None:
+        self.world.record(f"client-{self.number}", f"{watch.key!r} up to {revision}: {changes}")
+        if sum(self._unreleased) >= WINDOW_BYTES:
+            raise Violation(f"a watcher that does not read holds {sum(self._unreleased)} bytes")
+        self._open[watch].responses.append((revision, changes))
+        self._unreleased.append(size)
+
+    def on_progress(self, revision: int) -> None:
+        self._progress = revision
+        for watch, observed in self._open.items():
+            if watch.is_created:
+                observed.responses.append((revision, []))
+
+    def on_bookmark(self, revision: int) -> None:
+        for watch, observed in self._open.items():
+            if watch.is_created and watch.position == revision + 1:
+                observed.responses.append((revision, []))
+
+    def on_end(self, watch: Watch | None, error: TremulaError) -> None:
+        self.world.record(f"client-{self.number}", f"a watch ends: {error.code}")
+        if watch is not None and isinstance(error, Compacted):
+            self._open.pop(watch).compacted = error.first_revision
+        elif error.code in ("etcd_off", "closed"):
+            self._is_open = False
+        else:
+            raise Violation(f"a watch failed: {error!r}")

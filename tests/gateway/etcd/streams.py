@@ -1,0 +1,40 @@
+"""A streaming gRPC call for tests."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+from cluster.gateway.etcd import messages as pb
+from tests.gateway.etcd.ports import HOST, TIMEOUT_S
+from tests.peers.grpc_wire import CallFailed, GrpcConnection
+
+
+class GrpcStream:
+    """One call on a connection of its own. It starts with the first request."""
+
+    def __init__(self, port: int, method: str, response: Any) -> None:
+        self._connection = GrpcConnection(HOST, port, TIMEOUT_S)
+        self._path = f"/etcdserverpb.{method}".encode()
+        self._response = response
+        self._id = 0
+        self._received: deque[bytes] = deque()
+
+    def send(self, request: pb.Message) -> None:
+        if self._id:
+            self._connection.send(self._id, request.SerializeToString())
+        else:
+            self._id = self._connection.open_stream(self._path, request.SerializeToString())
+        self._connection.flush()
+
+    def receive(self) -> pb.Message:
+        """Return the next response. Raises CallFailed if the call has ended."""
+        while not self._received:
+            if self._connection.failed:
+                raise CallFailed("the stream has ended")
+            self._received.extend(data for _, data in self._connection.receive())
+            self._connection.flush()
+        return self._response.FromString(self._received.popleft())
+
+    def close(self) -> None:
+        self._connection.close()
