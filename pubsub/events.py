@@ -51,6 +51,8 @@ AUDIT_CHANGED: Final = 60
 AUDIT_REFUSED: Final = 61
 AUDIT_COMMANDS_RAN: Final = 62
 WEBHOOK_DISABLING: Final = 70
+WEBHOOK_ABANDONED: Final = 71
+WEBHOOK_GAP: Final = 72
 VETO_REFUSED: Final = 90
 VETO_CHANGED: Final = 91
 VETO_OVERRIDDEN: Final = 92
@@ -132,6 +134,10 @@ SYSTEM_TOPICS: Final[dict[int, str]] = {
     AUDIT_COMMANDS_RAN: "hooks.audit.commands_ran",
     # [handler, time of the first failure, time when it will be disabled, error]
     WEBHOOK_DISABLING: "hooks.webhook.disabling",
+    # [handler, the first revision that it has not read]
+    WEBHOOK_ABANDONED: "hooks.webhook.abandoned",
+    # [handler, from_revision, to_revision]
+    WEBHOOK_GAP: "hooks.webhook.gap",
     # [rule, operation, target, reason, enforce | warn, occurrences since the last such event]
     VETO_REFUSED: "hooks.veto.refused",
     # [rule, set | removed | enabled | disabled, node whose configuration caused it | nil]

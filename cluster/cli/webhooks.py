@@ -151,9 +151,14 @@ async def _show(cli: Cli, webhook: Webhook) -> None:
     if found.get("abandoned"):
         details.append(("retention", "does not wait for it until it is enabled"))
     if gap := found.get("gap"):
-        lost = f"events deleted in revisions {gap['from_revision']} to {gap['to_revision']}"
-        details.append(("gap", lost))
+        details.append(("gap", _describe_gap(gap)))
     cli.out.show(found, lambda: cli.out.print_fields(details))
+
+
+def _describe_gap(gap: dict[str, int]) -> str:
+    return (
+        f"retention deleted its events in revisions {gap['from_revision']} to {gap['to_revision']}"
+    )
 
 
 async def _update(
@@ -310,7 +315,10 @@ async def _enable(
     """Resume delivery where it stopped. An unverified receiver is verified again."""
     position = None if start is None else parse_start(start)
     async with cli.client() as client:
+        was_abandoned = (await client.webhooks.info(webhook)).get("abandoned")
         found = await client.webhooks.enable(webhook, position)
+    if was_abandoned and found["gap"]:
+        cli.out.note(f"gap: {_describe_gap(found['gap'])}", style="yellow")
     cli.out.print_result(f"enabled: {webhook}", found)
 
 

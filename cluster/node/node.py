@@ -391,6 +391,7 @@ class Node:
             self.client,
             self._log_lost_events,
             self.config.limits.hooks,
+            lambda: self.hooks.file_webhooks(),
         )
 
     def _make_core(self, raft_log: SqliteLog, machine: Machine) -> Core:

@@ -84,6 +84,7 @@ class LeaderTimers:
         client: LocalClient,
         report_lost: Callable[[list[str]], None] = lambda groups: None,
         limits: HookLimits = DEFAULT_LIMITS,
+        file_webhooks: Callable[[], list[str]] = list,
     ) -> None:
         """`report_lost` is called with the groups that lost unread events to the log's size cap."""
         self._machine = machine
@@ -93,6 +94,7 @@ class LeaderTimers:
         self._lost: list[str] = []
         self._slots = SlotRefresh()
         self._disabled_retention_ms = limits.disabled_retention_ms
+        self._file_webhooks = file_webhooks
         self._abandon_due_ms = 0  # on the steady clock
         self._retention_due = 0.0  # on trio's clock
 
@@ -156,8 +158,8 @@ class LeaderTimers:
             due.append(("kv.expire_leases", [elapsed_ms, 1]))  # any entry records the clock
         for replay_id in replays.due(connection, elapsed_ms):
             due.append(("replay.step", [replay_id, REPLAY_STEP_EVENTS_MAX]))
-        if (disabled_ms := self._abandons_since(steady_ms)) is not None:
-            due.append(("webhook.abandon", [disabled_ms]))
+        if arguments := self._abandon_arguments(steady_ms):
+            due.append(("webhook.abandon", arguments))
         if (began := trio.current_time()) >= self._retention_due:
             if retention.is_due(connection, steady_ms, revision):
                 due.append(("retention.trim", [RETENTION_SLICE_BATCHES_MAX]))
@@ -166,14 +168,14 @@ class LeaderTimers:
                 self._retention_due = began + min(took_s * RETENTION_PAUSE_FACTOR, 1.0)
         return due
 
-    def _abandons_since(self, steady_ms: int) -> int | None:
-        """Return the argument of `webhook.abandon` if that is due."""
+    def _abandon_arguments(self, steady_ms: int) -> list[object] | None:
+        """Return the arguments of `webhook.abandon` if that is due."""
         machine, limit_ms = self._machine(), self._disabled_retention_ms
         if steady_ms < self._abandon_due_ms or machine.entry_version < abandoned.SINCE:
             return None
-        wall_ms = max(0, machine.to_wall_ms(steady_ms) - limit_ms)
-        if abandoned.overdue(machine.connection, wall_ms):
-            return wall_ms
+        since_ms, names = max(0, steady_ms - limit_ms), self._file_webhooks()
+        if abandoned.overdue(machine.connection, since_ms, names):
+            return [since_ms, names]
         self._abandon_due_ms = steady_ms + min(limit_ms, ABANDON_INTERVAL_MS)
         return None
 

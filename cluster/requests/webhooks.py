@@ -280,5 +280,5 @@ def webhook_verified(webhook: str, version: Count) -> bool:
 
 
 @Request("webhook.abandon", INTERNAL, "hooks.webhooks.abandoned:abandon", "", BOUNDED, since=10)
-def webhook_abandon(wall_ms: Count) -> int:
+def webhook_abandon(steady_ms: Count, names: list[str]) -> int:
     """Stop retention from waiting for some webhooks that have been disabled since a time."""

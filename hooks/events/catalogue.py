@@ -394,6 +394,23 @@ _WEBHOOK: Final = (
             "error": Field("string", "The error of the last attempt."),
         },
     ),
+    EventType(
+        "hooks.webhook.abandoned",
+        "A webhook has been disabled for so long that retention no longer waits for it.",
+        {
+            "handler": _HANDLER,
+            "from_revision": Field("integer", "Its events from this revision on may be deleted."),
+        },
+    ),
+    EventType(
+        "hooks.webhook.gap",
+        "An abandoned webhook was enabled, and retention has deleted events that it had not read.",
+        {
+            "handler": _HANDLER,
+            "from_revision": Field("integer", "The first revision that it may have missed."),
+            "to_revision": Field("integer", "The last revision that it may have missed."),
+        },
+    ),
 )
 
 _VETO: Final = (

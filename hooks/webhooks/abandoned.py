@@ -1,26 +1,36 @@
 """Stop retention from waiting for webhooks that have been disabled for long, and report the gap.
 
-    webhook.abandon [wall_ms]   -> how many groups, disabled since that time or longer, it released
+    webhook.abandon [steady_ms, names]   -> how many groups it has abandoned
 
-Such a webhook keeps its position, and gets the events that remain when it is enabled. Retention
-then waits for it again. Pure code that never raises for bad input.
+It concerns webhooks that have been disabled since that time or longer. Such a webhook keeps its
+position, and gets the events that remain when it is enabled. Retention then waits for it again.
+
+The registration of a webhook from a file does not have its type. Such a webhook is recognized by
+its delivery attempts, or by `names`, the webhooks in the leader's files.
+
+Pure code that never raises for bad input.
 """
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from typing import Any, Final
 
 import apsw
 
-from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_name
+from hooks.configuration.definition import GROUP_PREFIX, NODE_SEPARATOR, group_name, handler_of
+from hooks.limits import HOOKS_MAX
 from hooks.replicated import handler_groups
 from pubsub import groups
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.consumer_groups import group_tables, sleeping
 from pubsub.consumer_groups.group_tables import Group
+from pubsub.events import WEBHOOK_ABANDONED, WEBHOOK_GAP
 from pubsub.rejection import Rejection
 from pubsub.retention_rules import compacted
+from pubsub.topics import validate_name
 
 SINCE: Final = 10  # entry version
 ABANDONED_MAX: Final = 256  # by one operation
@@ -29,27 +39,31 @@ _HANDLER: Final = (
     f"substr(g.name, {len(GROUP_PREFIX) + 1},"
     f" instr(g.name || '{NODE_SEPARATOR}', '{NODE_SEPARATOR}') - {len(GROUP_PREFIX) + 1})"
 )
-# A webhook from a file is not registered as one, so it is known by its delivery attempts.
 _OVERDUE: Final = f"""
 SELECT g.* FROM group_holds AS h CROSS JOIN consumer_groups AS g ON g.id = h.group_id
 WHERE h.wall_ms <= ?
 AND NOT EXISTS (SELECT 1 FROM group_settings WHERE group_id = h.group_id AND NOT protected)
 AND (EXISTS (SELECT 1 FROM endpoints WHERE id = {_HANDLER})
-    OR EXISTS (SELECT 1 FROM deliveries WHERE handler = {_HANDLER}))
+    OR EXISTS (SELECT 1 FROM deliveries WHERE handler = {_HANDLER})
+    OR {_HANDLER} IN (SELECT value FROM json_each(?)))
 ORDER BY h.group_id LIMIT {ABANDONED_MAX}
 """
 
 
-def overdue(connection: apsw.Connection, wall_ms: int) -> list[Group]:
-    """Return some protected groups of webhooks that have been disabled since `wall_ms`."""
-    return [Group(*row) for row in connection.execute(_OVERDUE, (wall_ms,))]
+def overdue(connection: apsw.Connection, steady_ms: int, names: Sequence[str]) -> list[Group]:
+    """Return some protected groups of webhooks that have been disabled since `steady_ms`."""
+    return [Group(*row) for row in connection.execute(_OVERDUE, (steady_ms, json.dumps(names)))]
 
 
-def abandon(apply: Apply, wall_ms: Any) -> int | Rejection:
+def abandon(apply: Apply, steady_ms: Any, names: Any = ()) -> int | Rejection:
     """Apply `webhook.abandon`."""
-    if not is_count(wall_ms):
-        return malformed("wall_ms: expected a non-negative integer")
-    found = overdue(apply.connection, wall_ms)
+    if not is_count(steady_ms):
+        return malformed("steady_ms: expected a non-negative integer")
+    if not isinstance(names, list | tuple) or len(names) > HOOKS_MAX:
+        return malformed(f"names: expected a list of at most {HOOKS_MAX} handlers")
+    if problem := next(filter(None, (validate_name(name, "handler") for name in names)), None):
+        return malformed(problem)
+    found = overdue(apply.connection, steady_ms, names)
     for row in found:
         groups.protect(apply, row.name, False)
         apply.connection.execute(
@@ -57,6 +71,8 @@ def abandon(apply: Apply, wall_ms: Any) -> int | Rejection:
             " ON CONFLICT(group_id) DO UPDATE SET is_abandoned = 1",
             (row.id,),
         )
+        data = (handler_of(row.name), _floor(apply.connection, row) + 1)
+        apply.emit(WEBHOOK_ABANDONED, None, data, apply.meta)
     return len(found)
 
 
@@ -66,13 +82,16 @@ def take_back(apply: Apply, handler: str) -> None:
     used = handler_groups.usage(connection, handler, handler_groups.of_handler(connection, handler))
     for group, is_used in used.items():
         row = group_tables.load_group(connection, group)
-        if row is not None and (state := _state(connection, row))[0]:
+        if row is None or not _state(connection, row)[0]:
+            continue
+        connection.execute("UPDATE group_gaps SET is_abandoned = 0 WHERE group_id = ?", (row.id,))
+        groups.protect(apply, group, is_used)
+        if gap := _open_gap(connection, row):
             connection.execute(
-                "UPDATE group_gaps SET is_abandoned = 0, from_revision = ?, to_revision = ?"
-                " WHERE group_id = ?",
-                (*(state[1] or (None, None)), row.id),
+                "UPDATE group_gaps SET from_revision = ?, to_revision = ? WHERE group_id = ?",
+                (*gap, row.id),
             )
-            groups.protect(apply, group, is_used)
+            apply.emit(WEBHOOK_GAP, None, (handler, *gap), apply.meta)
 
 
 def describe(connection: apsw.Connection, webhook: str) -> dict[str, Any]:
@@ -101,13 +120,17 @@ def _state(connection: apsw.Connection, row: Group) -> tuple[bool, tuple[int, in
     ).fetchone()
     is_abandoned, first, last = stored or (False, None, None)
     gap = _open_gap(connection, row) if is_abandoned else None
-    return bool(is_abandoned), gap or (None if first is None else (first, last))
+    return bool(is_abandoned), gap or (None if first is None or last is None else (first, last))
 
 
 def _open_gap(connection: apsw.Connection, row: Group) -> tuple[int, int] | None:
     """Return the revisions after a group's floor in which retention may have deleted its events."""
-    (slowest,) = group_tables.load_partitions(connection, row.id, slowest_only=True)
-    if 0 < sleeping.newest_event(connection, row.id) <= slowest.floor:
+    floor = _floor(connection, row)
+    if 0 < sleeping.newest_event(connection, row.id) <= floor:
         return None  # it has had no event since
-    lost = compacted(connection, row.pattern, slowest.floor + 1)
-    return None if lost is None else (slowest.floor + 1, lost.first_revision - 1)
+    lost = compacted(connection, row.pattern, floor + 1)
+    return None if lost is None else (floor + 1, lost.first_revision - 1)
+
+
+def _floor(connection: apsw.Connection, row: Group) -> int:
+    return group_tables.load_partitions(connection, row.id, slowest_only=True)[0].floor

@@ -4,7 +4,7 @@ A group can be stopped in two independent ways: an operator pauses it, or its ow
 disabled handler holds its groups). It runs when neither applies.
 """
 
-from typing import Any
+from typing import Any, Final
 
 from pubsub import log
 from pubsub.apply import Apply
@@ -16,6 +16,9 @@ from pubsub.consumer_groups.competing_tables import CompetingGroup
 from pubsub.consumer_groups.group_tables import Group, unknown_group
 from pubsub.limits import COMPLETIONS_MAX
 from pubsub.rejection import Rejection
+
+STEADY_HOLDS_SINCE: Final = 10
+"""The entry version from which on a hold is timed on the steady clock, which cannot jump."""
 
 
 def pause(apply: Apply, group: Any) -> bool | Rejection:
@@ -33,7 +36,8 @@ def resume(apply: Apply, group: Any) -> bool | Rejection:
 
 def hold(apply: Apply, group: Any) -> bool | Rejection:
     """Stop a group on behalf of its owner, like `pause`, until `release`."""
-    return _change(apply, group, "INSERT OR IGNORE INTO group_holds VALUES(:id, :now_ms)")
+    since = ":steady_ms" if apply.version >= STEADY_HOLDS_SINCE else ":now_ms"
+    return _change(apply, group, f"INSERT OR IGNORE INTO group_holds VALUES(:id, {since})")
 
 
 def release(apply: Apply, group: Any) -> bool | Rejection:
@@ -77,7 +81,8 @@ def _change(apply: Apply, group: Any, statement: str) -> bool | Rejection:
     row = tables.load_group(apply.connection, group)
     if row is None:
         return unknown_group(group)
-    apply.connection.execute(statement, {"id": row.id, "now_ms": apply.wall_ms})
+    values = {"id": row.id, "now_ms": apply.wall_ms, "steady_ms": apply.steady_ms}
+    apply.connection.execute(statement, values)
     has_changed = apply.connection.changes() > 0
     if has_changed:
         tables.record_change(apply, row.name)

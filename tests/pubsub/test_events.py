@@ -56,6 +56,8 @@ def test_codes_never_change() -> None:
         61: "hooks.audit.refused",
         62: "hooks.audit.commands_ran",
         70: "hooks.webhook.disabling",
+        71: "hooks.webhook.abandoned",
+        72: "hooks.webhook.gap",
         90: "hooks.veto.refused",
         91: "hooks.veto.changed",
         92: "hooks.veto.overridden",

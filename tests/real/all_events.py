@@ -47,6 +47,7 @@ member_ttl_ms = 3000
 keepalive_ms = 500
 lease_margin_ms = 500
 floor_checkpoint_ms = 200
+disabled_retention_ms = 200
 history_attempts_max = 10000
 partition_events_max = 256
 handler_events_max = 1024
@@ -267,8 +268,7 @@ class EventScenario:
         await self._invalid_token(leader)
         await self._vetoes()
         await self._locks()
-        await self.client.publish("scenario.away", b"")  # its receiver is down
-        await self.until("hooks.webhook.disabling")
+        await self._webhooks()
         await self._jobs()
         await self._reloads(self.cluster.nodes[leader])
         await self.cluster.kill(victim)
@@ -299,6 +299,23 @@ class EventScenario:
         last = self.newest
         await self.client.request("replay.start", ["stalled", last, last])
         await self.until("hooks.group.event_replayed")
+
+    async def _webhooks(self) -> None:
+        """Let a webhook fail until it is disabled and abandoned, and enable it after a loss."""
+        client = self.client
+        await client.publish("scenario.away", b"")  # its receiver is down
+        await self.until("hooks.webhook.disabling")
+        await self.until("hooks.webhook.abandoned")
+        await client.publish("scenario.away", b"")
+        await client.request("retention.set", ["scenario.away", None, 1])
+
+        async def has_lost() -> object:
+            return (await client.group("hook.away").describe())["lost"]
+
+        await client.group("stalled").delete()
+        await until(has_lost)
+        assert await client.hooks.enable("away", "latest")
+        await self.until("hooks.webhook.gap")
 
     async def _handlers(self) -> None:
         """Fail and redrive an event, disable and enable a handler, and trigger an event."""

@@ -26,6 +26,7 @@ from cluster.server.fetching import Fetches
 from hooks.conditions.condition import load_warning, problem
 from hooks.conditions.evaluator import Evaluator, WorkerEvaluator
 from hooks.configuration.config import HooksConfig
+from hooks.configuration.definition import HandlerType
 from hooks.control.failing import failing_events
 from hooks.control.waiters import Waiters
 from hooks.execution.generation import HookEnvironment
@@ -154,6 +155,11 @@ class HookPort:
     def is_running(self) -> bool:
         """Whether the service has started and not stopped."""
         return self.runtime.service is not None and self._nursery is not None
+
+    def file_webhooks(self) -> list[str]:
+        """Return the names of the webhooks among the service's resident handlers."""
+        handlers = () if self.runtime.service is None else self.runtime.service.handlers
+        return [each.name for each in handlers if each.type is HandlerType.WEBHOOK]
 
     def findings(self) -> Iterator[Finding]:
         """Yield a `cluster doctor` warning for each handler that keeps failing or will fail."""

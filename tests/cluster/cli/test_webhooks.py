@@ -13,6 +13,7 @@ from cluster.cli.output import Output
 from cluster.cli.webhooks import COLUMNS, DELIVERY_COLUMNS, _delivery, _row, _settings
 from tests.cluster.cli_node import CommandResult, run, running_node
 from tests.hooks.receiver import Receiver, responding, running_receiver
+from tests.waiting import until_sync
 
 OPENED = '[hooks.webhooks]\nopen_networks = ["127.0.0.0/8"]\n'
 
@@ -124,3 +125,24 @@ def test_a_terminal_gets_no_line_that_is_too_long(
         assert max(map(len, shown.splitlines())) <= 80
         out.table(columns, [row(found, wide=True)], wide=True)
         assert long in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_long_disabled_webhook_reports_its_gap(tmp_path: Path) -> None:
+    """`show`, `doctor` and `enable` report it, and the remaining event is delivered."""
+    settings = f"{OPENED}[limits.hooks]\ndisabled_retention_ms = 100\n"
+    with running_node(tmp_path, settings) as endpoint, running_receiver() as receiver:
+
+        def cli(*arguments: str) -> CommandResult:
+            return run(*arguments, "-e", endpoint)
+
+        cli("webhook", "create", receiver.url, "--events", "orders.>", "--name", "shop")
+        cli("webhook", "disable", "ep_shop")
+        for payload in ("1", "2"):
+            cli("pub", "orders.paid", payload)
+        assert cli("retention", "set", "orders.>", "--max-events", "1").code == 0
+        until_sync(lambda: json.loads(cli("webhook", "show", "ep_shop", "--json").out)["gap"])
+        assert "retention deleted" in cli("webhook", "show", "ep_shop").out
+        assert "long-disabled webhooks: ep_shop" in cli("doctor").out
+        assert "retention deleted" in cli("webhook", "enable", "ep_shop").err
+        assert json.loads(until_sync(lambda: receiver.received)[0].body)["data"] == 2

@@ -51,6 +51,8 @@ RELEASED: dict[str, tuple[int, str]] = {
     "hooks.audit.refused": (1, "node principal grant requests"),
     "hooks.audit.commands_ran": (1, "node handler commands failed"),
     "hooks.webhook.disabling": (1, "handler since_ms until_ms error"),
+    "hooks.webhook.abandoned": (1, "handler from_revision"),
+    "hooks.webhook.gap": (1, "handler from_revision to_revision"),
     "hooks.veto.refused": (1, "rule operation about reason mode times"),
     "hooks.veto.changed": (1, "rule change node"),
     "hooks.veto.overridden": (1, "request about reason"),

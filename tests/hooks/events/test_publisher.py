@@ -50,6 +50,8 @@ SYSTEM_DATA: dict[str, tuple[Any, ...]] = {
     "hooks.audit.refused": ("a", "token:ci", "keys.write:app/", 12),
     "hooks.audit.commands_ran": ("a", "backup", 12, 1),
     "hooks.webhook.disabling": ("tell", 1_000, 2_000, "it answered 500"),
+    "hooks.webhook.abandoned": ("tell", 7),
+    "hooks.webhook.gap": ("tell", 7, 9),
     "hooks.veto.refused": ("totals", "put", "orders/1", "no total", "enforce", 3),
     "hooks.veto.changed": ("totals", "set", "a"),
     "hooks.veto.overridden": ("put", "orders/1", "repair after the outage"),
