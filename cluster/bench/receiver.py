@@ -28,10 +28,10 @@ async def receive(
     """Serve until cancelled. Report the bound port through `task_status`."""
     listeners = await trio.open_tcp_listeners(port, host="127.0.0.1")
     task_status.started(listeners[0].socket.getsockname()[1])
-    await trio.serve_listeners(partial(_serve_connection, handle), listeners)
+    await trio.serve_listeners(partial(serve_connection, handle), listeners)
 
 
-async def _serve_connection(handle: RequestHandler, stream: trio.SocketStream) -> None:
+async def serve_connection(handle: RequestHandler, stream: trio.SocketStream) -> None:
     """Serve the requests of one connection in order. Hot path."""
     rest = b""
     try:

@@ -1,15 +1,16 @@
-"""`./dev proof-webhooks`: a burst of events to a receiver that is down for a while.
+"""`./dev proof-webhooks`: deliveries to 10,000 endpoints while the leader is killed repeatedly.
 
-There are three nodes and one receiver. The receiver rejects everything at first. Later it
-occasionally rejects a request, or accepts the event but responds with an error. No process is
-killed, so every redelivery must be explained by the receiver's responses.
+Each endpoint gets a few events in each pass and sleeps in between, so kills hit every stage:
+waking, joining, sending, checkpointing and leaving. A few endpoints get events all the time, and
+some requests fail. An event may arrive twice after a kill.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from random import Random
 from typing import Annotated, Final, NamedTuple
@@ -17,187 +18,179 @@ from typing import Annotated, Final, NamedTuple
 import trio
 import typer
 
-from cluster.bench.receiver import receive
 from cluster.client import Client
 from cluster.client.effects import publish
+from tests.real.endpoints import SETTINGS, for_each, number_of, serve_endpoints, url_of
 from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
 from tests.real.proof.command import run_proof
 from tests.real.proof.run import Outcome
 from tests.real.proof.verify import Check
-from tests.real.proof_groups.memory import MIB, MemoryMonitor
-from tests.waiting import until
 
-TOPIC: Final = "bills.sent"
-HANDLER: Final = "tell"
-KEYS: Final = 1_000
-BATCH: Final = 500
-SETTINGS: Final = """
-[hooks.webhooks]
-open_networks = ["127.0.0.1/32"]
-
-[[hooks.handlers]]
-name = "tell"
-type = "webhook"
-pattern = "bills.*"
-url = "http://127.0.0.1:{port}/"
-retry_pauses = ["100ms", "1s"]
-on_failure = "block"
-breaker_open = "1s"
-concurrency = 64
-"""
+KEYS: Final = ("a", "b", "a")  # of an endpoint's events in one pass
+BUSY_ENDPOINTS: Final = 5
+BATCH: Final = 200
+UNDELIVERED_MAX: Final = 10_000  # publishing waits, so that the kills are spread over the work
+FAILING: Final = 0.02
+STALLED_S: Final = 120
+WEBHOOK: Final = {"retry_pauses": ["100ms"], "on_failure": "block"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The size and settings of the run."""
+    """The size of the run."""
 
-    events: int = 200_000
-    downtime_s: float = 60.0  # downtime after the burst is published
-    failing: float = 0.05  # fraction of requests that fail afterwards
-    node_bytes_max: int = 250 * MIB
+    endpoints: int = 10_000
+    passes: int = 2
+    kill_interval_s: float = 8.0
 
 
-class Child(NamedTuple):
-    """A handler host."""
+class Event(NamedTuple):
+    """An event, or its arrival at an endpoint."""
 
-    name: str
-    pid: int
-    running: bool = True
+    endpoint: int
+    key: str
+    number: int  # in the order of publishing
 
 
 @dataclass(slots=True)
 class Receiver:
-    """A fake receiver that records events and injects failures."""
+    """Records the requests that it accepts."""
 
-    failing: float
-    is_down: bool = True
+    arrivals: list[Event] = field(default_factory=list)
+    delivered: set[int] = field(default_factory=set)
     refused: int = 0
-    arrived: list[int] = field(default_factory=list)
-    denied: Counter[int] = field(default_factory=Counter)  # accepted, but given a 500
     random: Random = field(default_factory=lambda: Random(0))
 
     def respond(self, head: bytes, body: bytes) -> int:
-        """Return the status for a request. Hot path."""
-        roll = 1.0 if not self.failing else self.random.random()
-        if self.is_down or roll < self.failing / 2:
+        if self.random.random() < FAILING:
             self.refused += 1
             return 500
-        number = int(body.rpartition(b'"data": ')[2].strip(b'"}'))
-        self.arrived.append(number)
-        if roll < self.failing:
-            self.denied[number] += 1
-            return 500
+        key, number = json.loads(body)["data"].split()
+        self.arrivals.append(Event(number_of(head), key, int(number)))
+        self.delivered.add(int(number))
         return 204
+
+    async def wait_for(self, events: int) -> bool:
+        """Wait until so many events have arrived. Return False if none arrives for long."""
+        before, since = 0, trio.current_time()
+        while len(self.delivered) < events:
+            if len(self.delivered) > before:
+                before, since = len(self.delivered), trio.current_time()
+            elif trio.current_time() > since + STALLED_S:
+                return False
+            await trio.sleep(0.1)
+        return True
+
+
+def plan(options: Options) -> list[Event]:
+    """Return the events to publish, in order."""
+
+    def targets() -> Iterator[tuple[int, str]]:
+        for _ in range(options.passes):
+            for endpoint in range(options.endpoints):
+                yield from ((endpoint, key) for key in KEYS)
+                if endpoint % 4 == 0:
+                    yield endpoint % min(BUSY_ENDPOINTS, options.endpoints), f"k{endpoint % 7}"
+
+    return [Event(*target, number) for number, target in enumerate(targets())]
 
 
 async def prove(folder: Path, options: Options, bars: Bars) -> Outcome:
     """Run the proof in an empty folder. Raises AssertionError if it fails before the checks."""
-    receiver, memory = Receiver(options.failing), MemoryMonitor(folder)
-    async with trio.open_nursery() as nursery:
-        port = await nursery.start(receive, receiver.respond, 0)
-        cluster = RealCluster(folder, settings=SETTINGS.format(port=port))
-        async with cluster, cluster.client(timeout_ms=60_000) as client:
-            nursery.start_soon(memory.watch, cluster, lambda: hosts(cluster))
-            with bars.phase("publish", options.events) as bar:
-                for first in range(0, options.events, BATCH):
-                    await client.publish_batch(
-                        publish(TOPIC, str(number), key=f"k{number % KEYS}")
-                        for number in range(first, min(first + BATCH, options.events))
-                    )
-                    bar.update(first)
-            with bars.phase("the receiver is gone", options.downtime_s):
-                await trio.sleep(options.downtime_s)
-            refused, receiver.is_down = receiver.refused, False
-            began = trio.current_time()
-            with bars.phase("deliver", options.events) as bar:
+    receiver, events, killed = Receiver(), plan(options), list[str]()
+    async with trio.open_nursery() as servers:
+        port = await servers.start(serve_endpoints, receiver.respond)
+        cluster = RealCluster(folder, settings=SETTINGS)
+        async with cluster, cluster.client(timeout_ms=120_000) as client:
+            with bars.phase("create webhooks", options.endpoints) as bar:
 
-                async def has_all_events() -> bool:
-                    bar.update(len(receiver.arrived))
-                    return await completed(client) >= options.events
+                async def create(number: int) -> None:
+                    url, pattern = url_of(port, number), f"customers.{number}.>"
+                    await client.webhooks.create(url, pattern, WEBHOOK, name=f"c{number}")
+                    bar.update(number)
 
-                await until(
-                    has_all_events, "all events arrived", timeout_s=120 + options.events / 50
-                )
+                await for_each(range(options.endpoints), create)
+            began, published = trio.current_time(), trio.Event()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_kill_leaders, cluster, options, published, killed)
+                await _publish(client, events, receiver, bars)
+                published.set()
+            with bars.phase("deliver the rest"):
+                await receiver.wait_for(len(events))
             seconds = trio.current_time() - began
-            (row,) = await client.hooks.metrics(HANDLER)
-            state = await cluster.until_converged(*cluster.nodes)
-        nursery.cancel_scope.cancel()
+            state = await cluster.until_converged()
+        servers.cancel_scope.cancel()
     outcome = Outcome()
     outcome.checks = [
-        *check(options.events, receiver.arrived, receiver.denied),
-        Check("no dead letter", row["dead_letters"] == 0, f"{row['dead_letters']}"),
-        _check_memory(memory.peaks, options.node_bytes_max),
+        *check(events, receiver.arrivals),
         Check("one state", True, state["digest"][:16]),
     ]
+    again = len(receiver.arrivals) - len(receiver.delivered)
     outcome.statistics = [
-        ("events", f"{options.events:,}, delivered in {seconds:.0f} s once the receiver was back"),
-        ("refused", f"{refused:,} requests in {options.downtime_s:.0f} s, then one in so many: "
-                    f"{receiver.refused - refused:,} refused, {receiver.denied.total():,} denied"),
-    ]  # fmt: skip
+        ("events", f"{len(events):,} to {options.endpoints:,} endpoints in {seconds:.0f} s"),
+        ("faults", f"{len(killed)} leaders killed, {receiver.refused:,} requests refused"),
+        ("duplicates", f"{again:,}"),
+    ]
     return outcome
 
 
-def check(events: int, arrived: Sequence[int], denied: Mapping[int, int]) -> list[Check]:
-    """Check that nothing is lost, each key is in order, and every redelivery is explained."""
-    times = Counter(arrived)
-    lost = events - len(times)
-    unexplained = [number for number, count in times.items() if count > 1 + denied.get(number, 0)]
-    newest: dict[int, int] = defaultdict(lambda: -1)
+async def _publish(client: Client, events: Sequence[Event], receiver: Receiver, bars: Bars) -> None:
+    remaining = iter(events)
+    with bars.phase("publish and kill leaders", len(events)) as bar:
+        while batch := list(islice(remaining, BATCH)):
+            await client.publish_batch(
+                publish(f"customers.{endpoint}.paid", f"{key} {number}", key=key)
+                for endpoint, key, number in batch
+            )
+            bar.update(len(receiver.delivered))
+            assert await receiver.wait_for(batch[-1].number - UNDELIVERED_MAX), "deliveries stopped"
+
+
+async def _kill_leaders(
+    cluster: RealCluster, options: Options, published: trio.Event, killed: list[str]
+) -> None:
+    """Kill and restart the leader at intervals, and once more when all events are published."""
+    while not published.is_set():
+        with trio.move_on_after(options.kill_interval_s):
+            await published.wait()
+        await cluster.kill(leader := await cluster.leader())
+        killed.append(leader)
+        await cluster.leader(other_than=leader)
+        await cluster.start(leader)
+
+
+def check(events: Sequence[Event], arrivals: Sequence[Event]) -> list[Check]:
+    """Check that each event reached its endpoint and no other, in order per key."""
+    lost, misdirected = len({*events} - {*arrivals}), len({*arrivals} - {*events})
+    newest: dict[tuple[int, str], int] = {}
     disordered = 0
-    for number in dict.fromkeys(arrived):
-        disordered += number < newest[number % KEYS]
-        newest[number % KEYS] = number
+    for endpoint, key, number in dict.fromkeys(arrivals):
+        disordered += number < newest.get((endpoint, key), -1)
+        newest[endpoint, key] = number
     return [
-        Check("each event arrived", lost == 0, f"{lost} of {events:,} did not"),
-        Check("each key in order", disordered == 0, f"{disordered} events after a later one"),
-        Check(
-            "again only what was denied",
-            not unexplained,
-            f"{sum(times.values()) - len(times):,} came again, {len(unexplained)} of them unasked",
-        ),
+        Check("each event arrived", not lost, f"{lost} of {len(events):,} did not"),
+        Check("only at its endpoint", not misdirected, f"{misdirected} arrived elsewhere"),
+        Check("each key in order", not disordered, f"{disordered} events after a later one"),
     ]
 
 
-def hosts(cluster: RealCluster) -> list[Child]:
-    """Return the child processes of the nodes."""
-    found: list[Child] = []
-    for node in cluster.nodes.values():
-        if node.running:
-            file = Path(f"/proc/{node.pid}/task/{node.pid}/children")
-            pids = file.read_text().split() if file.exists() else []
-            found += [Child(f"child {node.label}/{pid}", int(pid)) for pid in pids]
-    return found
-
-
-def _check_memory(peaks: Mapping[str, int], limit: int) -> Check:
-    name, peak = max(peaks.items(), key=lambda item: item[1])
-    return Check("memory is bounded", peak <= limit, f"{name}: {peak / MIB:.0f} MiB at most")
-
-
-async def completed(client: Client) -> int:
-    """Return the number of events that the cluster counts as delivered."""
-    (row,) = await client.hooks.metrics(HANDLER)
-    return int(row["completed"])
-
-
 def main(
-    events: Annotated[int, typer.Option("--events", min=1_000, help="Event count.")] = 200_000,
-    gone: Annotated[float, typer.Option("--gone", help="Seconds without the receiver.")] = 60.0,
+    endpoints: Annotated[int, typer.Option("--endpoints", min=1, help="Webhook count.")] = 10_000,
+    passes: Annotated[int, typer.Option("--passes", min=1, help="Bursts per endpoint.")] = 2,
     keep: Annotated[
         bool, typer.Option("--keep", help="Keep the folder with the nodes' data and logs.")
     ] = False,
 ) -> None:
-    """Publish a burst while a webhook's receiver is down.
+    """Send events to many endpoints while the leader is killed repeatedly.
 
-    Check that every event arrives in order once it is back, despite occasional failures, and that
-    memory use stays bounded.
+    Check that no event is lost or misdirected, and that each key stays in order.
     """
 
     async def proof(folder: Path, bars: Bars) -> Outcome:
-        return await prove(folder, Options(events=events, downtime_s=gone), bars)
+        return await prove(folder, Options(endpoints=endpoints, passes=passes), bars)
 
-    run_proof("three nodes, and a receiver that comes and goes", proof, keep=keep)
+    run_proof("three nodes and many endpoints, the leader killed repeatedly", proof, keep=keep)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from rich.console import Console
 from tests.hooks.receiver import Receiver, Responder, responding, running_receiver
 from tests.real.processes import RealCluster
 from tests.real.proof.bars import Bars
-from tests.real.proof_webhooks import Options, check, prove
+from tests.real.proof_webhook_outage import Options, check, prove
 from tests.waiting import until
 
 NODES = 3
