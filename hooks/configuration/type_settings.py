@@ -5,8 +5,9 @@ that is declared with `setting` is a configuration key. Pure code, no I/O.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
+from functools import cache
 from typing import Any, ClassVar, Final, Self
 
 from hooks.configuration.tables import Key, TableReader, keys_of
@@ -14,6 +15,7 @@ from hooks.configuration.terms import OrderBy, Scope
 
 KEYS_PATTERN: Final = "hooks.kv.*"
 PREFIX_BYTES_MAX: Final = 1_024  # the limit of any key
+_cached_keys_of: Final[Callable[[Any], Mapping[str, Key]]] = cache(keys_of)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +33,7 @@ class TypeSettings:
     @classmethod
     def declared_keys(cls) -> Mapping[str, Key]:
         """Return the configuration keys of this type."""
-        return keys_of(cls)
+        return _cached_keys_of(cls)
 
     def for_host(self) -> dict[str, Any]:
         """Return what the handler host receives with each attempt of a built-in function."""

@@ -29,7 +29,10 @@ from pubsub.consumer_groups.sleeping import Status
 from pubsub.history import is_paused
 
 EXAMINED_MAX: Final = 256  # groups in one turn: about 5 ms
-JOINS_MAX: Final = 32  # in flight; opening their lanes takes about 15 ms
+JOINS_MAX: Final = 64  # in flight; opening their lanes takes about 15 ms
+BURST_CHECKPOINT_FACTOR: Final = 15
+"""While many groups wait for a member, their first checkpoints are this much later, so that
+deliveries get the processors first."""
 SHARED_AFTER_EVENTS: Final = 32  # sharing a group costs about as much as so many deliveries
 SWEEPS_PER_IDLE_TIME: Final = 5
 
@@ -201,7 +204,10 @@ class OnDemandLanes:
         webhook = webhook_state.find(connection, name)
         if status and webhook and (placement := self._placement(webhook)):
             self._opened[name] = _Opened(status.id, webhook)
-            self._joining.append(self._lanes.open(placement, is_on_demand=True))
+            self._joining.append(lane := self._lanes.open(placement, is_on_demand=True))
+            lane.is_stale = False  # it has no assignments until it has joined
+            if len(self._wanted) > JOINS_MAX:
+                lane.progress.delay_ms *= BURST_CHECKPOINT_FACTOR
 
     def _placement(self, webhook: StoredWebhook) -> Placement | None:
         """Return a webhook's placement, or None if it cannot run on this node."""

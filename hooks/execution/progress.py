@@ -36,6 +36,7 @@ class Progress:
         self.in_flight: Checkpoint | None = None
         self.work = work
         self.floor_interval_ms = limits.floor_checkpoint_ms
+        self.delay_ms = limits.checkpoint_ms  # from a finished event to the next checkpoint
         self._limits = limits
         self._floors_ms = now_ms  # when floor-only updates were last due
         self._costly_max = inf  # events per checkpoint; finite after one that was too costly
@@ -53,7 +54,7 @@ class Progress:
             return now_ms
         due = self._floors_ms + self.floor_interval_ms
         if work.finished_since_ms is not None:
-            due = min(due, work.finished_since_ms + self._limits.checkpoint_ms)
+            due = min(due, work.finished_since_ms + self.delay_ms)
         return due
 
     def build(self, now_ms: int, *, flush: bool = False) -> Checkpoint | None:
@@ -101,6 +102,7 @@ class Progress:
         """
         sent = self._end()
         self._costly_max *= 2
+        self.delay_ms = self._limits.checkpoint_ms
         work, metrics = self.work, self.work.metrics
         revisions: dict[int, list[int]] = {}
         dead_letters = 0

@@ -3,7 +3,7 @@
 # ruff: noqa: RUF009 - `setting` returns a dataclass field
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from enum import StrEnum
 from typing import Any, ClassVar, Final
 from urllib.parse import urlsplit
@@ -183,6 +183,10 @@ class WebhookSettings(TypeSettings):
         values.setdefault("timeout_ms", _TIMEOUT_MS)
         values.setdefault("retry_count", len(values.get("retry_pauses", SCHEDULE_MS)))
         values.setdefault("breaker_failures", _BREAKER_FAILURES)
+
+    def for_host(self) -> dict[str, Any]:
+        """Return the fields without the deep copy of `asdict`. Hot path."""
+        return {each.name: getattr(self, each.name) for each in fields(self)}
 
     def backoff_ms(self, attempt: int) -> int | None:
         pauses = self.retry_pauses

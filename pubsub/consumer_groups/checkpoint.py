@@ -5,6 +5,7 @@ member owns every named partition under the named fencing token. This fences a m
 paused and does not yet know that it has been replaced.
 """
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import apsw
@@ -244,22 +245,17 @@ def _load(
     connection: apsw.Connection, group_id: int, progress: dict[int, _Progress]
 ) -> dict[int, _StoredPartition]:
     """Load the named partitions, omitting those that do not exist."""
-    stored: dict[int, _StoredPartition] = {}
-    for number in progress:
-        row = connection.execute(
-            "SELECT partition, owner, token, next_owner, floor FROM group_partitions"
-            " WHERE group_id = ? AND partition = ?",
-            (group_id, number),
-        ).fetchone()
-        if row is not None:
-            revisions = connection.execute(
-                "SELECT revision FROM group_completions WHERE group_id = ? AND partition = ?"
-                " ORDER BY revision",
-                (group_id, number),
-            )
-            stored[number] = _StoredPartition(
-                Partition(*row), {revision: None for (revision,) in revisions}
-            )
+    keys, where = [(group_id, n) for n in progress], "WHERE group_id = ? AND partition = ?"
+    rows = connection.executemany(
+        f"SELECT partition, owner, token, next_owner, floor FROM group_partitions {where}", keys
+    )
+    stored = {row.number: _StoredPartition(row, {}) for row in map(Partition._make, rows)}
+    completions: Iterable[Any] = connection.executemany(
+        f"SELECT partition, revision FROM group_completions {where} ORDER BY revision",
+        [(group_id, number) for number in stored],
+    )
+    for number, revision in completions:
+        stored[number].completions[revision] = None
     return stored
 
 

@@ -85,16 +85,16 @@ def join(
     others = _members(apply.connection, row.id)
     if member not in others and len(others) >= MEMBERS_MAX:
         return Rejection("limit_exceeded", f"a group has at most {MEMBERS_MAX} members")
-    sleeping.activate(apply, row)
     deadline_ms = apply.elapsed_ms + int(ttl_ms)
     execute("INSERT OR REPLACE INTO group_sessions VALUES(?, ?, ?)", (member, ttl_ms, deadline_ms))
     execute("INSERT OR IGNORE INTO group_members VALUES(?, ?)", (member, row.id))
     execute("DELETE FROM group_leavers WHERE group_id = ? AND member = ?", (row.id, member))
     if predecessor in others:
         execute("INSERT OR IGNORE INTO group_leavers VALUES(?, ?)", (row.id, predecessor))
-    if member in others or _owns_any(apply, row, member):
-        row = _fence_previous_run(apply, row, member)
-    _rebalance(apply, row)
+    if not sleeping.activate(apply, row, owner=member):
+        if member in others or _owns_any(apply, row, member):
+            row = _fence_previous_run(apply, row, member)
+        _rebalance(apply, row)
     _release_leases(apply)
     return deadline_ms
 

@@ -18,6 +18,7 @@ import apsw
 from pubsub.apply import Apply
 from pubsub.consumer_groups import group_settings
 from pubsub.consumer_groups import group_tables as tables
+from pubsub.consumer_groups.assignment import Partition
 from pubsub.consumer_groups.group_tables import ACTIVE, ASLEEP, WOKEN, Group
 
 SCHEMA: Final = """
@@ -83,14 +84,25 @@ def withdraw(apply: Apply, row: Group) -> None:
     tables.record_change(apply, row.name)
 
 
-def activate(apply: Apply, row: Group) -> None:
-    """Store the partitions of a group that has none. This must precede any change to them."""
+def activate(apply: Apply, row: Group, owner: str | None = None) -> bool:
+    """Store the partitions of a group that has none, and return whether it had none.
+
+    This must precede any change to them. `owner` is its first member, which gets all of them.
+    """
     connection = apply.connection
-    if partitions := tables.unstored_partitions(connection, row.id):
-        tables.store_partitions(connection, row.id, partitions)
-        # Events may have been addressed to it while it was WOKEN.
-        _set_state(connection, row.id, ACTIVE, apply.revision)
-        tables.record_change(apply, row.name)
+    if not (partitions := tables.unstored_partitions(connection, row.id)):
+        return False
+    if owner is not None:
+        partitions = [
+            Partition(number, owner, row.token + 1 + number, None, floor)
+            for number, _, _, _, floor in partitions
+        ]
+        tables.store_token(connection, row.id, partitions[-1].token)
+    tables.store_partitions(connection, row.id, partitions)
+    # Events may have been addressed to it while it was WOKEN.
+    _set_state(connection, row.id, ACTIVE, apply.revision)
+    tables.record_change(apply, row.name)
+    return True
 
 
 def try_sleep(apply: Apply, row: Group) -> bool:
