@@ -101,7 +101,7 @@ SESSION_GAPS_MAX: Final = 128  # gaps in request numbers; with more, the oldest 
 SESSION_WINDOWS_MAX: Final = 10_000  # sessions cached in memory, about 500 bytes each
 
 # Access control. Every node keeps all of this state in memory and reloads it after each change.
-TOKENS_MAX: Final = 1_000  # includes certificate entries and recently expired tokens
+TOKENS_MAX: Final = 25_000  # one for each webhook's owner, and those of programs and certificates
 TOKENS_KEPT_MS: Final = 30 * 86_400_000  # an expired or revoked token stays listed, for diagnosis
 TOKENS_EXPIRED_MAX: Final = 64  # tokens expired or deleted by one access.expire
 ROLES_MAX: Final = 100

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from cluster.access import quota_table, secrets
+from cluster.access import quota_table, secrets, token_listing
 from cluster.access import state as access_state
 from cluster.access.grants import parse
 from cluster.access.tickets import TICKET_MS_DEFAULT, TICKET_MS_MAX
@@ -118,7 +118,7 @@ def _expiry_ms(node: Node, rights: Rights) -> float:
 
 def _describe(node: Node, name: str) -> dict[str, Any]:
     """Return the result of `token.show`, which the caller may not be allowed to request."""
-    found = access_state.show(node.machine.connection, name)
+    found = token_listing.show(node.machine.connection, name)
     if isinstance(found, Rejection):
         return {"name": name}
     return quota_table.with_quota(node.machine.connection, found, node.machine.wall_ms)

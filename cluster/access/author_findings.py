@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import cache, partial
+from itertools import islice
 from typing import Final
 
 import apsw
@@ -14,6 +17,8 @@ from hooks.replicated.authors import Authorship
 
 NAMES_LISTED_MAX: Final = 100
 """The most schedules or webhooks that one finding names."""
+FINDINGS_MAX: Final = 100
+"""The most findings of one kind. A further one counts the rest."""
 _TOKEN: Final = "token:"
 _REMEDIES: Final = {
     authors.SCHEDULE: "Review each with `cluster schedule show NAME`. Then remove it, or add it"
@@ -24,24 +29,33 @@ _REMEDIES: Final = {
 
 
 def orphan_findings(connection: apsw.Connection) -> Iterator[Finding]:
-    """Yield one warning for each former author and kind."""
-    rows = {row.name: row for row in access_state.rows(connection)}
+    """Yield one warning for each former author and kind.
+
+    A webhook with an owner belongs to that owner, whose tokens may be short-lived.
+    """
+    find = cache(partial(access_state.find, connection))
     orphans: dict[tuple[str, str, str], list[str]] = {}
     for each in authors.listing(connection):
-        if loss := _loss_of_rights(each, rows):
+        if loss := _loss_of_rights(each, find):
             orphans.setdefault((each.kind, each.actor, loss), []).append(each.name)
-    for (kind, actor, loss), names in orphans.items():
+    for (kind, actor, loss), names in islice(orphans.items(), FINDINGS_MAX):
         listed = ", ".join(names[:NAMES_LISTED_MAX])
         if len(names) > NAMES_LISTED_MAX:
             listed += f" and {len(names) - NAMES_LISTED_MAX} more"
         detail = f"{actor} {loss}, but the {kind}s that it defined remain: {listed}"
         yield Finding(f"{kind}s", "warning", detail, _REMEDIES[kind])
+    for kind, more in Counter(kind for kind, *_ in islice(orphans, FINDINGS_MAX, None)).items():
+        detail = f"{more} more authors lost their rights, but their {kind}s remain"
+        yield Finding(f"{kind}s", "warning", detail, _REMEDIES[kind])
 
 
-def _loss_of_rights(authorship: Authorship, rows: Mapping[str, access_state.Row]) -> str | None:
+def _loss_of_rights(
+    authorship: Authorship, find: Callable[[str], access_state.Row | None]
+) -> str | None:
     """Return how the author lost its rights, or None if the cluster knows of no such loss."""
     is_token = authorship.actor.startswith(_TOKEN)
-    row = rows.get(authorship.actor.removeprefix(_TOKEN if is_token else "certificate:"))
+    name = authorship.actor.removeprefix(_TOKEN if is_token else "certificate:")
+    row = find(name)
     if row is None or (row.identity is not None) != is_token:
         return "was revoked or has expired" if is_token else None
     if row.over_ms is not None:

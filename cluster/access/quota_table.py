@@ -83,9 +83,10 @@ def store(connection: apsw.Connection, principal: str, quota_bytes: int) -> None
         connection.execute("DELETE FROM access_quotas WHERE principal = ?", (principal,))
         return
     connection.execute(
-        "DELETE FROM access_quotas WHERE principal NOT IN"
-        " (SELECT iif(identity IS NULL, name, 'token:' || name) FROM access_tokens"
-        " UNION SELECT actor FROM schedules WHERE actor IS NOT NULL)"
+        "DELETE FROM access_quotas WHERE NOT EXISTS (SELECT 1 FROM access_tokens"
+        " WHERE name IN (substr(principal, 7), principal)"
+        " AND iif(identity IS NULL, name, 'token:' || name) = principal)"
+        " AND principal NOT IN (SELECT actor FROM schedules WHERE actor IS NOT NULL)"
     )
     connection.execute(
         "INSERT INTO access_quotas VALUES(?1, ?2, 0, 0) ON CONFLICT DO UPDATE SET quota_bytes = ?2",

@@ -11,8 +11,8 @@ default role for certificates.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from functools import cache, cached_property, lru_cache
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property, lru_cache
 from hmac import compare_digest
 from typing import Any, Final, NamedTuple
 
@@ -33,10 +33,8 @@ from cluster.limits import (
 from pubsub.apply import Apply
 from pubsub.arguments import is_count, malformed
 from pubsub.events import expand_meta
-from pubsub.limits import READ_BYTES_MAX, READ_ROWS_MAX
 from pubsub.rejection import Rejection
 from pubsub.topics import did_you_mean, validate_name
-from pubsub.wall_clock import correction_at
 
 SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS access_state(
@@ -63,6 +61,7 @@ CREATE TABLE IF NOT EXISTS access_tokens(
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS access_tokens_by_due ON access_tokens(due_ms, name)
     WHERE due_ms IS NOT NULL;
+CREATE INDEX IF NOT EXISTS access_tokens_by_identity ON access_tokens(identity);
 CREATE TABLE IF NOT EXISTS access_roles(
     name TEXT PRIMARY KEY,
     grants BLOB NOT NULL             -- msgpack [text, ...]
@@ -74,6 +73,8 @@ CREATE TABLE IF NOT EXISTS access_certificate_role(
 """
 NO_ROLE: Final = "none"
 """The certificate role that grants nothing, even if a role has this name."""
+MANY_TOKENS_SINCE: Final = 10  # entry version
+_TOKENS_MAX_BEFORE: Final = 1_000
 HASH_BYTES: Final = 32
 IDENTITY_LENGTH_MAX: Final = 64
 OVERLAP_MS_MAX: Final = 30 * 86_400_000
@@ -158,9 +159,38 @@ class TokenView:
         return compare_digest(row.secret_hash, secret_hash) or is_old_valid
 
 
-class AccessSnapshot(NamedTuple):
-    """A snapshot of the access state."""
+class _Holders(Mapping[str, TokenView]):
+    """Tokens or certificates, each read on first use, so that their number costs nothing."""
 
+    def __init__(
+        self, connection: apsw.Connection, roles: Mapping[str, tuple[Grant, ...]], column: str
+    ) -> None:
+        self._connection = connection
+        self._roles = roles
+        self._column = column
+        self._kind = f"identity IS {'NOT ' * (column == 'identity')}NULL"
+        self._known: dict[str, TokenView] = {}
+
+    def __getitem__(self, key: str) -> TokenView:
+        if key not in self._known:
+            query = f"{_SELECT} WHERE {self._column} = ? AND {self._kind}"
+            if (found := self._connection.execute(query, (key,)).fetchone()) is None:
+                raise KeyError(key)
+            self._known[key] = TokenView(_row(found), self._roles)
+        return self._known[key]
+
+    def __iter__(self) -> Iterator[str]:
+        query = f"SELECT {self._column} FROM access_tokens WHERE {self._kind} ORDER BY name"
+        return (str(key) for (key,) in self._connection.execute(query).fetchall())
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+class AccessSnapshot(NamedTuple):
+    """A view of the access state."""
+
+    connection: apsw.Connection  # from which tokens and certificates are read
     changes: int  # the value of `changes` when it was taken
     tokens: Mapping[str, TokenView]  # by the id in the token string
     certificates: Mapping[str, TokenView]  # by name
@@ -175,17 +205,12 @@ def changes(connection: apsw.Connection) -> int:
 
 
 def load_snapshot(connection: apsw.Connection) -> AccessSnapshot:
-    """Load the whole access state. It stays valid until `changes` increases."""
+    """Return a view of the access state. It stays valid until `changes` increases."""
     roles = {name: _parse_known_grants(grants) for name, grants in roles_of(connection).items()}
-    tokens, certificates = {}, {}
-    for row in rows(connection):
-        if row.identity is None:
-            certificates[row.name] = TokenView(row, roles)
-        else:
-            tokens[row.identity] = TokenView(row, roles)
+    tokens, certificates = (_Holders(connection, roles, key) for key in ("identity", "name"))
     default = certificate_role(connection)
     return AccessSnapshot(
-        changes(connection), tokens, certificates, roles, is_on(connection), default
+        connection, changes(connection), tokens, certificates, roles, is_on(connection), default
     )
 
 
@@ -207,53 +232,12 @@ def describe_certificate_role(connection: apsw.Connection) -> dict[str, Any]:
 
 def rows(connection: apsw.Connection) -> list[Row]:
     """Return all tokens and certificates that have a row, sorted by name."""
-    return [_row(found) for found in connection.execute(f"{_SELECT} ORDER BY name")]
+    return list(scan(connection))
 
 
-def page(
-    connection: apsw.Connection, after: str, limit: int = READ_ROWS_MAX, search: str = ""
-) -> list[dict[str, Any]]:
-    """Describe the rows after `after`, by name, up to a size limit. An empty page is the end.
-
-    `search` is text in the name, a grant or a role.
-    """
-    found: list[dict[str, Any]] = []
-    size = 0
-    for packed in connection.execute(f"{_SELECT} WHERE name > ? ORDER BY name", (after,)):
-        row = _row(packed)
-        if search.lower() in "\n".join((row.name, *row.grants, *row.roles)).lower():
-            found.append(_describe(connection, row))
-            size += sum(map(len, packed[_LISTS]))
-        if size >= READ_BYTES_MAX or len(found) == limit:
-            break
-    return found
-
-
-def show(connection: apsw.Connection, name: str) -> dict[str, Any] | Rejection:
-    """Describe one token or certificate."""
-    row = find(connection, name)
-    return unknown_token(connection, name) if row is None else _describe(connection, row)
-
-
-def _describe(connection: apsw.Connection, row: Row) -> dict[str, Any]:
-    """Describe a row with wall-clock times, and without any secret or hash."""
-    offset_ms = correction_at(connection).offset_ms
-
-    def shown(steady_ms: int | None) -> int | None:
-        return None if steady_ms is None else steady_ms + offset_ms
-
-    return {
-        "name": row.name,
-        "kind": "certificate" if row.identity is None else "token",
-        "state": "revoked" if row.is_revoked else "valid" if row.over_ms is None else "expired",
-        "grants": row.grants,
-        "roles": row.roles,
-        "creator": row.creator,
-        "created_ms": row.created_ms,
-        "expires_ms": shown(row.expires_ms),
-        "ended_ms": shown(row.over_ms),
-        "old_secret_until_ms": shown(row.old_until_ms),
-    }
+def scan(connection: apsw.Connection, after: str = "") -> Iterator[Row]:
+    """Yield the tokens and certificates after a name, in order."""
+    return map(_row, connection.execute(f"{_SELECT} WHERE name > ? ORDER BY name", (after,)))
 
 
 def find(connection: apsw.Connection, name: Any) -> Row | None:
@@ -309,8 +293,9 @@ def create(
         # Without its row, the certificate would get the default role again.
         detail = f'"{name}" is a certificate without rights: a token needs another name'
         return Rejection("token_exists", detail)
-    if previous is None and not _ensure_capacity(apply.connection):
-        return Rejection("limit_exceeded", f"there are at most {TOKENS_MAX} tokens")
+    limit = TOKENS_MAX if apply.version >= MANY_TOKENS_SINCE else _TOKENS_MAX_BEFORE
+    if previous is None and not _ensure_capacity(apply.connection, limit):
+        return Rejection("limit_exceeded", f"there are at most {limit} tokens")
     row = Row(
         name, identity, secret_hash, None, None, tuple(grants), tuple(roles),
         expand_meta(apply.meta)[0],
@@ -444,7 +429,9 @@ def remove_role(apply: Apply, name: Any) -> bool | Rejection:
     connection = apply.connection
     if rejection := _built_in_rejection(name) or _unknown_role(connection, name):
         return rejection
-    if users := [row.name for row in rows(connection) if row.over_ms is None and name in row.roles]:
+    query = "SELECT name, roles FROM access_tokens WHERE over_ms IS NULL AND instr(roles, ?)"
+    found: Iterable[Any] = connection.execute(f"{query} ORDER BY name", (msgpack.packb(name),))
+    if users := [user for user, roles in found if name in msgpack.unpackb(roles)]:
         more = f" and {len(users) - 3} more" if len(users) > 3 else ""
         return Rejection("role_in_use", f'{", ".join(users[:3])}{more}: have the role "{name}"')
     if name != NO_ROLE and name == certificate_role(connection):
@@ -475,11 +462,12 @@ def set_certificate_role(apply: Apply, role: Any) -> bool | Rejection:
 # --- rows ---
 
 _COLUMNS: Final = ", ".join(Row._fields)
+_CACHED_MAX: Final = 2_048  # every change of the access state reloads the rows of all connections
 _LISTS: Final = slice(5, 7)  # grants and roles
 _SELECT: Final = f"SELECT {_COLUMNS} FROM access_tokens"
 
 
-@lru_cache(2 * TOKENS_MAX)  # every change of the access state reloads all rows
+@lru_cache(_CACHED_MAX)
 def _row(found: Any) -> Row:
     values = [*found[:-1], bool(found[-1])]
     values[_LISTS] = (tuple(msgpack.unpackb(packed)) for packed in found[_LISTS])
@@ -501,9 +489,9 @@ def _record_change(connection: apsw.Connection) -> None:
     connection.execute("UPDATE access_state SET changes = changes + 1")
 
 
-def _ensure_capacity(connection: apsw.Connection) -> bool:
+def _ensure_capacity(connection: apsw.Connection, limit: int) -> bool:
     """Ensure space for one more row. If the table is full, delete the token that ended first."""
-    if connection.execute("SELECT count(*) FROM access_tokens").get < TOKENS_MAX:
+    if connection.execute("SELECT count(*) FROM access_tokens").get < limit:
         return True
     connection.execute(
         "DELETE FROM access_tokens WHERE name = (SELECT name FROM access_tokens"
@@ -525,7 +513,6 @@ def _renewed(apply: Apply, row: Row, lifetime_ms: int) -> Row:
     return row._replace(lifetime_ms=lifetime, expires_ms=expires_ms, over_ms=None)
 
 
-@cache
 def _grant(text: str) -> Grant | None:
     try:
         return parse(text)
@@ -533,7 +520,7 @@ def _grant(text: str) -> Grant | None:
         return None
 
 
-@lru_cache(2 * (ROLES_MAX + TOKENS_MAX))
+@lru_cache(ROLES_MAX + _CACHED_MAX)
 def _parse_known_grants(texts: tuple[str, ...]) -> tuple[Grant, ...]:
     """Parse the grants that this release knows. A newer release may have written others."""
     return tuple(grant for grant in map(_grant, texts) if grant is not None)
@@ -544,7 +531,9 @@ def _parse_known_grants(texts: tuple[str, ...]) -> tuple[Grant, ...]:
 
 def unknown_token(connection: apsw.Connection, name: object) -> Rejection:
     """Return the rejection for an unknown token, with a spelling suggestion."""
-    hint = did_you_mean(name, [row.name for row in rows(connection)])
+    query = "SELECT name FROM access_tokens ORDER BY name LIMIT ?"
+    names: Iterable[Any] = connection.execute(query, (_TOKENS_MAX_BEFORE,))  # more take too long
+    hint = did_you_mean(name, [each for (each,) in names])
     return Rejection("unknown_token", f'there is no token "{name}"{hint}')
 
 

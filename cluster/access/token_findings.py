@@ -7,11 +7,17 @@ role of certificates.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import Any
+
+import apsw
 
 from cluster.access import state as access_state
-from cluster.access.author_findings import orphan_findings
+from cluster.access.author_findings import FINDINGS_MAX, orphan_findings
+from cluster.errors import Overloaded
 from cluster.findings import Finding, format_seconds
 from cluster.machine.machine import Machine
+from cluster.server.node import ServedNode
+from cluster.server.reads import read_in_thread
 
 SOON_MS = 7 * 86_400_000
 SOON_SHARE = 10
@@ -28,30 +34,37 @@ def certificate_role_finding(machine: Machine) -> Finding:
     return Finding("access", "ok", f"{subject} have the role {found['role']}")
 
 
-class TokenFindings:
-    """A node check that reports expiring tokens, and authors that lost their rights."""
+async def check_tokens(
+    node: ServedNode, stamps: Callable[[], tuple[int, int] | None]
+) -> list[Finding]:
+    """Report expiring tokens, and authors that lost their rights. It runs in a thread.
 
-    def __init__(
-        self, machine: Callable[[], Machine], stamps: Callable[[], tuple[int, int] | None]
-    ) -> None:
-        """`stamps` returns the leader's `(steady_ms, elapsed_ms)`, or None on a follower."""
-        self._machine = machine
-        self._stamps = stamps
+    `stamps` returns the leader's `(steady_ms, elapsed_ms)`, or None on a follower.
+    """
+    if (clocks := stamps()) is None:  # the machine's clock advances only with writes
+        return []
+    try:
+        return await read_in_thread(
+            node, lambda reader: [*orphan_findings(reader), *expiry_findings(reader, clocks[0])]
+        )
+    except Overloaded as error:
+        return [Finding("tokens", "warning", f"not checked: {error.message()}")]
 
-    def __call__(self) -> Iterator[Finding]:
-        if (clocks := self._stamps()) is None:
-            return
-        machine = self._machine()
-        yield from orphan_findings(machine.connection)
-        for row in access_state.rows(machine.connection):
-            if row.over_ms is not None or row.expires_ms is None or row.lifetime_ms is None:
-                continue
-            left_ms = row.expires_ms - clocks[0]  # the machine's clock advances only with writes
-            if left_ms <= min(SOON_MS, row.lifetime_ms // SOON_SHARE):
-                yield Finding(
-                    "tokens",
-                    "warning",
-                    f"{row.name} expires in {format_seconds(left_ms / 1_000)}",
-                    f"`cluster token rotate {row.name}` makes another secret, and `cluster token"
-                    f" change {row.name} --expires 90d` gives this one more time.",
-                )
+
+def expiry_findings(connection: apsw.Connection, steady_ms: int) -> Iterator[Finding]:
+    """Yield a warning for each of the tokens that expire first, and one for all others."""
+    expiring: list[Any] = connection.execute(
+        "SELECT name, expires_ms - ?1 FROM access_tokens WHERE over_ms IS NULL"
+        " AND expires_ms - ?1 <= min(?2, lifetime_ms / ?3) ORDER BY expires_ms, name",
+        (steady_ms, SOON_MS, SOON_SHARE),
+    ).fetchall()
+    for name, left_ms in expiring[:FINDINGS_MAX]:
+        yield Finding(
+            "tokens",
+            "warning",
+            f"{name} expires in {format_seconds(left_ms / 1_000)}",
+            f"`cluster token rotate {name}` makes another secret, and `cluster token"
+            f" change {name} --expires 90d` gives this one more time.",
+        )
+    if more := len(expiring[FINDINGS_MAX:]):
+        yield Finding("tokens", "warning", f"{more} more expire soon", "cluster token list")

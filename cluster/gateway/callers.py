@@ -44,9 +44,12 @@ VERIFY_TIMEOUT_MS: Final = 5_000
 VERIFICATIONS_MAX: Final = 32
 """Tokens that are being verified at one time. JWTs are counted separately, because they may wait
 for an identity provider that is down."""
+VERIFICATIONS_WAITING_MAX: Final = 1_024
+"""Tokens that are being verified or wait for their turn, as when many tenants arrive at once."""
 CLEANUP_INTERVAL_S: Final = 30.0
 REFUSAL_CACHE_S: Final = 1.0
 """How long a refusal is cached, because a page sends many requests at once."""
+_TO_VERIFY: Final = "the gateway's list of tokens to verify"
 _UNKNOWN: Final = "the token is wrong, has expired or was revoked"
 
 
@@ -131,6 +134,7 @@ class Callers:
         self._tickets_max = tickets_max
         self._callers: OrderedDict[bytes, Caller] = OrderedDict()  # by the hash of the token
         self._verifications: dict[bytes, asyncio.Task[None]] = {}
+        self._turns = {is_jwt: asyncio.Semaphore(VERIFICATIONS_MAX) for is_jwt in (False, True)}
         self._jwt_verifications: set[bytes] = set()  # a subset of those keys
         self._refusals: dict[bytes, Unauthorized] = {}  # recent ones
         self._closing: set[asyncio.Task[None]] = set()
@@ -205,11 +209,11 @@ class Callers:
         if verification is None:
             is_jwt = token != ANONYMOUS and not token.startswith(PREFIXES)
             jwts = len(self._jwt_verifications)
-            if (jwts if is_jwt else len(self._verifications) - jwts) >= VERIFICATIONS_MAX:
-                raise Overloaded("the gateway's list of tokens to verify", VERIFICATIONS_MAX)
+            if (jwts if is_jwt else len(self._verifications) - jwts) >= VERIFICATIONS_WAITING_MAX:
+                raise Overloaded(_TO_VERIFY, VERIFICATIONS_WAITING_MAX)
             if is_jwt:
                 self._jwt_verifications.add(key)
-            verification = asyncio.create_task(self._verify(key, token, certificate))
+            verification = asyncio.create_task(self._verify_in_turn(key, token, certificate))
             self._verifications[key] = verification
             verification.add_done_callback(lambda task: self._verification_done(key, task))
         await asyncio.shield(verification)
@@ -219,6 +223,17 @@ class Callers:
         self._jwt_verifications.discard(key)
         if not verification.cancelled():
             verification.exception()  # mark it as retrieved: the waiting requests may be gone
+
+    async def _verify_in_turn(self, key: bytes, token: str, certificate: Certificate) -> None:
+        turns = self._turns[key in self._jwt_verifications]
+        try:
+            await asyncio.wait_for(turns.acquire(), VERIFY_TIMEOUT_MS / 1000)
+        except TimeoutError:
+            raise Overloaded(_TO_VERIFY, VERIFICATIONS_MAX) from None
+        try:
+            await self._verify(key, token, certificate)
+        finally:
+            turns.release()
 
     async def _verify(self, key: bytes, token: str, certificate: Certificate) -> None:
         renewals = self._renewals

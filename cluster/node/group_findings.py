@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import apsw
@@ -45,15 +46,16 @@ async def check_groups(
 def group_findings(
     open_index: OpenIndex, steady_ms: int, now_ms: int, connection: apsw.Connection
 ) -> list[Finding]:
-    """Check the groups that hold back retention or lost events, and the first awake ones."""
+    """Check the first groups of those that hold back retention, lost events, or are awake."""
     patterns_by_group: dict[str, list[str]] = {}
     for pattern, group in retention.held_back(connection, steady_ms):
         patterns_by_group.setdefault(group, []).append(pattern)
     found: list[Finding] = []
-    names = sorted([*groups.patterns(connection), *sleeping.awake(connection)])
+    resident, awake = [*groups.patterns(connection)], sorted(sleeping.awake(connection))
+    first = (each[:GROUPS_SHOWN_MAX] for each in ([*patterns_by_group], resident, awake))
     losers = losses.losers(connection, steady_ms - LOSS_REPORTED_MS, GROUPS_SHOWN_MAX)
     with backlog_counter(connection, open_index) as count_backlog:
-        for name in dict.fromkeys([*patterns_by_group, *names[:GROUPS_SHOWN_MAX], *losers]):
+        for name in dict.fromkeys(chain(*first, losers)):
             described = groups.describe(connection, name, slowest_only=True)
             if described is not None:
                 found += _group_findings(

@@ -16,7 +16,7 @@ import trio
 
 from cluster import findings
 from cluster.access import operator_token, secrets
-from cluster.access.token_findings import TokenFindings
+from cluster.access.token_findings import check_tokens
 from cluster.backup.records import BackupRecords
 from cluster.backup.service import Backups
 from cluster.callback_result import Done, await_callback
@@ -383,7 +383,7 @@ class Node:
         clocks = Clocks(core, lambda: self.machine, self.log)
         of_groups = partial(check_groups, self, clocks.stamps)
         of_jobs = JobFindings(lambda: self.machine, lambda: clocks.stamps() is not None)
-        of_tokens = TokenFindings(lambda: self.machine, clocks.stamps)
+        of_tokens = partial(check_tokens, self, clocks.stamps)
         self.checks += [clocks.findings, of_groups, of_jobs, of_tokens]
         return LeaderTimers(
             lambda: self.machine,

@@ -273,9 +273,10 @@ class Admission:
 
     def _current_state(self) -> access_state.AccessSnapshot:
         connection = self._node.machine.connection
-        if self._snapshot is None or self._snapshot.changes != access_state.changes(connection):
-            self._snapshot = access_state.load_snapshot(connection)
-        return self._snapshot
+        snapshot, changes = self._snapshot, access_state.changes(connection)
+        if snapshot is None or snapshot.connection is not connection or snapshot.changes != changes:
+            snapshot = self._snapshot = access_state.load_snapshot(connection)
+        return snapshot
 
 
 def _principal(certificate: str) -> str:

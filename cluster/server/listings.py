@@ -8,7 +8,7 @@ from typing import Any
 
 import apsw
 
-from cluster.access import quota_table
+from cluster.access import quota_table, token_listing
 from cluster.access import state as access_state
 from cluster.errors import Rejected
 from cluster.server.context import ReadContext
@@ -164,13 +164,13 @@ def tokens(
     connection: apsw.Connection,
 ) -> object:
     """`token.list` -> maps, by name; never a secret, or the hash of one."""
-    found = access_state.page(connection, after or "", page_size(limit), search or "")
+    found = token_listing.page(connection, after or "", page_size(limit), search or "")
     return [_with_quota(context, connection, each) for each in found]
 
 
 def token(context: ReadContext, name: str) -> object:
     """`token.show` -> a map, as `token.list` has it."""
-    found = access_state.show(context.machine.connection, name)
+    found = token_listing.show(context.machine.connection, name)
     if isinstance(found, Rejection):
         raise Rejected.of(found)
     return _with_quota(context, context.machine.connection, found)

@@ -103,7 +103,9 @@ groups:
           summary: "the breaker of handler {{ $labels.handler }} opened more than 3 times"
           description: "What it depends on is likely down; its events wait."
       - alert: TremulaHandlerHasNoMember
-        expr: max by (group) (tremula_group_members{group=~"hook[.].*"}) < 1
+        expr: |
+          max by (group) (tremula_group_members{group=~"hook[.].*"}) < 1
+            unless on (group) tremula_group_asleep == 1
         for: 2m
         labels: {severity: ticket}
         annotations:

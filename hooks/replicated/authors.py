@@ -53,13 +53,14 @@ def forget(connection: apsw.Connection, kind: str, name: str) -> None:
 
 
 def listing(connection: apsw.Connection) -> list[Authorship]:
-    """Return the known authors of all webhooks, and of the schedules that can still fire."""
+    """Return the known authors of the webhooks without an owner, and of schedules that can fire."""
     rows: Iterable[Any] = connection.execute(
         "SELECT ?1, s.name, s.actor, wall_ms FROM schedules AS s"
         " LEFT JOIN authors AS a ON kind = ?1 AND a.name = s.name"
         " WHERE slot_ms IS NOT NULL OR is_paused"
         " UNION ALL SELECT ?2, id, coalesce(a.actor, e.actor), coalesce(wall_ms, created_ms)"
-        " FROM endpoints AS e LEFT JOIN authors AS a ON kind = ?2 AND a.name = id ORDER BY 1, 2",
+        " FROM endpoints AS e LEFT JOIN authors AS a ON kind = ?2 AND a.name = id"
+        " WHERE id NOT IN (SELECT id FROM webhook_owners) ORDER BY 1, 2",
         (SCHEDULE, WEBHOOK),
     )
     return [Authorship(*row) for row in rows if row[2] is not None]

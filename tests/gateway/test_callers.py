@@ -114,8 +114,10 @@ def test_streams_keep_their_client_and_an_idle_one_is_evicted() -> None:
     run(main())
 
 
-def test_concurrent_requests_share_one_authentication() -> None:
-    """The number of concurrent authentication attempts is also limited."""
+def test_concurrent_requests_share_one_authentication(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only some tokens are verified at a time. A limited number of others wait for their turn."""
+    monkeypatch.setattr("cluster.gateway.callers.VERIFICATIONS_WAITING_MAX", VERIFICATIONS_MAX)
+    monkeypatch.setattr("cluster.gateway.callers.VERIFICATIONS_MAX", 2)
 
     async def main() -> None:
         nodes = Nodes()

@@ -1,25 +1,31 @@
 """Metrics of the consumer groups, from this node's applied state.
 
 One pass over all groups serves all metrics of a scrape. To bound the labels, groups after the first
-`GROUPS_SHOWN_MAX` by name are combined into one series, `(others)`.
+`GROUPS_SHOWN_MAX` are combined into one series, `(others)`. Webhooks that can sleep come last. The
+handlers with the most dead letters and the oldest events keep those two series, for alerts.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
+from heapq import nlargest
 from typing import Any, Final
 
 import apsw
 
 from cluster.storage.backlogs import CountBacklog, group_backlog
+from hooks.configuration.definition import group_name, handler_of
+from hooks.webhooks import state as webhook_state
 from pubsub import groups
 from pubsub.consumer_groups import sleeping
 from pubsub.consumer_groups.group_settings import is_stopped_sql
-from pubsub.consumer_groups.group_tables import ASLEEP
+from pubsub.consumer_groups.group_tables import ASLEEP, load_group
 from pubsub.jobs import tables
 from pubsub.jobs.options import QUEUE_PREFIX
 
 GROUPS_SHOWN_MAX: Final = 200
+WORST_SHOWN_MAX: Final = 100
 OTHERS: Final = "(others)"
 NAMES: Final = (
     "tremula_group_members",
@@ -32,7 +38,10 @@ NAMES: Final = (
     "tremula_group_completed_total",
     "tremula_group_lost_total",
     "tremula_group_paused",
+    "tremula_group_asleep",
 )
+_DEAD_LETTERS: Final = "tremula_group_dead_letters"
+_OLDEST: Final = "tremula_group_oldest_seconds"
 # Combined groups show the maximum of these metrics, and the sum of all others.
 _LARGEST: Final = (
     "tremula_group_lag_events",
@@ -49,38 +58,60 @@ def collect(
     """Return every metric of every group."""
     found: dict[str, Values] = {metric: {} for metric in NAMES}
     owned = _count_owned(connection, node_name)
-    shown = groups.names(connection, limit=GROUPS_SHOWN_MAX)
-    others = {*groups.patterns(connection), *sleeping.awake(connection)}.difference(shown)
-    if len(shown) == GROUPS_SHOWN_MAX and (totals := _sleeping_totals(connection, shown[-1])):
-        for metric in NAMES:
-            found[metric][OTHERS,] = totals.get(metric, 0)
-    for position, name in enumerate((*shown, *sorted(others))):
+    resident = [*groups.patterns(connection)]
+    shown = _shown(connection, resident)
+    active = {*resident, *sleeping.awake(connection)}
+    # By metric and then by name, the values of the groups that have no series of their own.
+    others: dict[str, dict[str, float]] = {metric: {} for metric in NAMES}
+    for name in (*shown, *sorted(active.difference(shown))):
         described = groups.describe(connection, name, slowest_only=True)
         assert described is not None, "the connection reads one snapshot"
-        label = (name if position < GROUPS_SHOWN_MAX else OTHERS,)
         lag, oldest_s = _backlog(connection, described, count_backlog, now_ms)
         measured = _group_values(described, owned.get(name, 0), lag, oldest_s)
+        measured["tremula_group_asleep"] = int(name not in active)
         for metric, value in measured.items():
-            known = found[metric].get(label, 0)
-            found[metric][label] = max(known, value) if metric in _LARGEST else known + value
+            if name in shown:
+                found[metric][name,] = value
+            else:
+                others[metric][name] = value
+    _add_sleepers(connection, shown, others)
+    if any(others.values()):
+        for metric in (_DEAD_LETTERS, _OLDEST):
+            values = others[metric]
+            of_handlers = (name for name in values if values[name] and handler_of(name))
+            for name in nlargest(WORST_SHOWN_MAX, of_handlers, key=values.__getitem__):
+                found[metric][name,] = values.pop(name)
+        for metric, values in others.items():
+            combine = max if metric in _LARGEST else sum
+            found[metric][OTHERS,] = combine((0, *values.values()))
     return found
 
 
-def _sleeping_totals(connection: apsw.Connection, after: str) -> dict[str, float]:
-    """Return the combined metrics of the sleeping groups after a name, or {} if there are none."""
-    count, *totals = connection.execute(
-        f"SELECT count(*), sum(dead_held), sum(completed), total(events),"
-        f" max({is_stopped_sql('id')})"
-        " FROM group_sleepers CROSS JOIN consumer_groups ON id = group_id"
-        f" LEFT JOIN group_losses USING(group_id) WHERE state = {ASLEEP} AND name > ?",
-        (after,),
-    ).get
-    metrics = ("dead_letters", "completed_total", "lost_total", "paused")
-    return (
-        dict(zip((f"tremula_group_{each}" for each in metrics), totals, strict=True))
-        if count
-        else {}
+def _shown(connection: apsw.Connection, resident: list[str]) -> dict[str, None]:
+    """Return the groups that have series of their own."""
+    webhooks = map(group_name, webhook_state.ids(connection, GROUPS_SHOWN_MAX))
+    existing = (name for name in webhooks if load_group(connection, name))
+    return dict.fromkeys([*dict.fromkeys((*resident, *existing))][:GROUPS_SHOWN_MAX])
+
+
+def _add_sleepers(
+    connection: apsw.Connection, shown: Iterable[str], others: dict[str, dict[str, float]]
+) -> None:
+    """Add the sleeping groups that are not shown: their dead letters by name, the rest in sum."""
+    hidden = (
+        "FROM group_sleepers CROSS JOIN consumer_groups ON id = group_id"
+        f" LEFT JOIN group_losses USING(group_id) WHERE state = {ASLEEP}"
+        " AND name NOT IN (SELECT value FROM json_each(?))"
     )
+    names = (json.dumps([*shown]),)
+    sums = f"count(*), sum(completed), total(events), max({is_stopped_sql('id')})"
+    totals = connection.execute(f"SELECT {sums} {hidden}", names).get
+    if totals[0]:
+        metrics = ("asleep", "completed_total", "lost_total", "paused")
+        for metric, total in zip(metrics, totals, strict=True):
+            others[f"tremula_group_{metric}"][OTHERS] = total
+        rows: Any = connection.execute(f"SELECT name, dead_held {hidden} AND dead_held", names)
+        others[_DEAD_LETTERS].update(rows)
 
 
 def _backlog(

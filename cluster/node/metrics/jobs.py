@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from heapq import nlargest
+from operator import itemgetter
 from typing import Any, Final
 
 import apsw
 
-from cluster.node.metrics.groups import GROUPS_SHOWN_MAX, OTHERS, Values
+from cluster.node.metrics.groups import GROUPS_SHOWN_MAX, OTHERS, WORST_SHOWN_MAX, Values
 from hooks.configuration.definition import group_name
 from pubsub.jobs import queues, tables
 
@@ -88,15 +90,21 @@ def _schedules(connection: apsw.Connection, wall_ms: int) -> Iterator[Sample]:
 
 
 def _webhooks(connection: apsw.Connection, elapsed_ms: int) -> Iterator[Sample]:
-    """A webhook from a file is not registered as one, so it is known by its delivery attempts."""
-    rows: Iterable[Any] = connection.execute(
-        "SELECT h.name, enabled, removed, coalesce(since_ms, ?) FROM hooks AS h"
-        " LEFT JOIN failing_handlers USING(name) WHERE h.name IN (SELECT id FROM endpoints)"
-        " OR EXISTS(SELECT 1 FROM deliveries WHERE handler = h.name) ORDER BY 1",
+    """Beyond the first ones, those that are disabled or have failed longest keep their series.
+
+    A webhook from a file is not registered as one, so it is known by its delivery attempts.
+    """
+    rows: list[Any] = connection.execute(
+        "SELECT h.name, NOT enabled, max(0, ?1 - coalesce(since_ms, ?1)) / 1000.0 FROM hooks AS h"
+        " LEFT JOIN failing_handlers USING(name) WHERE NOT removed"
+        " AND (h.name IN (SELECT id FROM endpoints)"
+        " OR EXISTS(SELECT 1 FROM deliveries WHERE handler = h.name)) ORDER BY 1",
         (elapsed_ms,),
-    )
-    for position, (name, is_enabled, is_removed, since_ms) in enumerate(rows):
-        if not is_removed:
-            labels = _label(position, name), _label(position, group_name(name))
-            yield "tremula_webhook_disabled", labels, int(not is_enabled)
-            yield "tremula_webhook_failing_seconds", labels, max(0, elapsed_ms - since_ms) / 1000
+    ).fetchall()
+    first, rest = rows[:GROUPS_SHOWN_MAX], rows[GROUPS_SHOWN_MAX:]
+    for at, metric in enumerate(("tremula_webhook_disabled", "tremula_webhook_failing_seconds"), 1):
+        worst = nlargest(WORST_SHOWN_MAX + 1, filter(itemgetter(at), rest), key=itemgetter(at))
+        for row in (*first, *worst[:WORST_SHOWN_MAX]):
+            yield metric, (row[0], group_name(row[0])), row[at]
+        if rest:
+            yield metric, (OTHERS, OTHERS), worst[-1][at] if len(worst) > WORST_SHOWN_MAX else 0

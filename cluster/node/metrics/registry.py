@@ -137,6 +137,9 @@ SAMPLED: Mapping[str, Sampled] = {
         "Events that retention removed before the group had read them.", ("group",)
     ),
     "tremula_group_paused": Sampled("1 while the group is paused, or held.", ("group",)),
+    "tremula_group_asleep": Sampled(
+        "1 while the group of an idle webhook sleeps, and so needs no members.", ("group",)
+    ),
     # Queues, schedules and webhooks
     "tremula_queue_jobs": Sampled(
         "Jobs by state: scheduled, ready, held, running or dead.", ("queue", "state")

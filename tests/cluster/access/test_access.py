@@ -9,18 +9,20 @@ import pytest
 
 from cluster.access import state as access_state
 from cluster.access.state import AccessSnapshot, TokenView
-from cluster.limits import GRANTS_BYTES_MAX, GRANTS_MAX, ROLES_MAX, TOKENS_KEPT_MS, TOKENS_MAX
+from cluster.limits import GRANTS_BYTES_MAX, GRANTS_MAX, ROLES_MAX, TOKENS_KEPT_MS
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 
 DAY_MS = 86_400_000
+TOKENS_MAX = 50  # in these tests
 FIRST, SECOND, THIRD = (letter * 32 for letter in (b"a", b"b", b"c"))
 
 
 @pytest.fixture
-def driver() -> Iterator[Driver]:
+def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Driver]:
     """Yield a driver whose state has no tokens."""
     driver = Driver()
+    monkeypatch.setattr(access_state, "TOKENS_MAX", TOKENS_MAX)
     yield driver
     driver.connection.close()
 

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from cluster.access.token_findings import TokenFindings
+from cluster.access.author_findings import FINDINGS_MAX
+from cluster.access.token_findings import expiry_findings
 from tests.cluster.entries import Driver
 
 DAY_MS = 86_400_000
 
 
-def finding_details(driver: Driver, *, leads: bool = True) -> list[str]:
+def finding_details(driver: Driver) -> list[str]:
     """Return the details of the current findings."""
-    check = TokenFindings(lambda: driver.machine, lambda: (driver.wall_ms, 0) if leads else None)
-    return [finding.detail for finding in check()]
+    return [finding.detail for finding in expiry_findings(driver.connection, driver.wall_ms)]
 
 
 def test_token_is_reported_before_it_expires() -> None:
-    """Only the leader reports a token, in its last week or the last tenth of a short lifetime."""
+    """A token is reported in its last week or the last tenth of a short lifetime."""
     driver = Driver()
     for name, days in (("ci", 90), ("short", 2), ("lasting", 0)):
         driver.do("access.create", name, name, b"h" * 32, ["observe"], [], days * DAY_MS)
@@ -25,6 +25,14 @@ def test_token_is_reported_before_it_expires() -> None:
     driver.wall_ms += 83 * DAY_MS
     driver.do("access.expire", driver.wall_ms)
     assert finding_details(driver) == ["ci expires in 5 days"]
-    assert finding_details(driver, leads=False) == []
     driver.do("access.change", "ci", None, None, 90 * DAY_MS)
     assert finding_details(driver) == []
+
+
+def test_many_expiring_tokens_are_counted() -> None:
+    """The report stays short when every customer's token expires in the same week."""
+    driver = Driver()
+    for number in range(FINDINGS_MAX + 3):
+        driver.do("access.create", f"t{number}", f"t{number}", b"h" * 32, ["observe"], [], DAY_MS)
+    driver.wall_ms += DAY_MS - 1_000
+    assert finding_details(driver)[FINDINGS_MAX:] == ["3 more expire soon"]

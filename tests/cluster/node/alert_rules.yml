@@ -152,6 +152,8 @@ tests:
       - {series: 'tremula_group_dead_letters{group="hook.h"}', values: "2x40"}
       - {series: 'tremula_group_oldest_seconds{group="hook.h"}', values: "0+60x40"}
       - {series: 'tremula_group_members{group="hook.h"}', values: "0x40"}
+      - {series: 'tremula_group_members{group="hook.ep_idle"}', values: "0x40"}
+      - {series: 'tremula_group_asleep{group="hook.ep_idle"}', values: "1x40"}
       - {series: 'tremula_handler_attempts_total{handler="h", outcome="done"}', values: "0+1x40"}
       - {series: 'tremula_handler_attempts_total{handler="h", outcome="failed"}', values: "0+9x40"}
       - {series: 'tremula_handler_breaker_opened_total{handler="h"}', values: "0+1x40"}

@@ -42,6 +42,7 @@ async def test_a_group_is_measured_in_both_modes() -> None:
             "tremula_group_completed_total": 0,
             "tremula_group_lost_total": 0,
             "tremula_group_paused": 1,
+            "tremula_group_asleep": 0,
         }
         assert found["tremula_group_in_flight"][("c",)] == 4
         assert found["tremula_group_completed_total"][("c",)] == 1
