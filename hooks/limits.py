@@ -161,7 +161,7 @@ class HookLimits:
     checkpoint_events: int = limit(256, "Completions that trigger an early checkpoint.")
     unsettled_events_max: int = limit(512, "Uncommitted completions before attempts stop.")
     checkpoint_bytes_max: int = limit(1 * MIB, "Size of the effects in one checkpoint.")
-    floor_checkpoint_ms: int = limit(5_000, "Checkpoint interval without matching events.")
+    floor_checkpoint_ms: int = limit(5_000, "Interval at which idle positions advance.")
     webhook_idle_ms: int = limit(5_000, "Time without events after which a webhook sleeps.")
     disabled_retention_ms: int = limit(
         7 * 86_400_000, "How long a disabled webhook holds back retention."

@@ -145,6 +145,10 @@ class ClusterPort(Protocol):
         """Whether every node accepts webhook attempts in checkpoints."""
 
     @property
+    def advances_floors(self) -> bool:
+        """Whether every node accepts `group.advance`."""
+
+    @property
     def traces_effects(self) -> bool:
         """Whether every node accepts the traceparent of an attempt in checkpoints."""
 

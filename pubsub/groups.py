@@ -184,6 +184,8 @@ def define(
             "UPDATE consumer_groups SET pattern = ?, version = ? WHERE id = ?",
             (pattern, version, row.id),
         )
+        if apply.version >= tables.CHANGES_NAMED_SINCE:  # its readers may be idle
+            tables.record_change(apply, row.name)
     if settings != known:
         group_settings.store(apply.connection, row.id, settings)
     return _floor_of(apply.connection, row)

@@ -53,6 +53,7 @@ RETENTION_RULES_MAX: Final = 100  # Kafka and JetStream: one per topic or stream
 RETENTION_TRIMS_MAX: Final = 1_000  # patterns that have deleted events, including removed rules
 RETENTION_SLICE_BATCHES_MAX: Final = 250  # batches that one slice counts, and that it deletes
 RETENTION_SLICE_GROUPS_MAX: Final = 50  # groups whose unread losses one slice counts
+RETENTION_SLICE_SLEEPERS_MAX: Final = 500  # the same for groups that may sleep: about 20 ms
 RETENTION_SLICE_EVENTS_MAX: Final = 2_000  # events in those batches, unless the first has more
 RETENTION_SLICE_BYTES_MAX: Final = 1024 * 1024  # the same in bytes
 OVERLAPS_CACHED_MAX: Final = 16_384  # cached pairs of patterns, per process
@@ -71,6 +72,8 @@ REPORT_TEXTS_MAX: Final = 64  # changes or problems in one report
 # Consumer groups. Kafka and JetStream leave these to the operator and pay with slow controllers.
 GROUPS_MAX: Final = 1_000  # without those that may sleep, which their owner limits
 GROUP_CHANGES_MAX: Final = 32_768  # recent changes whose group is remembered
+ADVANCED_GROUPS_MAX: Final = 128  # idle groups whose floors one operation moves
+RENEWED_MEMBERS_MAX: Final = 256  # sessions that one request renews
 MEMBERS_MAX: Final = 100  # members of one group: assignment is recomputed as a whole in apply
 PARTITIONS_MAX: Final = 256  # a power of two, fixed for the life of a group
 PARTITIONS_DEFAULT: Final = 16

@@ -41,6 +41,7 @@ from pubsub.arguments import is_count
 from pubsub.consumer_groups.effect_unit import operations_of
 from pubsub.events import JOB_CANCELLING, SYSTEM_TOPICS
 from pubsub.jobs import tables
+from pubsub.limits import RENEWED_MEMBERS_MAX
 from pubsub.log import last_revision
 from pubsub.publishing import replies
 
@@ -263,6 +264,12 @@ def _member(args: Args, connection: apsw.Connection) -> Needs:
     return group_permissions.needs_for_member(_text(args[0]), connection)
 
 
+def _members(args: Args, connection: apsw.Connection) -> Needs:
+    if len(_list(args[0])) > RENEWED_MEMBERS_MAX:
+        raise LimitExceeded("renewed_members", len(args[0]), RENEWED_MEMBERS_MAX)
+    return chain.from_iterable(_member([member], connection) for member in args[0])
+
+
 def _complete(args: Args, connection: apsw.Connection) -> Needs:
     """Yield the needs of an ack or a checkpoint, including its effects."""
     yield from group_permissions.needs_for_working(_text(args[0]), connection)
@@ -460,6 +467,7 @@ _RULES: Final[dict[str, NeedsFunction]] = {
     "group.manage()": _manage_group,
     "group.define()": _define_group,
     "member()": _member,
+    "members()": _members,
     "complete()": _complete,
     "letter.edit()": _edit,
     "groups()": lambda args, connection: group_permissions.needs_for_replay(

@@ -15,6 +15,7 @@ again.
 
 from __future__ import annotations
 
+from itertools import islice
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
@@ -32,6 +33,7 @@ from cluster.errors import (
     TremulaError,
 )
 from pubsub.consumer_groups.lease import Lease
+from pubsub.limits import RENEWED_MEMBERS_MAX
 
 if TYPE_CHECKING:
     from cluster.client.intake import Intake
@@ -87,6 +89,8 @@ class Consumer:
         self._set_ttl(in_ms("ttl", ttl, ttl_ms) or MEMBER_TTL_MS)
         self._ended: TremulaError | None = None
         self._changed = trio.Event()
+        self._keepalive_at = 0.0
+        self._may_share = True  # see `_renew_together`
         self._session_lost = trio.Event()
         self._loss_error: TremulaError | None = None
         self._clock: trio.abc.Clock | None = None
@@ -246,6 +250,7 @@ class Consumer:
                 if error is None:
                     intake.start_fetching()
                     await self._send_keepalives()
+                    self._session_lost.set()
                     self._lease.end()
                     intake.invalidate()
                     self.lost += 1
@@ -297,11 +302,15 @@ class Consumer:
 
     async def _send_keepalives(self) -> None:
         """Send keepalives until the session is lost."""
+        self._schedule_keepalive(trio.current_time())
         while not self._session_lost.is_set():
-            with trio.move_on_after(self._ttl_ms / 3000):
+            with trio.move_on_at(self._keepalive_at):
                 await self._session_lost.wait()
                 return
             sent_at = trio.current_time()
+            if sent_at < self._keepalive_at or await self._renew_together(sent_at):
+                continue
+            self._schedule_keepalive(sent_at)
             try:
                 await self._requesting.request(
                     "group.keepalive", [self.member], timeout_ms=self._ttl_ms
@@ -312,6 +321,43 @@ class Consumer:
                 self._loss_error = error
                 return
             self._renew(sent_at)
+
+    def _schedule_keepalive(self, now: float) -> None:
+        self._keepalive_at = now + self._ttl_ms / 3000
+
+    async def _renew_together(self, now: float) -> bool:
+        """Renew the sessions of the client's consumers that have this TTL, in one request.
+
+        Return False if this one must send its own keepalive.
+        """
+        sharing = (
+            each
+            for each in self._requesting.consumers
+            if each is not self
+            and each._ttl_ms == self._ttl_ms
+            and each._keepalive_at < now + self._ttl_ms / 4000  # not just renewed
+            and each.is_alive
+            and not each.is_closed
+        )
+        others = list(islice(sharing, RENEWED_MEMBERS_MAX - 1)) if self._may_share else []
+        if not others:
+            return False
+        sessions = {each: each._session_lost for each in (self, *others)}
+        for each in sessions:
+            each._schedule_keepalive(now)
+        try:
+            members = [each.member for each in sessions]
+            gone = await self._requesting.request("group.renew", [members], timeout_ms=self._ttl_ms)
+        except TremulaError as error:
+            for each in sessions if is_permanent(error) else ():  # an old node, or a lost grant
+                each._may_share, each._keepalive_at = False, now
+            return not is_permanent(error)
+        for each, lost in sessions.items():
+            if each.member in gone:
+                lost.set()
+            elif not lost.is_set():
+                each._renew(now)
+        return True
 
     async def _leave(self) -> None:
         try:

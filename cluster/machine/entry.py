@@ -60,8 +60,7 @@ class Entry(Apply):
         self.quotas = quota_table.principals(connection)  # the principals that have one
         self.payer: str | None = None  # pays for the operations inside the current one,
         self.is_prepaid = False  # and has been charged for them
-        for pattern in sleeping.patterns(connection):
-            self.sleeper_patterns.add(pattern, pattern)
+        sleeping.index_patterns(self)
 
     @property
     def actor(self) -> str | None:

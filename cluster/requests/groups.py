@@ -103,6 +103,19 @@ def group_keepalive(member: str) -> t.Deadline:
 
 
 @Request(
+    "group.renew",
+    MUTATION,
+    "pubsub.consumer_groups.membership:renew",
+    "members()",
+    BOUNDED,
+    since=10,
+    guard="member",
+)
+def group_renew(members: list[str]) -> list[str]:
+    """Extend the sessions of several members. Return those that have none."""
+
+
+@Request(
     "group.leave",
     MUTATION,
     "pubsub.consumer_groups.membership:leave",
@@ -132,6 +145,13 @@ def group_expire(elapsed_ms: Count) -> int:
 @Request("group.purge", INTERNAL, "pubsub.consumer_groups.purging:purge", "", BOUNDED, since=10)
 def group_purge(elapsed_ms: Count) -> int:
     """Delete some dead letters of removed groups, and return their number."""
+
+
+@Request(
+    "group.advance", INTERNAL, "pubsub.consumer_groups.idle_floors:advance", "", BOUNDED, since=10
+)
+def group_advance(to: Count, readers: list[tuple[str, str, str | None, Count]]) -> int:
+    """Move the floors of idle groups past events that are not for them."""
 
 
 @Request("group.rebalance", INTERNAL, "pubsub.groups:rebalance", "", BOUNDED)

@@ -45,6 +45,7 @@ _GRANTS: Final = {
     "events()": "topics.publish for each topic",
     "delayed()": "topics.publish for the event's topic",
     "member()": "groups.use and topics.read for the member's groups",
+    "members()": "groups.use and topics.read for the member's groups",
     "override()": "vetoes.override and the grants for the request",
     "back_test()": "handlers and read access to the events",
 }

@@ -44,6 +44,21 @@ class GroupStream(Stream):
         super().__init__(streams, caller, request_id)
         self.consumption = consumption
 
+    def can_idle(self, scanned_to: int) -> bool:
+        idle, consumption = self._streams.idle_groups, self.consumption
+        consumption.idles = idle.is_available
+        if consumption.idles and not self.is_finished:
+            idle.add(consumption.group, self.wake, consumption.following())
+        return consumption.idles
+
+    def resume(self, scanned_to: int) -> None:
+        consumption = self.consumption
+        consumption.skip_to(self._streams.idle_groups.remove(consumption.group, self.wake))
+
+    def end(self) -> None:
+        self.resume(0)
+        super().end()
+
     def grant(self, credits: int) -> None:
         self.consumption.grant(credits)
         self.wake()

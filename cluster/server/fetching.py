@@ -9,6 +9,8 @@ The fetches of a group are woken in order of arrival, and no more of them than t
 events. If members on another node were faster, the response is empty. The client then fetches again
 under the next number, because the cluster remembers the empty result.
 
+A group in which nothing is pending is not polled: `idle_groups` waits for it.
+
 This module keeps no events. pubsub/consumer_groups/competing.py decides what a member gets.
 """
 
@@ -24,10 +26,13 @@ from cluster.errors import NoLeader, Stopping, TremulaError
 from cluster.machine.operations import pack as pack_operation
 from cluster.requests import REQUESTS
 from cluster.server.faults import ContainFault
+from cluster.server.idle_groups import IdleGroups
 from cluster.server.node import ServedNode
 from pubsub.consumer_groups import competing
 from pubsub.consumer_groups.addressing import ADDRESSED, is_for_group, resolve
+from pubsub.consumer_groups.competing import FetchState
 from pubsub.consumer_groups.consumption import read_one
+from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.events import JOB_SUBMITTED as _JOB_SUBMITTED
 from pubsub.events import SYSTEM_TOPICS, Event
 from pubsub.jobs.tables import event_of, is_queue
@@ -42,7 +47,10 @@ RESPONSE_MARGIN_MS: Final = round(2_000 * POLL_INTERVAL_S)
 """A fetch stops waiting at least this long before its timeout, because only a poll ends it."""
 LEADERLESS_S: Final = 2.0
 """How long a node without a leader keeps a fetch that another node could serve."""
+IDLE_POLL_S: Final = 1.0
+"""How often an idle group is checked for fetches of closed connections."""
 SAMPLE_EVENTS_MAX: Final = 64
+SAMPLES_MAX: Final = 8  # in one estimate, while none of them matches
 JOB_SUBMITTED: Final = SYSTEM_TOPICS[_JOB_SUBMITTED]
 READ_GAP_MAX: Final = 16
 """Events that are at most this far apart are read in one call, together with those in between."""
@@ -100,20 +108,25 @@ class _Group:
 
     __slots__ = (
         "events_in_flight",
+        "expires_at",
         "has_jobs",
+        "matched_to",
         "name",
         "parked",
         "pattern",
         "retry_at",
         "scanned_to",
+        "wake",
     )
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, wake: Callable[[_Group], None]) -> None:
         self.name = name
+        self.wake = partial(wake, self)
+        self.expires_at = 0.0  # when to poll it; 0 unless it is idle
         self.parked: dict[_Fetch, None] = {}
         self.has_jobs = False
         self.events_in_flight = 0  # how many events the proposed fetches may take
-        self.scanned_to = 0  # no event between the cursor and this revision matches
+        self.matched_to = self.scanned_to = 0  # no event between these revisions matches
         self.pattern: Pattern | None = None
         self.retry_at = 0.0  # after an empty result, wait for a change or until this time
 
@@ -121,11 +134,16 @@ class _Group:
 class Fetches:
     """All fetches of a node's client port."""
 
-    def __init__(self, node: ServedNode, flush: Callable[[], None], contain: ContainFault) -> None:
+    def __init__(
+        self, node: ServedNode, idle: IdleGroups, flush: Callable[[], None], contain: ContainFault
+    ) -> None:
+        self._idle = idle
         self._contain_fault = contain
         self._node = node
         self._flush = flush
         self._groups: dict[str, _Group] = {}
+        self._awake: dict[_Group, None] = {}  # all but those that `IdleGroups` waits for
+        self._woken: dict[_Group, None] = {}  # by the entries that are being checked
         self._seen = 0  # events up to this revision have been checked
         self._silent_changes = 0
         self._elapsed: tuple[int, float] = (0, 0.0)  # the elapsed clock, and when it was read
@@ -153,21 +171,28 @@ class Fetches:
         fetch = _Fetch(caller, request_id, operation, max(1, events_max), until, reports_lease)
         group = self._groups.get(name)
         if group is None:
-            group = self._groups[name] = _Group(name)
+            group = self._groups[name] = _Group(name, self._on_woken)
+            self._awake[group] = None
+        self._work.set()
         if not wait_ms:
-            self._estimate_available(group)  # finds out whether the group is a job queue
+            self._wake(group)
+            state = competing.fetch_state(self._node.machine.connection, name)
+            self._estimate_available(group, state)  # finds out whether the group is a job queue
             self._propose(group, fetch)
             return
         group.parked[fetch] = None
-        self._work.set()
-        self._propose_parked(group)
+        group.expires_at = min(group.expires_at, until)
+        if group in self._awake:
+            self._propose_parked(group)
 
     def applied(self) -> None:
         """Wake the fetches of groups that the applied entries may have given new events."""
-        if not self._groups:
-            return
         machine = self._node.machine
-        self._elapsed = (machine.elapsed_ms, trio.current_time())
+        if self._groups:
+            self._elapsed = (machine.elapsed_ms, trio.current_time())
+        if not self._awake:
+            self._seen = machine.revision
+            return
         counts = machine.operations
         silent_changes = sum(counts[name][0] for name in _SILENT_OPERATIONS if name in counts)
         wake_all = silent_changes != self._silent_changes
@@ -178,9 +203,13 @@ class Fetches:
             wake_all = len(found) >= SAMPLE_EVENTS_MAX
             topics = {event.topic: None for event in found}
         self._seen = machine.revision
-        for group in list(self._groups.values()):
+        woken, self._woken = self._woken, {}
+        for group in list(self._awake):
             if group.parked and (
-                wake_all or group.pattern is None or self._has_match(group, topics)
+                wake_all
+                or group in woken
+                or group.pattern is None
+                or self._has_match(group, topics)
             ):
                 group.retry_at = 0.0
                 self._propose_parked(group)
@@ -196,15 +225,41 @@ class Fetches:
             await trio.sleep(POLL_INTERVAL_S)
             now = trio.current_time()
             self._check_leader(now)
-            for group in list(self._groups.values()):
-                self._expire_parked(group, now)
-                if group.parked:
-                    self._propose_parked(group)
-                elif not group.events_in_flight:
-                    del self._groups[group.name]
+            for group in [each for each in self._groups.values() if each.expires_at <= now]:
+                self._poll(group, now)
             if not self._groups:
                 self._work = trio.Event()
             self._flush()
+
+    def _poll(self, group: _Group, now: float) -> None:
+        had_fetches = bool(group.parked)
+        self._expire_parked(group, now)
+        if had_fetches and group not in self._awake:  # it stays idle until they come back
+            group.expires_at = min([now + IDLE_POLL_S, *(each.deadline for each in group.parked)])
+        elif group.parked:
+            self._propose_parked(group)
+        elif not group.events_in_flight:
+            self._wake(group)
+            del self._groups[group.name], self._awake[group]
+
+    def _wake(self, group: _Group) -> None:
+        group.scanned_to = max(group.scanned_to, self._idle.remove(group.name, group.wake))
+        group.expires_at = 0.0
+        self._awake[group] = None
+
+    def _on_woken(self, group: _Group) -> None:
+        self._wake(group)
+        self._woken[group] = None
+
+    def _try_idle(self, group: _Group, state: FetchState | None) -> None:
+        """Stop polling a group that only an event or a change of the group can give work."""
+        if state is None or state.jobs is not None or not state.is_drained:
+            return
+        has_read_all = group.scanned_to >= self._node.machine.revision
+        if (state.paused or has_read_all) and self._idle.is_available:
+            following = Idle(group.name, state.pattern, None, group.matched_to)
+            self._idle.add(group.name, group.wake, None if state.paused else following)
+            del self._awake[group]
 
     def _has_match(self, group: _Group, topics: dict[str, None]) -> bool:
         assert group.pattern is not None, "`_estimate_available` has set it"
@@ -222,6 +277,7 @@ class Fetches:
 
     def _refuse(self, error: TremulaError) -> None:
         for group in self._groups.values():
+            self._wake(group)
             for fetch in group.parked:
                 fetch.caller.respond(fetch.request_id, error)
             group.parked.clear()
@@ -239,22 +295,27 @@ class Fetches:
 
     def _propose_parked(self, group: _Group) -> None:
         """Propose parked fetches, oldest first, while there may be events for them."""
-        while group.parked and trio.current_time() >= group.retry_at:
-            if self._estimate_available(group) <= group.events_in_flight:
+        while group.parked:
+            state = competing.fetch_state(self._node.machine.connection, group.name)
+            if self._estimate_available(group, state) <= group.events_in_flight:
+                if not group.events_in_flight:
+                    self._try_idle(group, state)
+                return
+            if trio.current_time() < group.retry_at:
                 return
             fetch = next(iter(group.parked))
             del group.parked[fetch]
             if fetch.caller.is_pending(fetch.request_id):
                 self._propose(group, fetch)
 
-    def _estimate_available(self, group: _Group) -> int:
+    def _estimate_available(self, group: _Group, group_state: FetchState | None) -> int:
         """Estimate how many events the group could deliver now."""
         machine = self._node.machine
-        group_state = competing.fetch_state(machine.connection, group.name)
         if group_state is None:
             return 1 << 30  # An unknown or partitioned group: the operation rejects each fetch.
         if group.pattern is None or group.pattern.text != group_state.pattern:
-            group.pattern, group.scanned_to = Pattern(group_state.pattern), 0
+            group.pattern = Pattern(group_state.pattern)
+            group.matched_to = group.scanned_to = 0
         group.has_jobs = group_state.jobs is not None
         if group_state.paused or not group_state.may_lease:
             return 0
@@ -272,18 +333,26 @@ class Fetches:
     def _estimate_unread(self, group: _Group, cursor: int) -> int:
         """Estimate how many events after the cursor match, from a sample of the first ones."""
         assert group.pattern is not None, "`_estimate_available` has set it"
-        if cursor < group.scanned_to - BOOKMARK_REVISIONS:
-            return 1  # Nothing matches, but the cursor must advance, or retention waits for it.
-        position = max(cursor, group.scanned_to)
-        found = self._node.read_events(position + 1, SAMPLE_EVENTS_MAX, 1 << 20)
+        if not group.matched_to <= cursor <= group.scanned_to:
+            group.matched_to = group.scanned_to = cursor
+        position = group.scanned_to
+        if cursor < position - BOOKMARK_REVISIONS:  # retention waits for it, and a fetch rescans
+            if not self._idle.is_available:
+                return 1
+            self._idle.advance(position, [Idle(group.name, group.pattern.text, None, cursor)])
         matching = 0
-        for event in found:
-            if is_for_group(event, group.name, group.pattern):
-                matching += 1
-            elif not matching:
-                group.scanned_to = event.revision
-        if len(found) < SAMPLE_EVENTS_MAX:
-            return matching
+        for _ in range(SAMPLES_MAX):
+            position = group.scanned_to
+            found = self._node.read_events(position + 1, SAMPLE_EVENTS_MAX, 1 << 20)
+            for event in found:
+                if is_for_group(event, group.name, group.pattern):
+                    matching += 1
+                elif not matching:
+                    group.scanned_to = event.revision
+            if len(found) < SAMPLE_EVENTS_MAX:
+                return matching
+            if matching:
+                break
         ahead = self._node.machine.revision - position
         return max(1, matching * ahead // (found[-1].revision - position))
 

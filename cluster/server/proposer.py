@@ -28,7 +28,7 @@ from cluster.vetoes.gate import VetoGate
 from hooks.configuration.definition import GROUP_PREFIX
 from hooks.tracing import Span
 from pubsub.consumer_groups import membership
-from pubsub.limits import EFFECT_HOPS_MAX
+from pubsub.limits import EFFECT_HOPS_MAX, RENEWED_MEMBERS_MAX
 from pubsub.rejection import Rejection
 from pubsub.traceparent import normalized
 
@@ -163,10 +163,13 @@ def _guard(connection: apsw.Connection, name: str, args: list[Any]) -> None:
     row = REQUESTS[name]
     if row.nests:
         check_replaced_bytes(connection, name, args)
-    if row.guard and args and type(args[0]) is str:
-        groups = [args[0]]
+    if row.guard and args:
+        named = args[0][:RENEWED_MEMBERS_MAX] if type(args[0]) is list else args[:1]
+        groups = [name for name in named if type(name) is str]
         if row.guard == "member":
-            groups = [group.name for group in membership.groups_of(connection, args[0])]
+            groups = [
+                each.name for name in groups for each in membership.groups_of(connection, name)
+            ]
         for group in groups:
             if group.startswith(GROUP_PREFIX):
                 detail = (

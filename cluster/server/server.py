@@ -60,7 +60,7 @@ class Server:
         )
         flush, contain, start_task = self.callers.flush, self.contain_fault, self._start_task
         self.streams = Streams(node, limits, flush, contain)
-        self.fetches = Fetches(node, flush, contain)
+        self.fetches = Fetches(node, self.streams.idle_groups, flush, contain)
         self.replies = ReplyWaiters(node, start_task, flush, contain)
         self.locks = LockWaiters(node, start_task, flush)
         self.gate = VetoGate(node, own_rules or OwnRules(), start_task, flush, contain)
@@ -92,6 +92,7 @@ class Server:
         node = self.node
         on_applied = (
             self._review_rights,  # first, so that a revoked token gets no more events
+            self.streams.idle_groups.applied,  # it wakes streams and fetches
             self.streams.applied,
             self.fetches.applied,
             self.replies.applied,
@@ -115,6 +116,7 @@ class Server:
                         turn_away=self._refuse_connection,
                     )
                 nursery.start_soon(self.streams.run)
+                nursery.start_soon(self.streams.idle_groups.run)
                 nursery.start_soon(self.fetches.run)
                 nursery.start_soon(self.callers.run_timer)
                 nursery.start_soon(self._reads.run)

@@ -35,6 +35,7 @@ from cluster.server.arguments import count
 from cluster.server.caller import Caller
 from cluster.server.event_store import check_history
 from cluster.server.faults import ContainFault
+from cluster.server.idle_groups import IdleGroups
 from cluster.server.limits import ServerLimits
 from cluster.server.node import ServedNode
 from pubsub import log, retention
@@ -222,6 +223,7 @@ class Streams:
         self.scanned_to = node.machine.revision  # no event up to here matches an idle stream
         self.events_delivered = 0
         self._awake: dict[Stream, None] = {}  # the active streams that are not idle
+        self.idle_groups = IdleGroups(node)
         self.node = node
         self._limits = limits
         self._flush = flush

@@ -26,7 +26,7 @@ from cluster.raft.membership import Membership, cluster_id
 from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir, DataDirError
 from hooks.configuration.definition import group_name
-from hooks.replicated import handler_groups
+from hooks.replicated import handler_groups, waking
 from pubsub import history
 from pubsub import log as event_log
 from pubsub.consumer_groups.group_settings import protected_floors
@@ -211,7 +211,9 @@ def _begin_history(
     history.add(connection, history.Ancestor(source.cluster_id, source.revision, first), is_paused)
     event = msgpack.packb((AUDIT_CHANGED, None, (source.node, action, source.cluster_id), None))
     index = state.load(connection).applied_index
-    event_log.append(connection, event_log.Batch.from_packed(first, index, source.wall_ms, [event]))
+    batch = event_log.Batch.from_packed(first, index, source.wall_ms, [event])
+    event_log.append(connection, batch)
+    waking.wake_outside_apply(connection, batch)
     connection.execute("UPDATE meta SET revision = ?", (first,))
     key_history.restart(connection, first)  # etcd's clients may have seen changes that are lost
     connection.execute("INSERT OR IGNORE INTO replay_state VALUES(0, 1)")

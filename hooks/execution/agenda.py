@@ -31,6 +31,11 @@ class Agenda:
         """Whether a lane needs a visit now."""
         return bool(self._ready)
 
+    @property
+    def has_polled(self) -> bool:
+        """Whether a lane needs a visit whenever an entry is applied."""
+        return bool(self._polled)
+
     def add(self, lane: Lane) -> None:
         """Visit a lane as soon as possible."""
         lane.work.unfollow()  # it must not start events before its visit has updated it

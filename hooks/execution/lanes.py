@@ -27,8 +27,6 @@ from pubsub.rejection import Rejection
 _OUTDATED_CODES: Final = ("definition_conflict", "unknown_group", "unknown_webhook")
 """Refusals of a join whose handler was changed or deleted meanwhile. If the handler still exists,
 the lane joins again with the current definition."""
-_FLOOR_CHECKPOINTS_MAX: Final = 64
-"""With more lanes than this, each checkpoints less often while it has no events."""
 
 
 class Lanes:
@@ -52,6 +50,7 @@ class Lanes:
         """
         self.by_name: dict[str, Lane] = {}
         self.resident: dict[str, Lane] = {}  # those that are not on demand
+        self.problems: dict[str, str] = {}  # why resident lanes do not run, as of their last visit
         self.agenda = Agenda()
         self.may_join = False  # set once the cluster's registrations are known
         self.is_retired = False  # another service is replacing this one, so join no more groups
@@ -121,13 +120,12 @@ class Lanes:
         owned = groups.assignments(connection, self._session.member, group)
         if owned and is_paused(connection):
             owned = [each._replace(paused=True) for each in owned]
-        lanes_per_checkpoint = 1 + (len(self.by_name) - 1) // _FLOOR_CHECKPOINTS_MAX
-        lane.progress.floor_interval_ms = self._limits.floor_checkpoint_ms * lanes_per_checkpoint
+        lane.may_have_rivals = True
+        if lane.problem != self.problems.get(lane.name) and not lane.is_on_demand:
+            self.problems.pop(lane.name, None)
+            self.problems |= {lane.name: lane.problem} if lane.problem else {}
+            self._on_change()
         return lane.work.assign(lane.owned(owned), partial(groups.completions, connection, group))
-
-    def has_departed_lane(self) -> bool:
-        """Return whether a dropped lane has left its group, so that a new one can replace it."""
-        return any(lane.is_gone for lane in self.resident.values())
 
     def lose(self, groups: Sequence[str]) -> list[Item]:
         """Handle lost membership in `groups`. Return the events whose attempts must be stopped."""
@@ -171,13 +169,6 @@ class Lanes:
                 pass  # waiting for the response
         return None
 
-    def check_rivals(self) -> None:
-        """Make the leader's leader-scoped lanes look for other members in their groups."""
-        for lane in self.resident.values() if self._is_leader else ():
-            if lane.definition.scope is Scope.LEADER:
-                lane.may_have_rivals = True
-                self.agenda.add(lane)
-
     def _changed(self, lane: Lane) -> None:
         if self.by_name.get(lane.name) is lane:
             self.mark_stale([lane])
@@ -191,6 +182,7 @@ class Lanes:
     def close(self, lane: Lane) -> None:
         """Remove a lane that is gone."""
         self.resident.pop(lane.name, None)
+        self.problems.pop(lane.name, None)
         del self.by_name[lane.name]
         self.agenda.remove(lane)
         self._reader.remove(lane.name)

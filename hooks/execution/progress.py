@@ -35,10 +35,10 @@ class Progress:
     def __init__(self, work: HandlerWork, limits: HookLimits, now_ms: int) -> None:
         self.in_flight: Checkpoint | None = None
         self.work = work
-        self.floor_interval_ms = limits.floor_checkpoint_ms
         self.delay_ms = limits.checkpoint_ms  # from a finished event to the next checkpoint
+        self.idles = False  # the service advances the floors after `work.matched_to`
         self._limits = limits
-        self._floors_ms = now_ms  # when floor-only updates were last due
+        self._floors_ms: int | None = now_ms  # since when floor-only updates have waited
         self._costly_max = inf  # events per checkpoint; finite after one that was too costly
 
     @property
@@ -46,22 +46,30 @@ class Progress:
         """Whether every finished event has been checkpointed."""
         return self.in_flight is None and not self.work.finished
 
-    def due_ms(self, now_ms: int) -> int:
-        """Return when the next checkpoint is due, given the current state."""
+    def due_ms(self, now_ms: int) -> int | None:
+        """Return when the next checkpoint is due, given the current state, or None."""
         work = self.work
         is_awaited = work.is_awaited and work.effects_bytes > 0
         if is_awaited or len(work.finished) >= self._limits.checkpoint_events or self._releasable():
             return now_ms
-        due = self._floors_ms + self.floor_interval_ms
-        if work.finished_since_ms is not None:
-            due = min(due, work.finished_since_ms + self.delay_ms)
-        return due
+        timers = (
+            (self._floors_ms, self._limits.floor_checkpoint_ms),
+            (work.finished_since_ms, self.delay_ms),
+        )
+        return min((since + delay for since, delay in timers if since is not None), default=None)
 
     def build(self, now_ms: int, *, flush: bool = False) -> Checkpoint | None:
         """Return the checkpoint that is due, or None. With `flush`, everything is due."""
-        if self.in_flight is not None or (not flush and self.due_ms(now_ms) > now_ms):
+        if self.in_flight is not None:
             return None
-        floors_due = flush or now_ms >= self._floors_ms + self.floor_interval_ms
+        if not any(map(self._lags, self.work.partitions.values())):
+            self._floors_ms = None
+        elif self._floors_ms is None:
+            self._floors_ms = now_ms
+        if not flush and ((due_ms := self.due_ms(now_ms)) is None or due_ms > now_ms):
+            return None
+        since_ms = now_ms if self._floors_ms is None else self._floors_ms
+        floors_due = flush or now_ms >= since_ms + self._limits.floor_checkpoint_ms
         if floors_due:
             self._floors_ms = now_ms
         items = self._take_finished()
@@ -76,7 +84,8 @@ class Progress:
             included = by_partition.get(partition.number, [])
             waiting = (item.revision for item in partition.open.values() if not item.included)
             floor = partition.floor_below(self.work.position_of(partition), waiting)
-            row = self._row(partition, floor, included, now_ms, floors_due=floors_due)
+            is_due = flush or (floors_due and self._lags(partition))
+            row = self._row(partition, floor, included, now_ms, floors_due=is_due)
             if partition.attempt_records and (row is not None or floors_due):
                 row = row or partition.empty_row()
                 row += [[] for _ in range(ROW_ITEMS - len(row))]
@@ -133,6 +142,14 @@ class Progress:
         """Limit the next checkpoint to half of the pending one, which touched too much data."""
         assert self.in_flight is not None
         self._costly_max = max(1.0, sum(map(_is_costly, self.in_flight.items)) / 2)
+
+    def _lags(self, partition: PartitionWork) -> bool:
+        """Return whether a partition needs a checkpoint even if none of its events finishes."""
+        if not self.idles or partition.attempt_records:
+            return True
+        return partition.floor < self.work.matched_to and (
+            partition.floor < self.work.position_of(partition)
+        )
 
     def _end(self) -> Checkpoint:
         sent = self.in_flight

@@ -15,11 +15,13 @@ from hooks.ports import ClusterPort
 from hooks.routing import is_published
 from pubsub import history
 from pubsub.consumer_groups.addressing import ADDRESSED, recipient
+from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.events import Event
 from pubsub.log import has_gap
 from pubsub.pattern_index import PatternIndex
 from pubsub.retention import compacted
 
+SKIPPED_MAX: Final = 32  # events that the write path examines itself
 OFFERS_MAX: Final = 8_192  # pairs of an event and a handler that end a slice: about 30 ms
 
 
@@ -65,6 +67,31 @@ class EventReader:
     def follow(self, work: HandlerWork) -> None:
         """Read on behalf of a handler that has caught up, until an event matches it."""
         work.follow(self._shared, self._port.revision)
+
+    def skip_unrelated(self) -> bool:
+        """Move the followers past a few new events if none is routed to a handler, which is
+        cheaper than a turn of the service. Return whether they have read everything. Hot path."""
+        shared = self._shared
+        if not shared.followers or not (count := self._port.revision - shared.revision):
+            return True
+        if count > SKIPPED_MAX:
+            return False
+        found = self._port.read_events(shared.revision + 1, count, self._limits.read_bytes_max)
+        for event in found:
+            topic = event.topic
+            if topic in ADDRESSED or topic == TRIGGER_TOPIC or self._route_of(topic, False):
+                return False
+        if len(found) == count:
+            shared.revision += count
+        return len(found) == count
+
+    def idle_readers(self, member: str) -> tuple[int, list[Idle]]:
+        """Return how far the followers have read, and what each has found."""
+        node, readers = self._port.node, []
+        for work in self._shared.followers:
+            group, pattern = work.definition.group_of(node), work.definition.pattern.text
+            readers.append(Idle(group, pattern, member, work.matched_to))
+        return self._shared.revision, readers
 
     def read_slice(
         self, works: Sequence[HandlerWork]

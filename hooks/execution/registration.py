@@ -17,6 +17,7 @@ from hooks.replicated import registrations, settings
 from pubsub.rejection import Rejection
 from pubsub.topics import Pattern
 
+_POLICIES_PER_STEP: Final = 64  # about 10 ms
 _UNKNOWN: Final = "unknown_operation"  # returned by a leader that writes version 1 entries
 
 
@@ -40,6 +41,7 @@ class Registrar:
         self.problems: dict[str, str] = dict(load_problems)  # handler -> why it does not run here
         self._port = port
         self._handlers = handlers
+        self._policies: dict[str, tuple[HandlerDefinition, dict[str, object]]] = {}  # a cache
         self._limits = limits
         self._topics = sorted({pattern.text for pattern in publish_topics})
         self._load_problems = load_problems
@@ -54,6 +56,7 @@ class Registrar:
             while True:
                 self._changed = trio.Event()
                 delay_ms = 0
+                await self._build_policies()
                 if self._is_due():
                     try:
                         delay_ms = await self._register()
@@ -87,27 +90,34 @@ class Registrar:
         """Recheck the registration, because the cluster state may have changed."""
         self._changed.set()
 
+    async def _build_policies(self) -> None:
+        """Build the policies of new handlers. A thousand at once would hold the event loop."""
+        known, policies = self._policies, {}
+        for built, handler in enumerate(self._handlers, 1):
+            if handler.name not in known or known[handler.name][0] is not handler:
+                policies[handler.name] = handler, handler.policy()
+                if built % _POLICIES_PER_STEP == 0:
+                    await trio.lowlevel.checkpoint()
+            else:
+                policies[handler.name] = known[handler.name]
+        self._policies = policies
+
     def _is_due(self) -> bool:
         rows, node = self._list(), self._port.node
         if self._rows is not None and self._rows != rows:
             return True
-        registered = registrations.load_resident(self._port.connection)
+        registered = registrations.reported_by(self._port.connection, node)
         if rows or self._rows is not None:
-            return self._rows is None or any(
-                handler.name not in registered or node not in registered[handler.name].nodes
-                for handler in self._handlers
-            )
-        if self._topics:
-            return True
-        return any(node in registration.nodes for registration in registered.values())
+            return self._rows is None or not set(registered).issuperset(self._policies)
+        return bool(self._topics or registered)
 
     def _list(self) -> list[list[Any]]:
         """Return a row for each handler of this node and for each item that failed to load."""
         rows: list[list[Any]] = [
-            [handler.policy(), handler.enabled, self.problems.get(handler.name)]
-            for handler in self._handlers
+            [policy, handler.enabled, self.problems.get(handler.name)]
+            for handler, policy in self._policies.values()
         ]
-        known = {handler.name for handler in self._handlers}
+        known = self._policies
         # Problems with items that are not handlers and loaded before, such as a failed reread.
         noted = {
             name: problem
@@ -121,8 +131,8 @@ class Registrar:
             # Handlers that this node had before may be in a file that failed to load. Keep them
             # registered, so that retention keeps their events.
             problem = f"not loaded: {next(iter(unloaded.values()))}"
-            for name, registration in registrations.load_resident(self._port.connection).items():
-                if name not in known and self._port.node in registration.nodes:
+            for name in registrations.reported_by(self._port.connection, self._port.node):
+                if name not in known:
                     unloaded.setdefault(name, problem)
         return rows + [[name, True, problem] for name, problem in {**unloaded, **noted}.items()]
 

@@ -15,6 +15,7 @@ guarantees the following:
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -41,11 +42,13 @@ from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
 from hooks.jobs.workers import Workers
 from hooks.limits import DEFAULT_LIMITS, ERASURE_PAUSE_MS, HookLimits
-from hooks.ports import ClusterPort
+from hooks.ports import ClusterPort, Unavailable
 from hooks.replicated import registrations
 from hooks.routing import Decision, Verdict
 from hooks.webhooks.stored_handlers import StoredWebhookHandlers
 from pubsub import groups
+from pubsub.consumer_groups import idle_floors
+from pubsub.limits import ADVANCED_GROUPS_MAX
 from pubsub.topics import Pattern
 
 
@@ -217,6 +220,7 @@ class HookService:
                 nursery.start_soon(self.session.run)
                 nursery.start_soon(self.registrar.run)
                 nursery.start_soon(self._attempts.failure_reporter.run)
+                nursery.start_soon(self._advance_floors)
                 task_status.started()
                 try:
                     await self._serve(nursery)
@@ -289,6 +293,17 @@ class HookService:
             with trio.move_on_after(timeout):
                 await self._wakeup.wait()
 
+    async def _advance_floors(self) -> None:
+        """Move the floors of all idle lanes past the events that are not for them."""
+        while True:
+            await trio.sleep(self.limits.floor_checkpoint_ms / 1000)
+            to, readers = self._reader.idle_readers(self.member)
+            while readers and self.port.advances_floors:
+                some, readers = readers[:ADVANCED_GROUPS_MAX], readers[ADVANCED_GROUPS_MAX:]
+                if some := idle_floors.behind(self.port.connection, to, some):
+                    with suppress(Unavailable):  # the next round tries again
+                        await self.port.submit(idle_floors.OPERATION, [to, some])
+
     def _open_lanes(self) -> int | None:
         """Open lanes for webhooks that have been woken. Return when to call again."""
         if self._stopping or not self._lanes.may_join:
@@ -338,12 +353,14 @@ class HookService:
     def _end_visit(self, lane: Lane, nursery: trio.Nursery, now_ms: int) -> None:
         """Send a lane's checkpoint if it is due, and decide what brings the lane back."""
         agenda, work = self._lanes.agenda, lane.work
-        if lane.is_on_demand and lane.is_gone:
-            self._on_demand.close(lane)
-            if any(handler.name == lane.name for handler in self.handlers):
-                self._seen = None  # it has become resident
+        if lane.is_gone:
+            if lane.is_on_demand:
+                self._on_demand.close(lane)
+            if not lane.is_on_demand or self.webhooks.is_resident(lane.name):
+                self._seen = None  # another lane may replace it
             self._poll_soon()
             return
+        lane.progress.idles = self.port.advances_floors
         flush = self._flushing or now_ms < self._flush_until_ms
         checkpoint_ms = self._checkpoints.send(lane, nursery, now_ms, flush=flush)
         if lane.is_draining and lane.is_flushed and not self._stopping:
@@ -376,7 +393,7 @@ class HookService:
         registrar = self.registrar
         if registrar.is_settled:
             seen = (registrations.change_count(connection), self.port.is_leader, self.port.has_jobs)
-            if seen != self._seen or self._lanes.has_departed_lane():
+            if seen != self._seen:
                 self._seen = seen
                 self._sync_webhooks()
                 self._apply_placements(ActiveConfig.load(connection))
@@ -384,14 +401,12 @@ class HookService:
                 resident = self._lanes.in_order(self._lanes.resident.values())
                 jobs = [lane.definition for lane in resident if lane.placement.runs_jobs]
                 self._workers.set_handlers(jobs, self._nursery)
-                self._lanes.may_join = True
-                self._lanes.mark_stale(resident)
+                if not self._lanes.may_join:
+                    self._lanes.may_join = True
+                    self._lanes.mark_stale(resident)
                 registrar.recheck()
-            lanes = self._lanes.resident.values()
-            unplaced = {lane.name: lane.problem for lane in lanes if lane.problem}
-            registrar.set_problems({**self._runtime_problems, **unplaced})
+            registrar.set_problems({**self._runtime_problems, **self._lanes.problems})
         self._poll_groups()
-        self._lanes.check_rivals()
         self._announce_change()
 
     def _poll_groups(self) -> None:
@@ -491,7 +506,9 @@ class HookService:
         """Wake the service after a log entry is applied. Hot path."""
         if groups.assignments_version(self.port.connection) != self._assignments_version:
             self._poll_due_ms = 0  # a woken webhook must not wait
-        elif self._needs_poll and not self._lanes.by_name:
+        elif (
+            self._needs_poll and not self._lanes.agenda.has_polled and self._reader.skip_unrelated()
+        ):
             return  # a check for new handlers is already pending, and nothing else matters
         self._needs_poll = True
         self._wake()

@@ -7,7 +7,8 @@ time, but the fencing token rejects its checkpoints.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from contextlib import nullcontext
+from typing import Any, Final
 
 import trio
 
@@ -15,8 +16,11 @@ from hooks.configuration.definition import HandlerDefinition
 from hooks.limits import HookLimits
 from hooks.ports import ClusterPort, Unavailable
 from pubsub import groups
+from pubsub.consumer_groups.group_tables import load_group
 from pubsub.consumer_groups.lease import Lease
 from pubsub.rejection import Rejection
+
+_JOINS_MAX: Final = 32  # of resident lanes, in flight: an entry takes 0.5 ms for each
 
 
 class MemberSession:
@@ -51,6 +55,7 @@ class MemberSession:
         self._has_sent_join = False  # whether a join was ever sent
         self._lease = Lease(limits.member_ttl_ms - limits.lease_margin_ms)
         self._renewed = trio.Event()
+        self._joins = trio.Semaphore(_JOINS_MAX)
         self._scope = trio.CancelScope()
 
     def is_valid(self) -> bool:
@@ -71,10 +76,15 @@ class MemberSession:
         self, definition: HandlerDefinition, *, defines: bool = True
     ) -> Rejection | None:
         """Define a handler's group and join it. Retry until the cluster accepts or refuses."""
+        async with self._joins if defines else nullcontext():
+            return await self._join(definition, defines)
+
+    async def _join(self, definition: HandlerDefinition, defines: bool) -> Rejection | None:
         group = definition.group_of(self._port.node)
         while True:
             try:
-                result: object = await self.define(definition) if defines else None
+                is_new = defines and not self._is_defined(definition)
+                result: object = await self.define(definition) if is_new else None
                 if not isinstance(result, Rejection):
                     self._has_sent_join = True
                     sent_ms = self._port.monotonic_ms()
@@ -138,6 +148,11 @@ class MemberSession:
         except Unavailable:
             return False
         return True
+
+    def _is_defined(self, definition: HandlerDefinition) -> bool:
+        row = load_group(self._port.connection, definition.group_of(self._port.node))
+        wanted = definition.pattern.text, definition.partitions
+        return row is not None and (row.pattern, row.partitions) == wanted
 
     def _join_arguments(self, group: str) -> Sequence[Any]:
         arguments = [group, self.member, self._limits.member_ttl_ms]

@@ -64,6 +64,7 @@ class HandlerWork:
         self.definition = definition
         self.partitions: dict[int, PartitionWork] = {}
         self.position = 0
+        self.matched_to = 0  # no event after it, up to `position`, matches the pattern
         self.running = 0
         self.finished: deque[Item] = deque()  # in order of completion
         self.finished_since_ms: int | None = None
@@ -94,6 +95,7 @@ class HandlerWork:
     def update(self, definition: HandlerDefinition) -> None:
         """Switch to a new policy. In-flight events that the old policy selected are kept."""
         self.unfollow()
+        self.matched_to = max(self.matched_to, self.position)
         self.definition = definition
         by_handler = definition.order_by is OrderBy.HANDLER
         if by_handler is not self._by_handler:
@@ -187,7 +189,8 @@ class HandlerWork:
 
     def offer(self, delivery: Delivery) -> None:
         """Offer an event that matches the handler's pattern, in log order. Hot path."""
-        revision = delivery.revision
+        if (revision := delivery.revision) > self.matched_to:
+            self.matched_to = revision
         if revision <= self.position or not self._in_pass:
             return
         key = delivery.order_key
@@ -460,6 +463,7 @@ class HandlerWork:
         readers = [other for other in self.partitions.values() if other.reading]
         if not readers:
             self.position = partition.scanned
+            self.matched_to = max(self.matched_to, self.position)
         elif partition.scanned < self.position:
             for other in readers:
                 other.scanned = max(other.scanned, self.position)

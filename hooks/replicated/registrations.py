@@ -156,7 +156,7 @@ def load(
             revision=row.revision,
             is_on_demand=row.scope == ON_DEMAND,
             nodes={
-                node: NodeReport(packed is not None and _agrees(packed, policy), problem)
+                node: NodeReport(packed is not None and _agrees(packed, row.policy), problem)
                 for node, packed, problem in reports
             },
         )
@@ -171,6 +171,12 @@ def load_resident(connection: apsw.Connection) -> dict[str, Registration]:
 def resident_names(connection: apsw.Connection) -> list[str]:
     """Return the names of the resident handlers, including removed ones."""
     return [name for (name,) in connection.execute(f"SELECT name FROM {RESIDENT_SQL} ORDER BY 1")]
+
+
+def reported_by(connection: apsw.Connection, node: str) -> list[str]:
+    """Return the names of the resident handlers that a node has."""
+    query = f"SELECT name FROM hook_nodes JOIN {RESIDENT_SQL} USING(name) WHERE node = ? ORDER BY 1"
+    return [name for (name,) in connection.execute(query, (node,))]
 
 
 def load_problems(connection: apsw.Connection) -> list[LoadProblem]:
@@ -254,6 +260,15 @@ def record_change(connection: apsw.Connection) -> None:
     connection.execute("UPDATE hook_state SET changes = changes + 1")
 
 
+def concerns_residents(connection: apsw.Connection, name: str) -> bool:
+    """Return whether a handler is resident, or may be named in the `after` of one that is.
+
+    Changes of any other need no `record_change`, which makes each node reread all of them.
+    """
+    query = f"SELECT 1 FROM {RESIDENT_SQL} WHERE name = ? OR instr(policy, ?) LIMIT 1"
+    return bool(connection.execute(query, (name, msgpack.packb(name))).get)
+
+
 def register_handler(
     apply: Apply, node: str, item: ReportedHandler, own_groups: list[str]
 ) -> list[Any]:
@@ -276,7 +291,7 @@ def register_handler(
             handler_groups.hold(apply, own_groups)
         return [item.name, version, REGISTERED, None]
     reason = None
-    if not _agrees(item.packed, msgpack.unpackb(row.policy)):
+    if not _agrees(item.packed, row.policy):
         reason = _replacement_problem(connection, row, item.policy, own_groups)
         if reason is None:
             change = "back" if row.removed else "changed"
@@ -345,7 +360,7 @@ def _is_outdated(apply: Apply, item: ReportedHandler) -> bool:
     if apply.version < WEBHOOK_POLICY_SINCE or item.policy is None or item.packed is None:
         return False
     row = find(apply.connection, item.name) if item.policy["type"] == WEBHOOK_TYPE else None
-    return row is not None and not _agrees(item.packed, msgpack.unpackb(row.policy))
+    return row is not None and not _agrees(item.packed, row.policy)
 
 
 def _is_deleted(connection: apsw.Connection, item: ReportedHandler) -> bool:
@@ -364,13 +379,15 @@ def find(connection: apsw.Connection, name: str) -> StoredHandler | None:
     return None if row is None else StoredHandler(*row)
 
 
-def _agrees(packed: bytes, active: Mapping[str, Any]) -> bool:
+def _agrees(packed: bytes, packed_active: bytes) -> bool:
     """Return whether every key of a packed policy has the same value in the active one.
 
     It may have fewer keys. A node of an older release does not know all of them, and must not erase
     what newer nodes have registered.
     """
-    policy: dict[str, Any] = msgpack.unpackb(packed)
+    if packed == packed_active:
+        return True
+    policy, active = msgpack.unpackb(packed), msgpack.unpackb(packed_active)
     return all(
         key in active and msgpack.packb(active[key]) == msgpack.packb(value)
         for key, value in policy.items()

@@ -12,7 +12,7 @@ from typing import Any
 
 from hooks.limits import REASON_BYTES_MAX
 from hooks.replicated import handler_groups
-from hooks.replicated.registrations import StoredHandler, find, record_change
+from hooks.replicated.registrations import StoredHandler, concerns_residents, find, record_change
 from hooks.webhooks import abandoned
 from pubsub import groups
 from pubsub.apply import Apply
@@ -51,7 +51,8 @@ def enable(apply: Apply, handler: Any, start: Any = None) -> bool | Rejection:
         "UPDATE hooks SET enabled = 1, disabled_reason = NULL WHERE name = ?", (handler,)
     )
     handler_groups.release(apply, own_groups)
-    record_change(apply.connection)
+    if concerns_residents(apply.connection, handler):
+        record_change(apply.connection)
     apply.emit(HOOK_ENABLED, None, (handler,), apply.meta)
     return True
 
@@ -74,7 +75,8 @@ def disable(apply: Apply, handler: Any, reason: Any = None) -> bool | Rejection:
     )
     handler_groups.hold(apply, handler_groups.of_handler(apply.connection, handler))
     apply.connection.execute("DELETE FROM failing_handlers WHERE name = ?", (handler,))
-    record_change(apply.connection)
+    if concerns_residents(apply.connection, handler):
+        record_change(apply.connection)
     apply.emit(HOOK_DISABLED, None, (handler, reason), apply.meta)
     return True
 

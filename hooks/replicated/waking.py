@@ -5,6 +5,8 @@ This may wake a group in vain, because filters and `publish_topics` are not cons
 
 from typing import Final
 
+import apsw
+
 from hooks.delivery import TRIGGER_TOPIC, to_delivery
 from pubsub import log
 from pubsub.apply import Apply
@@ -29,3 +31,11 @@ def wake_for(apply: Apply, batch: log.Batch) -> None:
             if (group := recipient(event)) is not None:
                 addressees[group] = None
     sleeping.wake(apply, batch.first_revision - 1, topics, addressees)
+
+
+def wake_outside_apply(connection: apsw.Connection, batch: log.Batch) -> None:
+    """Wake the groups for a batch that a restore has appended."""
+    apply = Apply(connection)
+    apply.version, apply.revision = sleeping.SINCE, batch.first_revision + batch.count - 1
+    sleeping.index_patterns(apply)
+    wake_for(apply, batch)

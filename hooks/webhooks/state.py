@@ -134,6 +134,7 @@ def define(
             authors.record(apply, authors.WEBHOOK, webhook_id)  # the caller confirms it
             return known.version
     own_groups = [] if known is None else [group_name(webhook_id)]
+    was_resident = known is not None and registrations.concerns_residents(connection, webhook_id)
     _, version, verdict, reason = registrations.register_handler(apply, node, item, own_groups)
     if verdict == registrations.KEPT:
         return Rejection("definition_conflict", str(reason))
@@ -156,7 +157,8 @@ def define(
         authors.record(apply, authors.WEBHOOK, webhook_id)
     if is_verified is False:
         switches.disable(apply, webhook_id, UNVERIFIED)
-    registrations.record_change(connection)
+    if was_resident or registrations.concerns_residents(connection, webhook_id):
+        registrations.record_change(connection)
     return int(version)
 
 
@@ -191,6 +193,8 @@ def delete(apply: Apply, webhook_id: Any) -> bool | Rejection:
     connection = apply.connection
     if find(connection, webhook_id) is None:
         return unknown(connection, webhook_id)
+    if registrations.concerns_residents(connection, webhook_id):
+        registrations.record_change(connection)
     for group in handler_groups.of_handler(connection, webhook_id):
         if (row := load_group(connection, group)) is not None:
             sleeping.withdraw(apply, row)
@@ -199,7 +203,6 @@ def delete(apply: Apply, webhook_id: Any) -> bool | Rejection:
         connection.execute(f"DELETE FROM {table} WHERE {column} = ?", (webhook_id,))
     attempt_log.forget(connection, webhook_id)
     authors.forget(connection, authors.WEBHOOK, webhook_id)
-    registrations.record_change(connection)
     return True
 
 

@@ -51,6 +51,10 @@ class StoredWebhookHandlers:
             self._resident[webhook.id] = webhook, handler
         return tuple(handler for _, handler in self._resident.values() if handler is not None)
 
+    def is_resident(self, name: str) -> bool:
+        """Return whether the last call of `resident` found this webhook."""
+        return name in self._resident
+
     def may_run(self, name: str) -> bool:
         """Return whether this node runs a stored webhook of this name, as far as it knows."""
         return self.is_enabled and name not in self._others and name not in self._invalid

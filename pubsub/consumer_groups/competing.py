@@ -52,6 +52,7 @@ class FetchState(NamedTuple):
     redelivery_due_ms: int | None  # elapsed clock: when the first redelivery is due
     lease_due_ms: int | None  # elapsed clock: when the first lease of the group ends
     jobs: int | None  # ready now or at `redelivery_due_ms`; None if the group is not a queue
+    is_drained: bool  # every event up to the cursor is completed
 
 
 def fetch_state(connection: apsw.Connection, group: str) -> FetchState | None:
@@ -67,7 +68,8 @@ def fetch_state(connection: apsw.Connection, group: str) -> FetchState | None:
         "  WHERE w.group_id = g.id AND due_ms IS NOT NULL),"
         " (SELECT min(deadline_ms) FROM competing_leases AS l WHERE l.group_id = g.id),"
         " CASE mode WHEN ? THEN (SELECT count(*) FROM (SELECT 1 FROM jobs AS j"
-        "  WHERE j.group_id = g.id AND state = ? LIMIT ?)) END, rate_jobs, rate_ms, full_us"
+        "  WHERE j.group_id = g.id AND state = ? LIMIT ?)) END,"
+        " in_flight + waiting + dying + held = 0, rate_jobs, rate_ms, full_us"
         " FROM consumer_groups AS g JOIN competing_groups AS c ON c.group_id = g.id"
         " JOIN group_settings AS s ON s.group_id = g.id"
         " LEFT JOIN job_queues AS q ON q.group_id = g.id WHERE name = ?",
@@ -75,12 +77,13 @@ def fetch_state(connection: apsw.Connection, group: str) -> FetchState | None:
     ).fetchone()
     if row is None:
         return None
-    pattern, paused, cursor, may_lease, may_read, redelivery_ms, lease_ms, jobs, *rate = row
+    pattern, paused, cursor, may_lease, may_read, redelivery_ms, lease_ms, jobs, *rest = row
+    is_drained, *rate = rest
     if jobs is not None:
         redelivery_ms = next_start_ms(*rate)
     return FetchState(
         pattern, bool(paused), cursor, bool(may_lease), bool(may_read), redelivery_ms, lease_ms,
-        jobs,
+        jobs, bool(is_drained),
     )  # fmt: skip
 
 

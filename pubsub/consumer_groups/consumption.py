@@ -17,6 +17,7 @@ import apsw
 from pubsub import groups
 from pubsub.consumer_groups.addressing import ADDRESSED, is_for_group, resolve
 from pubsub.consumer_groups.assignment import ASSIGNED, LOST, RELEASING, partition_of
+from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.events import Event
 from pubsub.limits import BOOKMARK_REVISIONS, CREDITS_MAX, READ_BYTES_MAX, TOPIC_MATCHES_CACHED_MAX
 from pubsub.rejection import Rejection
@@ -64,13 +65,15 @@ class Consumption:
 
     __slots__ = (
         "_owned", "_reported_revision", "_topics", "_version", "credits", "delivered", "group",
-        "member", "next_revision", "partitions", "pattern", "paused",
+        "idles", "matched_to", "member", "next_revision", "partitions", "pattern", "paused",
     )  # fmt: skip
 
     def __init__(self, group: str, member: str, credits: int = 0) -> None:
         self.group = group
         self.member = member
         self.next_revision = 1
+        self.matched_to = 0  # no event after it and before `next_revision` is for the group
+        self.idles = False  # the node advances the floors after `matched_to` (`idle_floors`)
         self.delivered = 0
         self.credits = 0
         self.paused = False
@@ -121,8 +124,18 @@ class Consumption:
         active."""
         if not any(not held.releasing for held in self._owned.values()):
             return None
-        self._reported_revision = self.next_revision - 1
-        return self._reported_revision
+        self._reported_revision = read_to = self.next_revision - 1
+        return min(read_to, self.matched_to) if self.idles else read_to
+
+    def following(self) -> Idle | None:
+        """Return what it has found in the log, or None if it is not reading."""
+        if self.pattern is None or not self.credits or not self._is_reading():
+            return None
+        return Idle(self.group, self.pattern.text, self.member, self.matched_to)
+
+    def skip_to(self, revision: int) -> None:
+        """Continue after `revision`, because no event up to it is for the group."""
+        self.next_revision = max(self.next_revision, revision + 1)
 
     def _is_reading(self) -> bool:
         return not self.paused and any(not held.releasing for held in self._owned.values())
@@ -132,13 +145,14 @@ class Consumption:
         held_by, topics, partitions = self._owned, self._topics, self.partitions
         left = self.credits
         events: list[DeliveryItem] = []
+        matched_to = 0
         for event in found:
             topic = event.topic
             wanted = topics.get(topic)
             if wanted is None:
                 wanted = self._matches(event)
             if wanted:
-                key = event.key
+                key, matched_to = event.key, event.revision
                 number = partition_of(topic if key is None else key, partitions)
                 held = held_by.get(number)
                 if held is not None and not held.releasing and event.revision > held.sent:
@@ -154,6 +168,7 @@ class Consumption:
                             events.append(item)
             self.next_revision = event.revision + 1
         self.credits = left
+        self.matched_to = max(self.matched_to, matched_to)
         return events
 
     def _matches(self, event: Event) -> bool:
@@ -186,6 +201,7 @@ class Consumption:
         self._version = (changes, version)
         if self.pattern is None or self.pattern.text != pattern:
             self.pattern = Pattern(pattern)
+            self.matched_to = max(self.matched_to, self.next_revision - 1)
             self._topics.clear()
         return self._adopt(connection)
 
@@ -228,6 +244,7 @@ class Consumption:
             self.next_revision = min(self.next_revision, floor + 1)
         else:
             self.next_revision = floor + 1
+            self.matched_to = max(self.matched_to, floor)
         self._reported_revision = self.next_revision - 1
         completed = groups.completions(connection, self.group, number)
         self._owned[number] = _PartitionState(assignment.token, floor, completed)

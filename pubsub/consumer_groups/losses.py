@@ -16,8 +16,8 @@ from pubsub.apply import Apply
 from pubsub.consumer_groups.addressing import ADDRESSED
 from pubsub.consumer_groups.assignment import partition_of
 from pubsub.consumer_groups.event_summaries import summarize
-from pubsub.consumer_groups.group_tables import LOWEST_FLOORS_SQL, unstored_partitions
-from pubsub.limits import RETENTION_SLICE_GROUPS_MAX
+from pubsub.consumer_groups.group_tables import ASLEEP, LOWEST_FLOORS_SQL, unstored_partitions
+from pubsub.limits import RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX
 from pubsub.log import Batch
 from pubsub.topics import Pattern
 
@@ -87,15 +87,17 @@ class LossCounter:
             rows: Iterable[Any] = apply.connection.execute(
                 f"SELECT g.id, name, pattern FROM ({LOWEST_FLOORS_SQL}) AS f"
                 " CROSS JOIN consumer_groups AS g ON g.id = f.group_id"
-                " WHERE floor < ? ORDER BY floor, g.id LIMIT ?",
+                " WHERE floor < ? AND g.id NOT IN (SELECT group_id FROM group_sleepers)"
+                " ORDER BY floor, g.id LIMIT ?",
                 (limit, RETENTION_SLICE_GROUPS_MAX),
             ).fetchall()
             self._groups = [_LaggingGroup(apply.connection, *row) for row in rows]
         self._by_topic: dict[str, list[_LaggingGroup]] = {}
+        self._sleepers: dict[int, _LaggingGroup] = {}  # found by topic, as there may be thousands
 
     def count_deleted(self, batch: Batch, kept: Collection[int]) -> None:
         """Count the deletion of all events of a batch, except the revisions in `kept`."""
-        if not self._groups:
+        if not (self._groups or self._apply.sleeper_patterns):
             return
         for revision, found in enumerate(summarize(batch.blob), batch.first_revision):
             if found is None or revision in kept:
@@ -105,18 +107,37 @@ class LossCounter:
             if readers is None:
                 is_addressed = topic in ADDRESSED  # for one group, whatever its pattern
                 readers = [one for one in self._groups if is_addressed or one.matches(topic)]
+                for pattern in () if is_addressed else self._apply.sleeper_patterns.matching(topic):
+                    readers += self._find_sleepers("s.pattern", pattern)
                 self._by_topic[topic] = readers
-            for reader in readers:
+            for reader in (
+                [*readers, *self._find_sleepers("name", addressee)] if addressee else readers
+            ):
                 if addressee in (None, reader.name) and reader.still_needs(revision, key or topic):
                     reader.lost += 1
 
     def store(self) -> None:
         """Add the counts to the stored totals."""
+        counted = (*self._groups, *self._sleepers.values())
         self._apply.connection.executemany(
             "INSERT INTO group_losses VALUES(?1, ?2, ?3) ON CONFLICT(group_id)"
             " DO UPDATE SET events = events + ?2, steady_ms = ?3",
-            [(one.id, one.lost, self._apply.steady_ms) for one in self._groups if one.lost],
+            [(one.id, one.lost, self._apply.steady_ms) for one in counted if one.lost],
         )
+
+    def _find_sleepers(self, column: str, value: str) -> list[_LaggingGroup]:
+        """Return the groups with this pattern or name that may sleep, and are awake."""
+        connection = self._apply.connection
+        limit = min(RETENTION_SLICE_GROUPS_MAX, RETENTION_SLICE_SLEEPERS_MAX - len(self._sleepers))
+        rows: list[Any] = connection.execute(
+            "SELECT id, name, g.pattern FROM group_sleepers AS s JOIN consumer_groups AS g"
+            f" ON id = group_id WHERE {column} = ? AND state > {ASLEEP} ORDER BY state, id LIMIT ?",
+            (value, limit),
+        ).fetchall()
+        for row in rows:
+            if row[0] not in self._sleepers:
+                self._sleepers[row[0]] = _LaggingGroup(connection, *row)
+        return [self._sleepers[row[0]] for row in rows]
 
 
 def loss_of(connection: apsw.Connection, group_id: int) -> Loss | None:

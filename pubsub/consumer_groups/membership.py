@@ -28,6 +28,7 @@ from pubsub.limits import (
     EXPIRE_MEMBERSHIPS_MAX,
     MEMBERS_MAX,
     REBALANCED_GROUPS_MAX,
+    RENEWED_MEMBERS_MAX,
     SESSION_TTL_MS_MAX,
     SESSION_TTL_MS_MIN,
 )
@@ -110,6 +111,15 @@ def keepalive(apply: Apply, member: Any) -> int | Rejection:
         (apply.elapsed_ms, member),
     )
     return _deadline(apply, member) or 0
+
+
+def renew(apply: Apply, members: Any) -> list[str] | Rejection:
+    """Apply `group.renew`, and return the members that have no session."""
+    if not isinstance(members, list) or not all(isinstance(each, str) for each in members):
+        return malformed("members: expected a list of strings")
+    if len(members) > RENEWED_MEMBERS_MAX:
+        return Rejection("limit_exceeded", f"group.renew: at most {RENEWED_MEMBERS_MAX} members")
+    return [each for each in members if isinstance(keepalive(apply, each), Rejection)]
 
 
 def leave(apply: Apply, member: Any, group: Any = None) -> int | Rejection:
@@ -269,6 +279,8 @@ def _remove(apply: Apply, member: str, row: Group, *, left: bool) -> None:
             f"DELETE FROM {table} WHERE member = ? AND group_id = ?", (member, row.id)
         )
     competing_leases.end_leases(apply, row.id, member, left=left)
+    if apply.version >= tables.CHANGES_NAMED_SINCE:  # its stream may be idle
+        tables.record_change(apply, row.name)
 
 
 def _owns_any(apply: Apply, row: Group, member: str) -> bool:

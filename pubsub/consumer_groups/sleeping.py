@@ -147,9 +147,10 @@ def wake(apply: Apply, before: int, topics: Iterable[str], addressees: Iterable[
             )
 
 
-def patterns(connection: apsw.Connection) -> list[str]:
-    """Return the distinct patterns of the enrolled groups."""
-    return [pattern for (pattern,) in connection.execute("SELECT pattern FROM sleeper_patterns")]
+def index_patterns(apply: Apply) -> None:
+    """Fill `apply.sleeper_patterns` from the state."""
+    for (pattern,) in apply.connection.execute("SELECT pattern FROM sleeper_patterns"):
+        apply.sleeper_patterns.add(pattern, pattern)
 
 
 def count(connection: apsw.Connection) -> int:

@@ -17,9 +17,10 @@ from cluster.machine.operations import MEMBERSHIP
 from cluster.raft.log import Entry
 from hooks.configuration.definition import NODE_SEPARATOR, group_name
 from pubsub.consumer_groups.group_tables import ACTIVE
+from pubsub.consumer_groups.idle_floors import Idle
 from pubsub.rejection import Rejection
 from simulation.node.competing import CompetingState, Settlement, check_competing, read_competing
-from simulation.node.sleepers import SleeperChecker
+from simulation.node.sleepers import SleeperChecker, check_no_event
 from simulation.violation import Violation
 
 _OPERATIONS = (b"group.", b"lease.expire", b"webhook.", b"hook.enable")
@@ -74,6 +75,7 @@ class Step(NamedTuple):
     settlements: list[tuple[str, Settlement]]
     skips: list[tuple[str, int]]
     removed_members: frozenset[str]  # removed members, whose own groups are removed too
+    advances: list[tuple[int, Idle]]  # to which revision, for which reader
 
 
 class CursorChecker:
@@ -96,7 +98,10 @@ class CursorChecker:
         if not is_contiguous:  # a snapshot from an unobserved node
             self.groups = read_groups(connection)
         elif any(map(_affects_groups, entries)):
-            self.check(step_of(entries), read_groups(connection))
+            step = step_of(entries)
+            for to, reader in step.advances:
+                check_no_event(connection, reader.group, reader.pattern, reader.after, to)
+            self.check(step, read_groups(connection))
 
     def check(self, step: Step, after: dict[int, Group]) -> None:
         """Check that a step changed only what it was allowed to."""
@@ -137,6 +142,7 @@ def step_of(entries: Sequence[Entry]) -> Step:
     claims: list[Claim] = []
     answers: list[tuple[str, Settlement]] = []
     skips: list[tuple[str, int]] = []
+    advances: list[tuple[int, Idle]] = []
     for name, args in _operations(entries):
         if name in ("group.seek", "group.remove"):
             moves.append(args[0])
@@ -148,7 +154,9 @@ def step_of(entries: Sequence[Entry]) -> Step:
             answers += [(args[0], Settlement(*item[:2])) for item in args[2]]
         elif name == "group.skip":
             skips.append((args[0], args[1]))
-    return Step(frozenset(moves), claims, answers, skips, _removed_members(entries))
+        elif name == "group.advance":
+            advances += [(args[0], Idle(*reader)) for reader in args[1]]
+    return Step(frozenset(moves), claims, answers, skips, _removed_members(entries), advances)
 
 
 def _removed_members(entries: Iterable[Entry]) -> frozenset[str]:
@@ -194,6 +202,7 @@ def _check_group(before: Group, after: Group, step: Step) -> None:
         mine = [claim for claim in claims if claim.partition == number]
         valid = [claim for claim in mine if _is_valid(claim, before.partitions[number])]
         honoured = honoured or bool(valid)
+        valid += _advances(step, name, before.partitions[number], valid)
         if not (moved or before.is_unstored or after.is_unstored):
             where = f"{name}/{number}"
             _check_partition(where, before.partitions[number], partition, valid, skipped=skipped)
@@ -216,6 +225,15 @@ def _check_competing_group(before: Group, after: Group, step: Step, *, moved: bo
         old_floor = before.partitions[0].floor
         if partition.floor < old_floor:
             raise Violation(f"the floor of {name} went from {old_floor} back to {partition.floor}")
+
+
+def _advances(step: Step, group: str, before: Partition, claims: list[Claim]) -> list[Claim]:
+    """Return the advances that a partition's floor can have reached, as claims."""
+    floor, found = max([before.floor, *(claim.floor for claim in claims)]), []
+    for to, reader in step.advances:
+        if reader.group == group and reader.after <= floor < to:
+            found.append(Claim(group, reader.member or "", -1, before.token, floor := to))
+    return found
 
 
 def _is_valid(claim: Claim, before: Partition) -> bool:

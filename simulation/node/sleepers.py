@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 
 import apsw
 
+from hooks.configuration.definition import handler_of
 from hooks.delivery import to_delivery
 from pubsub import groups, log
-from pubsub.consumer_groups.addressing import recipient
+from pubsub.consumer_groups.addressing import ADDRESSED, recipient
 from pubsub.consumer_groups.group_tables import ASLEEP, WOKEN
 from pubsub.retention_rules import protected_groups
 from pubsub.topics import compiled
@@ -56,18 +57,20 @@ class SleeperChecker:
                 seen = None
             if state == ASLEEP:
                 after = revision if seen is None else max(revision, seen.revision)
-                _check_no_event(connection, name, pattern, after, last)
+                check_no_event(connection, name, pattern, after, last)
                 self._asleep[group_id] = _Seen(pattern, token, last)
             elif seen is not None:
                 floor = revision if state == WOKEN else groups.progress(connection, name, 0)[0]
-                _check_no_event(connection, name, pattern, seen.revision, floor)
+                check_no_event(connection, name, pattern, seen.revision, floor)
 
 
-def _check_no_event(
+def check_no_event(
     connection: apsw.Connection, group: str, pattern: str, after: int, up_to: int
 ) -> None:
+    """Check that a group has missed nothing by not reading some revisions."""
     matches = compiled(pattern).matches
     for event in log.read(connection, after + 1, max(0, up_to - after), 1 << 40):
-        is_for_it = recipient(event) == group or matches(to_delivery(event).topic)
+        topic = to_delivery(event).topic if handler_of(group) else event.topic
+        is_for_it = recipient(event) == group if event.topic in ADDRESSED else matches(topic)
         if is_for_it and event.revision <= up_to:
             raise Violation(f"group {group} has slept through event {event.revision}")

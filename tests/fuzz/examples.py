@@ -113,6 +113,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "group.remove": ["spare"],
     "group.join": ["parts", "n", HOUR_MS, "o"],
     "group.keepalive": ["m"],
+    "group.renew": [["m"]],
     "group.leave": ["n", "parts"],
     "group.checkpoint": ["parts", "m", [PROGRESS], [[0, Id.DEAD, EFFECTS, []]]],
     "group.consume": ["parts", "m", 1],

@@ -40,7 +40,8 @@ type = "shell"
 command = ["true"]
 """
 _BOOKKEEPING: Final = (
-    "session.", "group.define", "group.join", "group.keepalive", "group.leave", "group.checkpoint",
+    "session.", "group.define", "group.join", "group.keepalive", "group.renew",
+    "group.leave", "group.checkpoint",
     "reply.forget",
 )  # fmt: skip
 """Operations that clients and handlers also send in the background."""

@@ -20,7 +20,7 @@ from hooks.webhooks import attempt_log, failure_state
 from hooks.webhooks import state as webhook_state
 from pubsub import events, groups, history, log, retention
 from pubsub.apply import Apply
-from pubsub.consumer_groups import dead_letters, replays
+from pubsub.consumer_groups import dead_letters, idle_floors, replays
 from pubsub.consumer_groups.failures import REPORTED_SINCE
 from pubsub.events import Event
 from pubsub.rejection import Rejection
@@ -65,6 +65,7 @@ class FakeCluster:
             "group.leave": groups.leave,
             "group.expire": groups.expire,
             "group.checkpoint": completion.checkpoint,
+            "group.advance": idle_floors.advance,
             "group.seek": groups.seek,
             "hook.trigger": trigger,
             "hook.register": registrations.register,
@@ -172,6 +173,7 @@ class FakePort:
         self.has_jobs = True
         self.has_deliveries = False  # this cluster uses an older checkpoint version
         self.traces_effects = False
+        self.advances_floors = True
         self.stale_leader: str | None = None  # the leader at the time of the disconnect
         self._stale: tuple[apsw.Connection, int] | None = None  # the state at the disconnect
         self._random = random.Random(seed)

@@ -8,6 +8,7 @@ from pubsub.topics import Pattern
 
 
 def test_it_finds_exactly_the_matching_patterns_while_they_come_and_go() -> None:
+    """The index agrees with matching each pattern separately."""
     topics = [".".join(each) for n in range(1, 5) for each in product("ab", repeat=n)]
     patterns = [
         ".".join((*each, last))

@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.hooks.receiver import running_receiver
+from tests.real.previous_release import previous_release
 from tests.real.processes import RealCluster
+from tests.real.test_rollback import restart
 from tests.real.test_stored_webhooks_real import OPENED, arrived
 from tests.waiting import until
 
@@ -36,3 +38,39 @@ async def test_sleeping_webhooks_wake_although_a_node_is_dead(tmp_path: Path) ->
             for number in range(COUNT):
                 await client.publish(f"shop.{number}.paid", b"2")
             await arrived(receiver, 2 * COUNT)
+
+
+@pytest.mark.full
+async def test_a_rolling_upgrade_keeps_webhooks_and_consumers_going(tmp_path: Path) -> None:
+    """Events arrive in every mix of releases, and a backlog survives the migration."""
+    with running_receiver() as receiver:
+        old = previous_release(tmp_path / "release")
+        cluster = RealCluster(tmp_path, settings=OPENED, environment=old)
+        async with cluster, cluster.client(timeout_ms=60_000) as client:
+            for name in ("live", "held"):
+                await client.webhooks.create(receiver.url, f"shop.{name}", name=name)
+                await client.request("group.define", [name, "shop.live", 2, "latest", 0])
+            await client.hooks.disable("ep_held")
+            await client.publish("shop.held", b"0")
+            consumers = [client.group(name).consume(ttl="3s") for name in ("live", "held")]
+
+            async def deliver(count: int) -> None:
+                await client.publish("shop.live", b"%d" % count)
+                await arrived(receiver, count)
+                for consumer in consumers:
+                    while (await anext(consumer)).event.payload != b"%d" % count:
+                        pass  # delivered again
+
+            async def are_asleep() -> bool:
+                rows = await client.hooks.list()
+                return all(row["on_demand"] and not row["members"] for row in rows)
+
+            await deliver(1)
+            for count, label in enumerate(cluster.nodes, 2):
+                await restart(cluster, label, {})
+                await deliver(count)
+            await until(are_asleep, "the webhooks sleep")
+            await deliver(5)
+            await client.hooks.enable("ep_held")
+            await arrived(receiver, 6)
+            await cluster.until_converged()

@@ -5,11 +5,14 @@ from __future__ import annotations
 from cluster.client.competing import CompetingIntake
 from cluster.client.consumer import Consumer
 from cluster.client.partitioned import PartitionedIntake
+from cluster.server.idle_groups import IdleGroups
+from hooks.execution.reader import EventReader
 from pubsub import retention
+from pubsub.consumer_groups.consumption import Consumption
 from pubsub.consumer_groups.losses import LossCounter
 from pubsub.publishing import delayed
 from tests.simulation.mutant import Mutant, edit
-from tests.simulation.webhook_mutants import QUIET
+from tests.simulation.webhook_mutants import QUIET, WEBHOOKS
 
 PARTITIONED = {**QUIET, "safety_s": 4.0, "workloads": ("partitioned",)}
 COMPETING = {**QUIET, "workloads": ("competing",)}
@@ -17,7 +20,23 @@ DELAYED = {**QUIET, "workloads": ("later",)}
 OUTAGES = {**DELAYED, "faults": {"majority": 1.0}, "fault_rate": 1.0, "safety_s": 4.0}
 RETAINED = {**QUIET, "workloads": ("retained",)}
 
+LONG = {"safety_s": 12.0}  # floors advance every five seconds
+
 CONSUMER_MUTANTS = [
+    Mutant(
+        edit("an_idle_stream_misses_its_event", IdleGroups._wake_matching,
+             "self._index.matching(topic)", "()"),
+        "slept through|never completed", pinned=PARTITIONED, begin=1,
+    ),
+    Mutant(
+        edit("a_stream_forgets_its_last_event", Consumption.following, "self.matched_to", "0"),
+        "slept through", pinned=PARTITIONED | LONG,
+    ),
+    Mutant(
+        edit("an_idle_lane_forgets_its_last_event", EventReader.idle_readers,
+             "work.matched_to", "0"),
+        "slept through", pinned=WEBHOOKS | LONG,
+    ),
     Mutant(
         edit("automatic_acks_are_not_sent", Consumer.__anext__, "last.ack_nowait()", "pass"),
         "was not acknowledged", pinned=PARTITIONED,

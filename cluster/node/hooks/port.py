@@ -35,6 +35,7 @@ from hooks.ports import ClientFactory, Clients, Spawn
 from hooks.registry import Registry
 from hooks.webhooks import attempt_log
 from hooks.webhooks import state as webhook_state
+from pubsub.consumer_groups import idle_floors
 from pubsub.consumer_groups.effect_unit import TRACED_SINCE
 from pubsub.events import Event
 
@@ -221,6 +222,10 @@ class HookPort:
     @property
     def has_deliveries(self) -> bool:
         return self._replica.machine.entry_version >= attempt_log.SINCE
+
+    @property
+    def advances_floors(self) -> bool:
+        return self._replica.machine.entry_version >= idle_floors.SINCE
 
     @property
     def traces_effects(self) -> bool:

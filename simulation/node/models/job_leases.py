@@ -37,6 +37,7 @@ class Leases(dict[int, Lease]):
     def __init__(self) -> None:
         super().__init__()
         self._sessions: dict[str, int] = {}  # deadline by member
+        self._ttls: dict[str, int] = {}
         self._tokens: dict[str, int] = {}  # the newest by group
 
     def grant(self, step: Step, lease_ms: int) -> None:
@@ -79,8 +80,12 @@ class Leases(dict[int, Lease]):
         now_ms = step.elapsed_ms
         if step.name == "group.keepalive":
             self._sessions[step.args[0]] = step.result
+        elif step.name == "group.renew":
+            for member in step.args[0]:
+                if member not in step.result:
+                    self._sessions[member] = now_ms + self._ttls.get(member, 0)
         elif step.name == "group.join":
-            group, member = step.args[:2]
+            group, member, self._ttls[member] = step.args[:3]
             is_expired = self._sessions.get(member, 0) <= now_ms
             self._end(member, None if is_expired else group, now_ms)
             self._sessions[member] = step.result

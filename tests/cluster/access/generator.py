@@ -100,6 +100,7 @@ class RequestGenerator:
         self._functions: dict[str, Callable[[], Any]] = {
             "group": lambda: self._group,
             "member": lambda: self._member,
+            "members": lambda: [self._member],
             "revision": self._revision,
             "id": self._id,
             "delayed.cancel.id": lambda: self._pick("SELECT id FROM delayed_events"),

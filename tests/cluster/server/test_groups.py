@@ -101,12 +101,13 @@ async def test_handler_groups_are_reserved() -> None:
                 ("group.leave", "node"),
                 ("group.leave", "node", "hook.h"),
                 ("group.keepalive", "node"),
+                ("group.renew", ["m", "node"]),
             ),
             start=1,
         ):
             _, error = await client.request(number, str(name), *args)
             reasons.append(error[3]["reason"])
-        assert reasons == ["reserved_group"] * 6
+        assert reasons == ["reserved_group"] * 7
         assert await client.request(9, "group.pause", "hook.h") == [OK, True]
 
 

@@ -14,8 +14,10 @@ from cluster.raft.sqlite_log import SqliteLog
 from cluster.storage.datadir import DataDir, DataDirError
 from cluster.storage.recovery import Plan, preview, recover
 from cluster.storage.storage import Storage
+from pubsub import groups
 from pubsub import log as event_log
 from tests.cluster.entries import put
+from tests.hooks.webhooks.test_state import arguments
 
 FOUNDERS = [[name, f"uid-{name}", f"{name}:1", "voter"] for name in "abc"]
 KEYS = 9
@@ -49,6 +51,23 @@ def copy(tmp_path: Path) -> Path:
 
 def reordered(one: Entry) -> tuple[int, int, bytes]:
     return one.index, one.term, one.command
+
+
+def test_the_event_of_a_recovery_wakes_a_sleeping_webhook(copy: Path) -> None:
+    """That event is appended without a log entry."""
+    directory = DataDir.open_copy(copy, "a")
+    log = SqliteLog.open(directory.log_path)
+    added = operations.pack(0, 0, "webhook.add", arguments(pattern="hooks.audit.changed"))
+    body = bytes([operations.REGULAR]) + operations.seal([added], 1_000_000, 1_000)
+    log.append(Entry(body, 2 + KEYS, 1))
+    log.commit()
+    log.close()
+    recovered = recover(directory, PLAN)
+    with state.connected(directory.state_path) as connection:
+        floor = groups.floor_min(connection)
+    directory.close()
+    assert floor is not None
+    assert floor <= recovered.source.revision + recovered.margin
 
 
 def test_recovery_applies_the_whole_log(copy: Path) -> None:

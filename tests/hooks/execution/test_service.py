@@ -113,6 +113,21 @@ async def test_idle_service_sends_only_keepalives(clock: MockClock) -> None:
         assert len(fleet.cluster.submitted) <= 25
 
 
+async def test_idle_handlers_share_one_operation_for_their_floors(clock: MockClock) -> None:
+    """Events that match no handler cause no checkpoint, and retention does not wait for them."""
+    async with running_fleet() as fleet:
+        for name in "hg":
+            fleet.add_handler(name, returns_immediately, pattern="orders.>")
+        await fleet.start("a")
+        await trio.sleep(20)
+        fleet.cluster.submitted.clear()
+        last = fleet.cluster.put("k")
+        await trio.sleep(20)
+        sent = [name for _, name in fleet.cluster.submitted if name != "group.keepalive"]
+        assert sent == ["group.advance"]
+        assert [fleet.cluster.describe_group(name)["floor"] for name in "hg"] == [last, last]
+
+
 async def test_a_refused_definition_keeps_only_that_handler_from_running(clock: MockClock) -> None:
     """A partition count that differs from the cluster's is reported, and other handlers run."""
     async with running_fleet() as fleet:

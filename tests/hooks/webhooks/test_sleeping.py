@@ -9,9 +9,11 @@ import apsw
 import pytest
 
 from cluster.machine import operations
+from hooks.replicated import registrations
 from hooks.webhooks import state as webhook_state
-from pubsub import groups
+from pubsub import groups, retention
 from pubsub.consumer_groups import sleeping
+from pubsub.limits import RETENTION_SLICE_GROUPS_MAX
 from pubsub.rejection import Rejection
 from tests.cluster.entries import Driver
 from tests.hooks.webhooks.test_state import add, arguments
@@ -45,6 +47,7 @@ def checkpoint_all(driver: Driver) -> Any:
 
 
 def test_only_a_matching_event_wakes_it_even_after_a_restart(tmp_path: Path) -> None:
+    """Retention waits for the group only from its first matching event on."""
     driver = Driver(tmp_path / "state.db")
     add(driver)
     driver.reopen()
@@ -58,6 +61,7 @@ def test_only_a_matching_event_wakes_it_even_after_a_restart(tmp_path: Path) -> 
 
 
 def test_it_sleeps_when_its_last_member_leaves_and_fences_that_member() -> None:
+    """Fencing tokens keep rising across a sleep."""
     driver = Driver()
     add(driver)
     publish(driver, "orders.paid")
@@ -72,6 +76,7 @@ def test_it_sleeps_when_its_last_member_leaves_and_fences_that_member() -> None:
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_an_event_in_the_entry_of_the_leave_is_not_missed(order: tuple[int, int]) -> None:
+    """The group is awake after the entry, in either order of the operations."""
     driver = Driver()
     add(driver)
     checkpoint_all(driver)
@@ -82,6 +87,7 @@ def test_an_event_in_the_entry_of_the_leave_is_not_missed(order: tuple[int, int]
 
 
 def test_an_event_in_the_entry_of_the_join_is_not_missed() -> None:
+    """The partitions that the join stores start before that event."""
     driver = Driver()
     add(driver)
     before = driver.machine.revision
@@ -94,6 +100,7 @@ def test_an_event_in_the_entry_of_the_join_is_not_missed() -> None:
 
 
 def test_an_earlier_event_in_the_entry_of_its_creation_is_not_sent() -> None:
+    """A new webhook starts after the events that precede its creation."""
     driver = Driver()
     earlier, _ = driver.entry(
         operations.pack(0, 0, "publish", ["orders.paid", None, b""]),
@@ -103,6 +110,7 @@ def test_an_earlier_event_in_the_entry_of_its_creation_is_not_sent() -> None:
 
 
 def test_a_trigger_and_a_seek_wake_it() -> None:
+    """Neither appends an event whose own topic matches the pattern."""
     triggered, sought = Driver(), Driver()
     add(triggered)
     assert triggered.do("hook.trigger", "orders.paid", None, b"{}")[1] == ["ep_shop"]
@@ -113,6 +121,7 @@ def test_a_trigger_and_a_seek_wake_it() -> None:
 
 
 def test_a_new_pattern_replaces_the_old_one() -> None:
+    """Only the current pattern wakes the group."""
     driver = Driver()
     add(driver)
     driver.do("webhook.change", *arguments(version=2, pattern="refunds.*"))
@@ -125,6 +134,7 @@ def test_a_new_pattern_replaces_the_old_one() -> None:
 
 
 def test_it_becomes_resident_and_back_with_its_policy() -> None:
+    """A webhook with a scope other than cluster never sleeps."""
     driver = Driver()
     add(driver)
     driver.do("webhook.change", *arguments(version=2, scope="leader", partitions=16))
@@ -135,6 +145,7 @@ def test_it_becomes_resident_and_back_with_its_policy() -> None:
 
 
 def test_the_first_newer_entry_migrates_a_webhook_with_its_backlog() -> None:
+    """Older entries enrol nothing, and a migrated group sleeps only once it has caught up."""
     driver = Driver(version=9)
     add(driver)
     waiting = publish(driver, "orders.paid")
@@ -150,6 +161,7 @@ def test_the_first_newer_entry_migrates_a_webhook_with_its_backlog() -> None:
 
 
 def test_its_group_is_deleted_only_with_it() -> None:
+    """Deleting the webhook leaves no row behind."""
     driver = Driver()
     add(driver)
     assert isinstance(driver.do("group.remove", GROUP), Rejection)
@@ -158,6 +170,8 @@ def test_its_group_is_deleted_only_with_it() -> None:
 
 
 def test_an_unrelated_write_runs_the_same_statements_with_many_webhooks() -> None:
+    """The cost of a write does not depend on the webhooks that it does not match."""
+
     def statements(count: int) -> list[str]:
         driver, seen = Driver(), list[str]()
         for number in range(count):
@@ -168,3 +182,27 @@ def test_an_unrelated_write_runs_the_same_statements_with_many_webhooks() -> Non
         return seen
 
     assert statements(50) == statements(0)
+
+
+def test_nodes_do_not_reread_their_handlers_for_it() -> None:
+    """Its changes reach the nodes as changes of its group."""
+    driver = Driver()
+    add(driver)
+    driver.do("hook.disable", "ep_shop")
+    driver.do("webhook.delete", "ep_shop")
+    assert registrations.change_count(driver.connection) == 0
+    add(driver, scope="leader")
+    assert registrations.change_count(driver.connection) > 0
+
+
+def test_losses_are_counted_for_more_webhooks_than_other_groups() -> None:
+    """Webhooks that are further behind do not keep the losses of others from being counted."""
+    driver, count = Driver(), RETENTION_SLICE_GROUPS_MAX + 5
+    for number in range(count):
+        add(driver, webhook=f"ep_{number}", pattern=f"customers.{number}.>")
+        publish(driver, f"customers.{number}.paid")
+    publish(driver, "last")
+    driver.do("retention.cap", 1)
+    while retention.is_due(driver.connection, driver.machine.steady_ms):
+        driver.do("retention.trim", 250)
+    assert [events for _, events, _ in driver.rows()["group_losses"]] == [1] * count
