@@ -131,7 +131,9 @@ class HookLimits:
     directory_files_max: int = limit(256, "Files in the hooks directory.")
 
     # Execution. Aspen allows 32 concurrent attempts and drops the 33rd; here it waits in the log.
-    attempts_in_flight_max: int = limit(128, "Concurrent attempts on this node.")
+    attempts_in_flight_max: int = limit(
+        128, "Concurrent attempts on this node. Slow webhooks count only against each other."
+    )
     backoff_first_ms: int = limit(100, "Delay before the first retry.")
     backoff_ms_max: int = limit(10_000, "Longest delay between retries.")
     shell_grace_ms: int = limit(5_000, "Time between TERM and KILL. It delays a handover.")

@@ -22,6 +22,7 @@ from hooks.execution.attempt import (
 from hooks.execution.history import History
 from hooks.execution.partition import Item
 from hooks.execution.runner import Runner, Tasks
+from hooks.execution.slots import Slots
 from hooks.execution.start_queue import Blocked
 from hooks.execution.work import HandlerWork
 from hooks.jobs.submission import submission
@@ -55,12 +56,12 @@ class Attempts:
         self._history = history
         self._on_end = on_end
         self.failure_reporter = FailureReporter(port)
-        self._newest: dict[Item, None] = {}  # the newest event of each running attempt
+        self._slots = Slots(limits.attempts_in_flight_max)
 
     @property
     def in_flight(self) -> int:
         """The number of running attempts."""
-        return len(self._newest)
+        return len(self._slots.running)
 
     def start(
         self,
@@ -79,8 +80,7 @@ class Attempts:
         while started:
             started = False
             for work in works:
-                # Every handler may run one attempt, even if the others have used up the limit.
-                if len(self._newest) >= self._limits.attempts_in_flight_max and work.running:
+                if not self._slots.has_slot(work, now_ms):
                     continue
                 items = work.take(now_ms, blocked.get(work.definition.name))
                 if items:
@@ -94,7 +94,7 @@ class Attempts:
                 item.stop()
 
     def stop_all(self) -> None:
-        self.stop(list(self._newest))
+        self.stop(list(self._slots.running))
 
     def _begin(
         self, work: HandlerWork, items: Sequence[Item], tasks: Tasks, now_ms: int, wall_ms: int
@@ -114,7 +114,7 @@ class Attempts:
             coalesced=newest.coalesced,
             traceparent=None if span is None else span.traceparent,
         )
-        self._newest[newest] = None
+        self._slots.add(newest, work, now_ms)
         on_end = partial(self._end, work, items, attempt, span, now_ms, wall_ms)
         outcome: Outcome | None = newest.failure  # set if its filter has already failed
         if outcome is None and isinstance(attempt.handler.settings, StoredWebhookSettings):
@@ -142,7 +142,7 @@ class Attempts:
         port = self._port
         now_ms = port.monotonic_ms()
         took_ms = now_ms - started_ms
-        del self._newest[items[-1]]
+        self._slots.remove(items[-1], work, took_ms)
         for item in items:
             item.stop = None
         if items[0].revision <= self._history.erased_to and self._drop_erased_values(items):

@@ -75,7 +75,7 @@ def url_problem(url: str) -> str | None:
         return "the URL must not contain a user name or password, because it is shown and logged"
     if "{" in parts.netloc:
         return f"{TOKEN} is not allowed in the host, which is not secret; put it in the path"
-    if not url.isascii() or any(each.isspace() for each in url):
+    if not url.isascii() or url.split() != [url]:
         return (
             "only ASCII characters and no spaces are allowed: percent-encode the others,"
             " and write such a host as xn--..."

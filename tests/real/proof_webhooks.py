@@ -30,7 +30,7 @@ from tests.real.proof.verify import Check
 KEYS: Final = ("a", "b", "a")  # of an endpoint's events in one pass
 BUSY_ENDPOINTS: Final = 5
 BATCH: Final = 200
-UNDELIVERED_MAX: Final = 10_000  # publishing waits, so that the kills are spread over the work
+UNDELIVERED_SHARE: Final = 0.15  # publishing waits, so that the kills are spread over the work
 FAILING: Final = 0.02
 STALLED_S: Final = 120
 WEBHOOK: Final = {"retry_pauses": ["100ms"], "on_failure": "block"}
@@ -136,7 +136,7 @@ async def prove(folder: Path, options: Options, bars: Bars) -> Outcome:
 
 
 async def _publish(client: Client, events: Sequence[Event], receiver: Receiver, bars: Bars) -> None:
-    remaining = iter(events)
+    remaining, undelivered_max = iter(events), int(UNDELIVERED_SHARE * len(events))
     with bars.phase("publish and kill leaders", len(events)) as bar:
         while batch := list(islice(remaining, BATCH)):
             await client.publish_batch(
@@ -144,7 +144,7 @@ async def _publish(client: Client, events: Sequence[Event], receiver: Receiver, 
                 for endpoint, key, number in batch
             )
             bar.update(len(receiver.delivered))
-            assert await receiver.wait_for(batch[-1].number - UNDELIVERED_MAX), "deliveries stopped"
+            assert await receiver.wait_for(batch[-1].number - undelivered_max), "deliveries stopped"
 
 
 async def _kill_leaders(
