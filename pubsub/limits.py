@@ -18,7 +18,7 @@ TAIL_BYTES_MAX: Final = 8 * 1024 * 1024
 
 # Subscriptions. A credit is one event (NATS max_ack_pending and RSocket request-n count the same).
 CREDITS_MAX: Final = 1_000_000
-READ_BYTES_MAX: Final = 1024 * 1024  # one read of a subscription: the largest value, or many small
+READ_BYTES_MAX: Final = 1024 * 1024  # one read of a subscription, unless its first event is larger
 BOOKMARK_REVISIONS: Final = 1_000  # a lagging reader without matches gets its position this often
 TOPIC_MATCHES_CACHED_MAX: Final = (
     4_096  # cached pattern matches per reader; a full cache is cleared
@@ -61,7 +61,7 @@ OVERLAPS_CACHED_MAX: Final = 16_384  # cached pairs of patterns, per process
 # Value capture. Every put looks up its rule, once for each distinct prefix length.
 CAPTURE_RULES_MAX: Final = 64
 CAPTURE_PREFIX_BYTES_MAX: Final = 1024  # the same as a key
-CAPTURE_BYTES_MAX: Final = 1024 * 1024  # the captured start of a value: up to a whole value
+CAPTURE_BYTES_MAX: Final = 1024 * 1024  # the captured start of a value
 CAPTURE_BYTES_DEFAULT: Final = 1024
 
 # Node reports, which are short lines of text.

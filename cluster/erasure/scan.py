@@ -232,12 +232,10 @@ class Slice:
         """Erase replaced values, and compact the history so that no reader misses them."""
         erasure, execute = self._erasure, self._connection.execute
         self._apply.reload_history()
+        window = "SELECT revision FROM key_history WHERE revision > :after ORDER BY 1 LIMIT :rows"
         is_target = "key = :key AND old_mod <= :last" if erasure.kind == KEY else "old_mod = :last"
         while self._budget > 0:
             after = self._at["after"] or erasure.first_revision
-            window = (
-                "SELECT * FROM key_history WHERE revision > :after ORDER BY revision LIMIT :rows"
-            )
             given = {"key": erasure.subject, "last": erasure.last_revision}
             given |= {"after": after, "rows": _HISTORY_ROWS}
             self._at["after"] = execute(f"SELECT max(revision) FROM ({window})", given).get

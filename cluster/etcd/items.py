@@ -39,11 +39,14 @@ _Range = tuple[bytes, bytes]
 
 def parts(args: list[Any]) -> Iterator[tuple[str, list[Any]]]:
     """Yield each compare and each item of every branch, with its kind. A nested transaction is
-    yielded before its parts. Parts of a wrong shape are skipped: apply rejects them."""
-    pending = [args]
+    yielded before its parts. Parts of a wrong shape or beyond the limit are skipped: apply rejects
+    the transaction."""
+    pending, parts_left = [args], ETCD_TXN_PARTS_MAX
     while pending:
         for position, values in enumerate(pending.pop()[:3]):
             for part in values if values.__class__ is list else ():
+                if (parts_left := parts_left - 1) < 0:
+                    return
                 match part:
                     case [bytes(), bytes(), _, _, _] if position == 0:
                         yield COMPARE, part

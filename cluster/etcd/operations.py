@@ -99,7 +99,7 @@ def raise_revision(apply: Entry, revision: Any) -> list[int] | Rejection:
     if apply.history is not None and apply.history.head > revision:
         return [apply.history.head, apply.term]
     if revision > apply.revision:
-        if apply.packed_events:  # an entry's events are consecutive; see `is_exclusive`
+        if apply.packed_events:  # an entry's events are consecutive; see `operations.is_exclusive`
             return Rejection("try_again", "other writes were in the same log entry: try again")
         cluster_id = apply.execute("SELECT cluster_id FROM meta").get or ""
         gap = ancestry.Ancestor(cluster_id, apply.revision, revision + 1)

@@ -154,14 +154,14 @@ def read(
     ):
         limit = f"{ETCD_SORTED_BYTES_MAX} bytes"
         return Rejection("limit_exceeded", f"range: at most {limit} can be sorted by value")
-    if options.after:  # as a bound, so that the index skips the earlier pages
-        if options.descending:
-            end = min(end, options.after) if end != keys.NO_END else options.after
-        elif end:
+    if options.after and end:  # it becomes a bound, so that the index skips the earlier pages
+        if not options.descending:
             key = max(key, options.after + b"\0")
-        if options.after == keys.NO_END and options.descending:  # no key sorts before it
+        elif options.after == keys.NO_END:  # the first of all keys; as an end it would mean none
             return Page([], False, 0)
-        in_range = keys.condition(key, end) if given["end"] else "0"
+        else:
+            end = options.after if end == keys.NO_END else min(end, options.after)
+        in_range = keys.condition(key, end)
         given |= keys.bindings(key, end)
     given["limit"] = rows_max = min(options.limit or rows_max, rows_max)
     query = _page_query(in_range, is_past, options.sort, options.descending, options.is_filtered)

@@ -112,6 +112,7 @@ nav:
       - reference/protocol-groups.md
       - reference/protocol-jobs.md
       - reference/protocol-locks.md
+      - reference/protocol-etcd.md
       - reference/protocol-etcd-watches.md
       - reference/protocol-access.md
       - reference/protocol-administration.md

@@ -45,6 +45,11 @@ async def test_pages_stay_at_one_revision(rows_max: int, monkeypatch: pytest.Mon
         page = await client.request("etcd.range", [b"k", b"l", options, "local"])
         assert [row[0].decode() for row in [*first, *page[2]]] == names
         assert (page[3], page[5]) == (False, None)
+        for after in b"\0", b"a", b"z":  # a made-up position never leaves the range
+            for descending in True, False:
+                forged = options | {"after": after, "descending": descending}
+                page = await client.request("etcd.range", [b"k1", b"k2", forged])
+                assert {row[0] for row in page[2]} <= {b"k1"}
 
 
 async def test_every_part_of_a_request_needs_its_grant() -> None:
@@ -112,3 +117,16 @@ async def test_a_quota_counts_the_puts_that_were_applied() -> None:
             outcomes = [await outcome_of(client, "etcd.txn", [], items) for items in calls]
             assert [isinstance(each, QuotaExceeded) for each in outcomes] == [0, 0, 1, 0]
     assert [len([*additions("etcd.txn", [[], items])]) for items in calls] == [2, 1, 1, 0]
+
+
+async def test_a_subscriber_continues_across_a_raised_revision() -> None:
+    """The gap is no loss of events."""
+    async with (
+        etcd_cluster() as cluster,
+        client_of(cluster) as client,
+        client.subscribe("hooks.kv.>") as events,
+    ):
+        before = await client.put("a", b"")
+        assert (await client.request("etcd.raise_revision", [1_000]))[0] == 1_001
+        await client.request("etcd.txn", [[], [put(b"b")]])
+        assert [(await anext(events)).revision for _ in "ab"] == [before, 1_002]

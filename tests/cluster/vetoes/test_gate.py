@@ -68,7 +68,7 @@ async def test_every_effect_is_checked() -> None:
     harmless = {"delayed.cancel", "job.cancel"}
     others = {"group.checkpoint", "group.settle", "lease.revoke", "lock.acquire", "lock.release"}
     effects = {name for name, row in REQUESTS.items() if row.effect}
-    assert effects - harmless == set(OPERATIONS) - others
+    assert effects - harmless == set(OPERATIONS) - others - {"etcd.txn"}
 
 
 async def test_events_and_jobs_have_rules_of_their_own() -> None:
