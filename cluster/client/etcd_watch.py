@@ -36,8 +36,11 @@ class Listener(Protocol):
     def on_created(self, watch: Watch, revision: int) -> None:
         """Handle that a node has accepted a watch, at its current revision."""
 
-    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> None:
-        """Handle whole operations up to `revision`, and call `release(size)` afterwards."""
+    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> bool:
+        """Handle whole operations up to `revision`, and call `release(size)` later.
+
+        Or return False, which closes the stream. After `open` it delivers them again.
+        """
 
     def on_progress(self, revision: int) -> None:
         """Handle the response to `request_progress`."""
@@ -94,7 +97,11 @@ class WatchStream:
         self._partial_size = 0
         self._progress_wanted = 0
         self._is_progress_requested = False  # on the current link
-        dispatcher.subscribe(self)
+        self.open()
+
+    def open(self) -> None:
+        """Start all watches at their positions."""
+        self._dispatcher.subscribe(self)
 
     def add(self, watch: Watch) -> None:
         self._watches[watch] = None
@@ -179,10 +186,11 @@ class WatchStream:
         self._partial, self._partial_size = [], 0
         if (watch := self._accepted.get(first_number)) is None:  # it was cancelled
             self.release(0)
-            return
-        watch.position = revision + 1
-        self._unreleased += size
-        self._listener.on_changes(watch, revision, changes, size)
+        elif self._listener.on_changes(watch, revision, changes, size):
+            watch.position = revision + 1
+            self._unreleased += size
+        else:
+            self.close()
 
     def take_bookmark(self, revision: int) -> None:
         """See `Sink`."""
@@ -211,7 +219,8 @@ class WatchStream:
 
     def _open(self, watch: Watch) -> None:
         if self._link is not None:
-            args = [watch.key, watch.end, watch.position, self._id, watch.options]
+            options = [*watch.options, "resumed"] if watch.is_created else watch.options
+            args = [watch.key, watch.end, watch.position, self._id, options]
             watch.request_id = self._link.open_sink(watch, args, "etcd.watch")
 
     def _advance(self, revision: int) -> None:

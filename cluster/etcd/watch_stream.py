@@ -165,12 +165,12 @@ def add_watch(
 ) -> None:
     """Serve `etcd.watch`."""
     stream, bounds = _stream_of(caller, stream_id), bounds_of(streams.node.machine)
-    flags = [name in (options or ()) for name in ("prev_kv", "no_put", "no_delete")]
-    watch = StreamedWatch(key, end, start or bounds.head + 1, *flags, stream, request_id)
+    position = start or bounds.head + 1
+    watch = StreamedWatch(key, end, position, frozenset(options or ()), stream, request_id)
     stream.add(watch)
     caller.detach(request_id)
     caller.send(request_id, BOOKMARK, bounds.head)
-    if watch.position < bounds.floor:
+    if watch.position < bounds.floor and "resumed" not in watch.options:
         watch.finish(Compacted(bounds.floor))
 
 

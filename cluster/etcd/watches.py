@@ -34,9 +34,7 @@ class Watch(ABC):
     key: bytes
     range_end: bytes
     position: int  # the next revision to read; it is not updated while the watch is idle
-    prev_kv: bool
-    no_put: bool
-    no_delete: bool
+    options: frozenset[str]
 
     def __post_init__(self) -> None:
         # No key is this long, so the rest of a bound changes nothing.
@@ -63,17 +61,13 @@ class Watch(ABC):
             raise Compacted(bounds.floor)
         if self.position > bounds.head:
             return []
+        connection, options = machine.connection, self.options
         changes, following = history.read(
-            machine.connection,
-            self.position,
-            self.key,
-            self.range_end,
-            rows_max,
-            bytes_max,
-            self.prev_kv,
-        )
+            connection, self.position, self.key, self.range_end, rows_max, bytes_max,
+            "prev_kv" in options,
+        )  # fmt: skip
         self.position = min(following, bounds.head + 1)
-        return [c for c in changes if not (self.no_delete if c.kv is None else self.no_put)]
+        return [each for each in changes if ("no_put" if each.kv else "no_delete") not in options]
 
 
 def bounds_of(machine: Machine) -> history.Bounds:

@@ -58,6 +58,7 @@ DEFINED_ELSEWHERE = (
     "cluster.support.report:SUPPORT_HANDLERS_MAX",
     "cluster.support.report:SUPPORT_METRICS_BYTES_MAX",
     "cluster.etcd.watches:ETCD_WATCHES_MAX",
+    "cluster.gateway.etcd.watch_backlog:WATCH_BACKLOG_BYTES_MAX",
     "cluster.etcd.watches:ETCD_NODE_WATCHES_MAX",
     "cluster.gateway.bodies:JSON_DEPTH_MAX",
     "cluster.gateway.bodies:JSON_VALUES_MAX",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cluster.client import etcd_watch
+from cluster.etcd import history, operations
 from cluster.etcd.range_index import RangeIndex
 from cluster.etcd.watch_stream import StreamedWatch, WatchStream
 from cluster.etcd.watches import Watch
@@ -10,7 +11,7 @@ from tests.simulation.lease_mutants import CALM
 from tests.simulation.mutant import Mutant, edit
 
 ETCD = {**CALM, "workloads": ("etcd",), "think_s": 0.05}
-FAULTS = {**ETCD, "faults": {"kill": 1.0}, "fault_rate": 2.0}
+FAULTS = {**ETCD, "faults": {"crash": 1.0}, "fault_rate": 2.0}
 WRONG_CHANGES = "the watch of .* got up to"
 
 ETCD_MUTANTS = [
@@ -34,10 +35,24 @@ ETCD_MUTANTS = [
     ),
     Mutant(
         edit("a_watch_ignores_compaction", Watch.read, "< bounds.intact_from", "< 0"),
-        WRONG_CHANGES, pinned=ETCD,
+        WRONG_CHANGES, pinned=ETCD, begin=1,
     ),
     Mutant(
         edit("a_watch_ignores_its_credits", WatchStream._send, "self._credits -= size", "pass"),
         "a watcher that does not read holds", pinned=ETCD,
+    ),
+    Mutant(
+        edit("a_read_splits_a_transaction", history.read, "operation != changes[-1].operation",
+             "revision != changes[-1].revision"),
+        "got a transaction in two responses", pinned=ETCD,
+    ),
+    Mutant(
+        edit("a_transaction_has_many_revisions", history.Recorder.record, "self.shared or ", ""),
+        "a transaction has revision|the keys at revision", pinned=ETCD,
+    ),
+    Mutant(
+        edit("compaction_deletes_its_own_revision", operations.trim, "shared < :floor",
+             "shared <= :floor"),
+        f"{WRONG_CHANGES}|was compacted to", pinned=ETCD,
     ),
 ]  # fmt: skip

@@ -11,6 +11,7 @@ from simulation.node.world import World
 from tests.simulation.access_mutants import ACCESS_MUTANTS
 from tests.simulation.consumer_mutants import CONSUMER_MUTANTS
 from tests.simulation.erasure_mutants import ERASURE_MUTANTS
+from tests.simulation.etcd_mutants import ETCD_MUTANTS
 from tests.simulation.forward_mutants import FORWARD_MUTANTS
 from tests.simulation.job_mutants import JOB_MUTANTS
 from tests.simulation.lease_mutants import LEASE_MUTANTS
@@ -31,6 +32,7 @@ ALL = (
     *MUTANTS, *JOB_MUTANTS, *SCHEDULE_MUTANTS,
     *ACCESS_MUTANTS, *WEBHOOK_MUTANTS, *VETO_MUTANTS, *FORWARD_MUTANTS, *SPACE_MUTANTS,
     *REQUEST_MUTANTS, *POLICY_MUTANTS, *CONSUMER_MUTANTS, *LEASE_MUTANTS, *ERASURE_MUTANTS,
+    *ETCD_MUTANTS,
 )  # fmt: skip
 BY_NAME = {str(mutant): mutant for mutant in ALL}
 

@@ -19,6 +19,7 @@ from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.call import Call
 from cluster.gateway.etcd.errors import COMPACTED, PERMISSION_DENIED, Code, EtcdError
 from cluster.gateway.etcd.kv import key_value
+from cluster.gateway.etcd.watch_backlog import Backlog
 from cluster.gateway.trio_guest import SameThreadClient
 from cluster.limits import KEY_BYTES_MAX
 
@@ -29,8 +30,6 @@ NO_WATCH: Final = -1
 FRAGMENT_BYTES: Final = 1536 * 1024
 NOTIFY_S: Final = 5.0
 """How long a watch with `progress_notify` stays silent. kubeadm configures etcd like this."""
-BACKLOG_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Unsent changes of all streams. Above it, those that have been blocked the longest are closed."""
 COMPACTED_IDS_MAX: Final = 1_000
 _FILTERS: Final = {0: "no_put", 1: "no_delete"}
 _DELETE: Final = 1
@@ -39,32 +38,7 @@ _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 _TOO_SLOW: Final = "tremula: the watcher does not read its events; resume after the last one"
 _FORBIDDEN: Final = f"rpc error: code = PermissionDenied desc = {PERMISSION_DENIED[1]}"
-
-
-class _Backlog:
-    """The unsent changes of the process."""
-
-    def __init__(self) -> None:
-        self._sizes: dict[_Session, int] = {}  # the one that has been blocked the longest is first
-        self._total = 0
-
-    def add(self, session: _Session, size: int) -> None:
-        self._sizes[session] = self._sizes.get(session, 0) + size
-        self._total += size
-        while self._total > BACKLOG_BYTES_MAX and len(self._sizes) > 1:
-            next(iter(self._sizes)).fail(EtcdError(Code.UNAVAILABLE, _TOO_SLOW))
-
-    def sent(self, session: _Session, size: int) -> None:
-        if session in self._sizes:
-            self._total -= size
-            if left := self._sizes.pop(session) - size:
-                self._sizes[session] = left
-
-    def remove(self, session: _Session) -> None:
-        self._total -= self._sizes.pop(session, 0)
-
-
-_BACKLOG: Final = _Backlog()
+_BACKLOG: Final = Backlog()
 
 
 async def watch(call: Call, requests: AsyncIterator[pb.Message], send: Send) -> None:
@@ -81,7 +55,7 @@ async def watch(call: Call, requests: AsyncIterator[pb.Message], send: Send) -> 
 
 
 class _Session:
-    """One call of Watch. It implements `Listener`."""
+    """One call of Watch. It implements `Listener` and `Holder`."""
 
     def __init__(self, call: Call) -> None:
         self.failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -100,6 +74,14 @@ class _Session:
     def close(self) -> None:
         self._stream.close()
         _BACKLOG.remove(self)
+        while not self._outbox.empty():  # reference cycles would keep it until a collection
+            self._outbox.get_nowait()
+
+    def resume(self) -> None:
+        self._stream.open()
+
+    def close_stalled(self) -> None:
+        self.fail(EtcdError(Code.UNAVAILABLE, _TOO_SLOW))
 
     async def read(self, requests: AsyncIterator[pb.Message]) -> None:
         """Serve one request at a time, so that a client that does not read cannot queue many."""
@@ -126,6 +108,8 @@ class _Session:
                     item()
                 else:
                     await send(item)
+        except asyncio.CancelledError:
+            pass  # the task would keep the traceback, and with it the message
         except Exception as error:
             self.fail(error)
 
@@ -193,7 +177,9 @@ class _Session:
         self._respond(watch.id, revision, created=True)
         self._opened.set()
 
-    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> None:
+    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> bool:
+        if not _BACKLOG.admit(self, size):
+            return False
         events = [_event(*change[:4]) for change in changes]
         *fragments, last = _fragments(events) if watch.id in self._fragmented else (events,)
         for fragment in fragments:
@@ -202,7 +188,7 @@ class _Session:
         self._outbox.put_nowait(partial(self._release, size))
         if watch.id in self._notified_s:
             self._notified_s[watch.id] = monotonic()
-        _BACKLOG.add(self, size)
+        return True
 
     def on_progress(self, revision: int) -> None:
         self._respond(NO_WATCH, revision)

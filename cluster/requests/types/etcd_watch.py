@@ -5,7 +5,7 @@ from typing import Annotated, Literal, NamedTuple
 from cluster.requests.types.base import Count, Doc
 
 StreamId = Annotated[Count, Doc("The id of the request `etcd.watches`.")]
-WatchOptions = list[Literal["prev_kv", "no_put", "no_delete"]]
+WatchOptions = list[Literal["prev_kv", "no_put", "no_delete", "resumed"]]
 
 
 class LeaseTtls(NamedTuple):

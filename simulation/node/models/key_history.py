@@ -42,7 +42,7 @@ class HistoryModel:
         if step.name == "etcd.compact" and step.code is None:
             self.floor = step.args[0]
         bounds = history.bounds(connection)
-        if bounds is not None and step.name in ("etcd.declare", "etcd.trim"):
+        if bounds is not None and step.name.startswith(("etcd.declare", "etcd.trim", "erasure.")):
             self.floor = bounds.floor
         events = [each for each in step.events if each.topic in (WRITE, DELETE, EXPIRED)]
         events = [each for each in events if (each.key or "").startswith(self._prefix)]

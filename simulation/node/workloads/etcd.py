@@ -184,7 +184,7 @@ class Watcher(LoopingClient[Etcd]):
         self._open: dict[Watch, Observed] = {}
         self._unreleased: list[int] = []
         self._progress = -1
-        self._is_open = False
+        self._is_open = self._is_paused = False
 
     async def run(self) -> None:
         """Watch until the faults are over and a progress report has covered all writes."""
@@ -195,13 +195,16 @@ class Watcher(LoopingClient[Etcd]):
     async def operate(self, client: Client) -> None:
         """Resume the watches on a new stream, as an etcd client does after a gateway restart."""
         random, resumed = self.random, list(self._open.values())
-        self._open, self._unreleased, self._is_open = {}, [], True
+        self._open, self._unreleased, self._is_open, self._is_paused = {}, [], True, False
         stream = WatchStream(client.dispatcher, self, WINDOW_BYTES)
         for observed in resumed:
             self._add(stream, observed)
         read_share = random.choice([0.1, 1.0])
         while self._is_open and not self.stopped and (self.stopping or random.random() > 0.02):
             await trio.sleep(STEP_S * random.random())
+            if self._is_paused:
+                self._is_paused = False
+                stream.open()
             while self._unreleased and (self.stopping or random.random() < read_share):
                 stream.release(self._unreleased.pop(0))
             if self.stopping or random.random() < 0.2:
@@ -211,7 +214,8 @@ class Watcher(LoopingClient[Etcd]):
                 is_last = self._progress >= self.workload.revisions[-1]
                 self.stopped = is_last and all(each.stopped for each in writers)
             elif len(self._open) < WATCHES_MAX and random.random() < 0.3:
-                start = random.choice([0, random.choice(self.workload.revisions[-30:]) + 1])
+                past = random.choice(self.workload.revisions[-30:]) + 1
+                start = random.choice([0, past, max(1, self.workload.model.floor)])
                 observed = Observed(*random.choice(RANGES), start, random.choice(OPTIONS))
                 self.workload.watches.append(observed)
                 self._add(stream, observed)
@@ -221,7 +225,7 @@ class Watcher(LoopingClient[Etcd]):
         stream.close()
 
     def _add(self, stream: WatchStream, observed: Observed) -> None:
-        if len(observed.responses) and observed.responses[-1][1]:
+        if observed.responses and observed.responses[-1][1]:
             observed.responses[-1] = observed.position - 1, observed.responses[-1][1]
         watch = Watch(stream, 0, observed.key, observed.end, observed.position, observed.options)
         self._open[watch] = observed
@@ -231,12 +235,16 @@ class Watcher(LoopingClient[Etcd]):
         observed = self._open[watch]
         observed.start = observed.start or revision + 1
 
-    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> None:
+    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> bool:
+        if self.random.random() < 0.05:  # as the port does when its backlog is full
+            self._is_paused = True
+            return False
         self.world.record(f"client-{self.number}", f"{watch.key!r} up to {revision}: {changes}")
         if sum(self._unreleased) >= WINDOW_BYTES:
             raise Violation(f"a watcher that does not read holds {sum(self._unreleased)} bytes")
         self._open[watch].responses.append((revision, changes))
         self._unreleased.append(size)
+        return True
 
     def on_progress(self, revision: int) -> None:
         self._progress = revision

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+import trio
 
 from cluster.access import secrets
 from cluster.client import Client, ClientOptions, open_client
@@ -47,12 +48,13 @@ class Watcher:
     def on_created(self, watch: Watch, revision: int) -> None: ...
     def on_bookmark(self, revision: int) -> None: ...
 
-    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> None:
+    def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> bool:
         self.responses.append((watch.id, changes))
         if self.reads:
-            self.stream.release(size)
+            trio.lowlevel.current_trio_token().run_sync_soon(self.stream.release, size)
         else:
             self.unreleased += size
+        return True
 
     def on_progress(self, revision: int) -> None:
         self.progress.append(revision)

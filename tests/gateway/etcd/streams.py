@@ -38,3 +38,22 @@ class GrpcStream:
 
     def close(self) -> None:
         self._connection.close()
+
+
+class WatchCall(GrpcStream):
+    """One call of Watch."""
+
+    def __init__(self, port: int) -> None:
+        super().__init__(port, "Watch/Watch", pb.WatchResponse)
+
+    def create(self, key: bytes, **fields: Any) -> pb.Message:
+        self.send(pb.WatchRequest(create_request={"key": key, **fields}))
+        return self.receive()
+
+    def until_progress(self) -> list[pb.Message]:
+        """Return the responses up to that for a new request for progress."""
+        self.send(pb.WatchRequest(progress_request={}))
+        responses = [self.receive()]
+        while responses[-1].watch_id != -1:
+            responses.append(self.receive())
+        return responses

@@ -6,7 +6,6 @@ import json
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing
-from typing import Any
 
 import pytest
 
@@ -14,32 +13,13 @@ from cluster.gateway.etcd import messages as pb
 from cluster.gateway.etcd.watch import FRAGMENT_BYTES
 from hooks import effects
 from tests.gateway.etcd.ports import LivePort
-from tests.gateway.etcd.streams import GrpcStream
+from tests.gateway.etcd.streams import WatchCall
 from tests.waiting import until_sync
-
-
-class WatchCall(GrpcStream):
-    """One call of Watch."""
-
-    def __init__(self, port: LivePort) -> None:
-        super().__init__(port.etcd.port, "Watch/Watch", pb.WatchResponse)
-
-    def create(self, key: bytes, **fields: Any) -> pb.Message:
-        self.send(pb.WatchRequest(create_request={"key": key, **fields}))
-        return self.receive()
-
-    def until_progress(self) -> list[pb.Message]:
-        """Return the responses up to that for a new request for progress."""
-        self.send(pb.WatchRequest(progress_request={}))
-        responses = [self.receive()]
-        while responses[-1].watch_id != -1:
-            responses.append(self.receive())
-        return responses
 
 
 @pytest.fixture
 def call(port: LivePort) -> Iterator[WatchCall]:
-    with closing(WatchCall(port)) as opened:
+    with closing(WatchCall(port.etcd.port)) as opened:
         yield opened
 
 
@@ -116,7 +96,6 @@ def test_a_quiet_watch_is_notified_of_progress(port: LivePort, call: WatchCall) 
     assert (notice.watch_id, notice.header.revision, list(notice.events)) == (1, revision, [])
 
 
-@pytest.mark.xfail(run=False, reason="the server does not notice the disconnect")
 def test_a_json_watch_outlives_its_input_but_not_its_connection(port: LivePort) -> None:
     """Each response is one line."""
     with closing(port.etcd.connect()) as connection:
