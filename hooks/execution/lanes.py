@@ -66,11 +66,16 @@ class Lanes:
         self._is_leader = False
         self._to_redefine: list[HandlerDefinition] = []  # their groups still have an old pattern
 
+    def close_gone(self) -> list[str]:
+        """Close the resident lanes that are gone, and return their groups."""
+        gone = [lane for lane in self.resident.values() if lane.is_gone]
+        for lane in gone:
+            self.close(lane)
+        return [lane.placement.group for lane in gone]
+
     def apply_placements(self, active: ActiveConfig, node_info: NodeInfo) -> None:
         """Create, update and drop lanes to match the cluster's registrations."""
         self._is_leader = node_info.is_leader
-        for gone in [lane for lane in self.resident.values() if lane.is_gone]:
-            self.close(gone)
         lanes = dict(self.resident)
         for handler in self.handlers:
             placement = placement_of(handler, active, node_info)

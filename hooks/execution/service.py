@@ -444,6 +444,8 @@ class HookService:
         node_info = NodeInfo(
             name=port.node, labels=port.labels, is_leader=port.is_leader, has_jobs=port.has_jobs
         )
+        # The group of a closed lane may be that of a webhook which now runs on demand.
+        self._on_demand.note_changes(self._lanes.close_gone())
         self._lanes.apply_placements(active, node_info)
         works = [lane.work for lane in self._lanes.resident.values()]
         self._reader.set_publish_topics(active.publish_topics)

@@ -74,3 +74,20 @@ async def test_a_rolling_upgrade_keeps_webhooks_and_consumers_going(tmp_path: Pa
             await client.hooks.enable("ep_held")
             await arrived(receiver, 6)
             await cluster.until_converged()
+
+
+@pytest.mark.slow
+async def test_a_backlog_is_sent_after_a_webhook_has_stopped_being_resident(tmp_path: Path) -> None:
+    """No further event or change wakes it. The first entry of an upgrade has the same effect."""
+    with running_receiver() as receiver:
+        async with (
+            RealCluster(tmp_path, "a", settings=OPENED) as cluster,
+            cluster.client() as client,
+        ):
+            options = {"scope": "leader", "partitions": 1, "rate_limit": "1/h"}
+            await client.webhooks.create(receiver.url, "shop.>", options, name="s")
+            for number in range(3):
+                await client.publish("shop.paid", b"%d" % number)
+            await arrived(receiver, 1)
+            await client.webhooks.update("ep_s", {"scope": "cluster", "rate_limit": "100/s"})
+            await arrived(receiver, 3)
