@@ -309,7 +309,7 @@ def _current_queues(action: str, queue: str, job_ids: Any, connection: apsw.Conn
 
 def _job_filter(args: Args, connection: apsw.Connection) -> Needs:
     """A filter would confirm guesses at the redacted fields of jobs that contain events."""
-    if {"key", "error"}.intersection(_optional(args, 1) or ()):
+    if {"key", "error", "search"}.intersection(_optional(args, 1) or ()):
         for handler in registrations.load_resident(connection).values():
             if handler.policy.get("queue") == args[0]:
                 yield from concealed(needs_for_submitter(handler.policy))

@@ -34,7 +34,7 @@ TITLES: Final = {
     "traces": "Traces", "requests": "Request and reply", "replays": "Replays",
     "groups": "Consumer groups", "queues": "Jobs", "schedules": "Schedules",
     "handlers": "Handlers", "tokens": "Tokens", "roles": "Roles", "health": "Health",
-    "status": "Status", "members": "Members", "whoami": "Who am I",
+    "status": "Status", "members": "Members", "whoami": "Who am I", "totals": "Totals",
     "webhooks": "Webhooks", "vetoes": "Veto rules", "certificates": "Certificates",
     "tickets": "Stream tickets", "usage": "Disk usage", "defrag": "Defragmentation",
 }  # fmt: skip

@@ -494,7 +494,7 @@ class Node:
         """Return the fields that `cluster status` shows."""
         core = self.core
         assert core is not None, "only a node that belongs to a cluster is served"
-        machine = self.machine
+        machine, service = self.machine, self.hooks.runtime.service
         return {
             "node": self.name,
             "uid": self.uid,
@@ -529,6 +529,7 @@ class Node:
             "problem": self.readiness_problem(),
             "paused": history.is_paused(machine.connection),
             "backup": self.backups.status(),
+            "failed_attempts": 0 if service is None else service.history.failed_attempts,
         }
 
     def report_change(

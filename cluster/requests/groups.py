@@ -311,6 +311,11 @@ def group_list(
     """List the consumer groups."""
 
 
+@Request("totals", SEARCH, "cluster.server.totals:totals", "observe", BOUNDED)
+def totals() -> t.Totals:
+    """Add up the lag, waiting jobs and failures of all groups and queues."""
+
+
 @Request(
     "dlq.list",
     SEARCH,

@@ -12,6 +12,7 @@ from cluster.requests.row import (
     INTERNAL,
     MUTATION,
     PAGE,
+    QUERY,
     READ,
     SEARCH,
     Request,
@@ -174,6 +175,19 @@ def webhook_deliveries(
 )
 def webhook_answer(webhook: str, number: Count) -> bytes:
     """Return the start of the receiver's response to a delivery."""
+
+
+@Request(
+    "webhook.request",
+    QUERY,
+    "cluster.webhooks.sent_request:rebuild",
+    "webhook.test()",
+    BOUNDED,
+    also="handler contents",
+    for_owner="send",
+)
+def webhook_request(webhook: str, number: Count) -> t.RebuiltRequest:
+    """Rebuild the request of a delivery from its event and the webhook's current settings."""
 
 
 @Request(

@@ -171,7 +171,7 @@ async def test(
     service, event = require_hook_service(node), event or {}
     if unknown := [key for key in event if key not in _EVENT]:
         raise Malformed(f"event: there is no {unknown[0]!r}; it has {', '.join(_EVENT)}")
-    handler = _find_handler(node, webhook)
+    handler = require_handler(node, webhook)
     topic = event.get("topic") or sample_topic(handler.pattern)
     delivery = synthetic_delivery(service, {"payload": {"test": True}, **event, "topic": topic})
     if isinstance(delivery, Rejection):
@@ -236,7 +236,7 @@ async def recover(node: Node, principal: str, webhook: str, since_ms: int) -> di
 # --- helpers ---
 
 
-def _find_handler(node: Node, webhook: str) -> HandlerDefinition:
+def require_handler(node: Node, webhook: str) -> HandlerDefinition:
     """Return the handler of a stored webhook, which the service may not know yet, or of a
     file's."""
     if (known := webhook_state.find(node.machine.connection, webhook)) is not None:

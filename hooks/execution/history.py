@@ -54,6 +54,7 @@ class History:
         self._coalesced: dict[str, dict[int, int]] = {}  # handler -> revision -> newer revision
         self._metrics: dict[str, HandlerMetrics] = {}
         self._idle: dict[str, None] = {}  # handlers without a lane, the most recent last
+        self.failed_attempts = 0  # of all handlers together, without jobs
         self.erased_to = 0  # events up to this revision may have been erased since they were read
 
     def metrics_of(self, handler: str) -> HandlerMetrics:
@@ -77,6 +78,8 @@ class History:
         kind = CANCELLED if outcome is None else DONE if failed is None else failed.kind.value
         if isinstance(outcome, Postponed):
             kind = POSTPONED
+        if failed is not None and attempt.handler.queue is None:
+            self.failed_attempts += 1
         past = self._past.get(attempt.handler.name)
         if past is None:
             past = self._past[attempt.handler.name] = deque(maxlen=limits.history_attempts_max)

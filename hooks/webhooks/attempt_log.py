@@ -23,6 +23,7 @@ from hooks.limits import (
 from hooks.replicated.registration_report import is_plain
 from pubsub.apply import Apply
 from pubsub.arguments import is_count
+from pubsub.limits import INTEGER_MAX
 
 SINCE: Final = 9
 """The first entry version in which checkpoints carry attempts."""
@@ -115,6 +116,12 @@ def page(
     )
     names = ("number", "revision", "attempt", "started_ms", "duration_ms")
     return [{**dict(zip(names, row, strict=False)), **msgpack.unpackb(row[5])} for row in rows]
+
+
+def find(connection: apsw.Connection, handler: str, number: int) -> dict[str, Any] | None:
+    """Return one attempt in the format of `page`."""
+    found = page(connection, handler, min(number + 1, INTEGER_MAX), 1)
+    return found[0] if found and found[0]["number"] == number else None
 
 
 def answer(connection: apsw.Connection, handler: str, number: int) -> bytes | None:

@@ -39,6 +39,19 @@ def message_id(deliveries: Sequence[Delivery], cluster_id: str) -> str:
     return f"{last}-{count}-{digest[:16]}"
 
 
+def format_content(
+    deliveries: Sequence[Delivery],
+    cluster_id: str,
+    settings: Mapping[str, Any],
+    template: str | None,
+    token: str,
+) -> Content:
+    """Format events with the text of a template, or without one in the configured form."""
+    if template is None:
+        return format_events(deliveries, cluster_id, settings)
+    return format_template(templating.read(template), deliveries[-1], cluster_id, settings, token)
+
+
 def format_events(
     deliveries: Sequence[Delivery], cluster_id: str, settings: Mapping[str, Any]
 ) -> Content:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from hooks.webhooks import signing
 from pubsub.encoding import NotText, decode_secret
+
+BUILT_IN_TEMPLATES: Final = Path(__file__).with_name("templates")
 
 
 def lines(settings: Mapping[str, Any], key: str, now_ms: float = 0) -> list[str]:
@@ -36,6 +38,13 @@ def text(settings: Mapping[str, Any], key: str) -> str | None:
         return next(iter(lines(settings, key)), None)
     file = settings.get(key)
     return None if file is None else _read(file)
+
+
+def template(settings: Mapping[str, Any]) -> str | None:
+    """Return the text of the built-in or custom body template, if there is one."""
+    if settings["template"]:
+        return (BUILT_IN_TEMPLATES / f"{settings['template']}.json").read_text()
+    return text(settings, "body_file")
 
 
 def secrets(settings: Mapping[str, Any], now_s: float) -> list[str]:

@@ -6,14 +6,13 @@ import resource
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping
 from email.utils import parsedate_to_datetime
-from pathlib import Path
 from time import time
 from typing import Any, Final, NamedTuple
 
 import trio
 
 from hooks.registry import HookContext, Refused, TryAgain
-from hooks.webhooks import formats, owners, request_record, secret_files, signing, templating
+from hooks.webhooks import formats, owners, request_record, secret_files, signing
 from hooks.webhooks.address_guard import networks
 from hooks.webhooks.http_client import Forbidden, NotSent, Response, Sender
 from hooks.webhooks.settings import GONE, TOKEN, is_final
@@ -33,7 +32,6 @@ DESCRIPTORS_WANTED: Final = 32_768
 _DESCRIPTORS_RESERVED: Final = 128  # for files and other handlers
 _LOOKUPS_MAX: Final = 2_048
 """Threads for DNS queries. With trio's default of 40, a few silent name servers block all."""
-BUILT_IN_TEMPLATES: Final = Path(__file__).with_name("templates")
 
 
 def open_webhooks(nursery: trio.Nursery, arguments: Mapping[str, Any]) -> Webhooks:
@@ -139,7 +137,7 @@ class Webhooks:
             secret_files.secrets(settings, self._wall_s()),
             settings.get("endpoint_id", ""),
         )
-        url, headers = _target(settings, _token(settings), _template(settings))
+        url, headers = _target(settings, _token(settings), secret_files.template(settings))
         sender, wall_s = self._sender_for(settings), self._wall_s
         if problem := await verification_problem(sender, url, keys, endpoint_id, headers, wall_s):
             raise Refused(problem.replace(url, settings["url"]))  # hide the token in the URL
@@ -147,15 +145,11 @@ class Webhooks:
 
 def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) -> _Request:
     deliveries, cluster_id = context.deliveries, context.cluster_id
-    token, template = _token(settings), _template(settings)
+    token, template = _token(settings), secret_files.template(settings)
     url, headers = _target(settings, token, template)
     if context.traceparent is not None and "traceparent" not in map(str.lower, headers):
         headers["traceparent"] = context.traceparent
-    if template is None:
-        written = formats.format_events(deliveries, cluster_id, settings)
-    else:
-        found = templating.read(template)
-        written = formats.format_template(found, deliveries[-1], cluster_id, settings, token)
+    written = formats.format_content(deliveries, cluster_id, settings, template, token)
     signed = signing.headers(
         secret_files.secrets(settings, now_s),
         formats.message_id(deliveries, cluster_id),
@@ -169,12 +163,6 @@ def _request(context: HookContext, settings: Mapping[str, Any], now_s: float) ->
 
 def _token(settings: Mapping[str, Any]) -> str:
     return next(iter(secret_files.lines(settings, "token_file")), "")
-
-
-def _template(settings: Mapping[str, Any]) -> str | None:
-    if settings["template"]:
-        return (BUILT_IN_TEMPLATES / f"{settings['template']}.json").read_text()
-    return secret_files.text(settings, "body_file")
 
 
 def _target(

@@ -23,7 +23,15 @@ _FILTERS: Final = {
     "tenant": "tenant = ?",
     "tag": "id IN (SELECT id FROM job_tags WHERE tag = ?)",
     "error": "id IN (SELECT f.id FROM job_failures AS f WHERE instr(error, ?) > 0)",
+    "search": (
+        "(SELECT CAST(jobs.id AS TEXT) = text OR instr(lower(concat_ws(char(10),"
+        "  name, order_key, limit_key, unique_key, tenant,"
+        "  (SELECT group_concat(tag, char(10)) FROM job_tags AS t WHERE t.id = jobs.id),"
+        "  (SELECT group_concat(error, char(10)) FROM job_failures AS f WHERE f.id = jobs.id)"
+        " )), text) FROM (SELECT lower(?) AS text))"
+    ),
 }
+_ORDERS: Final = ("oldest", "newest")
 
 
 def show(connection: apsw.Connection, queue: str, job_id: int) -> dict[str, Any] | Rejection:
@@ -104,10 +112,14 @@ def _matching(
     group_id = _group_id(connection, queue)
     if group_id is None:
         return unknown_queue(connection, queue)
-    clauses = ["group_id = ?", "id > ?"]
+    is_descending = filters.get("order") == "newest"
+    clauses = ["group_id = ?", "id < ?" if is_descending and after else "id > ?"]
     values: list[int | str] = [group_id, after]
     for name, value in filters.items():
-        if name == "state" and value in NAMES:
+        if name == "order":
+            if value not in _ORDERS:
+                return malformed(f"order: expected {' or '.join(_ORDERS)}")
+        elif name == "state" and value in NAMES:
             clauses.append("state = ?")
             values.append(NAMES.index(value))
         elif name == "state":
@@ -118,11 +130,12 @@ def _matching(
             clauses.append(_FILTERS[name])
             values.append(value)
         else:
-            known = ("state", *_FILTERS)
+            known = ("state", *_FILTERS, "order")
             hint = did_you_mean(name, known)
             return malformed(f"the filters are {', '.join(known)}, and each takes a string{hint}")
     return connection.execute(
-        f"SELECT {columns} FROM jobs WHERE {' AND '.join(clauses)} ORDER BY id LIMIT ?",
+        f"SELECT {columns} FROM jobs WHERE {' AND '.join(clauses)}"
+        f" ORDER BY id {'DESC' if is_descending else 'ASC'} LIMIT ?",
         (*values, limit),
     ).fetchall()
 

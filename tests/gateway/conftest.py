@@ -44,6 +44,11 @@ def guarded(dashboard: Dashboard) -> DashboardWithTokens:
 def dashboard(tmp_path: Path, browser: Page) -> Iterator[Dashboard]:
     """Run one node and a gateway, and fail on errors in the browser's console."""
     (port,) = free_port_numbers(1)
-    with running_node(tmp_path) as endpoint, gateway_process(endpoint, f"127.0.0.1:{port}"):
+    networks = '["127.0.0.0/8"]'
+    settings = f"[hooks.webhooks]\nopen_networks = {networks}\nowner_networks = {networks}\n"
+    with (
+        running_node(tmp_path, settings) as endpoint,
+        gateway_process(endpoint, f"127.0.0.1:{port}"),
+    ):
         yield Dashboard(browser, port)
         assert browser.console_errors == []

@@ -27,6 +27,12 @@ class Dashboard:
         self.page.click("Sign in")
         self.page.wait("!document.querySelector('.sign-in')")
 
+    def enabled_actions(self) -> list[str]:
+        """Return the labels of the buttons that would open a dialog."""
+        buttons = "[...document.querySelectorAll('main button:enabled')]"
+        labels = self.page.evaluate(f"{buttons}.map((each) => each.textContent)")
+        return [label for label in labels if label.endswith("…")]
+
 
 class DashboardWithTokens:
     """The dashboard of a cluster with access control, and an admin token."""

@@ -31,8 +31,9 @@ retry_count = 0
 
 
 def overview(dashboard: Dashboard) -> None:
-    """Check that the overview reports three healthy nodes."""
+    """Check that the overview reports three healthy nodes, and that each chart has a sample."""
     dashboard.open_screen("overview", "Healthy: 3 nodes")
+    dashboard.page.wait("document.querySelectorAll('.tile .chart .dot').length === 4")
 
 
 def events(dashboard: Dashboard) -> None:

@@ -49,10 +49,10 @@ def test_few_grants_show_what_they_allow(guarded: DashboardWithTokens) -> None:
     page.click("Keys")
     page.click("app/")
     page.click("name")
-    page.click("Edit …")
-    page.click("Write")
-    page.wait_for("token:few lacks the grant keys.write:app/name")
-    page.click("Cancel")
+    page.wait_for("History")
+    assert dashboard.enabled_actions() == []
+    reason = page.evaluate("document.querySelector('.detail button:disabled').title")
+    assert reason == "token:few lacks the grant keys.write:app/name."
     page.click("Events")
     page.wait_for("it came")
     page.click("Jobs")
@@ -77,6 +77,7 @@ def test_no_role_sends_a_request_that_it_may_not_make(guarded: DashboardWithToke
         "overview": "The cluster works", f"events?event={revision}": "It caused no other event.",
         "groups?group=billing": "dead letters", "jobs?queue=mail": "cluster job list mail",
         "handlers": "No handlers yet", "keys?key=app/name": "History", "audit": "token.create",
+        "webhooks": "No webhooks yet", "vetoes": "No veto rules yet",
     }  # fmt: skip
     dashboard.open_screen("overview", "Sign in")
     for role in ("reader", "developer", "admin"):
@@ -84,6 +85,7 @@ def test_no_role_sends_a_request_that_it_may_not_make(guarded: DashboardWithToke
         page.failed_requests.clear()  # the 401 responses before signing in
         for screen, wanted in shown.items():
             dashboard.open_screen(screen, wanted)
+            assert role != "reader" or dashboard.enabled_actions() == [], screen
         dashboard.open_screen(
             "tokens", "one-reader" if role == "admin" else "lacks the grant admin"
         )
@@ -97,7 +99,7 @@ def test_a_revoked_token_leads_back_to_the_form(guarded: DashboardWithTokens) ->
     """The form explains why, and signing in again returns to the same screen."""
     dashboard, page = guarded.dashboard, guarded.dashboard.page
     dashboard.open_screen("events?pattern=shop.>", "Sign in")
-    dashboard.sign_in(guarded.token("short", roles=["reader"]))
+    dashboard.sign_in(guarded.token("short", roles=["developer"]))
     page.wait_for("live")
     page.click("Publish …")
     guarded.api("DELETE", "/tokens/short")

@@ -46,6 +46,7 @@ class Filters(TypedDict, total=False):
     unique_key: str | None
     tenant: str | None
     error: str | None  # a substring of an error
+    search: str | None  # an ID, or a substring of a name, key, tenant, tag or error
 
 
 class Changes(TypedDict, total=False):

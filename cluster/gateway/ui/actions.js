@@ -11,11 +11,11 @@ const DEBOUNCE_MS = 300;
  * Open a dialog for an action.
  * title, label: the dialog's title and the text of its button.
  * description: what will happen. danger: it cannot be undone.
- * fields: [{name, label, value, kind, options, hint}], where kind is "text", "textarea", "select",
- * "checkbox" or "checkboxes".
+ * fields: [{name, label, value, kind, options, hint, isAdvanced}], where kind is "textarea",
+ * "select", "checkbox", "checkboxes" or the type of an input.
  * preview(values): describes the effect. command(values): returns the command line.
- * run(values): performs it, and returns a message, or {title, description, secret} for a secret
- * that is shown once.
+ * run(values): performs it, and returns a message, or a final page {title, description, warning,
+ * content, secret}. A secret is shown only once.
  */
 export function openActionDialog({
   title,
@@ -59,7 +59,7 @@ export function openActionDialog({
         return;
       }
       state.result = result;
-      dialog.classList.add("persistent"); // stays open if the sign-in form appears
+      dialog.classList.toggle("persistent", Boolean(result.secret)); // outlives a sign-out
       draw();
     } catch (problem) {
       Object.assign(state, { isBusy: false, problem });
@@ -68,7 +68,7 @@ export function openActionDialog({
   };
 
   const draw = () =>
-    render(dialog, state.result ? secretForm(state.result, () => dialog.close()) : form());
+    render(dialog, state.result ? resultForm(state.result, () => dialog.close()) : form());
 
   const form = () =>
     h(
@@ -76,7 +76,7 @@ export function openActionDialog({
       { onsubmit: submit, "aria-label": title },
       h("h2", { class: "breaks" }, title),
       description && h("div", { class: "breaks" }, description),
-      fields.map((field) => input(field, values, onChange)),
+      fieldList(fields, values, onChange),
       preview && h("p", { role: "status", class: "breaks" }, state.preview ?? "Loading preview …"),
       command && commandLine(command(values)),
       state.problem && h("p", { class: "problem", role: "alert" }, errorMessage(state.problem)),
@@ -103,25 +103,43 @@ export function openActionDialog({
 
   draw();
   if (preview) loadPreview();
-  dialog.oncancel = (event) => state.result && event.preventDefault(); // Escape would lose the secret
+  dialog.oncancel = (event) => state.result?.secret && event.preventDefault(); // Escape would lose the secret
   dialog.onclose = () => dialog.remove();
   document.body.append(dialog);
   dialog.showModal();
 }
 
-function secretForm({ title, description, secret }, close) {
+function resultForm({ title, description, warning, content, secret }, close) {
   return h(
     "form",
     { key: "result", method: "dialog", "aria-label": title },
     h("h2", { class: "breaks" }, title),
-    h("p", { role: "status" }, description),
-    copyable(secret, "secret"),
+    description && h("p", { role: "status", class: "breaks" }, description),
+    content,
+    secret && copyable(secret, "secret"),
+    warning && h("p", { class: "problem" }, warning),
     h(
       "div",
       { class: "row end" },
-      h("button", { type: "button", class: "main", onclick: close }, "I have saved it"),
+      h(
+        "button",
+        { type: "button", class: "main", onclick: close },
+        secret ? "I have saved it" : "Close",
+      ),
     ),
   );
+}
+
+function fieldList(fields, values, onChange) {
+  const inputs = (isAdvanced) =>
+    fields
+      .filter((field) => Boolean(field.isAdvanced) === isAdvanced)
+      .map((field) => input(field, values, onChange));
+  const advanced = inputs(true);
+  return [
+    inputs(false),
+    advanced.length > 0 && h("details", {}, h("summary", {}, "More options"), advanced),
+  ];
 }
 
 function errorMessage(problem) {
@@ -192,9 +210,10 @@ function input(field, values, onChange) {
             options.map((item) => h("option", { value: item }, item)),
           )
         : h("input", {
+            type: kind,
             value: values[name],
             oninput: onInput,
-            autocomplete: "off",
+            autocomplete: kind === "password" ? "new-password" : "off",
             spellcheck: "false",
           }),
     hint && h("span", {}, hint),

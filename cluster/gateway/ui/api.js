@@ -4,6 +4,7 @@ import { token } from "./token.js";
 
 export const BASE = "/api/v1";
 const FORBIDDEN = 403;
+const NOT_FOUND = 404;
 const UNAUTHORIZED = 401;
 const FORBIDDEN_CACHE_MAX = 200;
 const FORBIDDEN_CACHE_MS = 60_000; // how long a 403 response is cached
@@ -41,8 +42,8 @@ export function path(strings, ...names) {
   return String.raw({ raw: strings }, ...names.map(encodeURIComponent));
 }
 
-/** Send a request and return its JSON response, or throw a Problem. */
-export async function request(method, url, { query, body, headers, signal } = {}) {
+/** Send a request and return its JSON response, or with `isText` its text, or throw a Problem. */
+export async function request(method, url, { query, body, headers, signal, isText } = {}) {
   const entries = Object.entries(query ?? {}).filter(
     ([, value]) => value !== undefined && value !== "",
   );
@@ -70,10 +71,14 @@ export async function request(method, url, { query, body, headers, signal } = {}
     const outcome = method === "GET" ? "did not happen" : "unknown";
     throw new Problem(0, { detail: "The gateway is not responding.", outcome });
   }
-  const json = await response.json().catch(() => ({}));
+  const isPlain = isText && response.ok;
+  const content = await (isPlain ? response.text() : response.json()).catch((error) => {
+    if (signal?.aborted) throw error;
+    return {};
+  });
   if (response.status < 500) reportConnection(null);
-  if (response.ok) return json;
-  const problem = new Problem(response.status, json);
+  if (response.ok) return content;
+  const problem = new Problem(response.status, content);
   if (problem.status === FORBIDDEN) {
     if (forbiddenCache.size >= FORBIDDEN_CACHE_MAX) forbiddenCache.clear();
     forbiddenCache.set(cacheKey, [Date.now(), problem]);
@@ -103,17 +108,24 @@ export function catchForbidden(pending) {
 
 export const get = (url, query, options) => request("GET", url, { query, ...options });
 
-/** Fetch all pages of a list. `next` builds the query for the page after a row. */
-export async function getAll(url, next, query = {}, { maxRows = 5_000, signal } = {}) {
+/** Fetch one object, or null if it does not exist. */
+export const getIfExists = (url, options) =>
+  get(url, {}, options).catch((problem) => {
+    if (problem.status !== NOT_FOUND) throw problem;
+    return null;
+  });
+
+/**
+ * Fetch the pages of a list until it ends or `maxRows` rows have passed the filter `keep`. `next`
+ * builds the query for the page after a row.
+ */
+export async function getAll(url, next, query = {}, { maxRows = Infinity, keep, signal } = {}) {
   const rows = [];
-  for (;;) {
-    const page = await get(
-      url,
-      { ...query, ...(rows.length ? next(rows.at(-1)) : {}) },
-      { signal },
-    );
-    rows.push(...page);
+  for (let cursor = {}; ;) {
+    const page = await get(url, { ...query, ...cursor }, { signal });
+    rows.push(...(keep ? page.filter(keep) : page));
     if (!page.length || rows.length >= maxRows) return rows;
+    cursor = next(page.at(-1));
   }
 }
 

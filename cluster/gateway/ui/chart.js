@@ -31,5 +31,7 @@ export function chart(points, now, span) {
       }),
       h("path", { class: "line", d: line }),
     ],
+    visible.length > 0 &&
+      h("path", { class: "dot", d: `M${x(visible.at(-1)[0])} ${y(visible.at(-1)[1])}h0` }),
   );
 }

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { notify } from "./notices.js";
-import { principal } from "./identity.js";
+import { firstMissing, principal } from "./identity.js";
 import { formatTime } from "./text.js";
 
 const TONES = {
@@ -46,6 +46,42 @@ const TONES = {
 export function badge(label, tone) {
   const color = tone ?? Object.keys(TONES).find((item) => TONES[item].includes(label)) ?? "";
   return h("span", { class: `pill ${color}` }, String(label).replaceAll("_", " "));
+}
+
+/** A button that is disabled, and says why, unless all `needs` are granted. */
+export function actionButton(label, needs, onclick, kind) {
+  const missing = firstMissing(needs);
+  const title = missing && `${principal()} lacks the grant ${missing}.`;
+  return h("button", { class: kind, disabled: Boolean(missing), title, onclick }, label);
+}
+
+/** A screen with a list, which is null while it loads, and the details of the selected row. */
+export function screenLayout({ title, action, problem, list, detail }) {
+  return [
+    h("div", { class: "title" }, h("h1", {}, title), h("span", { class: "spacer" }), action),
+    problem && errorAlert(problem),
+    list
+      ? h("div", { key: "list", class: `split ${detail ? "open" : ""}` }, list, detail || null)
+      : !problem && h("p", { class: "quiet" }, "Loading …"),
+  ];
+}
+
+/** Links that set the URL parameter `name` to one of `values`, and apply `changes`. */
+export function tabs(view, name, values, changes) {
+  return h(
+    "div",
+    { class: "tabs" },
+    [null, ...values].map((value) =>
+      h(
+        "a",
+        {
+          href: view.link({ ...changes, [name]: value }),
+          "aria-current": view.parameters.get(name) === value && "true",
+        },
+        value ?? "all",
+      ),
+    ),
+  );
 }
 
 /** The command that is equivalent to the current view or action. */
@@ -97,7 +133,7 @@ export function table(columns, rows, { key, href, selected, label, cache } = {})
           "tr",
           {},
           columns.map(([title, , kind]) =>
-            h("th", { scope: "col", class: kind?.replace("line", "") }, title),
+            h("th", { scope: "col", class: kind?.replace(/line|clipped/, "") }, title),
           ),
         ),
       ),
@@ -168,6 +204,10 @@ export function errorAlert(problem) {
   return h("p", { class: "problem", role: "alert" }, problem.message);
 }
 
+/** The error of an attempt. One with several lines, such as a traceback, is not wrapped. */
+export const errorText = (text) =>
+  h("pre", { class: `problem ${text.includes("\n") ? "columns" : ""}`, tabindex: 0 }, text);
+
 /** The message for a missing grant. */
 export function missingGrant(grants) {
   return h("p", { class: "problem" }, `${principal()} lacks the grant ${grants.join(" or ")}.`);
@@ -191,7 +231,7 @@ export const failedAttempts = (failures) =>
       "div",
       { key: `attempt ${item.number}`, class: "entry" },
       h("h3", {}, `Attempt ${item.number} failed, ${formatTime(item.ended_ms)}`),
-      h("p", { class: "problem" }, item.error),
-      item.log && h("pre", { tabindex: 0 }, item.log),
+      errorText(item.error),
+      item.log && h("pre", { class: "columns", tabindex: 0 }, item.log),
     ),
   );

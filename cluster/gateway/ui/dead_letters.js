@@ -3,11 +3,11 @@
 import { openActionDialog } from "./actions.js";
 import { request, path } from "./api.js";
 import { h } from "./dom.js";
-import { table } from "./components.js";
+import { actionButton, table } from "./components.js";
+import { PagedList } from "./lists.js";
 import { command, count, formatTime, number, truncate } from "./text.js";
 
 const BATCH_SIZE = 100;
-const SHOWN_MAX = 50;
 
 /** Group letters whose errors differ only in numbers, largest first: [{error, letters}]. */
 export function groupByError(letters) {
@@ -19,14 +19,21 @@ export function groupByError(letters) {
     .sort((a, b) => b.letters.length - a.letters.length);
 }
 
-/** Render the letters of one error, with bulk actions. `link(letter)` is a letter's URL. */
-export function letterGroup(group, { error, letters }, { link, onChange, isOnly }) {
+/**
+ * Render the letters of one error, with bulk actions that require `needs`. `isOnly` means that the
+ * group has no other letters.
+ */
+export function letterGroup(view, group, { error, letters }, { needs, onChange, isOnly }) {
+  const keyOf = (letter) => letter.revision;
+  const list = new PagedList(view, "dead letters", keyOf, `letters_${letters[0].revision}_`);
+  const page = list.slice(letters);
+  const link = (letter) => view.link({ letter: letter.revision });
   const revisions = letters.map((letter) => letter.revision);
   const selection = isOnly
     ? ["--all"]
-    : haveSameError(letters)
+    : haveSameError(letters) && !view.parameters.has("letters_search")
       ? ["--error", error]
-      : revisions.slice(0, SHOWN_MAX);
+      : revisions;
   return h(
     "details",
     { key: error, open: isOnly, class: "entry" },
@@ -40,15 +47,17 @@ export function letterGroup(group, { error, letters }, { link, onChange, isOnly 
     h(
       "div",
       { class: "row" },
-      h(
-        "button",
-        { class: "small", onclick: () => redrive(group, revisions, selection, onChange) },
+      actionButton(
         `Redrive ${number(letters.length)} …`,
+        needs,
+        () => redrive(group, revisions, selection, onChange),
+        "small",
       ),
-      h(
-        "button",
-        { class: "small danger", onclick: () => discard(group, revisions, selection, onChange) },
+      actionButton(
         `Discard ${number(letters.length)} …`,
+        needs,
+        () => discard(group, revisions, selection, onChange),
+        "small danger",
       ),
     ),
     table(
@@ -58,11 +67,10 @@ export function letterGroup(group, { error, letters }, { link, onChange, isOnly 
         ["key", (letter) => truncate(letter.key, 40), "breaks"],
         ["died", (letter) => formatTime(letter.wall_ms), "tight wide"],
       ],
-      letters.slice(0, SHOWN_MAX),
-      { key: (letter) => letter.revision, href: link, label: `Dead letters: ${error}` },
+      page.rows,
+      { key: keyOf, href: link, label: `Dead letters: ${error}` },
     ),
-    letters.length > SHOWN_MAX &&
-      h("p", { class: "quiet" }, `and ${number(letters.length - SHOWN_MAX)} more`),
+    list.pageLinks(page),
   );
 }
 

@@ -1,9 +1,19 @@
-// The signed-in user and their grants. The nodes enforce permissions; this copy only avoids
-// requests that they would refuse.
+// The signed-in user and their grants. The nodes enforce permissions; this copy only disables
+// the actions that they would refuse.
 
-import { getAll, clearForbiddenCache, get } from "./api.js";
+import { clearForbiddenCache, get } from "./api.js";
 
-const SKIPPED_STATUSES = [403, 404]; // a grant may name something that does not exist
+// Actions that imply a weaker one in the same scope, as in cluster/access/grants.py.
+const IMPLIED = {
+  "groups.use": "groups.read",
+  "jobs.work": "jobs.read",
+  "jobs.manage": "jobs.read",
+  "schedules.write": "schedules.read",
+  "leases.manage": "leases.use",
+  "webhooks.manage": "webhooks.read",
+};
+const WIDEST_SCOPES = { keys: "", topics: ">" }; // "*" for everything else
+const PORTAL_ACTIONS = ["webhooks.read", "webhooks.manage", "topics.read"];
 let identity = null; // {principal, grants}, once loaded
 
 /** Load the identity, and return whether the grants have changed. */
@@ -26,48 +36,70 @@ export const principal = () => identity?.principal ?? null;
 /** All grants, as strings. */
 export const grants = () => identity?.grants ?? [];
 
-/** Whether any of these actions is granted in some scope. True until the identity is loaded. */
-export function can(...actions) {
-  return (
-    identity === null ||
-    identity.grants.some((grant) => grant === "admin" || actions.includes(grant.split(":")[0]))
-  );
-}
-
-/**
- * Return the prefixes, patterns or names for which an action is granted, or null if it is granted
- * everywhere. `wildcard` is the scope that means everywhere.
- */
-export function scopes(action, wildcard) {
-  if (identity === null || identity.grants.includes("admin")) return null;
+/** Return the prefixes, patterns or names for which an action is granted. */
+export function scopes(action) {
+  if (identity === null || identity.grants.includes("admin"))
+    return [WIDEST_SCOPES[action.split(".")[0]] ?? "*"];
   const granted = identity.grants
-    .filter((grant) => grant.startsWith(`${action}:`))
-    .map((grant) => grant.slice(action.length + 1));
-  return granted.includes(wildcard) ? null : granted;
+    .map(splitGrant)
+    .filter(([own]) => own === action || IMPLIED[own] === action)
+    .map(([, scope]) => scope ?? "");
+  return [...new Set(granted)];
 }
 
-/** Whether the whole log may be read. It also reveals keys and jobs. */
-export const canReadLog = () =>
-  [
-    ["topics.read", ">"],
-    ["keys.read", ""],
-    ["jobs.read", "*"],
-  ].every(([action, wildcard]) => scopes(action, wildcard) === null);
-
 /**
- * Fetch a whole list, or without that permission the rows named by the grants of `action`.
- * `rowPath(name)` is the path of such a row.
+ * Whether a need such as `keys.write:app/name` is granted. A need without a scope is satisfied by
+ * any scope. Everything is granted until the identity is loaded.
  */
-export async function getPermittedRows(list, next, { action, listGrant, rowPath }, options) {
-  if (can(listGrant) && (listGrant !== action || scopes(action, "*") === null)) {
-    return getAll(list, next, {}, options);
-  }
-  const names = (scopes(action, "*") ?? []).filter((name) => !name.endsWith("*"));
-  const requests = names.map((name) =>
-    get(rowPath(name), {}, options).catch((problem) => {
-      if (!SKIPPED_STATUSES.includes(problem.status)) throw problem;
-      return null;
-    }),
-  );
-  return (await Promise.all(requests)).filter((row) => row !== null);
+export function isGranted(need) {
+  const [action, wanted] = splitGrant(need);
+  return scopes(action).some((scope) => {
+    if (wanted === undefined) return true;
+    if (action.startsWith("keys.")) return wanted.startsWith(scope);
+    if (action.startsWith("topics.")) return patternCovers(scope.split("."), wanted.split("."));
+    return scope.endsWith("*") ? wanted.startsWith(scope.slice(0, -1)) : wanted === scope;
+  });
+}
+
+/** Whether at least one of these needs is granted. */
+export const can = (...needs) => needs.some(isGranted);
+
+/** Return the first of these needs that is not granted, or undefined. */
+export const firstMissing = (needs) => needs.find((need) => !isGranted(need));
+
+/** The needs for receiving the events of a pattern. System events reveal keys and jobs. */
+export function readNeeds(pattern) {
+  const segments = pattern.split(".");
+  const includes = (area) => patternCovers(segments.slice(0, 2), ["hooks", area]);
+  const isDeep = segments.length > 2 || segments.at(-1) === ">";
+  return [
+    `topics.read:${pattern}`,
+    ...(isDeep && includes("kv") ? ["keys.read:"] : []),
+    ...(isDeep && includes("job") ? ["jobs.read:*"] : []),
+  ];
+}
+
+/** The need for pausing or repairing a group, which may be that of a queue or a handler. */
+export function manageGroupNeed(group) {
+  if (group.startsWith("job.")) return `jobs.manage:${group.slice("job.".length)}`;
+  return group.startsWith("hook.") ? "handlers" : `groups.use:${group}`;
+}
+
+/** Whether the whole log may be read. */
+export const canReadLog = () => !firstMissing(readNeeds(">"));
+
+/** Whether the user is a customer, whose token covers only the webhooks of an owner. */
+export const isPortal = () =>
+  identity !== null &&
+  can("webhooks.read") &&
+  identity.grants.every((grant) => PORTAL_ACTIONS.includes(splitGrant(grant)[0]));
+
+const splitGrant = (grant) => grant.split(/:(.*)/s, 2);
+
+/** Whether the first pattern matches every topic that the second does. Both are segments. */
+function patternCovers([outer, ...outerRest], [inner, ...innerRest]) {
+  if (outer === undefined || inner === undefined) return outer === inner;
+  if (outer === ">") return true;
+  const isCovered = outer === inner || (outer === "*" && inner !== ">");
+  return isCovered && patternCovers(outerRest, innerRest);
 }

@@ -17,6 +17,8 @@ import { keys } from "./screens/keys.js";
 import { leases } from "./screens/leases.js";
 import { overview } from "./screens/overview.js";
 import { tokens } from "./screens/tokens.js";
+import { vetoes } from "./screens/vetoes.js";
+import { webhooks } from "./screens/webhooks.js";
 import { number } from "./text.js";
 
 // Each screen requires at least one of its grants.
@@ -26,6 +28,8 @@ const SCREENS = [
   ["groups", "Groups", groups, ["observe", "groups.read"]],
   ["jobs", "Jobs", jobs, ["observe", "jobs.read", "schedules.read"]],
   ["handlers", "Handlers", handlers, ["observe"]],
+  ["webhooks", "Webhooks", webhooks, ["observe", "webhooks.read"]],
+  ["vetoes", "Veto rules", vetoes, ["observe"]],
   ["keys", "Keys", keys, ["keys.read"]],
   ["leases", "Leases", leases, ["leases.read"]],
   ["tokens", "Tokens", tokens, ["admin"]],
@@ -45,12 +49,7 @@ function drawHeader() {
   const { status, lost } = app;
   render(
     header,
-    h(
-      "a",
-      { class: "brand", href: "#/overview" },
-      h("img", { src: "icon.svg", alt: "" }),
-      "Tremula",
-    ),
+    h("a", { class: "brand", href: "#/" }, h("img", { src: "icon.svg", alt: "" }), "Tremula"),
     status && h("span", { class: "cluster" }, status.cluster_name),
     h("span", { class: "spacer" }),
     lost
@@ -87,9 +86,11 @@ function drawHeader() {
 }
 
 function drawNavigation() {
+  document.body.classList.toggle("portal", identity.isPortal());
   render(
     navigation,
     !app.isSignedOut &&
+      !identity.isPortal() &&
       SCREENS.map(([name, title, , requiredGrants]) =>
         h(
           "a",
@@ -102,8 +103,6 @@ function drawNavigation() {
         ),
       ),
   );
-  // Narrow windows show only some of them.
-  navigation.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest" });
 }
 
 /** Sign out, and show the sign-in form if the cluster requires a token. */
@@ -164,7 +163,7 @@ function route() {
   if (app.isSignedOut || !app.hasIdentity) return; // the URL keeps the screen to return to
   const [screenName, query] = location.hash.replace(/^#\/?/, "").split("?");
   const entry =
-    SCREENS.find(([name]) => name === screenName) ??
+    SCREENS.find(([name]) => name === (identity.isPortal() ? "webhooks" : screenName)) ??
     SCREENS.find(([, , , requiredGrants]) => identity.can(...requiredGrants)) ??
     SCREENS[0];
   const [name, title, screen, requiredGrants] = entry;

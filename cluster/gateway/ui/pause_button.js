@@ -2,14 +2,14 @@
 
 import { openActionDialog } from "./actions.js";
 import { request } from "./api.js";
-import { h } from "./dom.js";
+import { actionButton } from "./components.js";
 import { command } from "./text.js";
 
 /**
- * `kind` is the noun of the command, and `url` the API path. `pauseText` and `resumeText` describe
- * the effects of pausing and resuming.
+ * `kind` is the noun of the command, `url` the API path and `need` the required grant. `pauseText`
+ * and `resumeText` describe the effects of pausing and resuming.
  */
-export function pauseButton({ kind, name, url, isPaused, pauseText, resumeText }, onChange) {
+export function pauseButton({ kind, name, url, need, isPaused, pauseText, resumeText }, onChange) {
   const [verb, label] = isPaused ? ["resume", "Resume"] : ["pause", "Pause"];
   const open = () =>
     openActionDialog({
@@ -23,5 +23,5 @@ export function pauseButton({ kind, name, url, isPaused, pauseText, resumeText }
         return isPaused ? `${name} is resumed.` : `${name} is paused.`;
       },
     });
-  return h("button", { onclick: open }, `${label} …`);
+  return actionButton(`${label} …`, [need], open);
 }

@@ -1,5 +1,5 @@
-// The event rate of the last minutes. It is read from the log, so the chart is full as soon as the
-// page loads.
+// Rates of the last minutes. Past revisions are read from the log, so the chart of the write rate
+// is full as soon as the page loads.
 
 import { get } from "./api.js";
 
@@ -19,22 +19,17 @@ export async function fetchPastRevisions(now, newest, signal) {
   );
 }
 
-/** Events per second in each step: [ms, rate]. `samples` are [ms, revision], the oldest first. */
-export function rates(samples, now) {
-  const points = [];
-  for (let end = now - SPAN_MS + STEP_MS; end <= now; end += STEP_MS) {
-    const before = interpolate(samples, end - STEP_MS);
-    const after = interpolate(samples, end);
-    if (before !== null && after !== null) points.push([end, ((after - before) * 1_000) / STEP_MS]);
-  }
-  return points;
-}
+/** Convert the samples of a counter, [ms, value] with the oldest first, to rates per second. */
+export const rates = (samples) =>
+  samples.slice(1).map(([time, value], index) => {
+    const recent = samples.find(([earlier]) => earlier >= time - STEP_MS && earlier < time);
+    const [since, before] = recent ?? samples[index];
+    return [time, (Math.max(0, value - before) * 1_000) / Math.max(1, time - since)];
+  });
 
-/** Interpolate the revision at a time between two samples. */
-function interpolate(samples, time) {
-  const next = samples.findIndex(([item]) => item >= time);
-  if (next < 0) return null;
-  if (next === 0) return samples[0][0] === time ? samples[0][1] : null;
-  const [[from, low], [to, high]] = [samples[next - 1], samples[next]];
-  return low + ((high - low) * (time - from)) / (to - from);
-}
+/** Convert the samples of a counter to its increase in the `windowMs` before each. */
+export const increases = (samples, windowMs) =>
+  samples.map(([time, value]) => [
+    time,
+    value - samples.find(([earlier]) => earlier >= time - windowMs)[1],
+  ]);

@@ -3,7 +3,8 @@
 import { openActionDialog } from "./actions.js";
 import { request, get, path } from "./api.js";
 import { h } from "./dom.js";
-import { badge } from "./components.js";
+import { actionButton, badge } from "./components.js";
+import { manageGroupNeed } from "./identity.js";
 import { command, count, formatTime, number } from "./text.js";
 
 const PREVIEW_EVENTS_MAX = 1_000; // events that a preview counts
@@ -29,7 +30,12 @@ function replayItem(replay, onChange) {
       h("span", {}, summary),
       h("span", { class: "quiet" }, formatTime(replay.wall_ms)),
       isRunning &&
-        h("button", { class: "small danger", onclick: () => cancel(id, onChange) }, "Cancel …"),
+        actionButton(
+          "Cancel …",
+          [manageGroupNeed(replay.group)],
+          () => cancel(id, onChange),
+          "small danger",
+        ),
     ),
     isRunning &&
       h("progress", {

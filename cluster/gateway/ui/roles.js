@@ -5,10 +5,22 @@ import { request, path } from "./api.js";
 import { h } from "./dom.js";
 import { grantList, grantField, parseGrants } from "./grants.js";
 import { commandLine, detailHeader, definitionList, table } from "./components.js";
+import { PagedList } from "./lists.js";
 import { command, count, truncate } from "./text.js";
+
+const HOLDERS_SHOWN_MAX = 20;
 
 /** Render all roles, built-in ones first. */
 export function roleList(view, roles, selected) {
+  const list = new PagedList(view, "roles", (item) => item.name, "roles_");
+  const page = list.slice(roles, (item) => [item.name, ...item.grants]);
+  return list.render(page, {
+    hint: "Name or grant",
+    table: (rows) => roleTable(view, rows, selected),
+  });
+}
+
+function roleTable(view, roles, selected) {
   return table(
     [
       ["role", (item) => item.name, "breaks"],
@@ -26,15 +38,22 @@ export function roleList(view, roles, selected) {
 }
 
 /** Render one role with its holders. */
-export function roleDetail(view, role, { tokens, roles }, onChange) {
+export function roleDetail(view, role, { holders: tokens, roles }, onChange) {
   const { name, grants } = role;
-  const holders = holdersOf(name, tokens);
+  const holders = tokens.map((token) => token.name);
+  const others = holders.length - HOLDERS_SHOWN_MAX;
   return h(
     "section",
     { class: "card detail", key: `role ${name}`, "aria-label": `Role ${name}` },
     detailHeader(name, view.link({ role: null })),
     definitionList([
-      ["assigned to", holders.join(", ") || "nobody"],
+      [
+        "assigned to",
+        [
+          holders.slice(0, HOLDERS_SHOWN_MAX).join(", ") || "nobody",
+          others > 0 && ` and ${count(others, "other")}`,
+        ],
+      ],
       ["made", role.built_in && "built in and read-only"],
     ]),
     grantList(grants),
@@ -94,8 +113,3 @@ function remove(view, name, onChange) {
     },
   });
 }
-
-const holdersOf = (role, tokens) =>
-  tokens
-    .filter((token) => token.state === "valid" && token.roles.includes(role))
-    .map((token) => token.name);

@@ -4,26 +4,27 @@ import { openActionDialog } from "./actions.js";
 import { request, get, path } from "./api.js";
 import { h } from "./dom.js";
 import {
+  actionButton,
   commandLine,
   detailHeader,
-  emptyState,
   definitionList,
   errorAlert,
+  errorText,
   badge,
   table,
 } from "./components.js";
 import { pauseButton } from "./pause_button.js";
 import { ago, command, duration, formatTime, number } from "./text.js";
 
-/** The schedules, the next to fire first. */
-export function scheduleList(view, schedules, selected) {
-  if (!schedules.length) {
-    return emptyState(
-      "No schedules yet. A schedule publishes an event, writes a key or submits a job at set times.",
-      commandLine(command("schedule", "add", "nightly", "0 3 * * *", "--publish", "backup.due")),
-    );
-  }
-  const sorted = [...schedules].sort((a, b) => (a.slot_ms ?? Infinity) - (b.slot_ms ?? Infinity));
+const EFFECT_ACTIONS = {
+  put: "keys.write",
+  delete: "keys.write",
+  publish: "topics.publish",
+  "job.submit": "jobs.submit",
+};
+
+/** Render schedules. `link(parameters)` is the URL that selects one. */
+export function scheduleTable(schedules, selected, link) {
   return table(
     [
       ["schedule", (item) => item.name, "breaks"],
@@ -40,12 +41,12 @@ export function scheduleList(view, schedules, selected) {
         "tight",
       ],
     ],
-    sorted,
+    schedules,
     {
       key: (item) => item.name,
       selected,
       label: "Schedules",
-      href: (item) => view.link({ schedule: item.name, queue: null, job: null, state: null }),
+      href: (item) => link({ schedule: item.name }),
     },
   );
 }
@@ -53,6 +54,7 @@ export function scheduleList(view, schedules, selected) {
 /** Render one schedule. The second argument comes from `fetchSchedule`. */
 export function scheduleDetail(view, { schedule, next, problem }, onChange) {
   const { name } = schedule;
+  const need = `schedules.write:${name}`;
   return h(
     "section",
     { class: "card detail", key: `schedule ${name}`, "aria-label": `Schedule ${name}` },
@@ -67,23 +69,26 @@ export function scheduleDetail(view, { schedule, next, problem }, onChange) {
       ["last", formatTime(schedule.last_ms)],
       ["defined in", schedule.files?.join(", ")],
     ]),
-    schedule.error && h("p", { class: "problem" }, schedule.error),
+    schedule.error && errorText(schedule.error),
     h(
       "div",
       { class: "row" },
-      h("button", { onclick: () => run(name, onChange) }, "Run now …"),
+      actionButton("Run now …", [need, ...schedule.definition.effects.flatMap(effectNeeds)], () =>
+        run(name, onChange),
+      ),
       pauseButton(
         {
           kind: "schedule",
           name,
           url: path`/schedules/${name}`,
+          need,
           isPaused: schedule.is_paused,
           pauseText: "The schedule does not fire until it is resumed.",
           resumeText: "The schedule continues at its next time.",
         },
         onChange,
       ),
-      h("button", { class: "danger", onclick: () => remove(view, name, onChange) }, "Remove …"),
+      actionButton("Remove …", [need], () => remove(view, name, onChange), "danger"),
     ),
     h(
       "h3",
@@ -118,6 +123,11 @@ function describeTiming(timing) {
 
 function describeEffect([kind, args]) {
   return kind === "job.submit" ? `submit ${args[0]}/${args[1]}` : `${kind} ${args[0]}`;
+}
+
+/** The grant that an effect requires. The nodes check the kinds that are not listed. */
+function effectNeeds([kind, args]) {
+  return kind in EFFECT_ACTIONS ? [`${EFFECT_ACTIONS[kind]}:${args[0]}`] : [];
 }
 
 function run(name, onChange) {

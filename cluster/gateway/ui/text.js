@@ -81,6 +81,12 @@ function formatDate(date) {
   return `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())}`;
 }
 
+/** Format a time as the value of a `datetime-local` input. */
+export function localDateTime(ms) {
+  const date = new Date(ms);
+  return `${formatDate(date)}T${date.toLocaleTimeString("en-GB").slice(0, 5)}`;
+}
+
 /** Quote words as a shell command. */
 export function command(...words) {
   return ["cluster", ...words]

@@ -102,6 +102,21 @@ class GroupDetails(Group):
     tells_failures: Annotated[bool, Doc("Whether the cluster stores each failed attempt.")]
 
 
+class Totals(TypedDict):
+    """Sums over all consumer groups, including those of handlers and queues."""
+
+    lag: int
+    jobs_waiting: int
+    dead_letters: Annotated[int, Doc("The dead letters that are stored now.")]
+    failures: Annotated[
+        int,
+        Doc(
+            "Job attempts that ended without completing the job, plus dead letters of groups other"
+            " than handlers and queues, since each group was created."
+        ),
+    ]
+
+
 class PartitionProgress(NamedTuple):
     """The progress of a member in one partition."""
 

@@ -55,7 +55,7 @@ class JobOptions(UntaggedJobOptions, total=False):
 
 @closed
 class JobFilter(TypedDict, total=False):
-    """Conditions that a job must all meet."""
+    """Conditions that a job must all meet, and the order of the results."""
 
     state: Annotated[str, Doc("A job state, such as `ready` or `dead`.")]
     name: str
@@ -65,6 +65,10 @@ class JobFilter(TypedDict, total=False):
     tenant: str
     tag: str
     error: Annotated[str, Doc("A substring of an error.")]
+    search: Annotated[
+        str, Doc("An id, or part of a name, key, tenant, tag or error. ASCII case is ignored.")
+    ]
+    order: Annotated[str, Doc("`oldest` (default) or `newest` first. `after` follows this order.")]
 
 
 class Job(TypedDict):

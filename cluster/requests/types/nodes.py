@@ -96,6 +96,9 @@ class Status(TypedDict):
     problem: Annotated[str | None, Doc("Why the node cannot serve requests now.")]
     paused: NotRequired[Annotated[bool, Doc("Whether it was restored paused, and not resumed.")]]
     backup: NotRequired[BackupStatus]
+    failed_attempts: NotRequired[
+        Annotated[int, Doc("Failed attempts of its event handlers and webhooks so far.")]
+    ]
 
 
 class Finding(TypedDict):

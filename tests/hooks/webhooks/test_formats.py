@@ -12,7 +12,7 @@ import pytest
 
 from hooks.delivery import Delivery, to_delivery
 from hooks.webhooks import formats, templating
-from hooks.webhooks.sending import BUILT_IN_TEMPLATES
+from hooks.webhooks.secret_files import BUILT_IN_TEMPLATES
 from hooks.webhooks.settings import Template
 from pubsub import cloudevents
 from pubsub.events import Event

@@ -449,3 +449,23 @@ def test_cancelling_many_running_jobs_rewrites_their_lease_once() -> None:
         "SELECT first_revision FROM competing_leases ORDER BY deadline_ms"
     )
     assert rows.fetchall() == [(job_ids[1],), (job_ids[0],)]
+
+
+def test_jobs_are_searched_and_listed_newest_first() -> None:
+    """The search text is literal, ignores case, and matches an id only as a whole."""
+    queue = Queue()
+    failed, tagged = queue.submit(), queue.submit(tags=["News"])
+    keyed = queue.submit(key="100%", tenant="acme")
+    queue.claim()
+    queue.settle(failed, "dead", "OSError")
+
+    def found(after: int = 0, **filters: str) -> Any:
+        rows = listing.listing(queue.driver.connection, "mail", filters, after)
+        return rows if isinstance(rows, Rejection) else [row["id"] for row in rows]
+
+    assert found(order="newest") == [keyed, tagged, failed]
+    assert found(tagged, order="newest") == [failed]
+    searches = {"oserr": failed, "news": tagged, "%": keyed, "ACME": keyed, str(tagged): tagged}
+    for text, job_id in searches.items():
+        assert found(search=text) == [job_id]
+    assert found(order="latest").code == "malformed"

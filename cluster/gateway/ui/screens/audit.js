@@ -31,7 +31,7 @@ export function audit(view) {
   const load = async () => {
     unsubscribe();
     const parameters = view.parameters;
-    Object.assign(state, { rows: null, cursor: null, problem: null });
+    Object.assign(state, { rows: null, rowsMax: ROWS_MAX, cursor: null, problem: null });
     draw();
     try {
       const result = await fetchEntries(parameters, null, view.signal);
@@ -39,8 +39,11 @@ export function audit(view) {
       Object.assign(state, result);
       unsubscribe = follow(patternOf(parameters), result.newest, {
         event: (event) => {
-          if (matchesFilter(event, parameters))
-            state.rows = [event, ...state.rows].slice(0, ROWS_MAX);
+          if (matchesFilter(event, parameters)) state.rows = [event, ...state.rows];
+          if (state.rows.length > state.rowsMax) {
+            state.rows = state.rows.slice(0, state.rowsMax);
+            state.cursor = state.rows.at(-1).revision - 1; // the rest is in the log
+          }
           scheduleDraw();
         },
         state: (status) => {
@@ -68,6 +71,7 @@ export function audit(view) {
   const loadOlder = async () => {
     const result = await fetchEntries(view.parameters, state.cursor, view.signal);
     Object.assign(state, { rows: [...state.rows, ...result.rows], cursor: result.cursor });
+    state.rowsMax += result.rows.length;
     draw();
   };
 

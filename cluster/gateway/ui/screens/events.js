@@ -4,8 +4,10 @@ import { openActionDialog } from "../actions.js";
 import { Problem, request, get, path, catchForbidden } from "../api.js";
 import { stageTable } from "../attempts.js";
 import { h } from "../dom.js";
+import { PagedList } from "../lists.js";
 import { follow } from "../live.js";
 import {
+  actionButton,
   commandLine,
   detailHeader,
   emptyState,
@@ -153,10 +155,10 @@ export function events(view) {
           "button",
           { onclick: togglePause },
           state.isPaused
-            ? `Resume${state.buffered.length ? ` (${state.buffered.length} new)` : ""}`
+            ? `Resume${state.buffered.length ? ` (${state.buffered.length}${state.buffered.length < ROWS_MAX ? "" : "+"} new)` : ""}`
             : "Pause",
         ),
-        h("button", { onclick: publish }, "Publish …"),
+        actionButton("Publish …", ["topics.publish"], publish),
       ),
       filterForm(view, state),
       state.problem && errorAlert(state.problem),
@@ -177,6 +179,7 @@ export function events(view) {
   view.onNavigate(() => {
     if (currentPattern(view) !== state.pattern) load();
     if (Number(view.parameters.get("event") ?? 0) !== (state.detail?.revision ?? 0)) openDetail();
+    else draw();
   });
   view.onLeave(() => {
     unsubscribe();
@@ -188,7 +191,8 @@ export function events(view) {
 
 /** The pattern in the URL; by default the widest that the user may read. */
 function currentPattern(view) {
-  return view.parameters.get("pattern") || (scopes("topics.read", ">")?.[0] ?? ">");
+  const readable = scopes("topics.read");
+  return view.parameters.get("pattern") || (readable.includes(">") ? ">" : readable[0]);
 }
 
 function filterForm(view, state) {
@@ -210,7 +214,7 @@ function filterForm(view, state) {
       spellcheck: "false",
     }),
     h("button", {}, "Filter"),
-    (canReadLog() ? PRESETS : (scopes("topics.read", ">") ?? []).map((item) => [item, item])).map(
+    (canReadLog() ? PRESETS : scopes("topics.read").map((item) => [item, item])).map(
       ([title, pattern]) =>
         h(
           "a",
@@ -303,20 +307,34 @@ function detail(view, { revision, event, trace, handlers, problem }) {
       ),
     event && commandLine(command("event", "get", revision)),
     handlers && h("h3", {}, matching.length ? "Handlers" : "No handler matches this event."),
-    matching.length > 0 && stageTable(matching),
+    matching.length > 0 && stageList(view, matching, "matching_"),
     others.length > 0 &&
       h(
         "details",
         {},
         h("summary", {}, `Why ${count(others.length, "handler")} did not match`),
-        stageTable(others),
+        stageList(view, others, "others_"),
       ),
     handlers?.handlers.length > 0 && commandLine(command("hook", "explain", revision)),
     trace && h("h3", {}, trace.events.length > 1 ? "Trace" : "It caused no other event."),
     trace?.events.length > 1 &&
       traceTree(trace.events, revision, (item) => view.link({ event: item.revision })),
+    trace?.more &&
+      h(
+        "p",
+        { class: "quiet" },
+        `Only the first ${count(trace.events.length, "event")} are shown.`,
+      ),
     trace?.events.length > 1 &&
       commandLine(command("event", "trace", event.correlation_id ?? revision)),
+  );
+}
+
+function stageList(view, rows, prefix) {
+  const list = new PagedList(view, "handlers", (row) => `${row.handler} ${row.group}`, prefix);
+  return list.render(
+    list.slice(rows, (row) => [row.handler]),
+    { table: stageTable },
   );
 }
 

@@ -1,11 +1,13 @@
 // The groups screen: consumer groups, their lag and their dead letters.
 
 import { openActionDialog } from "../actions.js";
-import { Problem, getAll, request, get, path, catchForbidden } from "../api.js";
+import { Problem, getAll, getIfExists, request, get, path, catchForbidden } from "../api.js";
 import { h } from "../dom.js";
 import { groupByError, discard, letterGroup, redrive } from "../dead_letters.js";
+import { PagedList } from "../lists.js";
 import { pauseButton } from "../pause_button.js";
 import {
+  actionButton,
   failedAttempts,
   commandLine,
   detailHeader,
@@ -13,95 +15,103 @@ import {
   definitionList,
   errorAlert,
   missingGrant,
+  errorText,
   badge,
+  screenLayout,
   table,
 } from "../components.js";
 import { replay, replayList } from "../replays.js";
 import { command, count, formatTime, number, prettyJson } from "../text.js";
-import { can, getPermittedRows } from "../identity.js";
+import { can, manageGroupNeed, readNeeds } from "../identity.js";
 
-const GROUP_ACCESS = {
-  action: "groups.read",
-  listGrant: "observe",
-  rowPath: (name) => path`/groups/${name}`,
-};
 const HANDLER_PREFIX = "hook."; // the prefix of handler groups
 const POLL_MS = 3_000;
-const LETTERS_MAX = 2_000;
+const LETTERS_POLLED_MAX = 1_000; // more dead letters are reloaded less often
+const LETTERS_RELOAD_MS = 30_000;
 const PREVIEW_EVENTS_MAX = 1_000; // events that a preview counts
 
 export function groups(view) {
-  const state = { replays: [], groups: null, letters: [], letter: null, problem: null };
-  const selected = () => view.parameters.get("group");
+  const list = new PagedList(view, "groups", (group) => group.name);
+  const state = { page: null, group: null, replays: [], letters: [], letter: null, problem: null };
+  const groupPath = (name) => path`/groups/${name}`;
+  let reloadLettersAt = 0;
 
   const load = async (parameters, update, options) => {
     const [name, letter] = [parameters.get("group"), Number(parameters.get("letter"))];
-    const rows = await getPermittedRows(
-      "/groups",
-      (last) => ({ after: last.name }),
-      GROUP_ACCESS,
-      options,
-    );
-    update.groups = rows.filter((group) => group.mode !== "jobs");
-    if (name) update.letters = await fetchLetters(name, options);
-    if (name && can("observe")) update.replays = await get("/replays", {}, options);
+    update.page = await (can("observe")
+      ? list.fetch("/groups", options, { keep: (group) => group.mode !== "jobs" })
+      : list.fetchGranted("groups.read", groupPath, options));
+    // Describing one group requires more grants than listing them.
+    update.group =
+      name &&
+      (update.page.rows.find((row) => row.name === name) ??
+        (await getIfExists(groupPath(name), options)));
+    if (!update.group) return;
+    if (Date.now() >= reloadLettersAt) update.letters = await fetchLetters(name, options);
+    if (can("observe")) update.replays = await get("/replays", {}, options);
     if (parameters !== view.parameters) return; // the letter may have been redriven meanwhile
+    if (update.letters?.length > LETTERS_POLLED_MAX)
+      reloadLettersAt = Date.now() + LETTERS_RELOAD_MS;
     if (!letter) update.letter = null;
     else if (state.letter?.revision !== letter)
       update.letter = await get(path`/groups/${name}/letters/${letter}`, {}, options);
   };
 
-  const draw = () => {
-    const group = state.groups?.find((item) => item.name === selected());
+  const draw = () =>
     view.show(
-      h(
-        "div",
-        { class: "title" },
-        h("h1", {}, "Groups and dead letters"),
-        h("span", { class: "spacer" }),
-        commandLine(command("group", "list")),
-      ),
-      state.groups === null && state.problem && errorAlert(state.problem),
-      state.groups === null
-        ? !state.problem && h("p", { class: "quiet" }, "Loading …")
-        : h(
-            "div",
-            { class: `split ${group ? "open" : ""}` },
-            h("section", { class: "card" }, list(view, state.groups, selected())),
-            group && detail(view, group, state, refresh, onEdit),
+      screenLayout({
+        title: "Groups and dead letters",
+        action: commandLine(command("group", "list")),
+        problem: state.problem,
+        list:
+          state.page &&
+          h(
+            "section",
+            { class: "card" },
+            list.render(state.page, {
+              table: (rows) => groupTable(view, rows, state.group?.name),
+              empty: emptyState(
+                "No groups yet. A consumer group distributes the events of a pattern among its members. Each handler also has one.",
+                commandLine(command("group", "create", "billing", "orders.>")),
+              ),
+            }),
           ),
+        detail: state.group && detail(view, state.group, state, onChange, onEdit),
+      }),
     );
-  };
 
   const refresh = view.poll(POLL_MS, state, load, draw);
+  const onChange = () => {
+    reloadLettersAt = 0;
+    refresh();
+  };
   const onEdit = (letter) => {
     state.letter = letter;
     draw();
   };
   view.onNavigate(() => {
-    Object.assign(state, { letters: [], letter: null });
+    const isSameGroup = state.group?.name === view.parameters.get("group");
+    if (!isSameGroup) Object.assign(state, { group: null, letters: [] });
+    if (!isSameGroup || state.letter) reloadLettersAt = 0;
+    state.letter = null;
     draw();
     refresh();
   });
   draw();
 }
 
-function list(view, rows, selected) {
-  if (!rows.length) {
-    return emptyState(
-      "No groups yet. A consumer group distributes the events of a pattern among its members. Each handler also has one.",
-      commandLine(command("group", "create", "billing", "orders.>")),
-    );
-  }
+/** The group of a handler is not green, because its state says nothing about the handler. */
+function stateBadge({ name, paused, held }) {
+  if (paused || held) return badge(paused ? "paused" : "held");
+  return badge("active", name.startsWith(HANDLER_PREFIX) ? "" : undefined);
+}
+
+function groupTable(view, rows, selected) {
   return table(
     [
       ["group", (group) => group.name, "breaks"],
       ["pattern", (group) => group.pattern, "mono breaks wide secondary"],
-      [
-        "state",
-        (group) => badge(group.paused ? "paused" : group.held ? "held" : "active"),
-        "tight",
-      ],
+      ["state", stateBadge, "tight"],
       ["members", (group) => number(group.members.length), "number wide secondary"],
       ["lag", (group) => number(group.lag), "number"],
       [
@@ -115,13 +125,15 @@ function list(view, rows, selected) {
       key: (group) => group.name,
       selected,
       label: "Groups",
-      href: (group) => view.link({ group: group.name, letter: null }),
+      href: (group) => view.link({ group: group.name, letter: null, letters_search: null }),
     },
   );
 }
 
 function detail(view, group, state, onChange, onEdit) {
   const { name, pattern } = group;
+  const need = manageGroupNeed(name);
+  const needs = group.mode === "jobs" ? [need] : [need, ...readNeeds(pattern)];
   const commandWords = (from, to) => [
     ...["event", "replay", name, "--from", from || "earliest"],
     ...(to ? ["--to", to] : []),
@@ -130,9 +142,8 @@ function detail(view, group, state, onChange, onEdit) {
     "section",
     { class: "card detail", key: name, "aria-label": `Group ${name}` },
     detailHeader(name, view.link({ group: null, letter: null })),
-    state.problem && errorAlert(state.problem),
     state.letter
-      ? letterDetail(view, name, state.letter, onEdit)
+      ? letterDetail(view, name, state.letter, needs, onEdit)
       : [
           definitionList([
             ["pattern", h("code", {}, group.pattern)],
@@ -150,6 +161,7 @@ function detail(view, group, state, onChange, onEdit) {
                 kind: "group",
                 name,
                 url: path`/groups/${name}`,
+                need,
                 isPaused: group.paused,
                 pauseText:
                   "No events are delivered until the group is resumed. They wait in the log.",
@@ -157,11 +169,9 @@ function detail(view, group, state, onChange, onEdit) {
               },
               onChange,
             ),
-            h("button", { onclick: () => seek(group, onChange) }, "Seek …"),
-            h(
-              "button",
-              { onclick: () => replay({ name, groups: [name], pattern, commandWords }, onChange) },
-              "Replay …",
+            actionButton("Seek …", needs, () => seek(group, onChange)),
+            actionButton("Replay …", needs, () =>
+              replay({ name, groups: [name], pattern, commandWords }, onChange),
             ),
           ),
           replayList(state.replays, [name], onChange),
@@ -173,35 +183,42 @@ function detail(view, group, state, onChange, onEdit) {
               ? "No dead letters"
               : count(state.letters?.length ?? group.dead_held, "dead letter"),
           ),
-          letterList(view, name, state.letters, onChange),
+          letterList(view, name, state.letters, needs, onChange),
         ],
   );
 }
 
 /** Fetch the dead letters of a group, or null without permission. */
 async function fetchLetters(name, options) {
-  if (!name.startsWith(HANDLER_PREFIX) && !can("groups.read")) return null;
+  if (!name.startsWith(HANDLER_PREFIX) && !can("groups.read", "jobs.read")) return null;
   const url = path`/groups/${name}/letters`;
   const next = (last) => ({ after: last.revision });
-  return catchForbidden(getAll(url, next, {}, { ...options, maxRows: LETTERS_MAX }));
+  return catchForbidden(getAll(url, next, {}, options));
 }
 
-function letterList(view, name, letters, onChange) {
+function letterList(view, name, letters, needs, onChange) {
   if (letters === null) return missingGrant([`groups.read:${name}`]);
   if (letters instanceof Problem) return errorAlert(letters);
-  const errors = groupByError(letters);
-  return errors.map((item) =>
-    letterGroup(name, item, {
-      onChange,
-      isOnly: errors.length === 1,
-      link: (letter) => view.link({ letter: letter.revision }),
-    }),
+  const list = new PagedList(view, "dead letters", (item) => item.letters[0].revision, "letters_");
+  const matching = letters.filter((item) =>
+    list.matches(item.revision, item.topic, item.key, item.error),
   );
+  const render = (item) =>
+    letterGroup(view, name, item, {
+      needs,
+      onChange,
+      isOnly: item.letters.length === letters.length,
+    });
+  return list.render(list.slice(groupByError(matching)), {
+    hint: "Revision, topic, key or error",
+    table: (rows) => rows.map(render),
+  });
 }
 
-function letterDetail(view, group, letter, onEdit) {
+function letterDetail(view, group, letter, needs, onEdit) {
   const { revision, event } = letter;
   const back = () => view.navigate({ letter: null });
+  const editNeed = group.startsWith("job.") ? "jobs.submit" : `topics.publish:${letter.topic}`;
   const payload = event?.data.payload;
   return [
     h("a", { href: view.link({ letter: null }) }, "All dead letters"),
@@ -214,7 +231,7 @@ function letterDetail(view, group, letter, onEdit) {
       ["died", formatTime(letter.wall_ms)],
       ["edited", letter.edited && "yes"],
     ]),
-    h("p", { class: "problem" }, letter.error || "no error message"),
+    errorText(letter.error || "no error message"),
     event
       ? h(
           "pre",
@@ -227,18 +244,20 @@ function letterDetail(view, group, letter, onEdit) {
       "div",
       { class: "row" },
       event &&
-        h(
-          "button",
-          { class: "main", onclick: () => redrive(group, [revision], [revision], back) },
+        actionButton(
           "Redrive …",
+          needs,
+          () => redrive(group, [revision], [revision], back),
+          "main",
         ),
       payload !== undefined &&
         event.data.payload_encoding === "utf-8" &&
-        h("button", { onclick: () => edit(group, letter, onEdit) }, "Edit …"),
-      h(
-        "button",
-        { class: "danger", onclick: () => discard(group, [revision], [revision], back) },
+        actionButton("Edit …", [...needs, editNeed], () => edit(group, letter, onEdit)),
+      actionButton(
         "Discard …",
+        needs,
+        () => discard(group, [revision], [revision], back),
+        "danger",
       ),
     ),
     commandLine(command("dlq", "show", group, revision)),

@@ -1,82 +1,95 @@
 // The handlers screen: lag, recent failures, and enabling or disabling.
 
 import { openActionDialog } from "../actions.js";
-import { Problem, request, get, path, catchForbidden } from "../api.js";
+import { Problem, request, get, getIfExists, path, catchForbidden } from "../api.js";
 import { attemptTable } from "../attempts.js";
+import { healthBadge } from "../deliveries.js";
 import { h } from "../dom.js";
 import {
+  actionButton,
   commandLine,
   detailHeader,
   emptyState,
   definitionList,
   errorAlert,
+  errorText,
   badge,
+  screenLayout,
   table,
 } from "../components.js";
+import { readNeeds } from "../identity.js";
+import { PagedList } from "../lists.js";
 import { replay, replayList } from "../replays.js";
 import { command, count, number } from "../text.js";
 
 const POLL_MS = 3_000;
 const ATTEMPTS_MAX = 50;
+const STORED_WEBHOOK_PREFIX = "ep_";
 
 export function handlers(view) {
-  const state = { handlers: null, history: null, groups: [], replays: [], problem: null };
+  const list = new PagedList(view, "handlers", (item) => item.handler);
+  const state = { page: null, handler: null, history: null, replays: [], problem: null };
 
   const load = async (parameters, update, options) => {
     const name = parameters.get("handler");
-    update.handlers = await get("/handlers", {}, options);
-    if (!name) return;
+    [update.page, update.handler] = await Promise.all([
+      list.fetch("/handlers", options),
+      name && getIfExists(path`/handlers/${name}`, options),
+    ]);
+    if (!update.handler) return;
     const history = get(path`/handlers/${name}/history`, { limit: ATTEMPTS_MAX }, options);
-    [update.history, { groups: update.groups }, update.replays] = await Promise.all([
+    [update.history, update.replays, [update.lastDelivery]] = await Promise.all([
       catchForbidden(history),
-      get(path`/handlers/${name}`, {}, options),
       get("/replays", {}, options),
+      update.handler.type === "webhook" && update.handler.registered
+        ? get(path`/webhooks/${name}/deliveries`, { limit: 1 }, options)
+        : [],
     ]);
   };
 
-  const draw = () => {
-    const handler = state.handlers?.find((item) => item.handler === view.parameters.get("handler"));
+  const draw = () =>
     view.show(
-      h(
-        "div",
-        { class: "title" },
-        h("h1", {}, "Handlers"),
-        h("span", { class: "spacer" }),
-        commandLine(command("hook", "list")),
-      ),
-      state.problem && errorAlert(state.problem),
-      state.handlers === null
-        ? !state.problem && h("p", { class: "quiet" }, "Loading …")
-        : h(
-            "div",
-            { class: `split ${handler ? "open" : ""}` },
-            h("section", { class: "card" }, list(view, state.handlers, handler?.handler)),
-            handler && detail(view, handler, state, refresh),
+      screenLayout({
+        title: "Handlers",
+        action: commandLine(command("hook", "list")),
+        problem: state.problem,
+        list:
+          state.page &&
+          h(
+            "section",
+            { class: "card" },
+            list.render(state.page, {
+              table: (rows) => handlerTable(view, rows, state.handler?.handler),
+              empty: emptyState(
+                "No handlers yet. A handler is a function or a command that runs for each matching event.",
+                commandLine(command("dev", "--hooks", "hooks.toml")),
+              ),
+            }),
           ),
+        detail: state.handler && detail(view, state, refresh),
+      }),
     );
-  };
 
   const refresh = view.poll(POLL_MS, state, load, draw);
   view.onNavigate(() => {
-    state.history = null;
+    if (state.handler?.handler !== view.parameters.get("handler"))
+      Object.assign(state, { handler: null, history: null });
     draw();
     refresh();
   });
   draw();
 }
 
-function list(view, rows, selected) {
-  if (!rows.length) {
-    return emptyState(
-      "No handlers yet. A handler is a function or a command that runs for each matching event.",
-      commandLine(command("dev", "--hooks", "hooks.toml")),
-    );
-  }
+/** An enabled webhook is not green, because its state says nothing about its receiver. */
+const stateBadge = ({ state, type }) =>
+  badge(state, type === "webhook" && state === "enabled" ? "" : undefined);
+
+function handlerTable(view, rows, selected) {
   return table(
     [
       ["handler", (item) => item.handler, "breaks"],
       ["pattern", (item) => item.pattern, "mono breaks wide secondary"],
-      ["state", (item) => badge(item.problem ? "problem" : item.state), "tight"],
+      ["state", (item) => (item.problem ? badge("problem") : stateBadge(item)), "tight"],
       ["lag", (item) => number(item.lag), "number"],
       ["done", (item) => number(item.completed), "number wide"],
       [
@@ -95,8 +108,9 @@ function list(view, rows, selected) {
   );
 }
 
-function detail(view, handler, { history, groups, replays }, onChange) {
-  const { handler: name } = handler;
+function detail(view, { handler, history, replays, lastDelivery }, onChange) {
+  const { handler: name, groups, enabled } = handler;
+  const webhookUrl = `#/webhooks?${new URLSearchParams({ webhook: name })}`;
   const commandWords = (from, to) => ["hook", "replay", name, `${from}..${to}`];
   const lastFailure = history?.attempts?.find((item) => item.error);
   const group = handler.queue ? `job.${handler.queue}` : `hook.${name}`;
@@ -107,7 +121,17 @@ function detail(view, handler, { history, groups, replays }, onChange) {
     detailHeader(name, view.link({ handler: null })),
     handler.problem && h("p", { class: "problem" }, handler.problem),
     definitionList([
-      ["state", [badge(handler.state), handler.disabled_reason && ` ${handler.disabled_reason}`]],
+      ["state", [stateBadge(handler), handler.disabled_reason && ` ${handler.disabled_reason}`]],
+      [
+        "receiver",
+        handler.type === "webhook" && [
+          healthBadge({ enabled: true, last: lastDelivery }),
+          name.startsWith(STORED_WEBHOOK_PREFIX) && [
+            " ",
+            h("a", { href: webhookUrl }, "Deliveries"),
+          ],
+        ],
+      ],
       ["pattern", h("code", {}, handler.pattern)],
       ["condition", handler.filter && h("code", {}, handler.filter)],
       ["type", handler.type],
@@ -120,22 +144,17 @@ function detail(view, handler, { history, groups, replays }, onChange) {
           h("a", { href: lettersUrl }, number(handler.dead_letters_held)),
       ],
     ]),
-    lastFailure && [h("h3", {}, "Last error"), h("p", { class: "problem" }, lastFailure.error)],
+    lastFailure && [h("h3", {}, "Last error"), errorText(lastFailure.error)],
     h(
       "div",
       { class: "row" },
-      handler.enabled
-        ? h("button", { onclick: () => disable(name, onChange) }, "Disable …")
-        : h("button", { class: "main", onclick: () => enable(name, onChange) }, "Enable …"),
+      enabled
+        ? actionButton("Disable …", ["handlers"], () => disable(name, onChange))
+        : actionButton("Enable …", ["handlers"], () => enable(name, onChange), "main"),
       groups.length > 0 &&
         !handler.queue &&
-        h(
-          "button",
-          {
-            onclick: () =>
-              replay({ name, groups, pattern: handler.pattern, commandWords }, onChange),
-          },
-          "Replay …",
+        actionButton("Replay …", ["handlers", ...readNeeds(handler.pattern)], () =>
+          replay({ name, groups, pattern: handler.pattern, commandWords }, onChange),
         ),
     ),
     replayList(replays, groups, onChange),
@@ -154,6 +173,8 @@ function attemptHistory(history) {
     history.attempts.length
       ? attemptTable(history.attempts)
       : h("p", { class: "quiet" }, "No recent attempts. Nodes keep them only until they restart."),
+    history.attempts.length === ATTEMPTS_MAX &&
+      h("p", { class: "quiet" }, `Only the newest ${ATTEMPTS_MAX} attempts are shown.`),
     unresponsive > 0 &&
       h(
         "p",

@@ -1,21 +1,24 @@
 // The jobs screen: queues, their jobs by state, and one job with its attempts.
 
 import { openActionDialog } from "../actions.js";
-import { getAll, request, get, path } from "../api.js";
+import { getAll, getIfExists, request, get, path } from "../api.js";
 import { h } from "../dom.js";
 import {
+  actionButton,
   failedAttempts,
   commandLine,
   detailHeader,
   emptyState,
   definitionList,
-  errorAlert,
   missingGrant,
   badge,
+  screenLayout,
   table,
+  tabs,
 } from "../components.js";
+import { PagedList } from "../lists.js";
 import { pauseButton } from "../pause_button.js";
-import { fetchSchedule, scheduleDetail, scheduleList } from "../schedules.js";
+import { fetchSchedule, scheduleDetail, scheduleTable } from "../schedules.js";
 import {
   ago,
   command,
@@ -26,108 +29,129 @@ import {
   prettyJson,
   truncate,
 } from "../text.js";
-import { can, getPermittedRows } from "../identity.js";
+import { can } from "../identity.js";
 
-const QUEUE_ACCESS = {
-  action: "jobs.read",
-  listGrant: "observe",
-  rowPath: (name) => path`/queues/${name}`,
-};
 const QUEUE_GRANTS = ["observe", "jobs.read"];
-const SCHEDULE_ACCESS = {
-  action: "schedules.read",
-  listGrant: "schedules.read",
-  rowPath: (name) => path`/schedules/${name}`,
-};
 const POLL_MS = 2_000;
-const SHOWN_MAX = 200;
 const BATCH_MAX = 1_000; // jobs that one request changes
+const WORKERS_UNFOLDED_MAX = 5;
 const STATES = ["running", "ready", "scheduled", "held", "dead", "completed", "cancelled"];
 const WAITING_STATES = ["ready", "scheduled", "held"];
 
 export function jobs(view) {
-  const state = { queues: null, schedules: [], jobs: [], job: null, schedule: null, problem: null };
+  const lists = {
+    queues: new PagedList(view, "queues", (item) => item.queue, "queues_"),
+    schedules: new PagedList(view, "schedules", (item) => item.name, "schedules_"),
+    jobs: new PagedList(view, "jobs", (job) => job.id),
+  };
+  const state = { queues: null, queue: null, jobs: null, job: null, schedule: null, problem: null };
 
   const load = async (parameters, update, options) => {
     const { queue, job, schedule, state: stateFilter } = Object.fromEntries(parameters);
-    [update.queues, update.schedules] = await Promise.all([
-      getPermittedRows("/queues", (last) => ({ after: last.queue }), QUEUE_ACCESS, options),
-      getPermittedRows("/schedules", (last) => ({ after: last.name }), SCHEDULE_ACCESS, options),
-    ]);
+    [update.queues, update.schedules] = await fetchLists(lists, options);
     if (parameters !== view.parameters) return;
-    if (job) update.job = await get(path`/queues/${queue}/jobs/${job}`, {}, options);
-    else if (queue)
-      update.jobs = await get(
-        path`/queues/${queue}/jobs`,
-        { state: stateFilter, limit: SHOWN_MAX },
-        options,
-      );
     if (schedule) update.schedule = await fetchSchedule(schedule, options);
+    update.queue = queue && (await getIfExists(path`/queues/${queue}`, options));
+    if (!update.queue) return;
+    if (job) update.job = await get(path`/queues/${queue}/jobs/${job}`, {}, options);
+    else
+      [update.jobs, update.group] = await Promise.all([
+        lists.jobs.fetch(path`/queues/${queue}/jobs`, options, {
+          query: { state: stateFilter, order: "newest" },
+        }),
+        get(path`/groups/${`job.${queue}`}`, {}, options),
+      ]);
   };
 
   const draw = () => {
-    const queue = state.queues?.find((item) => item.queue === view.parameters.get("queue"));
-    const isOpen = queue || state.schedule;
+    const { queue, job, schedule } = state;
     view.show(
-      h(
-        "div",
-        { class: "title" },
-        h("h1", {}, "Jobs and schedules"),
-        h("span", { class: "spacer" }),
-        h("button", { onclick: () => submit(queue?.queue, refresh) }, "Submit a job …"),
-      ),
-      state.problem && errorAlert(state.problem),
-      state.queues === null
-        ? !state.problem && h("p", { class: "quiet" }, "Loading …")
-        : h(
-            "div",
-            { class: `split ${isOpen ? "open" : ""}` },
-            h(
-              "div",
-              { class: "stack" },
-              h(
-                "section",
-                { class: "card" },
-                h("h2", {}, "Queues"),
-                can(...QUEUE_GRANTS)
-                  ? queueList(view, state.queues, queue?.queue)
-                  : missingGrant(QUEUE_GRANTS),
-                commandLine(command("queue", "list")),
-              ),
-              h(
-                "section",
-                { class: "card" },
-                h("h2", {}, "Schedules"),
-                can("schedules.read")
-                  ? scheduleList(view, state.schedules, state.schedule?.schedule.name)
-                  : missingGrant(["schedules.read"]),
-                commandLine(command("schedule", "list")),
-              ),
-            ),
-            state.job && queue
-              ? jobDetail(view, state.job, refresh)
-              : queue
-                ? queueDetail(view, queue, state.jobs, refresh)
-                : state.schedule && scheduleDetail(view, state.schedule, refresh),
-          ),
+      screenLayout({
+        title: "Jobs and schedules",
+        action: actionButton("Submit a job …", ["jobs.submit"], () =>
+          submit(queue?.queue, refresh),
+        ),
+        problem: state.problem,
+        list: state.queues && listCards(view, lists, state),
+        detail: job
+          ? jobDetail(view, job, refresh)
+          : queue
+            ? queueDetail(view, lists.jobs, state, refresh)
+            : schedule && scheduleDetail(view, schedule, refresh),
+      }),
     );
   };
 
   const refresh = view.poll(POLL_MS, state, load, draw);
   view.onNavigate(() => {
-    Object.assign(state, { job: null, schedule: null, jobs: [] });
+    if (state.queue?.queue !== view.parameters.get("queue"))
+      Object.assign(state, { queue: null, jobs: null, group: null });
+    Object.assign(state, { job: null, schedule: null });
     refresh();
   });
   draw();
 }
 
-function queueList(view, queues, selected) {
-  if (!queues.length) {
-    return emptyState(
-      "No queues yet. Submitting a job creates its queue.",
-      commandLine(command("job", "submit", "mail", "send", "{}")),
-    );
-  }
+function fetchLists({ queues, schedules }, options) {
+  return Promise.all([
+    can("observe")
+      ? queues.fetch("/queues", options)
+      : queues.fetchGranted("jobs.read", (name) => path`/queues/${name}`, options),
+    can("schedules.read:*")
+      ? schedules.fetch("/schedules", options)
+      : schedules.fetchGranted("schedules.read", (name) => path`/schedules/${name}`, options),
+  ]);
+}
+
+function listCards(view, lists, state) {
+  const link = (selection) =>
+    view.link({
+      queue: null,
+      job: null,
+      schedule: null,
+      state: null,
+      ...lists.jobs.cleared,
+      ...selection,
+    });
+  return h(
+    "div",
+    { class: "stack" },
+    h(
+      "section",
+      { class: "card" },
+      h("h2", {}, "Queues"),
+      can(...QUEUE_GRANTS)
+        ? lists.queues.render(state.queues, {
+            table: (rows) => queueTable(rows, state.queue?.queue, link),
+            empty: emptyState(
+              "No queues yet. Submitting a job creates its queue.",
+              commandLine(command("job", "submit", "mail", "send", "{}")),
+            ),
+          })
+        : missingGrant(QUEUE_GRANTS),
+      commandLine(command("queue", "list")),
+    ),
+    h(
+      "section",
+      { class: "card" },
+      h("h2", {}, "Schedules"),
+      can("schedules.read")
+        ? lists.schedules.render(state.schedules, {
+            table: (rows) => scheduleTable(rows, state.schedule?.schedule.name, link),
+            empty: emptyState(
+              "No schedules yet. A schedule publishes an event, writes a key or submits a job at set times.",
+              commandLine(
+                command("schedule", "add", "nightly", "0 3 * * *", "--publish", "backup.due"),
+              ),
+            ),
+          })
+        : missingGrant(["schedules.read"]),
+      commandLine(command("schedule", "list")),
+    ),
+  );
+}
+
+function queueTable(queues, selected, link) {
   return table(
     [
       ["queue", (item) => item.queue, "breaks"],
@@ -154,22 +178,14 @@ function queueList(view, queues, selected) {
       key: (item) => item.queue,
       selected,
       label: "Queues",
-      href: (item) => view.link({ queue: item.queue, job: null, schedule: null, state: null }),
+      href: (item) => link({ queue: item.queue }),
     },
   );
 }
 
-function queueDetail(view, { queue, paused, dead }, rows, onChange) {
+function queueDetail(view, list, { queue: { queue, paused, dead }, jobs: page, group }, onChange) {
   const stateFilter = view.parameters.get("state");
-  const tab = (value, title) =>
-    h(
-      "a",
-      {
-        href: view.link({ state: value }),
-        "aria-current": (stateFilter ?? null) === value && "true",
-      },
-      title,
-    );
+  const need = `jobs.manage:${queue}`;
   return h(
     "section",
     { class: "card detail", key: `queue ${queue}`, "aria-label": `Queue ${queue}` },
@@ -182,6 +198,7 @@ function queueDetail(view, { queue, paused, dead }, rows, onChange) {
           kind: "queue",
           name: queue,
           url: path`/groups/${`job.${queue}`}`,
+          need,
           isPaused: paused,
           pauseText: "No jobs start until the queue is resumed. Running jobs continue.",
           resumeText: "Workers receive jobs again.",
@@ -189,49 +206,67 @@ function queueDetail(view, { queue, paused, dead }, rows, onChange) {
         onChange,
       ),
       dead > 0 &&
-        h(
-          "button",
-          { onclick: () => retryDead(queue, dead, onChange) },
-          `Retry ${count(dead, "dead job")} …`,
+        actionButton(`Retry ${count(dead, "dead job")} …`, [need], () =>
+          retryDead(queue, onChange),
         ),
     ),
-    h(
-      "div",
-      { class: "tabs" },
-      tab(null, "all"),
-      STATES.map((item) => tab(item, item)),
-    ),
-    rows.length
-      ? table(
-          [
-            ["job", (job) => number(job.id), "tight"],
-            ["name", (job) => job.name, "breaks"],
-            ["state", (job) => badge(job.state), "tight"],
-            ["attempt", (job) => number(job.attempt), "number wide"],
-            [
-              "",
-              (job) =>
-                job.state === "scheduled"
-                  ? ago(job.due_ms)
-                  : ago(job.ended_ms ?? job.started_ms ?? job.submitted_ms),
-              "tight quiet",
-            ],
-          ],
-          rows,
-          {
-            key: (job) => job.id,
-            href: (job) => view.link({ job: job.id }),
-            label: `Jobs of ${queue}`,
-          },
-        )
-      : emptyState(stateFilter ? `No job is ${stateFilter}.` : "No jobs."),
-    rows.length >= SHOWN_MAX && h("p", { class: "quiet" }, `The oldest ${SHOWN_MAX}.`),
+    group && workerList(group),
+    h("h3", {}, "Jobs, newest first"),
+    tabs(view, "state", STATES, { after: null }),
+    page &&
+      list.render(page, {
+        hint: "Id, name, key, tag or error",
+        table: (rows) => jobTable(view, queue, rows),
+        empty: emptyState(stateFilter ? `No job is ${stateFilter}.` : "No jobs."),
+      }),
     commandLine(command("job", "list", queue, ...(stateFilter ? ["--state", stateFilter] : []))),
   );
 }
 
+/** Render the members of a queue's group. A group has at most 100. */
+function workerList({ members, competing }) {
+  if (!members.length) return h("p", { class: "quiet" }, "No worker is connected.");
+  const running = new Map(competing.leases.map(({ member, events }) => [member, events]));
+  return h(
+    "details",
+    { key: "workers", open: members.length <= WORKERS_UNFOLDED_MAX },
+    h("summary", {}, `${count(members.length, "worker")} connected`),
+    table(
+      [
+        ["worker", ({ member }) => member, "breaks"],
+        ["running jobs", ({ member }) => number(running.get(member) ?? 0), "number"],
+      ],
+      members,
+      { key: ({ member }) => member, label: "Workers" },
+    ),
+  );
+}
+
+function jobTable(view, queue, rows) {
+  const time = (job) =>
+    job.state === "scheduled" ? job.due_ms : (job.ended_ms ?? job.started_ms ?? job.submitted_ms);
+  return table(
+    [
+      ["job", (job) => job.id, "tight"],
+      ["name", (job) => job.name, "line"],
+      ["state", (job) => badge(job.state), "tight"],
+      ["run time", (job) => duration(runTime(job)), "number tight"],
+      ["when", (job) => ago(time(job)), "tight quiet wide"],
+    ],
+    rows,
+    { key: (job) => job.id, href: (job) => view.link({ job: job.id }), label: `Jobs of ${queue}` },
+  );
+}
+
+/** The duration of the running or last attempt in ms, or null if the job waits or never ran. */
+function runTime({ state, started_ms: started, ended_ms: ended }) {
+  const end = state === "running" ? Date.now() : ended;
+  return started && end ? Math.max(0, end - started) : null;
+}
+
 function jobDetail(view, job, onChange) {
   const { queue, id } = job;
+  const needs = [`jobs.manage:${queue}`];
   const isFinished = ["completed", "cancelled", "dead"].includes(job.state);
   return h(
     "section",
@@ -252,7 +287,7 @@ function jobDetail(view, job, onChange) {
       ["submitted", formatTime(job.submitted_ms)],
       ["starts", job.state === "scheduled" && `${formatTime(job.due_ms)}, ${ago(job.due_ms)}`],
       ["started", job.started_ms && formatTime(job.started_ms)],
-      ["took", job.started_ms && job.ended_ms && duration(job.ended_ms - job.started_ms)],
+      ["run time", runTime(job) !== null && duration(runTime(job))],
       ["priority", job.priority !== "normal" && job.priority],
       ["tags", job.tags.join(", ")],
       ["key", job.order_key],
@@ -262,28 +297,28 @@ function jobDetail(view, job, onChange) {
       "div",
       { class: "row" },
       ["dead", "scheduled"].includes(job.state) &&
-        h(
-          "button",
-          { class: "main", onclick: () => retry(queue, [id], [id], onChange) },
+        actionButton(
           job.state === "dead" ? "Retry …" : "Start now …",
+          needs,
+          () => retry(queue, [id], [id], onChange),
+          "main",
         ),
-      !isFinished &&
-        h("button", { class: "danger", onclick: () => cancel(job, onChange) }, "Cancel job …"),
+      !isFinished && actionButton("Cancel job …", needs, () => cancel(job, onChange), "danger"),
     ),
     textSection(
       "Payload",
       job.payload_encoding === "utf-8" ? prettyJson(job.payload) : job.payload,
     ),
     job.result !== null && textSection("Result", prettyJson(job.result)),
-    job.log && textSection(isFinished ? "Log of the last attempt" : "Log", job.log),
+    job.log && textSection(isFinished ? "Log of the last attempt" : "Log", job.log, "columns"),
     failedAttempts(job.failures),
     commandLine(command("job", "show", queue, id)),
     h("a", { href: `#/events?event=${id}` }, "Trace"),
   );
 }
 
-function textSection(title, text) {
-  return [h("h3", {}, title), h("pre", { tabindex: 0 }, text || "(empty)")];
+function textSection(title, text, kind) {
+  return [h("h3", {}, title), h("pre", { class: kind, tabindex: 0 }, text || "(empty)")];
 }
 
 function retry(queue, ids, selection, onChange) {
@@ -307,13 +342,10 @@ function retry(queue, ids, selection, onChange) {
   });
 }
 
-async function retryDead(queue, dead, onChange) {
-  const rows = await getAll(
-    path`/queues/${queue}/jobs`,
-    (last) => ({ after: last.id }),
-    { state: "dead" },
-    { maxRows: Math.max(dead, BATCH_MAX) },
-  );
+async function retryDead(queue, onChange) {
+  const rows = await getAll(path`/queues/${queue}/jobs`, (last) => ({ after: last.id }), {
+    state: "dead",
+  });
   retry(
     queue,
     rows.map((job) => job.id),

@@ -6,6 +6,7 @@ import { detectFormat, formatValue } from "../bytes.js";
 import { h } from "../dom.js";
 import { listFolder } from "../folders.js";
 import {
+  actionButton,
   commandLine,
   detailHeader,
   emptyState,
@@ -14,19 +15,21 @@ import {
   table,
 } from "../components.js";
 import { ago, command, formatTime, number, truncate } from "../text.js";
+import { PagedList } from "../lists.js";
 import { scopes } from "../identity.js";
 
 const POLL_MS = 4_000;
-const HISTORY_MAX = 50; // earlier writes that are shown
+const HISTORY_MAX = 50; // writes on one page
 const FORMATS = ["text", "json", "hex"];
 
 export function keys(view) {
+  const history = new PagedList(view, "writes", (event) => event.revision, "history_");
   const state = {
     rows: null,
     after: null,
     isLong: false,
     entry: null,
-    history: [],
+    history: null,
     problem: null,
     draft: null,
   };
@@ -38,9 +41,13 @@ export function keys(view) {
     update.entry = null;
     if (key === null) return;
     const query = { pattern: "hooks.kv.*", key, descending: true, limit: HISTORY_MAX };
-    update.history = (await get("/events/search", query, options)).events;
+    const newest = await get("/events/search", query, options);
+    const { events, cursor } = history.after
+      ? await get("/events/search", { ...query, to_revision: history.after - 1 }, options)
+      : newest;
+    update.history = { rows: events, hasMore: Boolean(cursor) };
     const isDeleted =
-      update.history.length > 0 && update.history[0].topic !== "hooks.kv.write_committed";
+      newest.events.length > 0 && newest.events[0].topic !== "hooks.kv.write_committed";
     update.entry = isDeleted ? { key } : await get("/kv", { key }, options);
   };
 
@@ -64,10 +71,8 @@ export function keys(view) {
         { class: "title" },
         h("h1", {}, "Keys"),
         h("span", { class: "spacer" }),
-        h(
-          "button",
-          { onclick: () => write({ key: prefix, value: "" }, view, refresh) },
-          "New key …",
+        actionButton("New key …", ["keys.write"], () =>
+          write({ key: prefix, value: "" }, view, refresh),
         ),
       ),
       searchForm(view, state, prefix),
@@ -85,7 +90,14 @@ export function keys(view) {
               state.after && h("button", { onclick: loadMore }, "More keys"),
               commandLine(command("kv", "list", ...(prefix ? [prefix] : []))),
             ),
-            state.entry && detail(view, state.entry, state.history, refresh),
+            state.entry &&
+              detail(
+                view,
+                state.entry,
+                state.history.rows,
+                history.pageLinks(state.history),
+                refresh,
+              ),
           ),
     );
   };
@@ -101,8 +113,8 @@ export function keys(view) {
 
 /** List a folder. At the root, list the prefixes that the user may read. */
 async function listFirstPage(prefix, options) {
-  const prefixes = scopes("keys.read", "");
-  if (prefix !== null || prefixes === null) return listFolder(prefix ?? "", undefined, options);
+  const prefixes = scopes("keys.read");
+  if (prefix !== null || prefixes.includes("")) return listFolder(prefix ?? "", undefined, options);
   return { rows: prefixes.sort().map((folder) => ({ folder })), after: null };
 }
 
@@ -169,13 +181,16 @@ function list(view, rows, prefix, selected) {
       selected: selected && `= ${selected}`,
       label: "Keys",
       href: (row) =>
-        row.folder ? view.link({ prefix: row.folder }) : view.link({ key: row.key, as: null }),
+        row.folder
+          ? view.link({ prefix: row.folder })
+          : view.link({ key: row.key, as: null, history_after: null }),
     },
   );
 }
 
-function detail(view, entry, history, onChange) {
+function detail(view, entry, history, historyLinks, onChange) {
   const { key } = entry;
+  const needs = [`keys.write:${key}`];
   const exists = entry.value !== undefined;
   const format = exists && (view.parameters.get("as") ?? detectFormat(entry));
   return h(
@@ -216,8 +231,8 @@ function detail(view, entry, history, onChange) {
             "div",
             { class: "row" },
             entry.value_encoding === "utf-8" &&
-              h("button", { class: "main", onclick: () => write(entry, view, onChange) }, "Edit …"),
-            h("button", { class: "danger", onclick: () => remove(entry, onChange) }, "Delete …"),
+              actionButton("Edit …", needs, () => write(entry, view, onChange), "main"),
+            actionButton("Delete …", needs, () => remove(entry, onChange), "danger"),
           ),
         ]
       : h("p", { class: "quiet" }, "This key does not exist now."),
@@ -238,18 +253,16 @@ function detail(view, entry, history, onChange) {
               "",
               (event) =>
                 canRestore(event, entry) &&
-                h(
-                  "button",
-                  {
-                    class: "small",
-                    onclick: () =>
-                      write(
-                        { ...entry, value: event.data.value, from: event.revision },
-                        view,
-                        onChange,
-                      ),
-                  },
+                actionButton(
                   "Restore …",
+                  needs,
+                  () =>
+                    write(
+                      { ...entry, value: event.data.value, from: event.revision },
+                      view,
+                      onChange,
+                    ),
+                  "small",
                 ),
               "tight",
             ],
@@ -258,6 +271,7 @@ function detail(view, entry, history, onChange) {
           { key: (event) => event.revision, label: `History of ${key}` },
         )
       : h("p", { class: "quiet" }, "Removed by retention."),
+    historyLinks,
   );
 }
 

@@ -1,55 +1,54 @@
 // The leases screen: leases with their remaining time, and the keys of one.
 
 import { openActionDialog } from "../actions.js";
-import { request, get, path } from "../api.js";
+import { request, get, getIfExists, path } from "../api.js";
 import { h } from "../dom.js";
 import {
+  actionButton,
   commandLine,
   detailHeader,
   emptyState,
   definitionList,
-  errorAlert,
+  screenLayout,
   table,
 } from "../components.js";
+import { can, principal } from "../identity.js";
+import { PagedList } from "../lists.js";
 import { command, count, duration, number } from "../text.js";
 
 const POLL_MS = 2_000;
-const PAGE_SIZE = 200;
-const NOT_FOUND = 404;
+const PAGE_SIZE = 50;
+const ID_PATTERN = /^[0-9a-f]{1,16}$/i;
 
 export function leases(view) {
+  const list = new PagedList(view, "leases", (lease) => lease.id);
   const state = { page: null, lease: null, problem: null };
 
   const load = async (parameters, update, options) => {
     const id = parameters.get("lease");
-    const after = parameters.get("after") ?? undefined;
-    update.page = await get("/leases", { after, limit: PAGE_SIZE }, options);
-    update.lease =
-      id &&
-      (await get(path`/leases/${id}`, {}, options).catch((problem) => {
-        if (problem.status !== NOT_FOUND) throw problem;
-        return { id };
-      }));
+    update.page = await fetchPage(list, options);
+    update.lease = id && ((await getIfExists(path`/leases/${id}`, options)) ?? { id });
   };
 
   const draw = () =>
     view.show(
-      h("div", { class: "title" }, h("h1", {}, "Leases")),
-      state.problem && errorAlert(state.problem),
-      state.page === null
-        ? !state.problem && h("p", { class: "quiet" }, "Loading …")
-        : h(
-            "div",
-            { class: `split ${state.lease ? "open" : ""}` },
-            h(
-              "section",
-              { class: "card" },
-              list(view, state.page.leases, state.lease?.id),
-              pageLinks(view, state.page),
-              commandLine(command("lease", "list")),
-            ),
-            state.lease && detail(view, state.lease, refresh),
+      screenLayout({
+        title: "Leases",
+        problem: state.problem,
+        list:
+          state.page &&
+          h(
+            "section",
+            { class: "card" },
+            list.render(state.page, {
+              hint: "Exact id",
+              table: (rows) => leaseTable(view, rows, state.lease?.id),
+              empty: emptyState("No leases.", commandLine(command("lease", "grant", "10s"))),
+            }),
+            commandLine(command("lease", "list")),
           ),
+        detail: state.lease && detail(view, state.lease, refresh),
+      }),
     );
 
   const refresh = view.poll(POLL_MS, state, load, draw);
@@ -57,8 +56,16 @@ export function leases(view) {
   draw();
 }
 
-function list(view, rows, selected) {
-  if (!rows.length) return emptyState("No leases.", commandLine(command("lease", "grant", "10s")));
+async function fetchPage({ search, after }, options) {
+  if (search) {
+    const lease = ID_PATTERN.test(search) && (await getIfExists(path`/leases/${search}`, options));
+    return { rows: lease ? [lease] : [], hasMore: false };
+  }
+  const page = await get("/leases", { after, limit: PAGE_SIZE }, options);
+  return { rows: page.leases, hasMore: page.more };
+}
+
+function leaseTable(view, rows, selected) {
   return table(
     [
       ["id", (lease) => lease.id, "mono tight"],
@@ -77,20 +84,10 @@ function list(view, rows, selected) {
   );
 }
 
-function pageLinks(view, { leases: rows, more }) {
-  const link = (after, text) => h("a", { class: "button", href: view.link({ after }) }, text);
-  const isFirst = !view.parameters.has("after");
-  if (isFirst && !more) return null;
-  return h(
-    "div",
-    { class: "row" },
-    !isFirst && link(null, "First page"),
-    more && link(rows.at(-1).id, "Next page"),
-  );
-}
-
 function detail(view, lease, onChange) {
   const { id, keys } = lease;
+  const list = new PagedList(view, "keys", String, "keys_");
+  const isOwn = lease.owner === principal() && can("leases.use");
   const keyLink = (key) => h("a", { href: `#/keys?${new URLSearchParams({ key })}` }, key);
   return h(
     "section",
@@ -104,15 +101,32 @@ function detail(view, lease, onChange) {
             ["owner", lease.owner],
             ["keys", number(lease.key_count)],
           ]),
-          keys.length > 0 &&
-            table([["key", keyLink, "mono breaks"]], keys, {
-              key: (key) => key,
-              label: `Keys of lease ${id}`,
-            }),
+          list.render(
+            list.slice(keys, (key) => [key]),
+            {
+              hint: "Key",
+              table: (rows) =>
+                table([["key", keyLink, "mono breaks"]], rows, {
+                  key: String,
+                  label: `Keys of lease ${id}`,
+                }),
+            },
+          ),
+          keys.length < lease.key_count &&
+            h(
+              "p",
+              { class: "quiet" },
+              `${count(lease.key_count - keys.length, "key")} may not be read with this token.`,
+            ),
           h(
             "div",
             { class: "row" },
-            h("button", { class: "danger", onclick: () => revoke(lease, onChange) }, "Revoke …"),
+            actionButton(
+              "Revoke …",
+              isOwn ? [] : ["leases.manage"],
+              () => revoke(lease, onChange),
+              "danger",
+            ),
           ),
         ]
       : h("p", { class: "quiet" }, "This lease has expired or was revoked."),

@@ -1,37 +1,41 @@
 // The overview screen: the health of the cluster, and what to do about problems.
 
-import { getAll, get } from "../api.js";
+import { get } from "../api.js";
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
 import { commandLine, badge, table } from "../components.js";
-import { SPAN_MS, fetchPastRevisions, rates } from "../rates.js";
-import { command, count, number } from "../text.js";
+import { SPAN_MS, fetchPastRevisions, increases, rates } from "../rates.js";
+import { command, count, duration, number } from "../text.js";
 import { canReadLog } from "../identity.js";
 
 const POLL_MS = 3_000;
-const SHOWN_MAX = 5; // findings shown before the list is expanded
-const samples = { revisions: [], lag: [], jobs: [], nodes: new Map() }; // kept while another screen is open
+const SHOWN_MAX = 3; // findings shown before the list is expanded
+const SPAN_MS_MIN = 30_000; // of a chart that has few samples
+const MINUTE_MS = 60_000;
+// These are kept while another screen is open.
+const samples = { revisions: [], lag: [], jobs: [], failures: [], nodes: new Map() };
+const failureCounters = new Map(); // the last value of each node's counter, and of the cluster's
 
 export function overview(view) {
   let health = null;
-  let groups = [];
-  let queues = [];
+  let totals = null;
 
   const poll = async () => {
     const options = { signal: view.signal };
     // Without a leader only local reads work, and that is when this screen matters most.
-    const local = { level: "local" };
-    [health, groups, queues] = await Promise.all([
+    [health, totals] = await Promise.all([
       get("/health", {}, options),
-      getAll("/groups", (last) => ({ after: last.name }), local, options).catch(() => groups),
-      getAll("/queues", (last) => ({ after: last.queue }), local, options).catch(() => queues),
+      get("/totals", { level: "local" }, options).catch(() => null),
     ]);
     const now = Date.now();
     const newest = Math.max(0, ...health.nodes.map((node) => node.revision ?? 0));
     if (!samples.revisions.length && canReadLog()) loadHistory(now, newest);
     addSample(samples.revisions, now, newest);
-    addSample(samples.lag, now, sum(groups, "lag"));
-    addSample(samples.jobs, now, sum(queues, "waiting"));
+    if (totals) {
+      addSample(samples.lag, now, totals.lag);
+      addSample(samples.jobs, now, totals.jobs_waiting);
+    }
+    sampleFailures(health.nodes, totals, now);
     sampleNodes(health.nodes, now);
     draw(now);
   };
@@ -41,21 +45,13 @@ export function overview(view) {
     samples.revisions.unshift(
       ...(await fetchPastRevisions(now, newest, view.signal).catch(() => [])),
     );
-    draw(now);
+    draw(Date.now());
   };
 
   const draw = (now) => {
-    const rate = rates(samples.revisions, now);
     view.show(
       healthSummary(health),
-      h(
-        "div",
-        { class: "tiles" },
-        tile("Events per second", round(rate.at(-1)?.[1] ?? 0), rate, now, "#/events"),
-        tile("Consumer lag", sum(groups, "lag"), samples.lag, now, "#/groups"),
-        tile("Jobs waiting", sum(queues, "waiting"), samples.jobs, now, "#/jobs"),
-        tile("Dead letters", sum(groups, "dead_held"), null, now, "#/groups"),
-      ),
+      tiles(totals, now),
       nodeTable(health, now),
       passedChecks(health),
     );
@@ -111,18 +107,68 @@ function finding({ check, level, detail, remedy, runbook }) {
       (remedy.startsWith("cluster ")
         ? commandLine(remedy)
         : h("span", { class: "quiet breaks" }, remedy)),
-    level !== "ok" && h("span", { class: "quiet breaks" }, `Runbook: ${runbook}`),
+    level !== "ok" && h("span", { class: "runbook quiet breaks" }, `Runbook: ${runbook}`),
   );
 }
 
-function tile(title, value, points, now, url) {
+function tiles(totals, now) {
+  const failures = increases(samples.failures, MINUTE_MS);
+  const letters = totals?.dead_letters > 0 && count(totals.dead_letters, "dead letter");
+  return h(
+    "div",
+    { class: "tiles" },
+    [
+      { title: "Write rate", unit: "events/s", points: rates(samples.revisions), url: "#/events" },
+      { title: "Consumer lag", unit: "events", points: samples.lag, url: "#/groups" },
+      { title: "Queue depth", unit: "jobs", points: samples.jobs, url: "#/jobs" },
+      {
+        title: "Failures",
+        unit: "in 1 min",
+        points: failures,
+        url: "#/groups",
+        isBad: true,
+        note: letters,
+      },
+    ].map((item) => tile(item, now)),
+  );
+}
+
+function tile({ title, unit, points, url, isBad, note }, now) {
+  const span = Math.min(SPAN_MS, Math.max(SPAN_MS_MIN, now - (points[0]?.[0] ?? now)));
+  const value = number(points.length ? round(points.at(-1)[1]) : null);
+  const peak = Math.max(
+    0,
+    ...points.filter(([time]) => time >= now - span).map(([, item]) => item),
+  );
   return h(
     "a",
-    { class: "card tile", href: url, "aria-label": `${title}: ${number(value)}` },
-    h("p", { class: "quiet" }, title),
-    h("p", { class: "value" }, number(value)),
-    points && chart(points, now, SPAN_MS),
+    {
+      class: `card tile ${isBad && peak ? "bad" : ""}`,
+      href: url,
+      "aria-label": `${title}: ${value} ${unit}`,
+    },
+    h("p", { class: "row quiet" }, title, note && badge(note, "bad")),
+    h("p", { class: "value" }, value, " ", h("span", { class: "unit" }, unit)),
+    chart(points, now, span),
+    h(
+      "p",
+      { class: "caption" },
+      h("span", {}, `last ${duration(span)}`),
+      h("span", {}, `peak ${number(round(peak))}`),
+    ),
   );
+}
+
+/** Add up the increases of all failure counters. That of a node restarts with it. */
+function sampleFailures(nodes, totals, now) {
+  let total = samples.failures.at(-1)?.[1] ?? 0;
+  const counters = nodes.map((node) => [node.endpoint, node.failed_attempts]);
+  for (const [source, value] of [...counters, ["cluster", totals?.failures]]) {
+    if (value === undefined) continue;
+    total += Math.max(0, value - (failureCounters.get(source) ?? value));
+    failureCounters.set(source, value);
+  }
+  addSample(samples.failures, now, total);
 }
 
 /** The number of entries that a reachable node has not applied yet. */
@@ -205,5 +251,4 @@ function addSample(points, now, value) {
   while (points.length > 2 && points[1][0] < now - SPAN_MS) points.shift();
 }
 
-const sum = (rows, name) => rows.reduce((total, row) => total + (row[name] ?? 0), 0);
 const round = (value) => (value < 10 ? Math.round(value * 10) / 10 : Math.round(value));

@@ -1,17 +1,18 @@
 // The tokens screen: tokens, certificates with their own grants, and roles.
 
 import { openActionDialog } from "../actions.js";
-import { getAll, request, get, path } from "../api.js";
+import { getAll, getIfExists, request, get, path } from "../api.js";
 import { h } from "../dom.js";
 import {
   commandLine,
   detailHeader,
   emptyState,
   definitionList,
-  errorAlert,
   badge,
+  screenLayout,
   table,
 } from "../components.js";
+import { PagedList } from "../lists.js";
 import { roleDetail, roleList, setRole } from "../roles.js";
 import { ago, command, parseDuration, parseSize, formatTime, size, truncate } from "../text.js";
 import { setToken } from "../token.js";
@@ -21,79 +22,101 @@ const POLL_MS = 4_000;
 const NEVER = "never";
 
 export function tokens(view) {
-  const state = { tokens: null, roles: [], problem: null };
+  const list = new PagedList(view, "tokens", (item) => item.name);
+  const state = { page: null, token: null, roles: [], holders: null, problem: null };
 
   const load = async (parameters, update, options) => {
-    [update.tokens, update.roles] = await Promise.all([
-      getAll("/tokens", (last) => ({ after: last.name }), {}, options),
+    const { token, role } = Object.fromEntries(parameters);
+    [update.page, update.roles, update.token] = await Promise.all([
+      list.fetch("/tokens", options),
       get("/roles", {}, options),
+      token && getIfExists(path`/tokens/${token}`, options),
     ]);
+    // A role may have thousands of holders, so they are loaded once when it is opened.
+    const keep = (item) => item.state === "valid" && item.roles.includes(role);
+    if (role && !state.holders)
+      update.holders = await getAll(
+        "/tokens",
+        (last) => ({ after: last.name }),
+        { search: role, limit: 1_000 },
+        { ...options, keep },
+      );
   };
 
   const draw = () => {
-    const token = state.tokens?.find((item) => item.name === view.parameters.get("token"));
-    const role = state.roles.find((item) => item.name === view.parameters.get("role"));
+    const { page, token, roles } = state;
+    const role = roles.find((item) => item.name === view.parameters.get("role"));
+    const isFirst = page?.rows.length === 0 && !list.search && !list.after;
     view.show(
-      h(
-        "div",
-        { class: "title" },
-        h("h1", {}, "Tokens and roles"),
-        h("span", { class: "spacer" }),
-        h(
+      screenLayout({
+        title: "Tokens and roles",
+        action: h(
           "button",
-          { class: "main", disabled: state.tokens === null, onclick: () => create(state, refresh) },
+          {
+            class: "main",
+            disabled: page === null,
+            onclick: () => create(isFirst, roles, refresh),
+          },
           "New token …",
         ),
-      ),
-      state.problem && errorAlert(state.problem),
-      state.tokens === null
-        ? !state.problem && h("p", { class: "quiet" }, "Loading …")
-        : h(
+        problem: state.problem,
+        list:
+          page &&
+          h(
             "div",
-            { class: `split ${token || role ? "open" : ""}` },
-            h(
-              "div",
-              { class: "stack" },
-              h(
-                "section",
-                { class: "card" },
-                h("h2", {}, "Tokens"),
-                list(view, state.tokens, token?.name),
-                commandLine(command("token", "list")),
-              ),
-              h(
-                "section",
-                { class: "card" },
-                h(
-                  "div",
-                  { class: "title" },
-                  h("h2", {}, "Roles"),
-                  h("span", { class: "spacer" }),
-                  h("button", { onclick: () => setRole(state.roles, refresh) }, "New role …"),
-                ),
-                roleList(view, state.roles, role?.name),
-                commandLine(command("role", "list")),
-              ),
-            ),
-            token
-              ? detail(view, token, state.roles, refresh)
-              : role && roleDetail(view, role, state, refresh),
+            { class: "stack" },
+            tokenCard(view, list, state),
+            roleCard(view, roles, role, refresh),
           ),
+        detail: token
+          ? detail(view, token, roles, refresh)
+          : role && state.holders && roleDetail(view, role, state, refresh),
+      }),
     );
   };
 
   const refresh = view.poll(POLL_MS, state, load, draw);
-  view.onNavigate(draw);
+  view.onNavigate(() => {
+    state.holders = null;
+    refresh();
+  });
   draw();
 }
 
-function list(view, rows, selected) {
-  if (!rows.length) {
-    return emptyState(
-      "No tokens yet, so anyone who can reach a node has full access. Creating the first token turns on access control.",
-      commandLine(command("token", "create", "me", "--role", "admin")),
-    );
-  }
+function tokenCard(view, list, { page, token }) {
+  return h(
+    "section",
+    { class: "card" },
+    h("h2", {}, "Tokens"),
+    list.render(page, {
+      hint: "Name, role or grant",
+      table: (rows) => tokenTable(view, rows, token?.name),
+      empty: emptyState(
+        "No tokens yet, so anyone who can reach a node has full access. Creating the first token turns on access control.",
+        commandLine(command("token", "create", "me", "--role", "admin")),
+      ),
+    }),
+    commandLine(command("token", "list")),
+  );
+}
+
+function roleCard(view, roles, role, onChange) {
+  return h(
+    "section",
+    { class: "card" },
+    h(
+      "div",
+      { class: "title" },
+      h("h2", {}, "Roles"),
+      h("span", { class: "spacer" }),
+      h("button", { onclick: () => setRole(roles, onChange) }, "New role …"),
+    ),
+    roleList(view, roles, role?.name),
+    commandLine(command("role", "list")),
+  );
+}
+
+function tokenTable(view, rows, selected) {
   return table(
     [
       ["name", (item) => item.name, "breaks"],
@@ -200,8 +223,7 @@ async function previewGrants(values, roles) {
   return `Permissions: ${grants.join(", ")}.${warning}`;
 }
 
-function create({ tokens: existing, roles }, onChange) {
-  const isFirst = !existing?.length;
+function create(isFirst, roles, onChange) {
   openActionDialog({
     title: "Create a token",
     label: "Create",
