@@ -379,6 +379,7 @@ class Machine:
             f'http = "{self.name}:{HTTP_PORT}"\n[tls]\ninsecure = true\n'
             f"[limits.hooks]\nmember_ttl_ms = {ttl_ms}\nkeepalive_ms = {ttl_ms // 4}\n"
             f"lease_margin_ms = {max(ttl_ms // 10, 500)}\nwebhook_idle_ms = {ttl_ms // 40}\n"
+            "disabled_retention_ms = 300\n"
             f"{self.handlers}{self._hooks or ''}"
         )
 

@@ -1,5 +1,6 @@
 """Invariants of groups that may sleep: none sleeps through an event, none is woken too late, and
-retention waits for those that are woken but not for those that are asleep.
+retention waits for those that are woken but not for those that are asleep. It stops
+waiting for a webhook only while that is disabled and reported as abandoned.
 
 Events are matched here one by one, without the product's index of patterns.
 """
@@ -24,6 +25,12 @@ SELECT g.id, name, g.pattern, state, revision, g.token, coalesce(protected, 1)
 FROM group_sleepers AS s JOIN consumer_groups AS g ON g.id = s.group_id
 LEFT JOIN group_settings USING(group_id)
 """
+_WRONGLY_PROTECTED = """
+SELECT name, coalesce(protected, 1) FROM group_sleepers JOIN consumer_groups ON id = group_id
+LEFT JOIN group_settings USING(group_id) LEFT JOIN group_gaps USING(group_id)
+LEFT JOIN group_holds AS h USING(group_id)
+WHERE coalesce(protected, 1) = (coalesce(is_abandoned, 0) AND h.wall_ms IS NOT NULL)
+"""
 
 
 class _Seen(NamedTuple):
@@ -46,6 +53,9 @@ class SleeperChecker:
         rows: list[Any] = connection.execute(_ROWS).fetchall()
         if not rows:
             return
+        if wrong := connection.execute(_WRONGLY_PROTECTED).fetchone():
+            verb = "protects the abandoned" if wrong[1] else "has given up the"
+            raise Violation(f"retention {verb} webhook {wrong[0]}")
         last = log.last_revision(connection)
         holders = {each.group for each in protected_groups(connection)}
         for group_id, name, pattern, state, revision, token, is_protected in rows:

@@ -14,8 +14,15 @@ from hooks.execution.reader import EventReader
 from hooks.execution.shaping import Shaping
 from hooks.execution.work import HandlerWork
 from hooks.replicated import waking
+from hooks.webhooks import (
+    abandoned,
+    failure_state,
+    formats,
+    incoming_signatures,
+    secret_files,
+    sending,
+)
 from hooks.webhooks import attempt_log as history
-from hooks.webhooks import failure_state, formats, incoming_signatures, secret_files, sending
 from hooks.webhooks import settings as webhook_settings
 from hooks.webhooks import state as webhook_state
 from pubsub.consumer_groups import group_settings, sleeping
@@ -89,6 +96,20 @@ WEBHOOK_MUTANTS = [
                 "= LOWEST_FLOORS_SQL",
                 "= LOWEST_FLOORS_SQL + ' UNION SELECT group_id, revision FROM group_sleepers'",
                 "retention waits for the sleeping",
+            ),
+            (
+                "an_enabled_webhook_stays_abandoned",
+                abandoned.take_back,
+                "groups.protect(apply, group, is_used)",
+                "pass",
+                "retention has given up",
+            ),
+            (
+                "an_abandoned_webhook_holds_back_retention",
+                abandoned.abandon,
+                "groups.protect(apply, row.name, False)",
+                "pass",
+                "retention protects the abandoned",
             ),
             (
                 "an_idle_lane_misses_its_event",
