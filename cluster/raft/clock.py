@@ -50,6 +50,8 @@ LATE_WEIGHT = 0.01
 """The weight of a delayed reading. It is not zero, because clocks also drift."""
 STALL_MAX_S = 1.0
 """The longest gap between two ticks that counts as elapsed time."""
+COMPARE_EVERY_S = 0.05
+"""How often a busy leader compares the voters' clocks, which costs more than the rest of a stamp."""
 REMEMBERED_MS = 500
 """The precision of the stored steady clock. After a restart of all nodes it is this much behind."""
 
@@ -89,6 +91,8 @@ class ClusterClock:
         self._wall_error: tuple[float, float] | None = None  # (wall clock error, since when)
         self._followed: float | None = None  # the steady clock minus local time
         self._followed_term = 0
+        self._compared_at = float("-inf")
+        self._off_ms: float | None = None  # the wall clock error at that time
 
     def claim(self, now: float) -> Claim | None:
         """Return this node's estimate of the steady clock, to send to a candidate."""
@@ -229,7 +233,9 @@ class ClusterClock:
         """Return the time that the steady clock is slewed towards."""
         if self.offset_ms is None:
             return self._median(now, voters, self._voters_wall)
-        off_ms = self.wall_error_ms(now, voters)
+        if now >= self._compared_at + COMPARE_EVERY_S:
+            self._compared_at, self._off_ms = now, self.wall_error_ms(now, voters)
+        off_ms = self._off_ms
         return None if off_ms is None or abs(off_ms) > OFF_MS_MAX else self.steady_now(now) + off_ms
 
     def agreed_ms(self, now: float, voters: Sequence[str]) -> float | None:

@@ -121,7 +121,7 @@ class Core(Replicator):
     def deadline(self) -> float:
         """Return the latest monotonic time at which `tick` must be called."""
         if self.is_leader:
-            due = min(self._heartbeat_at, self._notice_at)
+            due = min(self._heartbeat_at, self._notice_at, self._deferred_until)
             if self._batch_delay.deadline > self._now:  # otherwise the delay is already over
                 due = min(due, self._batch_delay.deadline)
             return due if self._transfer is None else min(due, self._transfer[1])

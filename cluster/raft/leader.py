@@ -21,6 +21,11 @@ The next entries usually carry it, and a separate message costs both sides a wak
 STREAM_S = 0.003
 """If entries arrive at least this often, a notice waits for the next one, for up to twice the last
 interval."""
+DEFER_S = 0.006
+"""In such a stream, peers that the majority does not need get several entries at once, this late at
+most. They are spared most messages and fsyncs, and the leader their replies."""
+DEFERRED_ENTRIES_MAX = 32
+"""A peer that lacks more entries is catching up, and never waits."""
 
 
 _Position = tuple[int, int, bool]
@@ -41,6 +46,7 @@ class Replicator(Consensus):
         self._before_fsync: list[tuple[str, Message]] = []
         self._heartbeat_at: float = arguments["now"]
         self._notice_at = float("inf")
+        self._deferred_until = float("inf")
         self._appended_at = float("-inf")
         self._append_interval = float("inf")  # between the last two client entries
         super().__init__(**arguments)
@@ -63,7 +69,10 @@ class Replicator(Consensus):
         commit, notice_at, uninformed = self.commit_index, self._notice_at, False
         last_index = self.log.last.index
         batches: dict[_Position, _Batch | None] = {}
+        deferred = self._defer_peers(now, heartbeat)
         for name, progress in self._progress.items():
+            if name in deferred:
+                continue
             if progress.can_send(last_index):
                 queue.append((name, self._append_message(progress, batches)))
             elif heartbeat and progress.connected:
@@ -77,6 +86,34 @@ class Replicator(Consensus):
             self._notice_at = float("inf")
         elif notice_at == float("inf"):
             self._notice_at = self._notice_due(now)
+
+    def _defer_peers(self, now: float, heartbeat: bool) -> list[str]:
+        """Return the peers whose new entries can wait. Hot path.
+
+        The voters that are furthest ahead form the majority. When the wait ends, all peers get the
+        newest entry together, so a faster one takes the place of a slow or failed one.
+        """
+        until, self._deferred_until = min(self._deferred_until, now + DEFER_S), float("inf")
+        # Entries of the same tick are full, and sending them together would save little.
+        if heartbeat or not 0 < self._append_interval <= STREAM_S or now >= until:
+            return []
+        if now == self._appended_at and now + self._append_interval >= until:
+            return []
+        voters, last_index = self.members.voters, self.log.last.index
+        ranked = sorted(
+            (name in voters, max(peer.match, peer.awaited), name)
+            for name, peer in self._progress.items()
+            if peer.connected and not peer.probing
+        )
+        deferred = [
+            name
+            for _, _, name in ranked[: max(0, len(ranked) - self.members.quorum + 1)]
+            if (peer := self._progress[name]).awaited <= peer.sent_commit
+            and 0 <= last_index - peer.next < DEFERRED_ENTRIES_MAX
+        ]
+        if deferred:
+            self._deferred_until = until
+        return deferred
 
     def _record_append(self, now: float) -> None:
         """Record the time at which a client entry was appended."""

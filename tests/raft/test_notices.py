@@ -47,7 +47,7 @@ def test_a_commit_notice_is_sent_after_a_millisecond() -> None:
 
 def test_the_commit_notice_is_delayed_in_a_stream() -> None:
     """In a stream of entries, the commit notice waits for twice the last interval between them."""
-    nodes = ensemble_with_leader()
+    nodes = ensemble_with_leader("ab")  # no follower is deferred
     for value in ("x", "y"):
         nodes.propose("a", value)
         nodes.settle()

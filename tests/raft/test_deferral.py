@@ -1,0 +1,73 @@
+"""In a stream of entries, peers that the majority does not need get several at once."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.raft.leader import DEFER_S, STREAM_S
+from tests.raft.ensemble import Ensemble, ensemble_with_leader
+
+INTERVAL_S = STREAM_S / 3
+
+
+def write(nodes: Ensemble, key: str, through: str = "a") -> list[object]:
+    nodes.advance(INTERVAL_S)
+    results = nodes.propose(through, key)
+    nodes.settle()
+    return results
+
+
+def stream(nodes: Ensemble) -> list[str]:
+    """Write until the leader defers entries, and return the peers that lack the newest."""
+    for number in range(20):
+        assert write(nodes, f"s{number}"), "each entry commits without waiting"
+        last = nodes.core("a").log.last.index
+        if behind := [name for name in nodes.names if nodes.core(name).log.last.index < last]:
+            return behind
+    raise AssertionError("nothing was deferred")
+
+
+@pytest.mark.parametrize(("voters", "learners", "spare"), [("abc", "", 1), ("abcde", "f", 3)])
+def test_only_a_majority_gets_each_entry_at_once(voters: str, learners: str, spare: int) -> None:
+    """The others, including all learners, have the entry within DEFER_S."""
+    nodes = ensemble_with_leader(voters, learners)
+    behind = stream(nodes)
+    assert len(behind) == spare
+    assert set(learners) <= set(behind)
+    assert nodes.core("a").deadline() <= nodes.now + DEFER_S
+    nodes.advance(DEFER_S)
+    assert all(nodes.values(name) == nodes.values("a") for name in behind)
+
+
+def test_entries_at_a_low_rate_go_to_all_peers() -> None:
+    """Nothing is deferred outside of a stream."""
+    nodes = ensemble_with_leader()
+    for key in "xyz":
+        nodes.advance(STREAM_S)
+        write(nodes, key)
+        assert len({nodes.core(name).log.last.index for name in "abc"}) == 1
+
+
+def test_a_deferred_follower_serves_its_own_clients_at_once() -> None:
+    """Neither a write nor a linearizable read through that follower waits for the timer."""
+    nodes = ensemble_with_leader()
+    (behind,) = stream(nodes)
+    assert write(nodes, "forwarded", through=behind)
+    (behind,) = stream(nodes)
+    results = nodes.read(behind)
+    nodes.settle()
+    assert results == [None]
+    assert nodes.values(behind) == nodes.values("a")
+
+
+def test_the_deferred_follower_replaces_a_silent_one() -> None:
+    """One write waits for DEFER_S, and the following ones do not."""
+    nodes = ensemble_with_leader()
+    (behind,) = stream(nodes)
+    (silent,) = {"b", "c"} - {behind}
+    nodes.held.add(("a", silent))
+    results = write(nodes, "late")
+    assert not results
+    nodes.advance(DEFER_S)
+    assert results
+    assert all(write(nodes, f"next{number}") for number in range(20))
