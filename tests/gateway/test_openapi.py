@@ -125,9 +125,11 @@ def test_a_generated_client_works(api: Api, token: str, tmp_path: Path) -> None:
     """The generated client writes, gets a typed error, reads pages and submits a job."""
     assert GENERATOR is not None
     url = f"http://127.0.0.1:{api.port}/api/v1"
+    config = tmp_path / "generator.yml"
+    config.write_text(f"http_timeout: {BOUND_S}")  # its default of 5 s fails on a busy machine
     generated = subprocess.run(
         [GENERATOR, "generate", "--url", f"{url}/openapi.json", "--output-path", tmp_path / "made",
-         "--meta", "none", "--fail-on-warning"],
+         "--meta", "none", "--config", config, "--fail-on-warning"],
         capture_output=True, text=True, timeout=BOUND_S,
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},  # ruff
     )  # fmt: skip
