@@ -251,14 +251,12 @@ def decode(
     for _ in range(min(skip, count)):
         unpacker.skip()
     events: list[Event] = []
-    make = Event._make  # twice as fast as a call with thirteen arguments
-    start = unpacker.tell()
-    for ordinal in range(skip, count):
-        if len(events) >= events_max:
-            break
-        stored = unpacker.unpack()
+    add, tell = events.append, unpacker.tell
+    new = tuple.__new__  # a third of the cost of calling the class
+    end = tell()
+    for ordinal, stored in enumerate(unpacker if events_max > 0 else (), skip):
+        start, end = end, tell()
         if stored is None:
-            start = unpacker.tell()
             continue
         topic, key, data, meta = stored
         if topic.__class__ is int:
@@ -270,27 +268,13 @@ def decode(
                 actor = meta[0]
             else:
                 actor, correlation_id, causation_id, hops, traceparent = expand_meta(meta)
-        end = unpacker.tell()
-        events.append(
-            make(
-                (
-                    first_revision + ordinal,
-                    topic,
-                    key,
-                    data,
-                    actor,
-                    correlation_id,
-                    causation_id,
-                    hops,
-                    traceparent,
-                    wall_ms,
-                    log_index,
-                    ordinal,
-                    end - start,
-                )
-            )
-        )
-        start = end
+        fields = (
+            first_revision + ordinal, topic, key, data, actor, correlation_id, causation_id, hops,
+            traceparent, wall_ms, log_index, ordinal, end - start,
+        )  # fmt: skip
+        add(new(Event, fields))
+        if len(events) >= events_max:
+            break
     return events
 
 

@@ -7,10 +7,11 @@ nil in their positions. The newest event is always kept, so the table alone dete
 revision, and an empty read means that the reader is at the head.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -42,6 +43,11 @@ _SELECT_FROM: Final = (
 )
 _SPARSE_BATCHES_MAX: Final = 1_024
 _SPARSE_SHARE: Final = 16
+_SHARED_FROM_EVENTS: Final = 64
+_SHARED_BYTES_MAX: Final = 256 * 1024
+_SHARED_BATCHES_MAX: Final = 16
+_revision_of: Final = attrgetter("revision")
+_size_of: Final = attrgetter("size_bytes")
 _NIL: Final = b"\xc0"
 _TOPIC_BYTES_MAX: Final = TOPIC_SEGMENTS_MAX * (SEGMENT_BYTES_MAX + 1) + 5  # packed size
 
@@ -92,6 +98,8 @@ class Batch:
         """Return the events from `from_revision` on, decoding only those."""
         skip = max(0, from_revision - self.first_revision)
         if self._events is not None:
+            if len(self._events) < self.count:  # retention left gaps
+                skip = bisect_left(self._events, from_revision, key=_revision_of)
             return self._events[skip : skip + events_max]
         return decode(
             self.blob, self.first_revision, self.log_index, self.wall_ms, skip, events_max
@@ -378,6 +386,7 @@ class Tail:
         self._batches: deque[Batch] = deque()
         self._events = 0
         self._bytes = 0
+        self._recently_read: dict[int, Batch] = {}  # older batches, by their first revision
 
     @property
     def first_revision(self) -> int | None:
@@ -412,6 +421,23 @@ class Tail:
         self._batches.clear()
         self._events = self._bytes = 0
 
+    def decoded(self, batch: Batch) -> Batch:
+        """Return a stored batch with its events decoded, shared with its other recent readers.
+
+        The members of a group read the same backlog at about the same time, each in several steps.
+        """
+        if batch.count < _SHARED_FROM_EVENTS or len(batch.blob) > _SHARED_BYTES_MAX:
+            return batch
+        recent = self._recently_read
+        known = recent.pop(batch.first_revision, None)
+        if known is not None and known.blob == batch.blob:  # retention and erasure rewrite batches
+            batch = known
+        batch.cache_decoded()
+        recent[batch.first_revision] = batch
+        if len(recent) > _SHARED_BATCHES_MAX:
+            del recent[next(iter(recent))]
+        return batch
+
     def read(self, from_revision: int, events_max: int, bytes_max: int) -> list[Event] | None:
         """Read like the module's `read`, or return None if the tail starts too late."""
         batches = self._batches
@@ -438,7 +464,14 @@ def read_events(
 ) -> list[Event]:
     """Read from the tail if possible, and only otherwise call `connect` and read from disk."""
     events = tail.read(from_revision, events_max, bytes_max)
-    return read(connect(), from_revision, events_max, bytes_max) if events is None else events
+    if events is not None:
+        return events
+    collected = _EventCollector(events_max, bytes_max)
+    for batch in batches(connect(), from_revision):
+        is_bulk = events_max >= _SHARED_FROM_EVENTS
+        if not collected.add(tail.decoded(batch) if is_bulk else batch, from_revision):
+            break
+    return collected.events
 
 
 class _EventCollector:
@@ -455,9 +488,10 @@ class _EventCollector:
         """Add the events of a batch that fit. Return False once a limit is reached."""
         events = self.events
         found = batch.events(from_revision, self.events_max - len(events))
-        if len(found) == batch.count and len(batch.blob) <= self.bytes_left:
+        if len(batch.blob) <= self.bytes_left:
             events += found  # the common case needs no per-event check
-            self.bytes_left -= len(batch.blob)
+            is_whole = len(found) == batch.count
+            self.bytes_left -= len(batch.blob) if is_whole else sum(map(_size_of, found))
             return len(events) < self.events_max
         for event in found:
             if event.size_bytes > self.bytes_left and events:

@@ -72,6 +72,7 @@ class CompetingIntake:
         self._client_id = 0
         self._seq = 0
         self._has_capacity = trio.Event()
+        self._awaits_capacity = False
         self._work = trio.Event()
         self._lease_is_shorter = trio.Event()
 
@@ -171,7 +172,8 @@ class CompetingIntake:
         except KeyError:
             raise Fenced(self._host.group, delivery.revision) from None
         delivery.is_settled = True
-        if leased.should_fetch:
+        if self._awaits_capacity and leased.should_fetch:
+            self._awaits_capacity = False
             self._has_capacity.set()
         if is_due:
             self._work.set()
@@ -187,7 +189,7 @@ class CompetingIntake:
     async def _run_fetches(self) -> None:
         while True:
             if not (self._fetching and self._leased.should_fetch):
-                self._has_capacity = trio.Event()
+                self._has_capacity, self._awaits_capacity = trio.Event(), True
                 await self._has_capacity.wait()
                 continue
             started_at, session_losses = trio.current_time(), self._session_losses
@@ -259,17 +261,18 @@ class CompetingIntake:
             before, self._leased.lease_s = self._leased.lease_s, lease_s
             if self._leased.lease_s < before / 2:
                 self._lease_is_shorter.set()
-        present = [fields[0] for _, fields, *_ in items if not isinstance(fields, int)]
+        present = [item[1][0] for item in items if item[1].__class__ is not int]
         now = trio.current_time()
         lease = self._leased.take(token, started_at + waited_ms * 0.001, present, now)
-        for attempt, fields, *original in items:
+        for item in items:
+            attempt, fields = item[0], item[1]
             # Retention removed the event, so there is nothing to handle.
-            if isinstance(fields, int):
+            if fields.__class__ is int:
                 self._queue_settlement([fields, token, "ack", None])
                 continue
             delivery = Delivery(event_from_wire(fields), attempt, 0, token, self, lease)
-            if original:
-                delivery.stand_for(event_from_wire(original[0]), original[1])
+            if len(item) > 2:
+                delivery.stand_for(event_from_wire(item[2]), item[3])
             self._ready.append(delivery)
         self._host.tell_news()
 
@@ -343,6 +346,8 @@ class CompetingIntake:
         self.problem = None
         refused = {revision: (code, detail) for revision, code, detail in response}
         for item, _, waiter in batch:
+            if waiter is None and not refused and item[2] == "ack":
+                continue
             revision, token, verdict, argument = item
             if verdict == "extend" and revision in refused:
                 self.on_extension_refused(revision, refused[revision][0])

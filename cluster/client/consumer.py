@@ -15,6 +15,7 @@ again.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, TypedDict
@@ -93,7 +94,8 @@ class Consumer:
         self._may_share = True  # see `_renew_together`
         self._session_lost = trio.Event()
         self._loss_error: TremulaError | None = None
-        self._clock: trio.abc.Clock | None = None
+        self.now: Callable[[], float] = float
+        """See `Host`. Thread-safe, and 0 before the consumer starts."""
         self._scope: trio.CancelScope | None = None
         self._closed = False
 
@@ -139,7 +141,7 @@ class Consumer:
         if intake is None or self._closed:
             self._start()
             return None
-        if trio.current_time() >= self._lease.until:
+        if self.now() >= self._lease.until:
             return None
         return intake.next_nowait()
 
@@ -187,10 +189,6 @@ class Consumer:
         """The time, on the client's clock, until which the session is certainly valid."""
         return self._lease.until
 
-    def now(self) -> float:
-        """See `Host`. Thread-safe."""
-        return 0.0 if self._clock is None else self._clock.current_time()
-
     def tell_news(self) -> None:
         """See `Host`."""
         self._changed.set()
@@ -223,7 +221,7 @@ class Consumer:
     def _start(self) -> None:
         if self._scope is None and not self._closed:
             self._scope = trio.CancelScope()
-            self._clock = trio.lowlevel.current_clock()
+            self.now = trio.lowlevel.current_clock().current_time
             self._requesting.nursery.start_soon(self._run)
             self._requesting.consumers[self] = None
 

@@ -128,7 +128,7 @@ class PartitionedIntake:
         """See `Intake`. Hot path."""
         while self.ready and self._settled < self._settled_max:
             delivery = self.ready.popleft()
-            if self._redeliveries and self._redeliveries.hold_if_blocked(delivery):
+            if self._redeliveries.keys and self._redeliveries.hold_if_blocked(delivery):
                 self._work.set()
                 continue
             return delivery
@@ -183,14 +183,16 @@ class PartitionedIntake:
         if not self._settled:
             self._settled_at = trio.current_time()
         self._settled += 1
-        self._return_credits(1)
-        if self._redeliveries:
+        self._credits_used += 1
+        if self._credits_used * 2 >= self._prefetch:
+            self._return_credits(0)
+        if self._redeliveries.keys:
             self._work.set()
             if behind := self._redeliveries.settled(delivery):
                 self.ready.extendleft(reversed(behind))
                 self._host.tell_news()
         is_last = cursor.releasing and not cursor.open
-        if waiter or self._settled == 1 or self._settled >= CHECKPOINT_EVENTS or is_last:
+        if waiter or self._settled == 1 or self._settled == CHECKPOINT_EVENTS or is_last:
             self._work.set()
 
     def redeliver(
@@ -264,7 +266,8 @@ class PartitionedIntake:
         self._next_number += len(events)
         ready, cursors = self.ready.append, self.cursors
         unwanted = 0
-        for number, token, fields, *original in events:
+        for item in events:
+            number, token, fields = item[0], item[1], item[2]
             cursor = cursors.get(number)
             if (
                 cursor is None
@@ -275,8 +278,8 @@ class PartitionedIntake:
                 unwanted += 1
                 continue
             delivery = Delivery(event_from_wire(fields), 1, number, token, self, cursor)
-            if original:
-                delivery.stand_for(event_from_wire(original[0]), original[1])
+            if len(item) > 3:
+                delivery.stand_for(event_from_wire(item[3]), item[4])
             ready(delivery)
         self._position = events[-1][2][0]
         if unwanted:

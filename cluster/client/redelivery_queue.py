@@ -38,14 +38,11 @@ class _Key:
 
 
 class RedeliveryQueue:
-    """The nacked deliveries of one member. It is falsy while there are none."""
+    """The nacked deliveries of one member."""
 
     def __init__(self) -> None:
-        self._keys: dict[Order, _Key] = {}
+        self.keys: dict[Order, _Key] = {}  # empty while nothing is nacked
         self._times: list[tuple[float, Order]] = []  # a heap, which may have stale entries
-
-    def __bool__(self) -> bool:
-        return bool(self._keys)
 
     @property
     def next_at(self) -> float:
@@ -55,7 +52,7 @@ class RedeliveryQueue:
     def add(self, delivery: Delivery, until: float) -> None:
         """Schedule a redelivery, not before `until`."""
         order = _order(delivery)
-        key = self._keys.setdefault(order, _Key())
+        key = self.keys.setdefault(order, _Key())
         key.back_off(delivery, until)
         self._wait_for_first(order, key)
 
@@ -63,7 +60,7 @@ class RedeliveryQueue:
         """Return the deliveries that are due, in order within each key."""
         found: list[Delivery] = []
         while self._times and self._times[0][0] <= now:
-            key = self._keys.get(heapq.heappop(self._times)[1])
+            key = self.keys.get(heapq.heappop(self._times)[1])
             if key is None or key.in_flight:
                 continue
             while key.backing_off and key.backing_off[0][1] <= now:
@@ -76,7 +73,7 @@ class RedeliveryQueue:
         """Hold a delivery back if it must wait for others of its key, and return whether it
         does."""
         order = _order(delivery)
-        key = self._keys.get(order)
+        key = self.keys.get(order)
         if key is None:
             return False
         if delivery.attempt == 1:
@@ -91,14 +88,14 @@ class RedeliveryQueue:
     def settled(self, delivery: Delivery) -> deque[Delivery]:
         """Record a settlement, and return the deliveries that it unblocks."""
         order = _order(delivery)
-        key = self._keys.get(order)
+        key = self.keys.get(order)
         if key is None or delivery.attempt == 1:
             return deque()
         key.in_flight.pop(delivery.revision, None)
         if key.in_flight or key.backing_off:
             self._wait_for_first(order, key)
             return deque()
-        return self._keys.pop(order).blocked
+        return self.keys.pop(order).blocked
 
     def _wait_for_first(self, order: Order, key: _Key) -> None:
         """Schedule the key's first event, unless a redelivery is still unsettled."""
@@ -108,8 +105,8 @@ class RedeliveryQueue:
     def drop(self, partition: int) -> list[Delivery]:
         """Forget a partition, and return its held deliveries."""
         found: list[Delivery] = []
-        for order in [order for order in self._keys if order[0] == partition]:
-            key = self._keys.pop(order)
+        for order in [order for order in self.keys if order[0] == partition]:
+            key = self.keys.pop(order)
             found += [delivery for _, _, delivery in key.backing_off]
             found += key.blocked
         return found

@@ -155,6 +155,10 @@ class Member(NamedTuple):
     role: str  # "voter" or "learner"
 
 
+_EVENT_FIELDS = len(Event._fields)
+_new_tuple = tuple.__new__  # a third of the cost of calling the class
+
+
 def entry_from_wire(row: list[Any]) -> Entry:
     """Decode a key. Only a leased key has a seventh item. Hot path."""
     if len(row) == 6:
@@ -166,5 +170,5 @@ def entry_from_wire(row: list[Any]) -> Entry:
 
 def event_from_wire(fields: list[Any]) -> Event:
     """Decode an event, ignoring any extra fields from a newer node."""
-    revision, topic, key, data, *rest = fields[: len(Event._fields)]
-    return Event(revision, topic, key, tuple(data), *rest)
+    fields[3] = tuple(fields[3])
+    return _new_tuple(Event, fields if len(fields) == _EVENT_FIELDS else fields[:_EVENT_FIELDS])

@@ -1,9 +1,8 @@
 """Outlines of events, which are all that a fetch needs: topic, key, addressed group and size.
 
-An outline is read from the stored bytes without decoding the rest of the event. The newest are
-cached, because many fetches read the same batch. The cache is not state: results are the same
-without it. A batch from which retention deleted an event is shorter, so its old outline is no
-longer found.
+The newest are cached, because many fetches read the same batch. The cache is not state: results are
+the same without it. A batch from which retention deleted an event is shorter, so its old outline is
+no longer found.
 """
 
 from typing import Final
@@ -11,7 +10,7 @@ from typing import Final
 import apsw
 import msgpack
 
-from pubsub.events import GROUP_EVENT_REDRIVEN, GROUP_EVENT_REPLAYED, SYSTEM_TOPICS
+from pubsub.events import GROUP_EVENT_REDRIVEN, GROUP_EVENT_REPLAYED, topic_name
 from pubsub.limits import EVENT_SUMMARIES_MAX
 
 EventSummary = tuple[str, str | None, str | None, int]
@@ -19,7 +18,6 @@ EventSummary = tuple[str, str | None, str | None, int]
 
 # The first item of their data names the addressed group (`addressing`).
 _ADDRESSED_TOPICS: Final = (GROUP_EVENT_REPLAYED, GROUP_EVENT_REDRIVEN)
-_NIL: Final = 0xC0
 
 # A batch this small is read with its row, which is cheaper than a separate query.
 _SMALL_BYTES: Final = 2_048
@@ -68,26 +66,17 @@ def summarize(blob: bytes) -> list[EventSummary | None]:
     """Return the outlines of the events of one batch, in order."""
     unpacker = msgpack.Unpacker(use_list=False, strict_map_key=False, max_buffer_size=len(blob))
     unpacker.feed(blob)
-    unpack, skip, tell = unpacker.unpack, unpacker.skip, unpacker.tell
+    unpacker.read_array_header()
     summaries: list[EventSummary | None] = []
-    count = unpacker.read_array_header()
-    start = tell()
-    for _ in range(count):
-        if blob[start] == _NIL:
-            skip()
-            start += 1
-            summaries.append(None)
-            continue
-        fields = unpacker.read_array_header() - 2
-        topic, key, addressee = unpack(), unpack(), None
-        if topic.__class__ is int:
-            if topic in _ADDRESSED_TOPICS:
-                addressee = unpack()[0]
-                fields -= 1
-            topic = SYSTEM_TOPICS.get(topic) or f"hooks.unknown.{topic}"
-        for _ in range(fields):
-            skip()
-        end = tell()
-        summaries.append((topic, key, addressee, end - start))
-        start = end
+    add, tell = summaries.append, unpacker.tell
+    end = tell()
+    for stored in unpacker:
+        start, end = end, tell()
+        if stored is None:
+            add(None)
+        elif (topic := stored[0]).__class__ is str:
+            add((topic, stored[1], None, end - start))
+        else:
+            addressee = stored[2][0] if topic in _ADDRESSED_TOPICS else None
+            add((topic_name(topic), stored[1], addressee, end - start))
     return summaries

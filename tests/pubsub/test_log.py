@@ -243,3 +243,19 @@ def test_an_empty_tail_sends_readers_to_the_log() -> None:
     connection, _ = make_log([[0, 0]])
 
     assert revisions(log.read_events(log.Tail(), lambda: connection, 1, 10, MANY)) == [1, 2]
+
+
+def test_readers_share_a_stored_batch_until_it_is_rewritten() -> None:
+    """A backlog is decoded once for all its readers, who still see what retention removes."""
+    connection, tail = make_log([[1] * 200])
+    tail.clear()
+
+    def read(first: int) -> list[Event]:
+        return log.read_events(tail, lambda: connection, first, 100, MANY)
+
+    assert read(1)[50] is read(51)[0]
+    (batch,) = log.batches(connection, 1)
+    log.remove_events(connection, batch, log.event_locations(batch)[1::2])
+    for first in (1, 2, 151, 200, 201):
+        assert read(first) == log.read(connection, first, 100, MANY)
+    assert revisions(read(197)) == [198, 200]
