@@ -50,6 +50,7 @@ IO_MODULES = {
     "cluster/support": "report",
     "cluster/tracing": "sdk",
     "cluster/transfer": "importer progress",
+    "cluster/transfer/etcd": "channel writer",
     "cluster/vetoes": "gate node_rules ordering rule_calls",
     "cluster/webhooks": "admin",
 }

@@ -46,6 +46,7 @@ class _Commands(LazyGroup):
         "event": ("event_store", "Query, export, import and replay the event log."),
         "retention": ("retention", "Manage retention of the event log."),
         "backup": ("backup", "Create, verify and restore backups."),
+        "import": ("import_etcd", "Copy the keys and leases of a running etcd."),
         "usage": ("space", "Show what takes the disk space."),
         "defrag": ("space", "Return free space to the file system."),
         "erase": ("erasure", "Erase past values from all nodes."),

@@ -2,6 +2,7 @@
 
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from io import UnsupportedOperation
@@ -9,12 +10,14 @@ from pathlib import Path
 from typing import IO, BinaryIO, Final
 
 from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import progress_console
+from cluster.cli.output import Output, progress_console
 from cluster.cli.session import Cli
 from cluster.private_files import open_private
 from pubsub.encoding import TooLarge, read_whole
+from pubsub.sizes import format_size
 
 STDIN: Final = Path("-")
+PROGRESS_LINE_EVERY_S: Final = 5.0
 
 Advance = Callable[[int, int], None]  # takes the position and the record count
 
@@ -88,3 +91,23 @@ def progress_bar(cli: Cli, total: int | None) -> Iterator[Advance]:
     with bars.Progress(*columns, console=console, redirect_stdout=False) as progress:
         task = progress.add_task("", total=total, number=0)
         yield lambda position, number: progress.update(task, completed=position, number=number)
+
+
+@contextmanager
+def show_progress(
+    out: Output, what: str, format_total: Callable[[int], str] = format_size
+) -> Iterator[Callable[[int, int], None]]:
+    """Show progress on standard error: live on a terminal, or else a line every few seconds."""
+    has_lines = not (out.as_json or sys.stderr.isatty())
+    printed_at = time.monotonic()
+    with out.progress(what) as show:
+
+        def advance(done: int, total: int) -> None:
+            nonlocal printed_at
+            reached = f"{100 * done // max(total, 1)}% of {format_total(total)}"
+            show(reached)
+            if has_lines and time.monotonic() - printed_at >= PROGRESS_LINE_EVERY_S:
+                printed_at = time.monotonic()
+                out.note(f"{what}: {reached}")
+
+        yield advance

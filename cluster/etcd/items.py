@@ -161,7 +161,7 @@ def _changes(branch: list[Any]) -> tuple[set[bytes], list[_Range]] | None:
     groups += [({item[1]}, []) for item in branch if item[0] == PUT]
     for written, deleted in groups:
         if not puts.isdisjoint(written) or any(
-            key == start or start < key < end for start, end in deletes for key in written
+            start <= key < (end or start + b"\0") for start, end in deletes for key in written
         ):
             return None
         puts |= written

@@ -96,15 +96,23 @@ def _load(
     context: ssl.SSLContext, ca: Path, certificate: Path | None, key: Path | None
 ) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
+    return load_files(context, ca, certificate, key)
+
+
+def load_files(
+    context: ssl.SSLContext, ca: Path | None, certificate: Path | None, key: Path | None
+) -> ssl.SSLContext:
+    """Add the given files to a context. Raises CertificateError."""
     # Trust every certificate in the file as it is. Companies often use an intermediate CA without
     # its root, and a CA may predate the current rules for extensions.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    _readable(ca)
-    try:
-        context.load_verify_locations(cafile=ca)
-    except ssl.SSLError as error:
-        reason = error.reason or "one is incomplete"
-        raise CertificateError(ca, f"holds no certificate in PEM ({reason})") from None
+    if ca is not None:
+        _readable(ca)
+        try:
+            context.load_verify_locations(cafile=ca)
+        except ssl.SSLError as error:
+            reason = error.reason or "one is incomplete"
+            raise CertificateError(ca, f"holds no certificate in PEM ({reason})") from None
     if certificate is None:
         return context
     _readable(certificate)

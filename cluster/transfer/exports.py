@@ -143,7 +143,7 @@ class ExportReader:
 
     def _record(self, line: int, key: bytes, fields: dict[str, Any]) -> Record | None:
         text = fields.get("value")
-        value = b"" if text is None else _decode_base64(line, f"the value of {_shown(key)}", text)
+        value = b"" if text is None else _decode_base64(line, f"the value of {quoted(key)}", text)
         try:
             return checked_record(line, key.decode(), value, {})
         except UnicodeDecodeError:
@@ -151,14 +151,14 @@ class ExportReader:
         except BadRecord as error:
             problem = error.detail
         if not self._skips_invalid:
-            raise BadRecord(line, f"{_shown(key)}: {problem}; --skip-invalid leaves such keys out")
+            raise BadRecord(line, f"{quoted(key)}: {problem}; --skip-invalid leaves such keys out")
         self._warn("invalid", key)
         return None
 
     def _warn(self, reason: str, key: bytes) -> None:
         self._counts[reason] += 1
         if self._counts[reason] <= EXAMPLES_MAX:
-            self._examples.setdefault(reason, []).append(_shown(key))
+            self._examples.setdefault(reason, []).append(quoted(key))
 
 
 def _consul_keys(text: TextCursor) -> Iterator[Document]:
@@ -199,6 +199,7 @@ def _decode_base64(line: int, what: str, text: object) -> bytes:
         raise BadRecord(line, f"{what} is not base64") from None
 
 
-def _shown(key: bytes) -> str:
+def quoted(key: bytes) -> str:
+    """Quote the start of a key for a message."""
     text = key.decode(errors="backslashreplace")
     return f'"{text[:_SHOWN_CHARS_MAX]}{"..." if len(text) > _SHOWN_CHARS_MAX else ""}"'

@@ -44,6 +44,7 @@ nav:
       - guides/forwarding.md
       - guides/erasure.md
       - guides/import-export.md
+      - guides/etcd.md
       - guides/from-etcd-or-consul.md
       - guides/from-celery-or-cron.md
   - Operations:
@@ -98,6 +99,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/conditions.md
+      - reference/etcd.md
       - reference/tuples.md
       - reference/backup-format.md
       - reference/events.md

@@ -22,6 +22,7 @@ import pytest
 import trio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from tests.etcd_clients.programs import program
 from tests.hooks.receiver import running_receiver
 from tests.real.ports import free_port_numbers
 from tests.real.processes import ROOT, RealCluster, live_processes
@@ -44,8 +45,8 @@ class Application:
         )
         programs = folder / "bin"
         programs.mkdir()
-        for program, start in (("cluster", "-m cluster.cli"), ("python3", "")):
-            file = programs / program
+        for command, start in (("cluster", "-m cluster.cli"), ("python3", "")):
+            file = programs / command
             file.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {start} "$@"\n')
             file.chmod(0o755)
         kept = {key: value for key, value in os.environ.items() if not key.startswith("TREMULA")}
@@ -162,6 +163,22 @@ async def test_nginx(tmp_path: Path) -> None:
                     await client.put("services/web/1", service.url.split("/")[2], lease=lease)
                     await application.wait_for_output(status, "204")
                 await application.wait_for_output(status, "502")
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("only_dev_cluster")
+async def test_kubernetes(tmp_path: Path) -> None:
+    """Each change of a ConfigMap reaches the receiver with a valid signature."""
+    example = Application("kubernetes", tmp_path)
+    example.environment["PATH"] += f":{Path(program('kubernetes', 'kubectl')).parent}"
+    async with example.running():
+        for color in ("green", "red"):
+            await example.shows(f"signed webhook: ConfigMap shop: {{'color': '{color}'}}")
+        await example.run_documented("./kubectl.sh create configmap mine --from-literal size=large")
+        await example.run_documented("./kubectl.sh delete configmap shop")
+        await example.shows("signed webhook: ConfigMap shop: deleted")
+        listed = await example.run_documented("cluster kv list /registry/configmaps/default/")
+        assert "default/mine" in listed
 
 
 @pytest.mark.slow

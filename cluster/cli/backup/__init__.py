@@ -16,8 +16,8 @@ from cluster.cli.backup.files import (
     load_passphrase,
     name_of,
     open_backup,
-    show_progress,
 )
+from cluster.cli.files import show_progress
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, client_command, run_command
 

@@ -19,9 +19,8 @@ from cluster.cli.backup.files import (
     PassphraseFile,
     describe,
     load_passphrase,
-    show_progress,
 )
-from cluster.cli.files import STDIN
+from cluster.cli.files import STDIN, show_progress
 from cluster.cli.outcome import Exit, Failure
 from cluster.cli.session import Cli
 from cluster.client.backups import download_backup

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,15 +11,13 @@ from typing import Annotated, BinaryIO, Final
 import typer
 
 from cluster.backup import archive
-from cluster.backup.archive import BackupError, Manifest, PassphraseError, Progress
+from cluster.backup.archive import BackupError, Manifest, PassphraseError
 from cluster.cli.files import STDIN, open_input
 from cluster.cli.outcome import Exit, Failure
-from cluster.cli.output import Output
 from cluster.cli.times import show_time
 from pubsub.sizes import format_size
 
 PASSPHRASE_VARIABLE: Final = "TREMULA_BACKUP_PASSPHRASE"
-PROGRESS_LINE_EVERY_S: Final = 5.0
 
 BackupFile = Annotated[
     Path, typer.Argument(metavar="FILE", help="The backup, or - to read standard input.")
@@ -60,24 +56,6 @@ def open_backup(file: Path) -> Iterator[BinaryIO]:
     except BackupError as error:
         hint = "Use another copy of the file, or another backup."
         raise Failure(f"{name_of(file)} {error}", hint=hint, error_code="invalid_backup") from None
-
-
-@contextmanager
-def show_progress(out: Output, what: str) -> Iterator[Progress]:
-    """Show progress on standard error: live on a terminal, or else a line every few seconds."""
-    has_lines = not (out.as_json or sys.stderr.isatty())
-    printed_at = time.monotonic()
-    with out.progress(what) as show:
-
-        def advance(done: int, total: int) -> None:
-            nonlocal printed_at
-            reached = f"{100 * done // max(total, 1)}% of {format_size(total)}"
-            show(reached)
-            if has_lines and time.monotonic() - printed_at >= PROGRESS_LINE_EVERY_S:
-                printed_at = time.monotonic()
-                out.note(f"{what}: {reached}")
-
-        yield advance
 
 
 def describe(manifest: Manifest) -> str:

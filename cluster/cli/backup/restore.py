@@ -17,8 +17,8 @@ from cluster.cli.backup.files import (
     describe,
     load_passphrase,
     open_backup,
-    show_progress,
 )
+from cluster.cli.files import show_progress
 from cluster.cli.outcome import DISK_FULL_ERRNOS, Exit, Failure
 from cluster.cli.output import Output
 from cluster.cli.session import AsJson, Cli, run_command

@@ -33,7 +33,7 @@ _GRPC_OK: Final = [(b"grpc-status", b"0")]
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _HTTP_STATUSES: Final = {
     Code.INVALID_ARGUMENT: 400, Code.NOT_FOUND: 404, Code.PERMISSION_DENIED: 403,
-    Code.RESOURCE_EXHAUSTED: 429, Code.FAILED_PRECONDITION: 412, Code.OUT_OF_RANGE: 400,
+    Code.RESOURCE_EXHAUSTED: 429, Code.FAILED_PRECONDITION: 400, Code.OUT_OF_RANGE: 400,
     Code.UNIMPLEMENTED: 501, Code.INTERNAL: 500, Code.UNAVAILABLE: 503, Code.UNAUTHENTICATED: 401,
 }  # fmt: skip
 _JSON_TYPE: Final = b"application/json"

@@ -1,0 +1,1 @@
+"""Copy the keys and leases of a running etcd: `cluster import etcd`."""

@@ -1,0 +1,86 @@
+"""etcdctl on three nodes, with the leader killed in the middle."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.etcd_clients.etcdctl import Etcdctl
+from tests.etcd_clients.stores import Store
+from tests.waiting import until
+
+PROGRAMS = ("etcd",)
+TXN = 'value("app/a") = "1"\n\nput app/a 2\nput app/c 3\n\nget app/a\n\n'
+
+
+@pytest.mark.slow
+async def test_etcdctl(store: Store, tmp_path: Path) -> None:
+    """A watch, a lease, a lock and an election that began under one leader go on under the next."""
+    etcdctl = Etcdctl(store.urls, tmp_path)
+    assert (await etcdctl("endpoint", "health", "--cluster")).count("is healthy") == 3
+    members = (await etcdctl.json("member", "list"))["members"]
+    assert sorted(url for each in members for url in each["clientURLs"]) == sorted(store.urls)
+    first = (await etcdctl.json("put", "app/a", "1"))["header"]["revision"]
+    lease = await etcdctl.grant(600)
+    await etcdctl("put", "app/b", "leased", "--lease", lease)
+    # The watch is connected to the node that dies, so it must resume after the restart.
+    on_leader = Etcdctl([store.urls[await store.leader()]], tmp_path)
+    async with (
+        on_leader.background("watch", "watch", "--prefix", "app/", f"--rev={first}") as watch,
+        etcdctl.background("holder", "lock", "backup", "--ttl=60") as holder,
+        etcdctl.background("elected", "elect", "scheduler", "one") as elected,
+    ):
+        await watch.until_printed("leased")
+        await holder.until_printed("backup/")
+        await elected.until_printed("one")
+        async with (
+            etcdctl.background("waiter", "lock", "backup", "--ttl=60", "echo", "mine") as waiter,
+            etcdctl.background("candidate", "elect", "scheduler", "two") as candidate,
+        ):
+            await until(lambda: has_keys(etcdctl, "backup/", 2))
+            await until(lambda: has_keys(etcdctl, "scheduler/", 2))
+            killed = await store.kill_leader()
+            await change_keys(etcdctl, lease, first)
+            assert "mine" not in waiter.output()
+            assert "two" not in candidate.output()
+            assert await holder.stop(signal.SIGINT) == 0
+            assert await elected.stop(signal.SIGINT) == 0
+            await waiter.until_printed("mine")
+            await candidate.until_printed("two")
+        await store.start(killed)
+        await watch.until_printed("DELETE\napp/c")
+        assert " ".join(watch.output().split()) == (
+            "PUT app/a 1 PUT app/b leased PUT app/a 2 PUT app/c 3 "
+            "DELETE app/b DELETE app/a DELETE app/c"
+        )
+    await compact(etcdctl, first)
+
+
+async def has_keys(etcdctl: Etcdctl, prefix: str, count: int) -> bool:
+    return (await etcdctl.json("get", "--prefix", prefix)).get("count") == count
+
+
+async def change_keys(etcdctl: Etcdctl, lease: str, first: int) -> None:
+    """Run a transaction twice, read the past, revoke the lease and delete the rest."""
+    assert (await etcdctl("txn", stdin=TXN)).split() == ["SUCCESS", "OK", "OK"]
+    assert (await etcdctl("txn", stdin=TXN)).split() == ["FAILURE", "app/a", "2"]
+    a, _, c = (await etcdctl.json("get", "--prefix", "app/"))["kvs"]
+    assert a["mod_revision"] == c["mod_revision"] == c["create_revision"]
+    assert await etcdctl("get", "--prefix", "app/", f"--rev={first}") == "app/a\n1"
+    assert "keepalived with TTL(600)" in await etcdctl("lease", "keep-alive", "--once", lease)
+    assert "attached keys([app/b])" in await etcdctl("lease", "timetolive", "--keys", lease)
+    assert lease in await etcdctl("lease", "list")
+    await etcdctl("lease", "revoke", lease)
+    assert "already expired" in await etcdctl("lease", "timetolive", lease)
+    assert await etcdctl("del", "--prefix", "app/") == "2"
+
+
+async def compact(etcdctl: Etcdctl, old: int) -> None:
+    """Compact, and check that reads and watches of an old revision fail."""
+    revision = (await etcdctl.json("put", "last", "1"))["header"]["revision"]
+    assert await etcdctl("compaction", str(revision)) == f"compacted revision {revision}"
+    for command in ("get", "watch"):
+        error = await etcdctl.error(command, "app/a", f"--rev={old}")
+        assert "required revision has been compacted" in error
