@@ -51,7 +51,7 @@ LATE_WEIGHT = 0.01
 STALL_MAX_S = 1.0
 """The longest gap between two ticks that counts as elapsed time."""
 COMPARE_EVERY_S = 0.05
-"""How often a busy leader compares the voters' clocks, which costs more than the rest of a stamp."""
+"""How often a busy leader compares the voters' clocks, the costly part of a stamp."""
 REMEMBERED_MS = 500
 """The precision of the stored steady clock. After a restart of all nodes it is this much behind."""
 
