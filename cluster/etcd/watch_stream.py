@@ -6,6 +6,7 @@ docs/reference/protocol.md describes the messages.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,7 +19,7 @@ from cluster.server.node import ServedNode
 from cluster.server.streams import Stream, Streams
 
 CREDIT_BYTES_MAX: Final = 1 << 20
-"""Also the size at which a message is cut, so that no operation is too large for a response."""
+"""Also the size at which a message is cut, so that a large operation takes many turns."""
 CHANGE_OVERHEAD_BYTES: Final = 128
 READ_COST_ROWS: Final = 8
 """What a read of the history counts as, in addition to its rows."""
@@ -87,6 +88,8 @@ class WatchStream(Stream):
             for watch in list(self._members):
                 self.remove(watch)
             self._watches.release(self.caller)
+            if self._watches.unsent.get(self.caller, (None,))[0] == self.request_id:
+                del self._watches.unsent[self.caller]
         super().end()
 
     def grant(self, credits: int) -> None:
@@ -97,10 +100,17 @@ class WatchStream(Stream):
         return bool(self.lagging) or not self.wants_progress  # a lagging one waits for credits
 
     def send_bookmark(self) -> None:
-        if not self.lagging:
+        if not self.lagging and self.caller not in self._watches.unsent:
             self.caller.send(self.request_id, BOOKMARK, self._watches.head)
 
     def pump(self, node: ServedNode, events_max: int) -> bool:
+        unsent = self._watches.unsent
+        if self.caller in unsent:  # first, so that neither side holds two large operations
+            request_id, messages = unsent[self.caller]
+            self.caller.send(request_id, EVENTS, messages.popleft())
+            if not messages:
+                del unsent[self.caller]
+            return True
         self._watches.scan(node.machine)
         head, rows_left = self._watches.head, events_max
         while self.lagging and self._credits > 0 and rows_left > 0:
@@ -117,12 +127,15 @@ class WatchStream(Stream):
                     self.lagging[watch] = None
             if changes:
                 self._send(watch, changes)
+                if self.caller in unsent:
+                    return True
             rows_left -= READ_COST_ROWS + watch.position - first
         if self.wants_progress and not self.lagging:
             self._send_progress(head)
         return bool(self.lagging) and self._credits > 0
 
     def _send(self, watch: StreamedWatch, changes: list[history.Change]) -> None:
+        messages: deque[object] = deque()
         first = size = 0
         for count, change in enumerate(changes, 1):
             size += CHANGE_OVERHEAD_BYTES + len(change.key)
@@ -130,9 +143,12 @@ class WatchStream(Stream):
             is_last = count == len(changes)
             if is_last or size >= CREDIT_BYTES_MAX:
                 message = size, watch.position - 1 if is_last else None, changes[first:count]
-                self.caller.send(self.request_id, EVENTS, (watch.request_id, message))
+                messages.append((watch.request_id, message))
                 self._credits -= size
                 first, size = count, 0
+        self.caller.send(self.request_id, EVENTS, messages.popleft())
+        if messages:
+            self._watches.unsent[self.caller] = self.request_id, messages
         self._streams.events_delivered += len(changes)
 
     def _send_progress(self, head: int) -> None:

@@ -7,7 +7,7 @@ history in steps, and once it has caught up it is idle until one of its keys cha
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final
@@ -19,9 +19,9 @@ from cluster.limits import KEY_BYTES_MAX
 from cluster.machine.machine import Machine
 from pubsub.history import lost_with
 
-ETCD_WATCHES_MAX: Final = 16_000
+ETCD_WATCHES_MAX: Final = 12_000
 """Watches plus their streams on one connection, which are removed at once when it closes."""
-ETCD_NODE_WATCHES_MAX: Final = 64_000
+ETCD_NODE_WATCHES_MAX: Final = 48_000
 CHECKED_KEYS_MAX: Final = 10_000
 """How many changes of one tick are checked against idle watches. Above that, all are woken."""
 _NO_END: Final = b"\xff" * (KEY_BYTES_MAX + 2)
@@ -83,6 +83,8 @@ class Watches:
         self.head = 0  # no change up to here concerns an idle watch
         self.index: RangeIndex[Watch] = RangeIndex()
         self.held: Counter[Hashable] = Counter()  # watches and their streams, by connection
+        # The rest of a large operation, by connection: the id of its stream, and its messages.
+        self.unsent: dict[Hashable, tuple[int, deque[object]]] = {}
         self._total = 0
 
     def hold(self, connection: Hashable) -> None:

@@ -277,7 +277,8 @@ class Streams:
             return
         more = False
         for stream in list(self._awake):
-            more |= stream.caller.is_slow or self._pump(stream, INLINE_EVENTS_MAX)
+            if stream.FOLLOWS_LOG or not more:  # one step of an etcd watch may read many megabytes
+                more |= stream.caller.is_slow or self._pump(stream, INLINE_EVENTS_MAX)
         self._flush()
         if more:
             self._wake.set()
@@ -342,7 +343,8 @@ class Streams:
                     stream.caller.draining = True
                     nursery.start_soon(self._wake_when_drained, stream.caller)
                 continue
-            if self._pump(stream, self._limits.events_per_turn):
+            # After a wake-up, the next round includes this stream and those that were woken.
+            if self._pump(stream, self._limits.events_per_turn) and not self._wake.is_set():
                 ready.append(stream)
             self._flush()
             await trio.lowlevel.cancel_shielded_checkpoint()

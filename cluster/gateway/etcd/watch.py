@@ -21,7 +21,7 @@ from cluster.gateway.etcd.errors import COMPACTED, PERMISSION_DENIED, Code, Etcd
 from cluster.gateway.etcd.kv import key_value
 from cluster.gateway.etcd.watch_backlog import Backlog
 from cluster.gateway.trio_guest import SameThreadClient
-from cluster.limits import KEY_BYTES_MAX
+from cluster.protocol import LOCAL
 
 Send = Callable[[pb.Message], Awaitable[None]]
 
@@ -66,7 +66,7 @@ class _Session:
         self._compacted: deque[int] = deque(maxlen=COMPACTED_IDS_MAX)  # in use until cancelled
         self._next_id = 0
         self._revision = 0  # the newest that a node has reported
-        self._opened = asyncio.Event()  # a node has accepted or refused what was requested last
+        self._refusal: asyncio.Future[str | None]  # of the watch that is being created
         self._outbox: asyncio.Queue[pb.Message | Callable[[], None]] = asyncio.Queue()
         assert isinstance(call.client, SameThreadClient), "the callbacks must run in this thread"
         self._stream = WatchStream(call.client.dispatcher, self)
@@ -90,7 +90,7 @@ class _Session:
                 if request.HasField("create_request"):
                     await self._create(request.create_request)
                 elif request.HasField("cancel_request"):
-                    self._cancel(request.cancel_request.watch_id)
+                    await self._cancel(request.cancel_request.watch_id)
                 elif request.HasField("progress_request"):
                     self._stream.request_progress()
                 sent = asyncio.Event()
@@ -114,39 +114,51 @@ class _Session:
             self.fail(error)
 
     async def _create(self, request: pb.Message) -> None:
-        key, end, watch_id = request.key or b"\0", request.range_end, request.watch_id
         if request.start_revision < 0:
-            self._refuse(COMPACTED[1])
-        elif end not in (b"", b"\0") and key >= end:
-            self._refuse(_EMPTY_RANGE)
-        elif watch_id and self._is_in_use(watch_id):
-            self._refuse(_DUPLICATE_ID)
+            reason: str | None = COMPACTED[1]
+        elif request.range_end not in (b"", b"\0") and request.key >= request.range_end:
+            reason = _EMPTY_RANGE
+        elif request.watch_id and self._is_in_use(request.watch_id):
+            reason = _DUPLICATE_ID
         else:
-            while not request.watch_id and self._is_in_use(self._next_id):
-                self._next_id += 1
-            watch_id = request.watch_id or self._next_id
-            options = [name for number, name in _FILTERS.items() if number in request.filters]
-            options += ["prev_kv"] * request.prev_kv
-            key, end = key[: KEY_BYTES_MAX + 1], end[: KEY_BYTES_MAX + 1]  # no key is longer
-            watch = Watch(self._stream, watch_id, key, end, request.start_revision, options)
-            self._watches[watch_id] = watch
-            if request.fragment:
-                self._fragmented.add(watch_id)
-            if request.progress_notify:
-                self._notified_s[watch_id] = monotonic()
-            self._opened.clear()
-            self._stream.add(watch)
-            await self._opened.wait()
-            self._next_id += watch.is_created and not request.watch_id
+            reason = await self._open(request)
+        if reason is not None:
+            await self._respond_canceled(NO_WATCH, created=True, cancel_reason=reason)
 
-    def _cancel(self, watch_id: int) -> None:
+    async def _open(self, request: pb.Message) -> str | None:
+        """Start a watch, or return why the node has refused it."""
+        while not request.watch_id and self._is_in_use(self._next_id):
+            self._next_id += 1
+        watch_id = request.watch_id or self._next_id
+        options = [name for number, name in _FILTERS.items() if number in request.filters]
+        options += ["prev_kv"] * request.prev_kv
+        key, end = request.key or b"\0", request.range_end
+        self._watches[watch_id] = Watch(
+            self._stream, watch_id, key, end, request.start_revision, options
+        )
+        if request.fragment:
+            self._fragmented.add(watch_id)
+        if request.progress_notify:
+            self._notified_s[watch_id] = monotonic()
+        self._refusal = asyncio.get_running_loop().create_future()
+        self._stream.add(self._watches[watch_id])
+        reason = await asyncio.shield(self._refusal)
+        self._next_id += reason is None and not request.watch_id
+        return reason
+
+    async def _cancel(self, watch_id: int) -> None:
         if watch_id in self._compacted:
             self._compacted.remove(watch_id)
         elif watch_id in self._watches:
             self._stream.cancel(self._forget(watch_id))
         else:
             return
-        self._respond(watch_id, canceled=True)
+        await self._respond_canceled(watch_id)
+
+    async def _respond_canceled(self, watch_id: int, **fields: Any) -> None:
+        """Respond with the current revision, which a quiet stream does not know."""
+        status = await self._call.client.request("etcd.status", [LOCAL])
+        self._respond(watch_id, status["revision"], canceled=True, **fields)
 
     def _is_in_use(self, watch_id: int) -> bool:
         return watch_id in self._watches or watch_id in self._compacted
@@ -155,9 +167,6 @@ class _Session:
         self._fragmented.discard(watch_id)
         self._notified_s.pop(watch_id, None)
         return self._watches.pop(watch_id)
-
-    def _refuse(self, reason: str) -> None:
-        self._respond(NO_WATCH, created=True, canceled=True, cancel_reason=reason)
 
     def _respond(self, watch_id: int, revision: int | None = None, **fields: Any) -> None:
         self._revision = max(self._revision, revision or 0)
@@ -175,7 +184,7 @@ class _Session:
 
     def on_created(self, watch: Watch, revision: int) -> None:
         self._respond(watch.id, revision, created=True)
-        self._opened.set()
+        self._refusal.set_result(None)
 
     def on_changes(self, watch: Watch, revision: int, changes: list[Any], size: int) -> bool:
         if not _BACKLOG.admit(self, size):
@@ -212,12 +221,12 @@ class _Session:
         reason = _FORBIDDEN if isinstance(error, Forbidden) else str(error)
         if isinstance(error, Compacted):
             self._compacted.append(watch.id)
+            self._revision = max(self._revision, error.first_revision)
             self._respond(watch.id, canceled=True, compact_revision=error.first_revision)
         elif watch.is_created:
             self._respond(watch.id, canceled=True, cancel_reason=reason)
         else:
-            self._refuse(reason)
-            self._opened.set()
+            self._refusal.set_result(reason)
 
 
 def _event(revision: int, key: bytes, kv: list[Any] | None, prev: list[Any] | None) -> pb.Message:

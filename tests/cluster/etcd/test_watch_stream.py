@@ -129,28 +129,43 @@ async def test_a_watcher_that_does_not_read_holds_one_window_and_loses_nothing()
 
 
 async def test_an_operation_of_several_megabytes_arrives_in_one_piece() -> None:
-    """The node sends it in several messages."""
+    """The node reads it for one stream at a time, and sends it in several turns."""
     async with connected() as (port, client):
         keys = [f"k{number}" for number in range(6)]
         commit(port, *(["put", key, bytes(1 << 19)] for key in keys))
-        watcher = Watcher(client)
-        watcher.add(b"k", b"\0", 0, "prev_kv")
-        await watcher.sync()
+        closed, *others = [Watcher(client) for _ in range(3)]
+        for watcher in (closed, *others):
+            watcher.add(b"k", b"\0", 0, "prev_kv")
+            await watcher.sync()
         commit(port, ["batch", [["delete", key] for key in keys]])
-        assert await watcher.sync() == [[key.encode() for key in keys]]
+        assert port.server.streams.events_delivered == len(keys)
+        assert port.server.streams.watches.unsent
+        closed.stream.close()
+        for watcher in others:
+            assert await watcher.sync() == [[key.encode() for key in keys]]
 
 
-async def test_catching_up_takes_bounded_steps_also_when_nothing_matches(
+async def test_catching_up_takes_bounded_steps_and_delays_no_other_watch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each turn of the event loop reads a few hundred rows."""
+    """Each turn of the event loop reads a few hundred rows, also if none of them matches."""
     async with connected() as (port, client):
-        first, *_ = commit(port, *(["put", f"a{n}", b""] for n in range(2_000)), ["put", "b", b""])
-        watcher, positions, read = Watcher(client), [], history.read
-        monkeypatch.setattr(history, "read", lambda *args: positions.append(args[1]) or read(*args))
-        watcher.add(b"b", b"c", first)
-        assert await watcher.sync() == [[b"b"]]
-        assert len(positions) >= 2_000 // port.server.limits.events_per_turn
+        first, *_ = commit(port, *(["put", f"a{n}", b""] for n in range(3_000)), ["put", "b", b""])
+        lagging, live, keys, read = Watcher(client), Watcher(client), [], history.read
+        live.add(b"live")
+        await live.sync()
+
+        def record(*args: Any) -> Any:
+            keys.append(args[2])
+            if len(keys) == 1:
+                trio.lowlevel.current_trio_token().run_sync_soon(commit, port, ["put", "live", b""])
+            return read(*args)
+
+        monkeypatch.setattr(history, "read", record)
+        lagging.add(b"b", b"c", first)
+        assert await lagging.sync() == [[b"b"]]
+        assert len(keys) > 3_000 // port.server.limits.events_per_turn
+        assert b"live" in keys[:-1]
 
 
 async def test_compaction_ends_a_new_watch_below_it_but_no_watch_that_keeps_up() -> None:

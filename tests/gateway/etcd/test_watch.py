@@ -61,6 +61,9 @@ def test_ids_count_from_zero_around_chosen_ones(port: LivePort, call: WatchCall)
     assert [each.watch_id for each in call.until_progress() if each.canceled] == [0, 2]
     port.client.put("ids", b"")
     assert sorted(each.watch_id for each in call.until_progress()) == [-1, 1, 3]
+    revision = port.client.put("other", b"")
+    call.send(pb.WatchRequest(cancel_request={"watch_id": 1}))
+    assert call.receive().header.revision == revision
 
 
 def test_a_start_below_the_compaction_is_created_and_then_cancelled(
